@@ -1,4 +1,4 @@
-# Sourced by scripts/test, after environment.sh: the environments that only --ci and --long need.
+# Sourced by scripts/test, after environment.sh: the environments that only --ci and --long need, and the tests' hooks in all.
 
 # in_front_of FOLDER OTHER: let the environment in FOLDER also see the packages of OTHER, after its own.
 in_front_of() { echo "import site; site.addsitedir('$(site_packages "$2")')" >"$(site_packages "$1")/shared.pth"; }
@@ -66,12 +66,14 @@ make_oldest_torches() {
     done
 }
 
-# Let every process of these environments count its work. See tests/work_counter.py.
-count_work_in_environments() {
+# Let every process that a test starts in these environments count its work, and refuse outside addresses.
+# See tests/work_counter.py and tests/network_guard.py.
+watch_environments() {
     local packages
     for packages in .venv*/lib/python*/site-packages; do
         [[ -e $packages/../../../pyvenv.cfg ]] || continue
-        cp tests/work_counter.py "$packages"
+        ln -sf "$PWD"/tests/{work_counter,network_guard}.py "$packages"
         echo 'import os; "TEST_WORK_LOG" in os.environ and __import__("work_counter").watch()' >"$packages/work_counter.pth"
+        echo 'import os; "TEST_NETWORK_LOG" in os.environ and __import__("network_guard").install()' >"$packages/network_guard.pth"
     done
 }

@@ -12,7 +12,15 @@ from seeding import RANDOM_SEED
 import torchft_plus.core.process.heap  # noqa: F401 - For hide_heap().
 from lighthouse.common import spool
 
-pytest_plugins = ["costs", "covering", "forbid_skips", "object_store", "pytester", "shared_runs"]
+pytest_plugins = [
+    "costs",
+    "covering",
+    "forbid_network",
+    "forbid_skips",
+    "object_store",
+    "pytester",
+    "shared_runs",
+]
 
 # No deadline: on a busy machine an example of a millisecond sometimes takes a second.
 # No database: a run must not depend on the runs before it.
@@ -25,9 +33,6 @@ settings.register_profile(
     suppress_health_check=[HealthCheck.too_slow],
 )
 settings.load_profile("ours")
-
-# torch's store looks up the names of its peers; a resolver that drops a query would cost 5 s now and then.
-os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
 
 # With more, the threads of small operations spin while the other workers need the cores.
 os.environ.setdefault("OMP_NUM_THREADS", "1")

@@ -1,6 +1,6 @@
 """Counts the work that tests cause, in their own process and in all that they start. ``budget.py`` limits the sums.
 
-A process appends a line to the file that ``TEST_WORK_LOG`` names. ``scripts/test`` installs this module in each environment,
+A process appends a line to the file that ``TEST_WORK_LOG`` names. ``scripts/test`` links this module into each environment,
 where a ``.pth`` file calls ``watch()``. It therefore needs only the standard library.
 """
 

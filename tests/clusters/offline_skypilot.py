@@ -14,6 +14,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+import offline
 from cluster_run import ROOT, TOKEN
 from slurm_cluster import CONTROLLER, NODES, SlurmCluster
 from ssh_server import Ssh
@@ -38,14 +39,13 @@ def make_home(home: Path) -> dict[str, str]:
     return {
         "HOME": str(home),
         "PATH": f"{ENVIRONMENT}/bin:/usr/bin:/bin:/usr/sbin:/sbin",
-        "SKYPILOT_DISABLE_USAGE_COLLECTION": "1",
+        **offline.SWITCHES,
         "SKYPILOT_USER_ID": _USER,
         "SKYPILOT_POD_CPU_CORE_LIMIT": "1",  # Its server starts fewer workers.
         "SKYPILOT_POD_MEMORY_GB_LIMIT": "2",
         "UV_CONFIG_FILE": str(home / "uv.toml"),
         "PIP_NO_INDEX": "1",
         "PIP_NO_BUILD_ISOLATION": "0",  # pip reads this one inverted.
-        "PIP_DISABLE_PIP_VERSION_CHECK": "1",
     }
 
 

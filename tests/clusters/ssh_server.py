@@ -7,6 +7,8 @@ import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 
+import offline
+
 
 class Ssh:
     def __init__(self, folder: Path) -> None:
@@ -20,6 +22,7 @@ class Ssh:
         program = shutil.which("sshd")
         assert program, "install Debian's openssh-server"
         Path("/run/sshd").mkdir(exist_ok=True)
+        variables = offline.SWITCHES | dict(variables)
         options = (
             f"ListenAddress={address}",
             f"AuthorizedKeysFile={self.key}.pub",

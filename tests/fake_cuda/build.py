@@ -17,6 +17,8 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
+from offline import run_set_up
+
 HERE = Path(__file__).resolve().parent
 CHECKOUT = HERE.parents[1]
 CACHE = Path(os.environ.get("FAKE_CUDA_CACHE") or CHECKOUT / ".venv-fake-cuda")
@@ -144,19 +146,9 @@ def _run(*command: object) -> str:
 
 
 def _install(folder: Path, packages: Iterable[str]) -> None:
+    install = [sys.executable, "-m", "pip", "install", "-qq", "--no-deps", "--no-compile", "-t", folder]
     try:
-        _run(
-            sys.executable,
-            "-m",
-            "pip",
-            "install",
-            "-qq",
-            "--no-deps",
-            "--no-compile",
-            "-t",
-            folder,
-            *packages,
-        )
+        run_set_up([*install, *packages], timeout=1200)
     except subprocess.SubprocessError as error:
         raise Unavailable(
             f"pip cannot fetch {', '.join(packages)}: the tests on the fake CUDA are skipped"

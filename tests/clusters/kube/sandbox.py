@@ -14,6 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import network_guard
+import offline
 from cluster_run import ROOT
 
 from kube.network import Namespace, in_namespace
@@ -49,6 +51,7 @@ class Container:
             "PYTHONPATH": str(ROOT),
             "HOME": "/root",
             "HOSTNAME": self.hostname,
+            **offline.variables_to_pass_on(),
         } | self.variables
 
 
@@ -62,9 +65,12 @@ def start(
         ["mount", "-t", "proc", "proc", f"{root}/proc"],
         ["mount", "-t", "sysfs", "-o", "ro", "sysfs", f"{root}/sys"],
     ]
-    for name in ("null", "zero", "random", "urandom"):
-        (root / "dev" / name).touch()
-        steps.append(["mount", "--bind", f"/dev/{name}", f"{root}/dev/{name}"])
+    devices = [f"/dev/{name}" for name in ("null", "zero", "random", "urandom")]
+    for file in (*devices, container.environment[network_guard.LOG_VARIABLE]):
+        inside = Path(f"{root}{file}")
+        inside.parent.mkdir(parents=True, exist_ok=True)
+        inside.touch()
+        steps.append(["mount", "--bind", file, str(inside)])
     for path, mount in sorted((_image() | {"/dev/shm": Mount(None)} | container.mounts).items()):
         options = ["-o", "bind,ro" if mount.is_read_only else "bind", str(mount.source)]
         steps.append(
