@@ -10,6 +10,8 @@ import os
 import shutil
 import socket
 import subprocess
+import sys
+import tempfile
 
 import network_guard
 
@@ -20,6 +22,7 @@ SWITCHES = {
     "GRPC_DNS_RESOLVER": "native",  # gRPC's own resolver would ask the name server.
     "DO_NOT_TRACK": "1",
     "HF_HUB_OFFLINE": "1",
+    "LITDATA_DISABLE_VERSION_CHECK": "1",
     "PIP_DISABLE_PIP_VERSION_CHECK": "1",
     "SKYPILOT_DISABLE_USAGE_COLLECTION": "1",
     "WANDB_ERROR_REPORTING": "false",
@@ -55,6 +58,16 @@ def cut_off(log):
     network_guard.install()
     for address in _own_addresses() if has_own_namespace() else ():
         _ip("address", "add", address, "dev", "lo")
+
+
+def run_main(main):
+    """Run the ``main`` of a script that tests without pytest, and return its status. A refusal makes it fail."""
+    with tempfile.NamedTemporaryFile("r", prefix="test-network-") as log:
+        cut_off(log.name)
+        status = main()
+        refusals = log.read()
+    print(refusals, end="", file=sys.stderr)
+    return 1 if refusals else status
 
 
 def variables_to_pass_on():

@@ -17,6 +17,11 @@ guard = sys.modules["network_guard"]  # scripts/test makes each environment impo
 guard.allows_address = lambda address, **facts: address != "{FORBIDDEN}"
 """
 """Makes a loopback address stand for an outside one, so that a broken guard sends nothing beyond this machine."""
+HIDE_REFUSAL = f"""{FORBID}
+import contextlib, socket
+with contextlib.suppress(OSError):
+    socket.create_connection(("{FORBIDDEN}", 1))
+"""
 WAYS = {
     "connect": "socket.socket().connect(address)",
     "connect_ex": "socket.socket().connect_ex(address)",
@@ -124,13 +129,12 @@ def test_each_way_to_connect_is_refused_before_anything_is_sent(tmp_path):
 
 
 def test_a_test_fails_even_if_its_process_hides_the_refusal(pytester, monkeypatch):
-    hide = f"{FORBID}import socket, contextlib\nwith contextlib.suppress(OSError): socket.create_connection(('{FORBIDDEN}', 1))"
     pytester.makepyfile(
         f"""
         import subprocess, sys, pytest
 
         def test_that_tries():
-            subprocess.run([sys.executable, "-c", {hide!r}], check=True, timeout=60)
+            subprocess.run([sys.executable, "-c", {HIDE_REFUSAL!r}], check=True, timeout=60)
 
         @pytest.mark.xfail
         def test_that_is_expected_to_fail():
@@ -146,6 +150,14 @@ def test_a_test_fails_even_if_its_process_hides_the_refusal(pytester, monkeypatc
     result.stdout.fnmatch_lines(
         [f"a test may not address {FORBIDDEN}, as process *", "*in create_connection"]
     )
+
+
+def test_a_script_of_tests_fails_too():
+    script = f"import offline, sys\ndef main(): exec({HIDE_REFUSAL!r})\nsys.exit(offline.run_main(main))"
+    command = [sys.executable, "-c", script]
+    ended = subprocess.run(command, cwd=forks.ROOT / "tests", capture_output=True, text=True, timeout=100)
+    assert ended.returncode == 1
+    assert ended.stderr.startswith(f"a test may not address {FORBIDDEN}, as process")
 
 
 @pytest.mark.slow

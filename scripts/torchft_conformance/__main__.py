@@ -17,6 +17,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from xml.etree import ElementTree
 
+import offline
+
 from torchft_conformance.not_applicable import FILES
 from torchft_conformance.shims import SHIMS
 
@@ -53,7 +55,6 @@ def run_file(checkout: Path, file: str, folder: Path, timeout_s: int) -> Outcome
         **os.environ,
         "TORCHFT_CHECKOUT": str(checkout),
         "TORCHFT_FILE": file,
-        "RES_OPTIONS": "timeout:1 attempts:1",
     }
     started = time.monotonic()
     try:
@@ -159,4 +160,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(offline.run_main(main))

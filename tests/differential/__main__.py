@@ -7,6 +7,8 @@ import sys
 import tempfile
 from pathlib import Path
 
+import offline
+
 from differential import seeds, traits
 from differential.known import known_for
 
@@ -92,4 +94,4 @@ def main():
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(offline.run_main(main))

@@ -180,9 +180,6 @@ class Player:
             "LD_PRELOAD": str(self._tools / "slow_storage.so"),
             "DS_ACCELERATOR": device,
             "PYTORCH_NVML_BASED_CUDA_CHECK": "1",  # Otherwise torchrun initialises the driver before it forks.
-            "HF_HUB_OFFLINE": "1",
-            "LITDATA_DISABLE_VERSION_CHECK": "1",
-            "RES_OPTIONS": "timeout:1 attempts:1",
             "GLOO_SOCKET_IFNAME": "lo",
         }
         return forks.Interpreter(str(python), tuple(variables.items()))

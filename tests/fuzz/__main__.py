@@ -7,6 +7,8 @@ import sys
 import tempfile
 from pathlib import Path
 
+import offline
+
 from fuzz.campaign import Campaign
 from fuzz.draw import draw
 from fuzz.features import Loop
@@ -50,4 +52,4 @@ def _seeds(text: str) -> list[int]:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(offline.run_main(main))

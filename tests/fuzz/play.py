@@ -112,7 +112,6 @@ class Play:
             "TORCHFT_LIGHTHOUSE": self._address,
             "TORCHFT_PLUS_JOB_ID": self._job,
             "TORCHFT_PLUS_EVENTS": str(self._folder / "events"),
-            "RES_OPTIONS": "timeout:1 attempts:1",
         }
         if self._loop.ranks > 1:
             group.store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)

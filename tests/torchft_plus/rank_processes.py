@@ -22,9 +22,6 @@ from torch._C._distributed_c10d import PrefixStore, TCPStore
 from torchft_plus.core.communicators.base import Communicator, CommunicatorSpec, Operation
 from torchft_plus.core.communicators.gloo import GlooBackend
 
-# torch's store looks up the names of addresses; a resolver that drops a query would cost 5 s each time.
-os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
-
 # A rank imports the test module of its scenario.
 _PRELOAD = (*forks.PLAIN, "torch.distributed.tensor", "hypothesis.strategies", "pytest")
 
