@@ -1,5 +1,7 @@
 """A loader's workers outlive a scheduler's signal, and nothing else about their signals changes."""
 
+import contextlib
+import functools
 import multiprocessing
 import os
 import signal
@@ -10,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from torch.utils.data import DataLoader
+from torch.utils.data._utils import worker as torchs_worker
 
 from torchft_plus.core.process import worker_signals
 
@@ -26,12 +29,29 @@ class Signalled:
         return program.wait()
 
 
-def await_no_pending_signal(process):
-    """The kernel would merge the rank's SIGTERM with one that the worker has not taken yet."""
-    end_s = time.monotonic() + 60
-    while f"ShdPnd:\t{0:016}" not in Path(f"/proc/{process.pid}/status").read_text():
-        assert time.monotonic() < end_s
-        time.sleep(0.01)
+@contextlib.contextmanager
+def pending_sigterm(worker):
+    """Stop the worker with another process's SIGTERM pending. The kernel merges one that is sent in the block with it."""
+    os.kill(worker.pid, signal.SIGSTOP)
+    try:
+        # A thread that has not stopped yet could still take the signal.
+        threads = Path(f"/proc/{worker.pid}/task")
+        end_s = time.monotonic() + 60
+        while not all("State:\tT" in thread.read_text() for thread in threads.glob("*/status")):
+            assert time.monotonic() < end_s
+            time.sleep(0.01)
+        subprocess.run(["sh", "-c", f"kill -TERM {worker.pid}"], check=True)
+        yield
+    finally:
+        os.kill(worker.pid, signal.SIGCONT)
+
+
+def status_of(process):
+    """Return the status with which the process ends, or None if it has to be killed."""
+    process.join(60)
+    status = process.exitcode
+    process.kill()
+    return status
 
 
 def test_only_its_rank_ends_a_worker():
@@ -39,10 +59,25 @@ def test_only_its_rank_ends_a_worker():
     batches = iter(DataLoader(Signalled(), None, num_workers=1, persistent_workers=True))
     assert list(batches) == [-signal.SIGTERM]
     (worker,) = batches._workers
-    await_no_pending_signal(worker)
     worker.terminate()
-    worker.join(60)
-    assert worker.exitcode == 0
+    assert status_of(worker) == 0
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True], ids=["torch's loop", "a library's loop"])
+def test_a_worker_ends_although_its_ranks_signal_is_merged_with_another(is_wrapped, monkeypatch):
+    worker_signals.leave_to_parent((signal.SIGTERM, signal.SIGUSR1))
+    if is_wrapped:
+        monkeypatch.setattr(torchs_worker, "_worker_loop", functools.partial(torchs_worker._worker_loop))
+    batches = iter(DataLoader(range(4), None, num_workers=2, persistent_workers=True))
+    assert list(batches) == [0, 1, 2, 3]
+    ended, spared = batches._workers
+    with pending_sigterm(ended), pending_sigterm(spared):
+        ended.terminate()
+    assert status_of(ended) == 0
+    spared.join(0.2)
+    assert spared.is_alive()
+    spared.terminate()
+    assert status_of(spared) == 0
 
 
 def signal_the_whole_job(method):
@@ -66,11 +101,12 @@ def signal_the_whole_job(method):
     assert list(batches) == list(range(1, 9))
     other = multiprocessing.get_context(method).Process(target=time.sleep, args=[100], daemon=True)
     other.start()
-    await_no_pending_signal(batches._workers[0])
-    for process, status in ((batches._workers[0], 0), (other, -signal.SIGTERM)):
-        process.terminate()
-        process.join(60)
-        assert process.exitcode == status
+    (worker,) = batches._workers
+    with pending_sigterm(worker):
+        worker.terminate()
+    assert status_of(worker) == 0
+    other.terminate()
+    assert status_of(other) == -signal.SIGTERM
 
 
 @pytest.mark.slow

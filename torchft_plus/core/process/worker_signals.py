@@ -4,11 +4,16 @@ torch raises an error in the rank as soon as one of them dies, which would cut i
 
 Such a process blocks the signals, and a thread ends it if one of them comes from its rank. A spawned process inherits the
 mask, so it is also safe while it imports its modules. A fork server inherits it too, because its workers exit when it dies.
+
+The kernel merges a signal with an equal one that is still pending, and keeps only the first sender. So ``terminate`` also
+sets a flag in shared memory before it signals, and the thread reads that flag after every signal.
 """
 
 from __future__ import annotations
 
+import ctypes
 import functools
+import mmap
 import multiprocessing
 import os
 import signal
@@ -17,14 +22,18 @@ import threading
 from collections.abc import Callable, Collection, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from multiprocessing import resource_tracker
+from multiprocessing import popen_fork, resource_tracker
 from multiprocessing.process import BaseProcess
-from typing import Any
+from typing import Any, TypeAlias
 
 from torch.utils.data._utils import signal_handling
 
 _PROTECTED = ("_worker_loop", "_AsyncCheckpointProcess._checkpointing_subprocess")
 """The functions that the workers of torch and torchdata run, and that of ``torch.distributed.checkpoint``'s process."""
+_Flag: TypeAlias = "mmap.mmap | ctypes.Array[ctypes.c_ubyte]"
+"""One byte that a rank shares with a child. It is 1 once the rank has terminated that child."""
+_FLAG = "_torchft_plus_terminated"
+"""The attribute that holds it: of the ``Popen`` in the rank, and of the ``Process`` in a forked child."""
 
 
 @dataclass(frozen=True)
@@ -42,7 +51,8 @@ class _CallInChild:
 def leave_to_parent(numbers: Collection[int]) -> None:
     """Make the workers that this process starts from now on obey these signals only if this process has sent them."""
     _protect_forked(numbers)
-    _protect_spawned(numbers)
+    _wrap_start(numbers)
+    _wrap_terminate()
 
 
 def _protect_forked(numbers: Collection[int]) -> None:
@@ -52,33 +62,57 @@ def _protect_forked(numbers: Collection[int]) -> None:
 
     def set_and_block() -> None:
         set_handlers()
-        _obey_only(os.getppid(), numbers)
+        terminated = getattr(multiprocessing.current_process(), _FLAG, None)
+        _obey_only(os.getppid(), numbers, terminated)
 
     signal_handling._set_worker_signal_handlers = set_and_block  # pyright: ignore[reportPrivateUsage]
 
 
-def _protect_spawned(numbers: Collection[int]) -> None:
+def _wrap_start(numbers: Collection[int]) -> None:
     start = BaseProcess.start
 
-    @functools.wraps(start)
-    def start_blocked(self: BaseProcess) -> None:
-        method = getattr(self, "_start_method", None) or multiprocessing.get_start_method()
-        target = getattr(self, "_target", None)
-        is_torchs = str(getattr(target, "__module__", "")).startswith(("torch.", "torchdata."))
-        if method != "fork" and is_torchs and getattr(target, "__qualname__", "") in _PROTECTED:
-            call = _CallInChild(_obey_only, (os.getpid(), numbers))
-        elif method == "forkserver":  # The script's other processes must not keep the server's mask.
-            call = _CallInChild(signal.pthread_sigmask, (signal.SIG_UNBLOCK, numbers))
-        else:
-            start(self)
-            return
-        vars(self)["_torchft_plus_signals"] = call
+    def start_blocked(process: BaseProcess, call: _CallInChild) -> None:
+        vars(process)["_torchft_plus_signals"] = call
         with _masked(signal.SIG_BLOCK, numbers):
             resource_tracker.ensure_running()  # Its start would unblock SIGTERM in the next block.
         with _masked(signal.SIG_BLOCK, numbers):
-            start(self)
+            start(process)
 
-    BaseProcess.start = start_blocked
+    @functools.wraps(start)
+    def start_protected(self: BaseProcess) -> None:
+        method = getattr(self, "_start_method", None) or multiprocessing.get_start_method()
+        target = getattr(self, "_target", None)
+        is_torchs = str(getattr(target, "__module__", "")).startswith(("torch.", "torchdata."))
+        terminated: _Flag | None = None
+        if method == "fork":  # Any fork may turn out to be a worker, because libraries wrap torch's function.
+            terminated = mmap.mmap(-1, 1)
+            vars(self)[_FLAG] = terminated
+            start(self)
+        elif is_torchs and getattr(target, "__qualname__", "") in _PROTECTED:
+            terminated = multiprocessing.RawArray(ctypes.c_ubyte, 1)
+            start_blocked(self, _CallInChild(_obey_only, (os.getpid(), numbers, terminated)))
+        elif method == "forkserver":  # The script's other processes must not keep the server's mask.
+            start_blocked(self, _CallInChild(signal.pthread_sigmask, (signal.SIG_UNBLOCK, numbers)))
+        else:
+            start(self)
+        if isinstance(popen := getattr(self, "_popen", None), popen_fork.Popen):
+            vars(popen)[_FLAG] = terminated
+
+    BaseProcess.start = start_protected
+
+
+def _wrap_terminate() -> None:
+    """All start methods use this class. At exit, ``multiprocessing`` calls it without ``Process.terminate``."""
+    terminate = popen_fork.Popen.terminate
+
+    @functools.wraps(terminate)
+    def flag_and_terminate(self: popen_fork.Popen) -> None:
+        terminated: _Flag | None = getattr(self, _FLAG, None)
+        if terminated is not None:
+            terminated[0] = 1
+        terminate(self)
+
+    popen_fork.Popen.terminate = flag_and_terminate
 
 
 @contextmanager
@@ -90,10 +124,11 @@ def _masked(how: int, numbers: Collection[int]) -> Generator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
-def _obey_only(rank_pid: int, numbers: Collection[int]) -> None:
+def _obey_only(rank_pid: int, numbers: Collection[int], terminated: _Flag | None) -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
     _unblock_in_subprocesses(numbers)
-    threading.Thread(target=_await_rank, args=[rank_pid, numbers], name="signals", daemon=True).start()
+    arguments = (rank_pid, numbers, terminated)
+    threading.Thread(target=_await_rank, args=arguments, name="signals", daemon=True).start()
 
 
 def _unblock_in_subprocesses(numbers: Collection[int]) -> None:
@@ -108,7 +143,8 @@ def _unblock_in_subprocesses(numbers: Collection[int]) -> None:
     subprocess.Popen.__init__ = start_unblocked
 
 
-def _await_rank(rank_pid: int, numbers: Collection[int]) -> None:
+def _await_rank(rank_pid: int, numbers: Collection[int], terminated: _Flag | None) -> None:
     while signal.sigwaitinfo(numbers).si_pid != rank_pid:
-        pass
+        if terminated is not None and terminated[0]:
+            break
     os._exit(0)  # This is what torch's own handler does when the loader shuts a worker down.

@@ -22,7 +22,8 @@ LASTING_PATCHES = (
     ),
     Entry(
         "The start of loader workers and of torch's checkpoint process is wrapped, so that they outlive a signal"
-        " to all processes. In a worker, `Popen` unblocks the signals again.",
+        " to all processes. `terminate` tells them that the signal is their rank's. In a worker, `Popen` unblocks the"
+        " signals again.",
         if_wrong="A signal to all processes can end the group before it has saved.",
         files="core/process/worker_signals.py",
         names=(
@@ -32,7 +33,8 @@ LASTING_PATCHES = (
                 "torch.distributed.checkpoint._async_process_executor:_AsyncCheckpointProcess",
                 has="_checkpointing_subprocess",
             ),
-            Names("multiprocessing.process:BaseProcess", has="start", uses="_target"),
+            Names("multiprocessing.process:BaseProcess", has="start", uses="_target _popen"),
+            Names("multiprocessing.popen_fork:Popen", has="terminate"),
             Names("multiprocessing.context:SpawnProcess", has="_start_method"),
             Names("subprocess:Popen", has="__init__"),
         ),
