@@ -10,7 +10,7 @@ import copy
 import functools
 import logging
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, cast
 
 _PACKAGE = "torchft_plus"
 
@@ -72,7 +72,7 @@ class _RenamedLogger(logging.Logger):
 
     def _name_for(self, handler: logging.Handler, record: logging.LogRecord) -> str:
         """Return the record's name, or the other one if the handler has a ``logging.Filter`` that selects only that."""
-        selectors = [one for one in handler.filters if type(one) is logging.Filter]
+        selectors = [cast(logging.Filter, one) for one in handler.filters if type(one) is logging.Filter]
         for name in (record.name, self._present.name, self._former.name):
             if all(selector.filter(_renamed(record, name)) for selector in selectors):
                 return name
@@ -96,7 +96,7 @@ def _passed_by(source: logging.Logger, record: logging.LogRecord) -> logging.Log
     if not source.isEnabledFor(record.levelno):
         return None
     own = _renamed(record, source.name)
-    answer: object = source.filter(own)
+    answer = cast(object, source.filter(own))
     if isinstance(answer, logging.LogRecord):  # From Python 3.12, a filter may replace the record.
         return answer
     return own if answer else None
