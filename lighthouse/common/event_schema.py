@@ -167,7 +167,13 @@ RANK_EVENTS: Mapping[str, Fields] = {
     "own_counter": {"text": str},
     "took_over": {"step": int, "previous": str, "complete": bool},
     "stacks": _STACKS,
-    "warning": {"text": str, "reservation": str | None, "code": str | None, "guess": bool | None},
+    "warning": {
+        "text": str,
+        "reservation": str | None,
+        "code": str | None,
+        "guess": bool | None,
+        "known": bool | None,
+    },
     "dropped": {"lines": int, "unseen": int},
     "end": {
         "step": int,
@@ -306,6 +312,7 @@ LAUNCHER_EVENTS: Mapping[str, Fields] = {
         "reservations": _LIST | None,
         "reservation_codes": _LIST | None,
         "guesses": _LIST | None,
+        "known": _LIST | None,
     },
     **_OF_ANY_LOG,
 }

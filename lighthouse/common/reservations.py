@@ -139,7 +139,7 @@ class Code(StrEnum):
 
     @property
     def certainty(self) -> Certainty:
-        """The most that a reservation with this code shows."""
+        """The certainty of a reservation with this code, unless it states its own."""
         if self is Code.UNKNOWN:
             return Certainty.UNKNOWN
         return Certainty.SUSPECTED if self in _SUSPECTED else Certainty.KNOWN
@@ -187,6 +187,7 @@ _SUSPECTED = {
     Code.LATE_WRITER,
     Code.INCOMPLETE_TAKEOVER,
 }
+"""Stored events rely on this set, so no code leaves it. A use that has seen the difference sets ``is_known``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,11 +198,18 @@ class Reservation:
     text: str
     is_guess: bool = False
     """This one is only suspected, although its code can also stand for a known difference."""
+    is_known: bool = False
+    """The run has seen this difference, although its code can also stand for a suspicion."""
 
     @property
     def certainty(self) -> Certainty:
         """Whether the difference is known or suspected."""
-        return Certainty.SUSPECTED if self.is_guess else self.code.certainty
+        if self.is_guess:
+            return Certainty.SUSPECTED
+        # This release cannot tell what another release's code is about.
+        if self.is_known and self.code is not Code.UNKNOWN:
+            return Certainty.KNOWN
+        return self.code.certainty
 
     def __str__(self) -> str:
         return self.text if self.code is Code.UNKNOWN else f"{self.text} [{self.code}]"
@@ -220,5 +228,9 @@ def warning_fields(text: str, reservation: Reservation | None = None) -> dict[st
     """Return the fields of a ``warning`` event. This is the only way for a process to raise a reservation."""
     if reservation is None:
         return {"text": text}
-    fields = {"text": text, "reservation": reservation.text, "code": reservation.code.value}
-    return fields | {"guess": True} if reservation.is_guess else fields
+    fields: dict[str, Any] = {"text": text, "reservation": reservation.text, "code": reservation.code.value}
+    if reservation.is_guess:
+        fields["guess"] = True
+    if reservation.is_known:
+        fields["known"] = True
+    return fields

@@ -55,8 +55,9 @@ def reservations_in(over: Event) -> list[Reservation]:
     # Releases up to 0.4.0 stored no codes, and did not tell the model from the time.
     codes = chain(map(Code.read, over.texts("reservation_codes")), repeat(Code.UNKNOWN))
     guesses = over.texts("guesses")
+    known = over.texts("known")
     return [
-        Reservation(code, text, str(place) in guesses)
+        Reservation(code, text, is_guess=str(place) in guesses, is_known=str(place) in known)
         for place, code, text in zip(count(), codes, over.texts("reservations"))
     ]
 
@@ -64,13 +65,15 @@ def reservations_in(over: Event) -> list[Reservation]:
 def recorded(record: RunRecord, is_over: bool) -> Iterator[Reservation]:
     """Yield the reservations that do not depend on how the run ends. Until it is over, omit what is only pending."""
     kinds = {incident.kind for incident in record.incidents.values()}
-    yield from (reservation for kind, reservation in _OF_INCIDENTS.items() if kind in kinds)
+    # A difference that a warning has shown replaces the suspicions with its code.
+    shown = {one.code for one in record.reservations if one.is_known}
+    yield from (one for kind, one in _OF_INCIDENTS.items() if kind in kinds and one.code not in shown)
     yield from record.saves.reservations(is_over)
     yield from _of_batches(record)
     if is_over:
         yield from record.output.reservations()
     yield from record.programs.reservations()
-    yield from record.reservations
+    yield from (one for one in record.reservations if one.is_known or one.code not in shown)
     if diverged := sorted({name for one in record.digests.divergences for name in one.condemned}):
         text = f"{', '.join(diverged)} diverged and contributed gradients before that was detected"
         yield Reservation(Code.DIVERGED, text)

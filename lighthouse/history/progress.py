@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import Enum
 
@@ -249,6 +251,14 @@ class RunProgress:
             replica.state = Activity.FROZEN
         elif event.text("action") == "resume":
             replica.state = Activity.JOINING
+
+
+def head_count(states: Iterable[str]) -> str:
+    """Return "2 of 3 groups training", given the state of each group. While all save or validate, it counts those."""
+    counts = Counter(states)
+    is_pause = counts[Activity.BUSY.value] and not counts[Activity.TRAINING.value]
+    state = Activity.BUSY.value if is_pause else Activity.TRAINING.value
+    return f"{counts[state]} of {counts.total()} groups {state}"
 
 
 def loss_of(event: Event) -> float | None:

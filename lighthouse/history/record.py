@@ -233,9 +233,13 @@ class RunRecord:
                 self.recent_stacks.append(event)
                 self.hangs.extend([finding_of(event)] * (event.text("cause") != REQUESTED))
             case "warning" if event.text("reservation") and len(self.reservations) < KEPT:
-                code = Code.read(event.text("code"))
-                is_guess = bool(event.fields.get("guess"))
-                self.reservations[Reservation(code, event.text("reservation"), is_guess)] = None
+                reservation = Reservation(
+                    Code.read(event.text("code")),
+                    event.text("reservation"),
+                    is_guess=bool(event.fields.get("guess")),
+                    is_known=bool(event.fields.get("known")),
+                )
+                self.reservations[reservation] = None
             case "spike":
                 self._spike(event)
             case _:

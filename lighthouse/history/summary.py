@@ -10,6 +10,7 @@ from typing import Any
 from lighthouse.common import exit_status
 from lighthouse.common.reservations import Code, Concern, Reservation
 from lighthouse.history.digests import DigestVerdict, Divergence
+from lighthouse.history.event import Event
 from lighthouse.history.model_reservations import recorded
 from lighthouse.history.progress import loss_of
 from lighthouse.history.record import Incident, RunRecord
@@ -220,32 +221,32 @@ def _of_the_end(summary: Summary, record: RunRecord) -> Iterator[Reservation]:
         yield Reservation(Code.STEPS_RECOMPUTED, "steps were computed again after a total loss")
     for name, seconds in summary.stragglers.items():
         yield Reservation(Code.SLOW_GROUP, f"{name} kept the others waiting for {seconds:.1f} s")
-    is_whole = _last_batch_was_whole(record)
     if summary.finished and summary.steps and record.last_commit is None and not record.unseen_events:
         yield Reservation(Code.NO_STEP_TAKEN, "it took no step, since it resumed from its last one")
-    elif (absent := record.absences.absent) and not record.output.is_seed:
-        code = Code.GROUP_ABSENT if is_whole else Code.ENDED_SHORT
+    # Without a commit there is no last step that a group could have missed, as when DiLoCo is stopped in its first window.
+    last = record.last_commit
+    if last is not None and (absent := record.absences.absent) and not record.output.is_seed:
+        code = Code.GROUP_ABSENT if _had_whole_batch(last, record) else Code.ENDED_SHORT
         yield Reservation(code, f"it ended without {', '.join(absent)}")
     for reason in sorted(set(record.kept_out.values())):
         if kept_out := sorted(
             name for name in _names(summary.abandoned) if record.kept_out.get(name) == reason
         ):
             yield Reservation(Code.GROUP_KEPT_OUT, f"{', '.join(kept_out)} stayed out, because {reason}")
-    if joiners := record.absences.not_yet_counted:
-        code = Code.GROUP_JOINING if is_whole else Code.ENDED_SHORT
+    if last is not None and (joiners := record.absences.not_yet_counted):
+        code = Code.GROUP_JOINING if _had_whole_batch(last, record) else Code.ENDED_SHORT
         yield Reservation(code, f"{', '.join(joiners)} had not contributed since joining")
     if summary.stalls:
         yield Reservation(Code.STALL, f"healthy groups stalled for up to {summary.stalls[0].seconds:.1f} s")
     if len(record.groups) > 1 and not (summary.digests.compared or summary.digests.checked_commits):
-        yield Reservation(Code.REPLICAS_NOT_COMPARED, "the replicas were not compared")
+        # By default the groups compare a slice at a time, and log only a cycle that has covered the whole state.
+        yield Reservation(Code.REPLICAS_NOT_COMPARED, "no complete comparison of the replicas was logged")
     for text in summary.missed_faults:
         yield Reservation(Code.FAULT_NOT_INJECTED, text)
 
 
-def _last_batch_was_whole(record: RunRecord) -> bool:
-    """Return whether the batch is constant, or every group has contributed to the last step."""
-    if (commit := record.last_commit) is None:
-        return not record.step
+def _had_whole_batch(commit: Event, record: RunRecord) -> bool:
+    """Return whether the batch is constant, or every group has contributed to this commit."""
     groups = record.groups.union(record.absences.absent)
     return commit.integer("micro_batches") > 0 or commit.integer("contributors") >= len(groups)
 

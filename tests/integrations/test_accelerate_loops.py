@@ -197,6 +197,24 @@ def test_a_writer_that_has_missed_steps_overwrites_no_other_step(start, asked, f
             steps[name] = json.load(file)["step"]
     assert written.name == folder and steps == {asked: 1} | {folder: 41}
     assert len(events("own_counter")) == (asked != folder)
+    assert known_codes() == ["own_counter"] * (asked != folder and not folder.endswith("-step-41"))
+
+
+def known_codes():
+    return [warning["code"] for warning in events("warning") if warning.get("known")]
+
+
+@pytest.mark.parametrize(
+    ("logged", "codes"), [((1, 1, 1), []), ((1, 2, 3), ["own_counter"])], ids=["epoch", "counter"]
+)
+def test_a_wrong_counter_is_known_once_the_script_has_logged_at_it_twice(start, logged, codes):
+    accelerator = start()
+    model, optimizer, loader = prepare(accelerator)
+    accelerator._job.manager.restore_commit(Head(40))
+    for step, batch in zip(logged, loader, strict=False):
+        train_on(accelerator, model, optimizer, batch)
+        accelerator.log({"loss": 0.0}, step=step)
+    assert len(events("own_counter")) == 1 and known_codes() == codes
 
 
 def warm_up(accelerator, model):

@@ -1,5 +1,7 @@
 """One group that computes for three virtual ranks trains and logs what Lightning's DDP does with three ranks."""
 
+import json
+
 import lightning_recipes as recipes
 import pytest
 import torch
@@ -9,8 +11,10 @@ from torch.utils.data import DataLoader
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, SettingsError
+from torchft_plus.core.manager.job.member import JobMember
 from torchft_plus.core.manager.training.outcome import UnsupportedLoopError
 from torchft_plus.integrations.lightning import FaultTolerantStrategy
+from torchft_plus.scripting.integrations.common.public_sizes import PublicSizes
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("lightning_data")]
 IN_CI = ["weighted", "stream", "teacher", "one_cycle", "wrapped_stream", "wrapped_stream_that_advances"]
@@ -119,15 +123,34 @@ def test_an_unsplit_loader_has_a_reservation_because_it_may_have_been_split_befo
     assert as_patched == ["same_data"]
 
 
-def test_a_checkpoint_of_a_run_that_has_split_such_a_loader_keeps_the_split(train, tmp_path, request):
+def test_a_checkpoint_of_a_run_that_has_split_such_a_loader_keeps_the_split(
+    train, tmp_path, request, monkeypatch
+):
     options = {"use_distributed_sampler": False, "max_epochs": 2}
     whole = train("shuffled", **options)
     train("shuffled", **options, **saving_at(2, tmp_path))
-    codes = request.getfixturevalue("as_patched")
+    request.getfixturevalue("as_patched")
+    raised = []
+    monkeypatch.setattr(JobMember, "warn", lambda _, text, found=None: found and raised.append(found))
     assert_same_weights(
         train("shuffled", checkpoint=tmp_path / "saved.ckpt", **options), recipes.result_of(whole)
     )
-    assert codes == ["other_order"]
+    [reservation] = raised
+    assert (reservation.code, reservation.certainty) == ("other_order", "known")
+    # The 53 samples are 14 batches, or 5 for each of three ranks, and a step has two.
+    assert reservation.text.endswith("takes 3 steps instead of the stock job's 7")
+
+
+def test_a_size_that_a_checkpoint_contradicts_is_known_to_be_wrong():
+    sizes = PublicSizes()
+    sizes.is_enabled = True
+    sizes._groups = 2
+    raised = []
+    rate = 0.1 * sizes.size(1)
+    sizes.training_begins(3, lambda _, found: raised.append(found))
+    [reservation] = raised
+    assert (rate, reservation.code, reservation.certainty) == (0.2, "other_world_size", "known")
+    assert reservation.text.endswith("of 2 groups instead of 3")
 
 
 def ranks_seen(train, monkeypatch, look, **options):
@@ -259,6 +282,27 @@ class Manual(recipes.Module):
 
     def training_step(self, batch):
         self.net(batch[0]).sum().backward()
+
+
+class TwoBackwards(Manual):
+    def training_step(self, batch):
+        for _ in range(2):
+            self.optimizers().zero_grad()
+            self.manual_backward(self.net(batch[0]).mean())
+            self.optimizers().step()
+
+    def on_train_batch_end(self, *_):
+        pass
+
+
+def test_manual_optimization_announces_no_steps_since_a_batch_may_have_several(train, monkeypatch, tmp_path):
+    monkeypatch.setenv("TORCHFT_PLUS_EVENTS", str(tmp_path))
+    monkeypatch.setitem(recipes.RECIPES, "manual", (TwoBackwards, recipes.shuffled, {}))
+    options = {"gradient_clip_val": None, "accumulate_grad_batches": 1}
+    trainer = train("manual", groups=1, max_epochs=1, limit_train_batches=4, **options)
+    events = [json.loads(line) for line in (tmp_path / "replica_0.0.jsonl").read_text().splitlines()]
+    assert max(one["step"] for one in events if one["kind"] == "commit") > trainer.estimated_stepping_batches
+    assert [one["steps"] for one in events if one["kind"] == "schedule"] == [None]
 
 
 @pytest.mark.parametrize(

@@ -26,6 +26,8 @@ AB = ["a", "b"]
 CATALOGUE = {code.value: code.concerns.value for code in Code}
 DOUBT = warning_fields("the details", Reservation(Code.SAME_DATA, "a doubt"))
 FINISHED = End(True, "")
+MAY_BE_GUESSED = ["same_data", "loss_uses_collective", "update_left_traces"]
+MAY_BE_SEEN = ["other_order", "data_not_repeatable", "other_world_size", "own_counter"]
 
 
 def run_with(*more):
@@ -57,9 +59,49 @@ def test_the_manual_gives_each_code_a_meaning_and_a_remedy_under_its_concern():
 
 
 def test_the_manual_says_of_each_code_about_the_model_whether_it_is_known():
-    manual = (ROOT / "docs/reservations.md").read_text().replace("| either |", "| known |")
-    listed = dict(re.findall(r"(?m)^\| `(\w+)` \| (known|suspected) \|", manual))
-    assert listed == {code.value: code.certainty for code in Code if code.concerns == "model"}
+    manual = (ROOT / "docs/reservations.md").read_text()
+    listed = dict(re.findall(r"(?m)^\| `(\w+)` \| (known|suspected|either) \|", manual))
+    of_codes = {code.value: code.certainty for code in Code if code.concerns == "model"}
+    assert listed == of_codes | dict.fromkeys(MAY_BE_GUESSED + MAY_BE_SEEN, "either") | {
+        "proof_other_data": "known"
+    }
+
+
+def test_a_stored_warning_that_states_no_certainty_keeps_the_one_of_its_release():
+    for codes, certainty in ((MAY_BE_GUESSED, "known"), ([*MAY_BE_SEEN, "proof_other_data"], "suspected")):
+        history = run_with(
+            *(event("a", 30, "warning", text="", reservation="x", code=code) for code in codes)
+        )
+        assert [one.certainty for one in known_so_far(history.record)] == [certainty] * len(codes)
+
+
+@pytest.mark.parametrize(("code", "certainty"), [("other_order", "known"), ("of_a_later_release", "unknown")])
+def test_a_difference_that_was_seen_is_known_although_its_code_may_be_a_suspicion(code, certainty):
+    fields = warning_fields("", Reservation(Code.OTHER_ORDER, "x", is_known=True)) | {"code": code}
+    history = run_with(event("a", 30, "warning", **fields))
+    assert history.summary(FINISHED).as_json()["coded_reservations"][0]["certainty"] == certainty
+    history.add(
+        event(
+            "launcher",
+            31,
+            "over",
+            reservations=["y", "x"],
+            reservation_codes=["late_writer", code],
+            known=[1],
+        )
+    )
+    assert [one["certainty"] for one in report_of(history)["coded_reservations"]] == ["suspected", certainty]
+
+
+@pytest.mark.parametrize("kind", ["own_counter", "warning"])
+def test_a_difference_that_was_seen_replaces_the_suspicion_of_it(kind):
+    history = run_with(
+        event("a", 30, kind, **warning_fields("", Reservation(Code.OWN_COUNTER, "it may count")))
+    )
+    assert [one.certainty for one in known_so_far(history.record)] == ["suspected"]
+    seen = Reservation(Code.OWN_COUNTER, "it has counted", is_known=True)
+    history.add(event("a", 31, "warning", **warning_fields("", seen)))
+    assert known_so_far(history.record) == [seen]
 
 
 def test_every_code_is_raised_and_no_event_gets_a_reservation_without_one():
@@ -130,6 +172,19 @@ def test_a_run_that_goes_on_or_has_failed_shows_its_reservations_too():
 def test_an_absent_group_costs_only_time_if_its_batch_was_computed(micro_batches, code):
     summary = run_with(*step(["a"], 11, 30, micro_batches=micro_batches)).summary(FINISHED)
     assert [one.code for one in summary.coded_reservations] == [code, "stall"]
+
+
+@pytest.mark.parametrize("sync", [0, 3], ids=["fresh", "resumed"])
+def test_a_diloco_run_that_is_stopped_in_its_first_window_has_no_reservation(sync):
+    history = history_of(
+        [event("launcher", 0, "run", groups=AB, steps_per_commit=8)],
+        [event("launcher", 0, "spawn", replica_id=name, life=1) for name in AB],
+        [event(name, 1, "quorum", quorum_id=1, base_step=sync, in_sync=True, members=AB) for name in AB],
+        [event("launcher", 2, "stopping", replica_id=name) for name in AB],
+        [event(name, 3, "end", step=sync, done=False) for name in AB],
+    )
+    summary = history.summary(End(False, "stopped by SIGTERM"))
+    assert (summary.steps, summary.coded_reservations) == (sync, [])
 
 
 @pytest.mark.parametrize("stored", [{}, {"code": "of_a_later_release"}])

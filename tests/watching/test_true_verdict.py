@@ -290,6 +290,12 @@ def test_a_group_without_a_manager_is_reported_once_within_a_minute():
     assert "without_manager" in warning and "with_manager" not in warning and not watch.warning(999)
 
 
+def test_the_stock_job_of_a_rehearsal_is_not_asked_for_a_manager():
+    watch = StartWatch(is_stock_job=True)
+    watch.feed(event("launcher", 0, "spawn", replica_id="a", life=1), 0)
+    assert not watch.warning(999)
+
+
 def test_a_patched_tool_may_take_minutes_to_create_its_trainer():
     watch = StartWatch(patch_trainers=True)
     watch.feed(event("launcher", 0, "spawn", replica_id="a", life=1), 0)

@@ -30,9 +30,11 @@ function drawVerdict(report) {
 
 function drawGlance(report) {
   const training = report.groups.filter((group) => group.state === "training").length;
+  const busy = report.groups.filter((group) => group.state === "busy").length;
+  const [label, active] = busy && !training ? ["Groups busy", busy] : ["Groups training", training];
   const figures = {
     "Steps committed": count(report.training_steps) + (report.training_steps_wanted ? ` / ${count(report.training_steps_wanted)}` : ""),
-    "Groups training": report.state === "running" ? `${count(training)} / ${count(report.groups.length)}` : "–",
+    [label]: report.state === "running" ? `${count(active)} / ${count(report.groups.length)}` : "–",
     "Steps per second": number(report.training_steps_per_s),
     "Tokens per second": number(report.tokens_per_s),
     "Goodput now": report.state === "running" ? percent(report.goodput_now) : "–",

@@ -410,8 +410,28 @@ def test_an_absence_changes_no_batch(kind, absence):
 @pytest.mark.parametrize("kind", [Unseeded, SamplerOfRank, SeedOfRank, PrivateAugmentation])
 def test_a_copy_that_differs_is_a_reservation_that_names_the_data(kind, absence):
     name = type(kind().build(0, RANKS).dataset).__name__
-    [(code, text)] = ours(kind, absence)[1]
-    assert code == "data_not_repeatable" and f"({name})" in text
+    effects = ["did not repeat its batches after a failure"]
+    if kind is SeedOfRank:  # Its change is noticed before a batch is compared.
+        effects.append("may have given other batches than without a failure")
+    expected = {("data_not_repeatable", f"the training data ({name}) {effect}") for effect in effects}
+    assert ours(kind, absence)[1] == expected
+
+
+@pytest.mark.parametrize("has_contributed", [False, True])
+@pytest.mark.parametrize("was_compared", [False, True])
+def test_only_a_batch_that_was_read_again_makes_the_difference_known(was_compared, has_contributed):
+    emit = mock.Mock()
+    reservations = DataReservations(emit, [])
+    if has_contributed:
+        reservations.contributed()
+    if was_compared:
+        reservations.differs(1)
+    reservations.cannot_follow("length")
+    reservations.generators_are_unknown(1)
+    reservations.is_shared()
+    reservations.contributed()
+    [warning] = [call.kwargs for call in emit.call_args_list]
+    assert (warning["code"], warning.get("known", False)) == ("data_not_repeatable", was_compared)
 
 
 @pytest.mark.parametrize("absence", [NEVER, range(45, 58)], ids=str)

@@ -117,6 +117,7 @@ def test_noise_that_hides_the_answer_is_a_reservation(noise, code, tmp_path):
     _, _, ended = play(Script(**{noise: 3.0}), Script(**{noise: 3.0}))
     [warning] = events(tmp_path, "warning")
     assert ended is None and warning["code"] == code
+    assert warning.get("known", False) == (code == "proof_other_data")
 
 
 def test_a_value_that_each_forward_advances_is_not_taken_for_noise(tmp_path):

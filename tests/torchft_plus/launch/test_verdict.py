@@ -22,6 +22,11 @@ def test_a_healed_kill_keeps_all_promises_if_replicas_were_compared() -> None:
     assert "[replicas_not_compared]" in summary_lines(judge(KILLED))[-1]
 
 
+def test_a_run_that_may_have_compared_some_slices_is_not_said_to_have_compared_nothing() -> None:
+    """By default, only a complete cycle of slices is logged."""
+    assert judge(KILLED).reservations == ["no complete comparison of the replicas was logged"]
+
+
 @pytest.mark.parametrize(
     ("saves", "line"),
     [

@@ -11,10 +11,12 @@ from rich.console import Console
 
 from lighthouse.history.event import Event
 from lighthouse.history.progress import Activity, ReplicaProgress
+from lighthouse.history.report import report_of
 from lighthouse.history.run import RunHistory
 from lighthouse.history.summary import End
 from torchft_plus.core.launch.display.view import View, message_of
 from torchft_plus.core.launch.supervisor import RunResult
+from torchft_plus.tools.commands.watching import _glance
 from torchft_plus.tools.runs.run import _conclude
 
 
@@ -235,6 +237,22 @@ def test_a_pause_lowers_the_speed_unless_it_follows_the_last_step(steps: int, sp
 
 def test_the_weights_of_another_loop_are_not_shown_as_tokens() -> None:
     assert shown(*commits("ab", "tokens")) == ["step 3, 2 of 2 groups training"]
+
+
+def test_a_plan_that_the_run_has_exceeded_is_not_shown() -> None:
+    for planned, place in ((3, "step 3/3"), (2, "step 3")):
+        schedule = event("a", "schedule", steps=planned, batches=2)
+        assert shown(schedule, *commits("ab", "tokens"))[-1] == f"{place}, 2 of 2 groups training"
+
+
+@pytest.mark.parametrize(("saving", "words"), [("ab", "2 of 2 groups busy"), ("a", "1 of 2 groups training")])
+def test_groups_that_all_save_are_counted_as_busy(saving: str, words: str) -> None:
+    events = [*commits("ab", "tokens"), *(event(name, "busy", step=3, activity="saving") for name in saving)]
+    assert shown(*events) == [f"step 3, {words}; {', '.join(saving)}: busy"]
+    history = RunHistory()
+    for one in events:
+        history.add(one)
+    assert f"; {words}; " in _glance(report_of(history))
 
 
 def test_the_step_goes_back_after_a_total_loss() -> None:

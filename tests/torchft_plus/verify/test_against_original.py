@@ -45,6 +45,8 @@ def test_a_rehearsal_names_the_first_step_that_differs(tmp_path):
         status == 7 and "Not stock: step 10 is the first that differs: the batches hold other data" in report
     )
     assert stored_result() == "different"
+    log = next(tmp_path.glob("outputs/*/stock/console.log")).read_text()
+    assert log.endswith("The stock job has ended.\n") and "Manager" not in log
 
 
 @LONG

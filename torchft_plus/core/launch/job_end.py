@@ -42,6 +42,7 @@ class JobEnd:
         steps: the committed step at which the run ends, if the run file says so.
         limit_s: ``launch.finish_timeout_s``.
         is_patched: ``launch.patch_trainers``.
+        is_stock_job: the program has no Manager, so only its exit status says how it has ended.
     """
 
     def __init__(
@@ -51,12 +52,14 @@ class JobEnd:
         steps: int | None,
         limit_s: float,
         is_patched: bool = False,
+        is_stock_job: bool = False,
     ) -> None:
         self._history = history
         self._groups = groups
         self._steps = steps
         self._limit_s = limit_s
         self._is_patched = is_patched
+        self._is_stock_job = is_stock_job
         self._stages: dict[str, Stage] = {}
         """The stage of each incarnation that was not training at the last ``poll``, by its id."""
         self._last_writer = ""
@@ -158,7 +161,7 @@ class JobEnd:
     def judge(self, end: End) -> End:
         """Return how the job has ended, given how its processes have according to the restart policy."""
         progress = self._history.progress
-        if not end.finished:
+        if self._is_stock_job or not end.finished:
             return end
         if (output := self._history.record.output).is_seed:
             return replace(end, lost_output="" if output.is_saved else "the seed checkpoint was not written")

@@ -130,6 +130,7 @@ class Supervisor:
         security: The run's credentials, which ``environment`` also contains.
         backlog: What an earlier launcher left for this run, if there was one.
         chaos: The faults to inject. Defaults to those of the run file.
+        is_stock_job: The program is not meant to create a Manager.
 
     Raises:
         ConfigError: The run file's hosts cannot be obtained.
@@ -144,9 +145,11 @@ class Supervisor:
         security: Security,
         backlog: Backlog,
         chaos: Schedule | None = None,
+        is_stock_job: bool = False,
     ) -> None:
         history = self._history = backlog.history
         self._run = run
+        self._is_stock_job = is_stock_job
         self._observer = observer
         self._backlog = backlog
         self._signals = StopSignals()
@@ -205,10 +208,11 @@ class Supervisor:
             run.commits,
             run.launch.restarts.finish_timeout_s,
             run.launch.patch_trainers,
+            self._is_stock_job,
         )
         self._hosts = HostPool(state, self._decide)
         self._exits = ExitWatch(state, self._job_end, self._updater, self._decide)
-        self._start_watch = StartWatch(run.launch.patch_trainers)
+        self._start_watch = StartWatch(run.launch.patch_trainers, self._is_stock_job)
         self._stacks = StackCollector(state.fleet, state.incarnations, history.progress, state.log, run)
         self._watchdog = Watchdog(
             run,
@@ -219,6 +223,7 @@ class Supervisor:
             self._probe,
             self._job_end,
             self._on_standstill,
+            self._is_stock_job,
         )
         self._scaler = Scaler(state, self._decide, follows_plan=plan is not None)
         self._faults = FaultInjector(state, plan, self._keeper, self._observer.say)
@@ -309,6 +314,7 @@ class Supervisor:
             reservations=summary.reservations,
             reservation_codes=[one.code.value for one in summary.coded_reservations],
             guesses=[place for place, one in enumerate(summary.coded_reservations) if one.is_guess],
+            known=[place for place, one in enumerate(summary.coded_reservations) if one.is_known],
         )
         self._poll(self._clock.now_s())  # This passes the event on to the display and the Lighthouse.
         return summary

@@ -21,6 +21,7 @@ from lighthouse.common.reservations import Concern
 from lighthouse.common.security import Security
 from lighthouse.history.comparison import with_baseline
 from lighthouse.history.model_reservations import labels_of
+from lighthouse.history.progress import head_count
 from lighthouse.history.report import SCHEMA, report_of, with_training_steps
 from lighthouse.history.units import duration, number, percent
 from lighthouse.page.document import document
@@ -144,11 +145,10 @@ def _top(options: argparse.Namespace) -> int:
 
 
 def _glance(report: Report) -> str:
-    training = sum(group["state"] == "training" for group in report["groups"])
     parts = [
         f"{report['state']}, step {report['training_steps']}"
         + (f" of {report['training_steps_wanted']}" if report["steps_wanted"] else ""),
-        f"{training} of {len(report['groups'])} groups training" if report["state"] == "running" else "",
+        head_count(group["state"] for group in report["groups"]) if report["state"] == "running" else "",
         f"{number(report['tokens_per_s'])} tokens/s"
         if report["tokens"]
         else f"{number(report['training_steps_per_s'])} steps/s",

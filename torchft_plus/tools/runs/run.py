@@ -181,11 +181,17 @@ def load_for_launch(path: Path, arguments: Sequence[str]) -> RunFile:
 
 
 def supervise(
-    run_file: RunFile, environment: Mapping[str, str], console: Console, chaos: Schedule | None = None
+    run_file: RunFile,
+    environment: Mapping[str, str],
+    console: Console,
+    chaos: Schedule | None = None,
+    *,
+    is_stock_job: bool = False,
 ) -> Summary | None:
     """Run a run file to its end and display it. Return the summary, or None if the Lighthouse did not start.
 
-    ``chaos`` replaces the file's faults, and leaves the verdict to the caller.
+    ``chaos`` replaces the file's faults, and leaves the verdict to the caller. With ``is_stock_job`` the program is not
+    meant to create a Manager, so nothing is said about its steps.
 
     Raises:
         ConfigError: The run file or the machine is unfit. Nothing was started.
@@ -214,7 +220,7 @@ def supervise(
         environment = without_security(environment) | security.environment() | limit
         if bind := run_file.launch.http_bind:
             view.page = LauncherPage(bind, run_file.fault_tolerance.job_id, security)
-        supervisor = Supervisor(run_file, folder, environment, view, security, backlog, chaos)
+        supervisor = Supervisor(run_file, folder, environment, view, security, backlog, chaos, is_stock_job)
     except ConfigError:
         if view.page is not None:
             view.page.close()
@@ -228,7 +234,8 @@ def supervise(
     )
     if run_file.launch.patch_trainers:
         text = "every transformers.Trainer and Lightning Trainer of the command is made fault tolerant"
-        console.print(Text(text), soft_wrap=True)
+        if not is_stock_job:
+            console.print(Text(text), soft_wrap=True)
         view.echo(folder, run_file.launch.is_local)
     if run_file.launch.runs_titan:
         view.name_titan_log(folder, run_file.launch.is_local)
@@ -243,7 +250,7 @@ def supervise(
 
         for line in clean_up(run_file, folders, has_succeeded=outcome.summary.exit_code == ExitCode.GOOD):
             console.print(Text(line), soft_wrap=True)
-    _conclude(folder, outcome, console, view, with_verdict=chaos is None)
+    _conclude(folder, outcome, console, view, with_verdict=chaos is None, is_stock_job=is_stock_job)
     return outcome.summary
 
 
@@ -255,7 +262,14 @@ def _log_file_bytes(run_file: RunFile) -> int:
     )
 
 
-def _conclude(folder: Path, outcome: RunResult, console: Console, view: View, with_verdict: bool) -> None:
+def _conclude(
+    folder: Path,
+    outcome: RunResult,
+    console: Console,
+    view: View,
+    with_verdict: bool,
+    is_stock_job: bool = False,
+) -> None:
     summary = outcome.summary
     try:
         if not outcome.is_handed_over:  # Readers take this file for the end of the run.
@@ -274,6 +288,10 @@ def _conclude(folder: Path, outcome: RunResult, console: Console, view: View, wi
         for line in lines:
             console.print(Text(f"  {line}"), soft_wrap=True)
     console.print()
+    if is_stock_job:
+        outcome_text = "has ended." if summary.finished else f"has not finished: {summary.reason}"
+        console.print(Text(f"The stock job {outcome_text}"), soft_wrap=True)
+        return
     headline, *rest = summary_lines(summary, with_verdict=with_verdict)
     for line in rest if is_explained else [headline, *rest]:
         console.print(Text(line), soft_wrap=True)

@@ -18,9 +18,15 @@ class DataReservations:
         self.name = f"the training data ({type(data).__name__})"
         self.is_repeatable = True
         """False once it is known that healthy groups can read different batches at one position."""
+        self._may_differ = Reservation(
+            Code.DATA_NOT_REPEATABLE, f"{self.name} may have given other batches than without a failure"
+        )
+        self._differs = Reservation(
+            Code.DATA_NOT_REPEATABLE, f"{self.name} did not repeat its batches after a failure", is_known=True
+        )
         self._reported: set[Reservation] = set()
         self._has_contributed = False
-        self._withheld = ""
+        self._withheld: tuple[str, Reservation] | None = None
         """A doubt of a process that has not contributed. It may have other files, and then its proof keeps it out."""
 
     @property
@@ -32,27 +38,38 @@ class DataReservations:
         """Call when a gradient of this process has counted."""
         self._has_contributed = True
         if self._withheld:
-            self._after_failure(self._withheld)
+            self._after_failure(*self._withheld)
 
     def differs(self, virtual_rank: int) -> None:
-        """A batch is not the one that its rank has read, or would have."""
+        """A batch that was read again is not what it was."""
         self._after_failure(
             f"{self.name} does not repeat the batches of virtual rank {virtual_rank}. Its dataset, sampler or collator has a "
             "random generator or another state of its own, or has no seed, or the script has changed it. If it "
-            "iterates over a set of strings, set PYTHONHASHSEED"
+            "iterates over a set of strings, set PYTHONHASHSEED",
+            self._differs,
+        )
+
+    def generators_are_unknown(self, virtual_rank: int) -> None:
+        """The global generators with which a rank would have begun its epoch cannot be worked out."""
+        self._after_failure(
+            f"{self.name} draws from a global generator that the script has also changed between two epochs, so the "
+            f"batches of virtual rank {virtual_rank} may not be repeated. Seed that generator at the start of each epoch",
+            self._may_differ,
         )
 
     def cannot_follow(self, attribute: str) -> None:
         """The script has made a change whose effect on another rank is unknown."""
         self._after_failure(
             f"the script has changed {attribute} of {self.name}, and the value of an absent rank is unknown. Make the "
-            "change in a method whose name begins with set_, and derive the rank's values there"
+            "change in a method whose name begins with set_, and derive the rank's values there",
+            self._may_differ,
         )
 
     def is_shared(self) -> None:
         """Two ranks read one stream object."""
         self._after_failure(
-            f"two virtual ranks read one object as {self.name}. Create the stream where its loader is built"
+            f"two virtual ranks read one object as {self.name}. Create the stream where its loader is built",
+            self._may_differ,
         )
 
     def copy_was_changed(self) -> None:
@@ -94,18 +111,15 @@ class DataReservations:
             Reservation(Code.GROUPS_DATA_DIFFERS, f"the groups read different batches from {self.name}"),
         )
 
-    def _after_failure(self, text: str) -> None:
+    def _after_failure(self, text: str, reservation: Reservation) -> None:
         if not self._has_contributed:
-            self._withheld = text
+            if self._withheld is None or reservation.is_known:
+                self._withheld = (text, reservation)
             return
-        self._withheld = ""
+        self._withheld = None
         self.is_repeatable = False
-        self._report(
-            text,
-            Reservation(
-                Code.DATA_NOT_REPEATABLE, f"{self.name} may have given other batches than without a failure"
-            ),
-        )
+        if self._differs not in self._reported:  # After that, a suspicion adds nothing.
+            self._report(text, reservation)
 
     def _report(self, text: str, reservation: Reservation) -> None:
         if reservation not in self._reported:

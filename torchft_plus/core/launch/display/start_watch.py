@@ -15,9 +15,15 @@ UNPATCHED = (
 
 
 class StartWatch:
-    """Warns once about groups that have never created a Manager. It stops none, because they may be loading a model."""
+    """Warns once about groups that have never created a Manager. It stops none, because they may be loading a model.
 
-    def __init__(self, patch_trainers: bool = False) -> None:
+    Args:
+        patch_trainers: ``launch.patch_trainers``.
+        is_stock_job: the program is not meant to create a Manager.
+    """
+
+    def __init__(self, patch_trainers: bool = False, is_stock_job: bool = False) -> None:
+        self._is_stock_job = is_stock_job
         self._advice = UNPATCHED if patch_trainers else "create a torchft_plus.Manager (docs/pytorch.md)"
         self._patience_s = _REMIND_EVERY_S if patch_trainers else PATIENCE_S
         """A tool creates its trainer only after it has loaded the model and the data."""
@@ -28,6 +34,8 @@ class StartWatch:
 
     def feed(self, event: Event, now_s: float) -> None:
         """Receive an event from any log."""
+        if self._is_stock_job:
+            return
         name = event.subject
         if event.kind == "spawn" and event.integer("life") == 1 and name not in self._settled:
             self._spawned_s.setdefault(name, now_s)

@@ -19,7 +19,7 @@ from lighthouse.core.ids import quorum_number
 from lighthouse.history.event import Event
 from lighthouse.history.model_reservations import Announcer, known_so_far, labels_of
 from lighthouse.history.programs import Programs
-from lighthouse.history.progress import CONNECTED, Activity, ReplicaProgress, RunProgress
+from lighthouse.history.progress import CONNECTED, Activity, ReplicaProgress, RunProgress, head_count
 from lighthouse.history.run import RunHistory
 from lighthouse.history.slowdown import Slowdown
 from lighthouse.history.stack_text import REQUESTED, stacks_message
@@ -311,10 +311,13 @@ class View:
             steps = self._unit.steps(history.steps_wanted)
         # Only the record's step goes back.
         step = history.record.step if history.record.total_losses else progress.step
-        parts = [f"step {self._unit.steps(step)}" + (f"/{steps}" if steps else "")]
+        done = self._unit.steps(step)
+        # A trainer's plan is an estimate, which Lightning's min_steps or a callback can exceed.
+        parts = [f"step {done}/{steps}" if steps and done <= steps else f"step {done}"]
         if losses := [group.loss for group in training if group.loss is not None]:
             parts.append(f"loss {sum(losses) / len(losses):.4f}")
-        parts.append(f"{len(training)} of {len(progress.included)} groups training")
+        states = (self._difference(group, progress) for group in progress.included.values())
+        parts.append(head_count(state or Activity.TRAINING.value for state in states))
         others: dict[tuple[Activity, str], list[str]] = {}
         for replica in progress.included.values():
             if state := self._difference(replica, progress):

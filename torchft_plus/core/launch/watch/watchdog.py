@@ -81,6 +81,7 @@ class Watchdog:
         job_end: knows the groups that are past their last step.
         warn: called once for each standstill of the whole run or of a start, with a message, the groups to explain, the
             reason for their stacks and the time.
+        is_stock_job: the program is not meant to create a Manager, so no message asks for one.
     """
 
     def __init__(
@@ -93,7 +94,9 @@ class Watchdog:
         probe: LighthouseProbe,
         job_end: JobEnd,
         warn: Callable[[str, list[str], str, float], None],
+        is_stock_job: bool = False,
     ) -> None:
+        self._is_stock_job = is_stock_job
         self._history, self._policy, self._incarnations, self._fleet = history, policy, incarnations, fleet
         self._probe, self._job_end, self._warn = probe, job_end, warn
         self._limits = hang_limits(run)
@@ -256,9 +259,10 @@ class Watchdog:
                 late.append(running[name].replica_id)
         if late:
             plan = " If that lasts, the watchdog restarts the program (launch.hang_timeout_s)."
+            names = names_of([self._policy.groups[name] for name in late])
+            where = f"In {names}," if self._is_stock_job else f"No Manager in {names}, and"
             self._warn(
-                f"No Manager in {names_of([self._policy.groups[name] for name in late])}, and no data was read or"
-                f" written for {self._start_ms / 1000:g} s.{plan * bool(self._limits.hang_ms)}",
+                f"{where} no data was read or written for {self._start_ms / 1000:g} s.{plan * bool(self._limits.hang_ms)}",
                 late,
                 "the start makes no progress",
                 now_s,
@@ -267,7 +271,7 @@ class Watchdog:
     def _condemn(self, incarnation: Incarnation, overrun: Overrun) -> Hung:
         seconds, busy = f"{overrun.limit_ms / 1000:g} s", " plus busy_timeout_ms" * overrun.was_working
         is_starting = self._watched[incarnation.id].is_starting
-        what = "has created no Manager, and has" if is_starting else "has"
+        what = "has created no Manager, and has" if is_starting and not self._is_stock_job else "has"
         key = _OWN_TIMEOUT if overrun.is_own else "launch.hang_timeout_s"
         reason = (
             f"it has been out of the quorum without progress for {seconds} (launch.evicted_timeout_s{busy})"

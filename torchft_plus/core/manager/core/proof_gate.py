@@ -44,6 +44,7 @@ RESERVATIONS = {
     Outcome.OTHER_DATA: Reservation(
         Code.PROOF_OTHER_DATA,
         "a returning group read other batches, because the training data is not repeatable",
+        is_known=True,
     ),
     Outcome.DRIFTS: Reservation(
         Code.PROOF_DRIFTS,

@@ -273,8 +273,12 @@ class Job:
         """A stream asks for its rank only when it is read, and a checkpoint may bring another split, so this follows a step."""
         if self.unsplit is None or self.loader is None:
             return
-        is_whole = services_of(self.loader).data.follows_entry()
-        if self.loader.world_size > 1 and (warning := self.unsplit.warning(is_whole, self.groups)):
+        data = services_of(self.loader).data
+        if data.follows_entry():
+            warning = self.unsplit.warning(self.groups)
+        else:
+            warning = self.unsplit.warning_of_split(data.source.batches, self.loader.accumulate)
+        if warning and self.loader.world_size > 1:
             self.storage.warn(*warning)
         self.unsplit = None
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.scripting.integrations.common.job import Job
 from torchft_plus.scripting.integrations.common.step_counter import StepCounterGuard
@@ -16,6 +17,13 @@ from torchft_plus.scripting.integrations.hf import checkpoint_folder
 logger = get_logger("scripting.integrations.common.late_writer", former="integrations.common.late_writer")
 
 _LAST_NUMBER = re.compile(r"\d+(?=\D*$)")
+_COUNTS_AS_PROOF = 2
+"""Another number, such as the epoch, may equal the counter once by chance."""
+_WRONG_COUNTER = Reservation(
+    Code.OWN_COUNTER,
+    "a writer had missed steps, and the script has used its wrong step counter for its output",
+    is_known=True,
+)
 
 
 class LateWriter:
@@ -36,6 +44,8 @@ class LateWriter:
     ) -> None:
         self._job, self._guard, self._steps, self._register = job, guard, steps, register
         self._told: set[str] = set()
+        self._logged_counts: set[int] = set()
+        """The first values of the wrong counter that the script has logged at."""
 
     def check(self) -> None:
         """Call when the script's code for the last step has run, so that it has had the chance to read the run's step."""
@@ -54,13 +64,14 @@ class LateWriter:
         """Call with the step that the writer passes to its trackers."""
         if self._may_miscount() and isinstance(step, int) and step == self._guard.counted:
             self._report_counter()
+            self._note_logged_count(step)
 
     def folder_for(self, asked: Path) -> Path:
         """Return where to save the checkpoint that the script wants in ``asked``. The same on all ranks of the group."""
         step, label = self._job.manager.current_step(), _LAST_NUMBER.search(asked.name)
         if label is None or not self._guard.has_missed_steps:
             return asked
-        is_counter = int(label[0]) == self._guard.counted and "epoch" not in asked.name.lower()
+        is_counter = self._is_named_by_counter(asked)
         # A script that reads the run's step may still name folders by its counter. An earlier folder of that name shows it.
         if self._guard.reads_step and not (is_counter and checkpoint_folder.step_in(asked) == int(label[0])):
             return asked
@@ -78,8 +89,22 @@ class LateWriter:
             text = f"saved step {self._job.manager.current_step()} as {folder.name}, and not as {asked.name}"
             logger.warning("%s %s", self._job.manager.replica_id(), text)
             self._job.services.warn(
-                "checkpoints were renamed, because the script's own step counter is wrong"
+                "checkpoints were renamed, because the script's own step counter is wrong",
+                _WRONG_COUNTER if self._is_named_by_counter(asked) else None,
             )
+
+    def _is_named_by_counter(self, folder: Path) -> bool:
+        label = _LAST_NUMBER.search(folder.name)
+        is_count = label is not None and int(label[0]) == self._guard.counted
+        return is_count and "epoch" not in folder.name.lower()
+
+    def _note_logged_count(self, count: int) -> None:
+        if len(self._logged_counts) == _COUNTS_AS_PROOF:
+            return
+        self._logged_counts.add(count)
+        if len(self._logged_counts) == _COUNTS_AS_PROOF:
+            text = "values were logged at other steps, because the script's own step counter is wrong"
+            self._job.services.warn(text, _WRONG_COUNTER)
 
     def _may_miscount(self) -> bool:
         return self._guard.has_missed_steps and not self._guard.reads_step

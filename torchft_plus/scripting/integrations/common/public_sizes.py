@@ -215,7 +215,11 @@ class PublicSizes:
             warn(
                 f"{_name(sizes[0])} has used the world size of {self.groups} groups, but the checkpoint was saved with "
                 f"{groups}: set fault_tolerance.virtual_groups to {groups}",
-                _OTHER_SIZE,
+                Reservation(
+                    Code.OTHER_WORLD_SIZE,
+                    f"the script has computed with the world size of {self.groups} groups instead of {groups}",
+                    is_known=True,
+                ),
             )
         if devices and not sizes:
             warn(

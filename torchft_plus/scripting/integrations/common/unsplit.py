@@ -5,12 +5,13 @@ A loader whose data the script has split beforehand, by a rank within the group,
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 from torch.utils.data import BatchSampler, SequentialSampler
 
 from lighthouse.common.reservations import Code, Reservation
-from torchft_plus.core.manager.training.step_data import OTHER_ORDER
+from lighthouse.history.units import count_of
 from torchft_plus.scripting.integrations.common.public_sizes import SIZES
 from torchft_plus.scripting.loaders.copies.rank_loaders import Builder, stream_of
 
@@ -30,6 +31,7 @@ class UnsplitData:
 
     def __init__(self, builder: Builder, loader: Any, fix: str) -> None:
         self._builder = builder
+        self._loader = loader
         self._fix = fix
         self._is_stream = stream_of(loader) is not None
         batches = getattr(loader, "batch_sampler", None)
@@ -40,19 +42,32 @@ class UnsplitData:
         self.has_fixed_order = is_listed or getattr(sampler, "generator", None) is not None
         """False if a global generator may decide the order. The stock job may seed that differently on each rank."""
 
-    def warning(self, is_whole: bool, groups: int) -> tuple[str, Reservation | None] | None:
-        """Return a warning and its reservation, if any. Call once the loader has been read.
+    def warning_of_split(self, batches: int | None, accumulate: int) -> tuple[str, Reservation]:
+        """Return the warning and the reservation of a run that splits the data nevertheless.
 
         Args:
-            is_whole: False if the run splits the data nevertheless.
+            batches: the batches of one virtual rank in an epoch, if that is known.
+            accumulate: its batches in a step.
+        """
+        stock_batches = _length_of(self._loader)
+        if batches and stock_batches:
+            steps = count_of(math.ceil(batches / accumulate), "step")
+            length = f"{steps} instead of the stock job's {math.ceil(stock_batches / accumulate)}"
+        else:
+            length = "fewer steps than in the stock job"
+        effect = f"the ranks split a loader that each should read whole, so a pass over it takes {length}"
+        return (
+            "the run continues from a checkpoint whose training data was split as by DistributedSampler, and keeps "
+            "that split. In the stock job every rank reads the whole loader",
+            Reservation(Code.OTHER_ORDER, effect, is_known=True),
+        )
+
+    def warning(self, groups: int) -> tuple[str, Reservation] | None:
+        """Return a warning and its reservation, if any. Call once the loader has been read, unless the run splits it.
+
+        Args:
             groups: the groups of the stock job.
         """
-        if not is_whole:
-            return (
-                "the run continues from a checkpoint whose training data was split as by DistributedSampler, and keeps "
-                "that split. In the stock job every rank reads the whole loader",
-                OTHER_ORDER,
-            )
         has_asked = self._builder.has_read_any_rank()
         # One group's ranks are the stock job's, so only the seed of a sampler can differ.
         if groups == 1 and (self.has_fixed_order or self._is_stream):
@@ -65,6 +80,13 @@ class UnsplitData:
             f"script has split or seeded it by rank beforehand, or its ranks shuffle with different seeds. Then {self._fix}",
             _MAY_DIFFER,
         )
+
+
+def _length_of(loader: Any) -> int | None:
+    try:
+        return len(loader)
+    except (TypeError, NotImplementedError):  # Its sampler has no length.
+        return None
 
 
 def names_a_rank(loader: Any) -> bool:

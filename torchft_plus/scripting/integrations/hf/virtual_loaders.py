@@ -128,7 +128,7 @@ class VirtualLoaders(Builder):
             if not can_split(loader):
                 raise SettingsError(f"{problem}: open files and create iterators in its __iter__") from error
             self._job.storage.warn(
-                f"{problem}, so its order differs from that of the framework's DDP", OTHER_ORDER
+                f"{problem}, so its order may differ from that of the framework's DDP", OTHER_ORDER
             )
             return None
         self._choose_seed(loader)

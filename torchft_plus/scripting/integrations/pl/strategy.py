@@ -323,7 +323,9 @@ class FaultTolerant(Checkpointing):
         if self._on_sigterm is not None:
             signal.signal(signal.SIGTERM, self._on_sigterm)  # Lightning's handler would not leave gracefully.
         job.watch_unchanged_script()
-        job.announce(trainer.estimated_stepping_batches, job.loader.batch_size)
+        # With manual optimization each backward is a step, and only the script knows how many a batch has.
+        steps = trainer.estimated_stepping_batches if self._manual is None else math.inf
+        job.announce(steps, job.loader.batch_size)
         for saver in self._savers:
             job.folders.add(saver, "dirpath")
         if job.services.settings.group_rank == 0:

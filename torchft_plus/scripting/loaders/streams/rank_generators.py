@@ -129,7 +129,7 @@ class RankGenerators:
             if now[name] in (before[name], after[name]):
                 now[name] = after[name]  # The script has done the same on this rank.
             elif before[name] != after[name] and name in stream.draws.in_reads:
-                stream.loaders.reservations.differs(self._virtual_rank)
+                stream.loaders.reservations.generators_are_unknown(self._virtual_rank)
         return now
 
     def shared(self, epoch: int) -> States:

@@ -97,7 +97,9 @@ class _StockJob:
             stock = _as_one_job(self._run, self._folder, self._brief)
             self._folder.mkdir(mode=0o750, parents=True, exist_ok=True)
             with log.open("w", errors="replace") as file:
-                summary = supervise(stock, environment, Console(file=file), StockWatch(limit_s))
+                summary = supervise(
+                    stock, environment, Console(file=file), StockWatch(limit_s), is_stock_job=True
+                )
         except (ConfigError, OSError) as error:
             self.timing = StockTiming(obstacle=str(error).rstrip("."))
             return
