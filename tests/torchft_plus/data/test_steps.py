@@ -1,6 +1,7 @@
 """``loader.steps()`` beside a real Manager: one group that plays all virtual ranks, against plain torch."""
 
 import copy
+import functools
 import random
 
 import pytest
@@ -9,7 +10,15 @@ from data_world import Numbers
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
-from torchft_plus import DataLoopError, EpochDataLoader, UnsupportedLoopError, prepare
+from lighthouse.server.threaded import LighthouseServer
+from torchft_plus import (
+    DataLoopError,
+    EpochDataLoader,
+    Manager,
+    ProcessGroupGloo,
+    UnsupportedLoopError,
+    prepare,
+)
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.scripting.integrations.common.job import Job
 from torchft_plus.scripting.loaders.positions.layout import Layout
@@ -46,6 +55,79 @@ class Range(IterableDataset):
 
     def __iter__(self):
         return iter(range(*self._arguments))
+
+
+class Texts:
+    """The class of docs/pytorch.md, with the state that the page advises."""
+
+    reads = 0
+
+    def __init__(self, rank, ranks):
+        self.numbers = range(rank, 300, ranks)
+        self.position = 0
+
+    def __iter__(self):
+        while self.position < len(self.numbers):
+            Texts.reads += 1
+            self.position += 1
+            yield torch.tensor([self.numbers[self.position - 1]])
+        self.position = 0
+
+    def state_dict(self):
+        return {"position": self.position}
+
+    def load_state_dict(self, state):
+        self.position = state["position"]
+
+
+class TextDataset(Texts, IterableDataset):
+    pass
+
+
+@functools.wraps(Texts)
+def decorated_texts(rank, ranks):
+    return Texts(rank, ranks)
+
+
+@pytest.mark.parametrize("build", [Texts, TextDataset, functools.partial(Texts), decorated_texts])
+def test_a_class_with_a_state_is_a_loader_that_resumes_from_that_state(tmp_path, monkeypatch, build):
+    def launch(steps):
+        with LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as lighthouse:
+            place = {"lighthouse_addr": lighthouse.address(), "replica_id": "replica_0"}
+            manager = Manager(ProcessGroupGloo(), rank=0, world_size=1, handle_sigterm=False, **place)
+            try:
+                model, optimizer, loader = training(manager, build)
+                manager.load_checkpoint(tmp_path)
+                seen = batches_by_step(model, optimizer, loader.steps(steps))
+                manager.save_checkpoint(tmp_path)
+                return seen
+            finally:
+                manager.shutdown()
+
+    expected = [[[3 * (step % 100) + rank] for rank in range(3)] for step in range(103)]
+    assert launch(90) == expected[:90]
+    monkeypatch.setattr(Texts, "reads", 0)
+    assert launch(103) == expected[90:]
+    assert Texts.reads < 3 * 90, "the epoch was read again"
+
+
+def test_a_callable_with_a_state_of_its_own_is_no_loader(manager):
+    class Scaler:
+        def __call__(self, loss, optimizer):
+            raise AssertionError
+
+        def state_dict(self):
+            return {}
+
+        def load_state_dict(self, state):
+            pass
+
+    class Counters:
+        state_dict = staticmethod(lambda: {"count": 0})
+        load_state_dict = staticmethod(lambda state: None)
+
+    scaler = Scaler()
+    assert prepare(manager, scaler, Counters) == (scaler, Counters)
 
 
 def test_the_gradient_is_the_mean_over_virtual_ranks_wherever_zero_grad_is(manager):
@@ -242,6 +324,7 @@ def test_wait_refuses_two_steps_for_a_batch(manager, monkeypatch):
         (lambda *_: iter([1]), {"batch": "constant"}, "in every epoch"),
         (lambda *_: DataLoader(Range(9)), {}, 'batch="constant" or "wait"'),
         (nn.Linear(1, 1), {"batch": "constant"}, "no loader"),
+        (torch.amp.GradScaler, {}, "pass an instance"),
     ],
 )
 def test_bad_settings_name_the_fix(manager, data, options, message):

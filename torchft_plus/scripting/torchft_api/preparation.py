@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterable
 from typing import Any
 
@@ -30,8 +31,9 @@ def prepare(
     """Make a script's objects fault tolerant, and return them in the same order. One object is returned bare.
 
     A model becomes a ``DistributedDataParallel``, an optimizer an ``Optimizer``, and a training ``DataLoader`` or a
-    function ``(rank, world_size) -> loader`` a ``StepLoader``. A learning-rate scheduler, or any other object with
-    ``state_dict`` and ``load_state_dict``, such as a ``GradScaler``, is registered as plain values and returned unchanged.
+    function or class ``(rank, world_size) -> loader`` a ``StepLoader``. A learning-rate scheduler, or any other object
+    with ``state_dict`` and ``load_state_dict``, such as a ``GradScaler``, is registered as plain values and returned
+    unchanged.
 
     Example::
 
@@ -74,6 +76,11 @@ def _prepare(manager: Manager, thing: Any, accumulate: int, options: dict[str, A
         return DistributedDataParallel(manager, thing)
     if isinstance(thing, torch.optim.Optimizer):
         return Optimizer(manager, thing)
+    if isinstance(thing, type) and _has_state_in_instances(thing) and not hasattr(thing, "__iter__"):
+        raise TypeError(
+            f"prepare() got the class {thing.__name__}, which has a state_dict() but no __iter__(): pass an instance "
+            "to register its state, or give it __iter__() if it is a loader"
+        )
     if isinstance(thing, DataLoader) or _is_function(thing):
         name = manager.script_state.unused_name("data")
         if isinstance(thing, DataLoader) and not options:
@@ -91,4 +98,17 @@ def _prepare(manager: Manager, thing: Any, accumulate: int, options: dict[str, A
 
 
 def _is_function(thing: Any) -> bool:
-    return callable(thing) and not hasattr(thing, "state_dict")
+    """Return whether ``thing`` builds a loader. A callable with a state of its own, such as a loss scaler, does not."""
+    return callable(thing) and (not hasattr(thing, "state_dict") or _has_state_in_instances(thing))
+
+
+def _has_state_in_instances(thing: Any) -> bool:
+    """Return whether ``state_dict`` still lacks its ``self``: ``thing`` is a class, or a decorator's wrapper of one."""
+    method = getattr(thing, "state_dict", None)
+    if not inspect.isfunction(method):
+        return False
+    try:
+        inspect.signature(method).bind()
+    except TypeError:
+        return True
+    return False
