@@ -103,9 +103,8 @@ def test_only_one_module_walks_objects():
     assert searches <= {
         "core/process/walking.py",
         # These go through documents and folders.
-        "core/config/toml_file.py",
+        "core/process/documents.py",
         "core/launch/updates/project_files.py",
-        "tools/render/pod_patch.py",
         # These go depth first, and that order decides what a name in stored state means.
         "core/state/model/classes.py",
         "core/state/model/sources.py",

@@ -11,6 +11,7 @@ import struct
 from pathlib import Path
 
 from lighthouse.common import ownership
+from lighthouse.common.text_files import read_bounded
 
 MAX_ADDRESS_CHARS = 512
 IN_FILE = "file:"
@@ -73,7 +74,7 @@ def candidates(address: str) -> list[str]:
         OSError: the file cannot be read.
     """
     if address.startswith(IN_FILE) and not is_address(address):
-        address = Path(address.removeprefix(IN_FILE)).read_text(errors="replace").strip()
+        address = read_bounded(Path(address.removeprefix(IN_FILE))).decode(errors="replace").strip()
     found = address.split(",")
     for candidate in found:
         parse_address(candidate)

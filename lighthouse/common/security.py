@@ -22,7 +22,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from lighthouse.common.deadlines import service
-from lighthouse.common.text_files import decode
+from lighthouse.common.text_files import decode, read_bounded
 from lighthouse.compat.old_names import with_old_security_names
 
 logger = logging.getLogger("lighthouse.common.security")
@@ -248,7 +248,7 @@ def _resolve_tls(settings: Mapping[str, tuple[str, str]]) -> Tls | None:
 
 def _read(path: Path, name: str) -> str:
     try:
-        return decode(path.read_bytes())
+        return decode(read_bounded(path))
     except OSError as error:
         raise SecurityError(f"{name}: {path} cannot be read: {error.strerror}") from error
     except UnicodeDecodeError:

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from run_security import OTHER_TOKEN, TOKEN, make_tls, mixed
 
+from lighthouse.common.addresses import candidates
 from lighthouse.common.security import (
     NO_TLS_ALERT,
     SPEAKS_NO_TLS,
@@ -161,3 +162,10 @@ def test_an_unknown_tls_error_is_described_by_its_reason(reason: str | None) -> 
 def test_a_closed_connection_is_not_a_tls_mismatch() -> None:
     assert is_mismatch(ssl.SSLError())
     assert not any(map(is_mismatch, (ssl.SSLEOFError(), ssl.SSLZeroReturnError(), OSError())))
+
+
+def test_a_token_or_address_file_is_not_read_without_end() -> None:
+    with pytest.raises(SecurityError, match="/dev/zero cannot be read: it is larger than 1 MiB"):
+        Security.resolve({}, {"token_file": "/dev/zero"})
+    with pytest.raises(OSError, match="larger than 1 MiB"):
+        candidates("file:/dev/zero")

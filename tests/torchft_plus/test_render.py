@@ -281,6 +281,8 @@ def test_paths_are_left_for_the_cluster_to_expand(call: Call, line: str) -> None
             f"a: &a {'x' * 9_000}\nb: [{'*a,' * 900}]", "with its aliases expanded", id="long alias"
         ),
         ("a: &a [*a]", "with its aliases expanded"),
+        pytest.param("[" * 3_000, "32 levels", id="deep"),
+        ("a: !!bool maybe", "is not one YAML document"),
         pytest.param("#" * 200_000, "larger than 128 KiB", id="large file"),
     ],
 )

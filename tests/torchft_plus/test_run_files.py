@@ -3,6 +3,7 @@
 import json
 import os
 import shlex
+import subprocess
 import sys
 import tomllib
 from pathlib import Path
@@ -117,6 +118,11 @@ REFUSED = {
     "both": (file(rest=f"[mine]\na = {('{' + 'a.' * 30 + 'a=') * 30}1{'}' * 30}"), "32 levels"),
     "open-string": (file(rest='a = "' + '\\"' * 100_000), "not valid TOML"),
     "digits": (file("digest_every = " + "9" * 5000), "not valid TOML"),
+    "hex-digits": (file(launch="replicas = 0x" + "f" * 5000), "more than 3500 digits"),
+    "many-tables": (
+        file(rest="".join(f"[a{n}{'.a' * 30}]\n" for n in range(3_000))),
+        "125000 keys and values",
+    ),
     "replicas": (chaos("commit").replace("= 2", "= 1000000000"), "the limit is 10000"),
     "ranks": (file(launch="ranks_per_replica = 1e9"), "the limit is 100000"),
     "hosts": (file(launch="ranks_per_replica = 1e5\nhosts_per_replica = 1e5"), "the limit is 100000"),
@@ -164,6 +170,16 @@ def test_the_largest_tables_are_checked_in_linear_time():
     pools = "".join(f"[[launch.workers]]\nname='w{n}'\ncommand=['w']\n" for n in range(10_001))
     with pytest.raises(ConfigError, match="10001 workers in all"):
         load(file(rest=pools))
+
+
+def test_a_run_file_may_be_a_pipe_but_is_never_waited_for_or_read_without_end():
+    os.mkfifo("unwritten")
+    with pytest.raises(ConfigError, match="is empty"):
+        RunFile.load(Path("unwritten"), [])
+    with pytest.raises(ConfigError, match="larger than 1 MiB"):
+        RunFile.load(Path("/dev/zero"), [])
+    with subprocess.Popen(["sh", "-c", "sleep 0.1; echo a = 1"], stdout=subprocess.PIPE) as writer:
+        assert toml_file.read_text(Path(f"/dev/fd/{writer.stdout.fileno()}")) == "a = 1\n"
 
 
 def test_a_deep_override_is_refused(check):

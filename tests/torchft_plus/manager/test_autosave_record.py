@@ -1,13 +1,17 @@
 """What tells one job from another, and when a chain of jobs ends."""
 
 import json
+import os
 import random
 from dataclasses import replace
 
 import pytest
+import yaml
 
 from lighthouse.common.formats import FormatError
-from torchft_plus.core.process.command import Command
+from torchft_plus.core.process import documents
+from torchft_plus.core.process.command import Command, digest
+from torchft_plus.core.process.named_files import named_files, settings_in_files
 from torchft_plus.scripting.autosave import record as records
 from torchft_plus.scripting.autosave.evidence import (
     Answer,
@@ -51,6 +55,109 @@ def test_a_change_counts_where_the_evidence_does_not_answer(new, name, refused_f
         is_refused = refused_from is not None and answer >= refused_from
         expected = (Answer.DIFFERENT, f"it differs in {name}") if is_refused else (answer, "")
         assert changes.settle(Finding(answer)) == expected
+
+
+def with_file(path, text):
+    path.write_text(text)
+    command = Command(["train.py", "--config", str(path)])
+    found = identity_of(command, "/a", {}, named_files(command))
+    return replace(found, program=dict(settings_in_files(command)))
+
+
+def lines(line, count):
+    return "".join(line.format(n=n, next=n + 1) + "\n" for n in range(count))
+
+
+OVER_THE_LIMITS = {
+    "aliases.yaml": "a0: &a0 [x]\n" + lines("a{next}: &a{next} [*a{n}, *a{n}, *a{n}]", 25),
+    "merges.yaml": "a0: &a0 {a: 1}\n" + lines("a{next}: &a{next} {{<<: [*a{n}, *a{n}, *a{n}]}}", 25),
+    "recursive.yaml": "a: &a {b: *a}",
+    "merges itself.yaml": "&a {<<: *a}",
+    "deep.yaml": "a: " + "[" * 3_000 + "]" * 3_000,
+    "deep by aliases.yaml": "a0: &a0 [x]\n" + lines("a{next}: &a{next} [*a{n}]", 40),
+    "long alias.yaml": f"a: &a {'x' * 9_000}\nb: [{'*a,' * 900}]",
+    "long key.yaml": f"? {'k' * 9_000}\n:\n" + lines("  a{n}: 1", 200),
+    "base 60.yaml": "a: 1" + ":1" * 9_000,
+    "long list.yaml": f"a: [{'1,' * 200_000}]",
+    "long text.yaml": "#" * 600_000,
+    "deep key.toml": "a." * 30_000 + "a = 1",
+    "deep list.toml": "a = " + "[" * 3_000 + "]" * 3_000,
+    "many tables.toml": lines("[a{n}" + ".a" * 30 + "]", 1_000),
+    "long key.toml": f"[{'k' * 9_000}]\n" + lines("a{n} = 1", 200),
+    "long number.toml": "a = 0x" + "f" * 9_000,
+    "long text.toml": "#" * 600_000,
+}
+
+
+@pytest.mark.parametrize("name", OVER_THE_LIMITS)
+def test_a_file_over_the_limits_is_known_by_its_text_after_bounded_work(tmp_path, monkeypatch, name):
+    counts = dict.fromkeys(("compose_node", "construct_object", "loads"), 0)
+
+    def count(owner, function):
+        stock = getattr(owner, function)
+
+        def counted(*arguments, **options):
+            counts[function] += 1
+            return stock(*arguments, **options)
+
+        monkeypatch.setattr(owner, function, counted)
+
+    count(yaml.SafeLoader, "compose_node")
+    count(yaml.SafeLoader, "construct_object")
+    count(documents.tomllib, "loads")
+    text = OVER_THE_LIMITS[name]
+    old = with_file(tmp_path / name, text)
+    assert counts["compose_node"] <= 25_000
+    assert counts["construct_object"] + counts["loads"] <= (500 if name.startswith("long key") else 0)
+    assert [list(keys) for keys in old.files.values()] == [["the whole text"]]
+    assert len(old.program) == 1
+    assert not any(changes_between(old, old))
+    edited = with_file(tmp_path / name, text + "\n# edited")
+    assert changes_between(old, edited).numbers == [f"the whole text in {name} of --config"]
+
+
+def test_an_ordinary_file_keeps_its_identity(tmp_path):
+    """The digests are those that 0.6.0 has stored."""
+    text = "base: &b {lr: 1.0e-3, sizes: [1, 2]}\nrun: {<<: *b, empty: {}, 3: on}\nlaunch: {replicas: 2}"
+    rate = "number " + digest("0.001")
+    assert with_file(tmp_path / "a.yaml", text).files["a.yaml of --config"] == {
+        "base.lr": rate,
+        "base.sizes": digest("[1, 2]"),
+        "run.lr": rate,
+        "run.sizes": digest("[1, 2]"),
+        "run.empty": digest("{}"),
+        "run.3": digest("True"),
+    }
+    toml = with_file(tmp_path / "a.toml", "launch.replicas = 2\n[run]\nlr = 1e-3\nempty = {}")
+    assert toml.files == {"a.toml of --config": {"run.lr": rate, "run.empty": digest("{}")}}
+    assert toml.program == {"the keys of a.toml": digest("['run.lr']"), "run.lr in a.toml": digest("0.001")}
+    classes = with_file(tmp_path / "classes.yaml", "names:\n" + lines("  {n}: class {n}", 1_000))
+    assert len(classes.files["classes.yaml of --config"]) == 1_000
+
+
+@pytest.mark.parametrize(
+    ("text", "key"),
+    [
+        ("a: !!bool maybe", "the text"),
+        ("a: 1" + ":1" * 200 + ".0", "the text"),
+        ('a: "\\ud83d\\ude00"', "a"),
+        # A pattern that backtracks would never finish with these.
+        (f"a: '20240101{'1' * 200}e5'", "a"),
+        (f"? {'ckpt' * 120_000}\n: 1", "ckpt" * 120_000),
+    ],
+    ids=["wrong tag", "overflow", "escaped emoji", "almost a date", "almost an interval"],
+)
+def test_an_odd_value_has_an_identity(tmp_path, text, key):
+    new = with_file(tmp_path / "a.yaml", text)
+    assert list(new.files["a.yaml of --config"]) == [key]
+    assert changes_between(with_file(tmp_path / "a.yaml", "{}"), new).names
+
+
+def test_a_pipe_or_device_in_the_command_is_left_for_the_script(tmp_path):
+    os.mkfifo(tmp_path / "pipe.yaml")
+    (tmp_path / "zero.toml").symlink_to("/dev/zero")
+    command = Command(["train.py", str(tmp_path / "pipe.yaml"), str(tmp_path / "zero.toml")])
+    assert not named_files(command) and not list(settings_in_files(command))
 
 
 def test_another_pretrained_model_is_told_from_weights_without_a_seed():

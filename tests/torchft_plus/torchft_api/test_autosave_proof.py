@@ -23,6 +23,8 @@ from torch.utils.data import DataLoader, Dataset
 from torchft_plus import GracefulExit, SettingsError, prepare
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.core.process import loaded_program, named_files
+from torchft_plus.core.process.documents import Limits
 from torchft_plus.scripting.autosave.autosave import autosave_of
 from torchft_plus.tools.runs.check import check, check_for_elsewhere
 
@@ -437,6 +439,39 @@ def test_a_change_after_a_launch_of_the_last_release(name):
         pytest.raises(SettingsError, match="another job") if outcome == REFUSED else contextlib.nullcontext()
     ):
         assert any("resumed by itself" in text for text in second.run(steps=0)[2])
+
+
+@pytest.mark.parametrize("has_keys", [False, True], ids=["0.5.0", "0.6.0"])
+@pytest.mark.parametrize(("name", "line"), [("large.yaml", "clip: {}"), ("large.toml", "clip = {}")])
+def test_a_file_that_an_earlier_release_has_read_without_limits(monkeypatch, capsys, name, line, has_keys):
+    def launch(clip):
+        monkeypatch.setattr(loaded_program, "_parts", {})  # As in a new process.
+        monkeypatch.setattr(loaded_program, "_seen_modules", set())
+        return Job(arguments=f"--config {name}", files={name: line.format(clip) + "\n" + "#" * 600_000})
+
+    with mock.patch.object(named_files, "_LIMITS", Limits(1 << 30, 1 << 30)):
+        launch(1).run("leave")
+    record = json.loads(RECORD.read_text())
+    assert list(record["identity"]["files"][f"{name} of --config"]) == ["clip"]
+    if not has_keys:
+        del record["identity"]["files"]
+    RECORD.write_text(json.dumps(record))
+    Path("train.py").touch()
+    Path("run.toml").write_text(
+        f"launch.command = ['python', 'train.py', '--config', '{name}']\nfault_tolerance.autosave = 'saves'"
+    )
+    check(RunFile.load(Path("run.toml"), []), thorough=True)
+    assert "autosave" not in capsys.readouterr().err
+    if name.endswith(".yaml"):  # Those releases have also stored a digest of its text.
+        with pytest.raises(SettingsError, match=r"differs in large\.yaml"):
+            launch(2).run()
+    *doubts, resumed = launch(1).run("leave")[2]
+    assert resumed == "the job resumed by itself from step 2"
+    assert ["the keys of large.toml" in text for text in doubts] == [True] * name.endswith(".toml")
+    with pytest.raises(SettingsError, match="differs in the whole text"):
+        launch(2).run()
+    weights, _, reservations = launch(1).run()
+    assert weights == undisturbed() and len(reservations) == 1
 
 
 @pytest.mark.parametrize(

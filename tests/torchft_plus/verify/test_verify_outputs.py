@@ -90,6 +90,23 @@ def test_nested_aliases_in_yaml_are_not_expanded(compare):
     assert "too many values" in comparison.unreadable["a.yaml"]
 
 
+LONG_KEY = json.dumps({"k": [0] * 20_000}).replace("k", "k" * 1_000)
+EXPANDING = {
+    "merges.yaml": "a0: &a0 {a: 1}\n"
+    + "".join(f"a{n + 1}: &a{n + 1} {{<<: [{f'*a{n},' * 10}]}}\n" for n in range(9)),
+    "empty lists.yaml": "a0: &a0 []\n"
+    + "".join(f"a{n + 1}: &a{n + 1} [{f'*a{n},' * 10}]\n" for n in range(9)),
+    "long key.json": LONG_KEY,
+    "long key.jsonl": LONG_KEY,
+}
+
+
+@pytest.mark.parametrize("name", EXPANDING)
+def test_a_small_output_is_not_expanded_to_a_large_one(compare, name):
+    comparison = compare(lambda folder, second: (folder / name).write_text(EXPANDING[name] + "\n" * second))
+    assert "the limit" in comparison.unreadable[name]
+
+
 class RunsCode:
     def __init__(self, path):
         self.path = path

@@ -3,21 +3,15 @@
 from __future__ import annotations
 
 import re
-import tomllib
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
-from lighthouse.common.text_files import decode
+from lighthouse.common.text_files import TooLarge, decode, read_bounded
+from torchft_plus.core.process import documents
 
 MAX_FILE_BYTES = 1 << 20
-MAX_NESTING = 32
-
-# Each closing quote is optional, so that an unterminated string is scanned only once.
-_STRINGS_AND_COMMENTS = re.compile(
-    r'''"""(?:\\.?|[^\\])*?(?:"{3,5}|\Z)|\'\'\'.*?(?:'{3,5}|\Z)|"(?:\\.|[^"\\\n])*"?|'[^'\n]*'?|#[^\n]*''',
-    re.DOTALL,
-)
+_LIMITS = documents.Limits(values=125_000, characters=MAX_FILE_BYTES)
 _HINTS = {
     r"\b(True|False|TRUE|FALSE)\b": "write true and false in lower case",
     "[\u201c\u201d\u201e\u2018\u2019]": "replace the typographic quotes with straight ones",
@@ -33,21 +27,19 @@ class TomlError(ValueError):
 
 
 class TooDeep(TomlError):
-    """The text is nested beyond ``MAX_NESTING``."""
-
-    def __init__(self) -> None:
-        super().__init__(f"nests tables or lists more than {MAX_NESTING} levels deep, which is the limit")
+    """The text is nested beyond ``documents.MAX_NESTING``."""
 
 
 def read_text(path: Path) -> str:
     """Return the text of a run file, without a byte order mark and with Unix line ends. Raises TomlError."""
     try:
-        with path.open("rb") as file:
-            data = file.read(MAX_FILE_BYTES + 1)
+        data = read_bounded(path, MAX_FILE_BYTES)
+    except TooLarge as error:
+        raise TomlError(
+            f"is larger than {MAX_FILE_BYTES >> 20} MiB, which is the limit for a run file"
+        ) from error
     except OSError as error:
         raise TomlError(f"cannot be read: {error.strerror}") from error
-    if len(data) > MAX_FILE_BYTES:
-        raise TomlError(f"is larger than {MAX_FILE_BYTES >> 20} MiB, which is the limit for a run file")
     try:
         return re.sub(r"\r\n?", "\n", decode(data))
     except UnicodeDecodeError as error:
@@ -57,31 +49,16 @@ def read_text(path: Path) -> str:
 
 def parse(text: str, parse_float: Callable[[str], Any] = float) -> dict[str, Any]:
     """Like ``tomllib.loads``. Raises TomlError."""
-    _check_syntactic_depth(text)
     try:
-        document = tomllib.loads(text, parse_float=parse_float)
-    except ValueError as error:  # Also raised for an integer with thousands of digits.
+        return documents.parse_toml(text, _LIMITS, parse_float)
+    except documents.TooDeep as error:
+        raise TooDeep(str(error)) from error
+    except documents.TooManyDigits as error:
+        raise TomlError(f"is not valid TOML: it {error}") from error
+    except documents.OverLimit as error:
+        raise TomlError(str(error)) from error
+    except ValueError as error:
         raise TomlError(f"is not valid TOML: {error}{_explain(text, str(error))}") from error
-    level: list[Any] = [document]
-    for _ in range(MAX_NESTING + 1):
-        level = [item for parent in level for item in _children(parent) if isinstance(item, dict | list)]
-    if level:
-        raise TooDeep
-    return document
-
-
-def _children(container: Any) -> Any:
-    return cast(dict[str, Any], container).values() if isinstance(container, dict) else container
-
-
-def _check_syntactic_depth(text: str) -> None:
-    """tomllib recurses for each bracket, and its time is quadratic in the number of dots in a key."""
-    depth = dots = 0
-    for sign in re.findall(r"[][{}.=,\n]", _STRINGS_AND_COMMENTS.sub("", text)):
-        depth += (sign in "[{") - (sign in "]}")
-        dots = dots + 1 if sign == "." else 0
-        if max(depth, dots) > MAX_NESTING:
-            raise TooDeep
 
 
 def _explain(text: str, message: str) -> str:
@@ -91,7 +68,7 @@ def _explain(text: str, message: str) -> str:
     if "at end of document" not in message and not (place and int(place[1]) <= len(lines)):
         return ""
     line = lines[int(place[1]) - 1 if place else -1]
-    code = _STRINGS_AND_COMMENTS.sub('""', line)[:200]
+    code = documents.TOML_STRINGS_AND_COMMENTS.sub('""', line)[:200]
     hint = next((f": {hint}" for pattern, hint in _HINTS.items() if re.search(pattern, code)), "")
     if not hint and "\\" in line and re.search("Unescaped|hex value|Escaped", message):
         hint = ": put text with backslashes in single quotes"

@@ -84,7 +84,11 @@ class Command:
 
 def digest(text: str | bytes) -> str:
     """Return what is stored or logged in place of a part of a command or a file, which may be a secret."""
-    return hashlib.sha256(os.fsencode(text)).hexdigest()[:12]
+    try:
+        data = os.fsencode(text)
+    except UnicodeEncodeError:  # YAML keeps the halves of an escaped emoji apart.
+        data = ascii(text).encode()
+    return hashlib.sha256(data).hexdigest()[:12]
 
 
 def _parse(texts: Sequence[str]) -> Iterator[Word]:

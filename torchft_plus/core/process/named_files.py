@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import contextlib
-import tomllib
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any, cast
 
+from lighthouse.common.text_files import read_bounded
 from torchft_plus.core.process.command import Command, digest
+from torchft_plus.core.process.documents import Limits, OverLimit, parse_toml, with_bounded_keys
 
 SETTINGS = (".toml", ".yaml", ".yml")
 LAUNCHER_TABLES = ("launch", "chaos", "workers")
 """The tables of a run file that only the launcher reads."""
+BY_TEXT = "text "
+"""In a fingerprint, this precedes the digest of a TOML file that is over the limits, in place of that of its keys."""
+_LIMITS = Limits(values=25_000, characters=512 << 10)
+_MOST_KEY_CHARACTERS = 1 << 20
 _MOST_BYTES = 1 << 20
 _MOST_BYTES_OF_SETTINGS = 16 << 20
 
@@ -24,7 +29,7 @@ def named_files(command: Command) -> dict[str, bytes]:
         path = Path(word.path.removeprefix("@"))  # argparse reads further arguments from @FILE.
         with contextlib.suppress(OSError, ValueError):
             if path.is_file() and path.stat().st_size <= _MOST_BYTES:
-                found[word.path] = path.read_bytes()
+                found[word.path] = read_bounded(path, _MOST_BYTES)
     return found
 
 
@@ -37,24 +42,48 @@ def settings_in_files(command: Command) -> Iterator[tuple[str, str]]:
                 yield from _settings(path)
 
 
-def flat_keys(table: Mapping[Any, object], prefix: str = "") -> Iterator[tuple[str, object]]:
+def training_keys(
+    data: bytes, parse: Callable[[str, Limits], Any], left_out: Collection[str]
+) -> list[tuple[str, object]]:
+    """Return the dotted keys of a settings file with their values, except those in the tables ``left_out``.
+
+    Raises:
+        OverLimit: the file is too large to be compared by its keys.
+        ValueError: it is not valid, or is no table.
+    """
+    if len(data) > _MOST_BYTES:  # Decoded, it could take four times as much.
+        raise OverLimit(f"is larger than {_MOST_BYTES >> 20} MiB, which is the limit")
+    document = parse(data.decode("utf-8-sig"), _LIMITS)
+    if not isinstance(document, dict):
+        raise ValueError("the settings are no table")
+    tables = cast("dict[Any, object]", document)
+    for name in left_out:
+        tables.pop(name, None)
+    return list(with_bounded_keys(_flat_keys(tables), _MOST_KEY_CHARACTERS))
+
+
+def _flat_keys(table: Mapping[Any, object], prefix: str = "") -> Iterator[tuple[str, object]]:
     """Yield the dotted keys of nested tables, with their values. An empty table counts as a value."""
     for key, value in table.items():
         if isinstance(value, dict) and value:
-            yield from flat_keys(cast("dict[Any, object]", value), f"{prefix}{key}.")
+            yield from _flat_keys(cast("dict[Any, object]", value), f"{prefix}{key}.")
         else:
             yield f"{prefix}{key}", cast("object", value)
 
 
 def _settings(path: Path) -> Iterator[tuple[str, str]]:
-    data = path.read_bytes()
+    data = read_bounded(path, _MOST_BYTES_OF_SETTINGS)
     if path.suffix != ".toml":
         yield path.name, digest(data)
         return
-    tables = tomllib.loads(data.decode("utf-8-sig"))
-    of_training = {key: value for key, value in tables.items() if key not in LAUNCHER_TABLES}
-    values = {key: value for key, value in flat_keys(of_training) if value != {}}
     # Only parts that two groups both have are compared, so the list of keys is a part too.
-    yield f"the keys of {path.name}", digest(repr(sorted(values)).encode())
+    list_of_keys = f"the keys of {path.name}"
+    try:
+        keys = training_keys(data, parse_toml, LAUNCHER_TABLES)
+    except OverLimit:
+        yield list_of_keys, BY_TEXT + digest(data)
+        return
+    values = {key: value for key, value in keys if value != {}}
+    yield list_of_keys, digest(repr(sorted(values)).encode())
     for key, value in values.items():
         yield f"{key} in {path.name}", digest(repr(value).encode())

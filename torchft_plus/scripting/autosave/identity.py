@@ -7,16 +7,15 @@ from __future__ import annotations
 
 import os
 import re
-import tomllib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-import yaml
-
 from lighthouse.history.programs import changed_parts, some
 from torchft_plus.core.process.command import Command, digest
-from torchft_plus.core.process.named_files import LAUNCHER_TABLES, SETTINGS, flat_keys
+from torchft_plus.core.process.documents import OverLimit, parse_toml
+from torchft_plus.core.process.named_files import BY_TEXT, LAUNCHER_TABLES, SETTINGS, training_keys
+from torchft_plus.core.process.yaml_documents import parse_yaml
 from torchft_plus.scripting.autosave.evidence import Answer, Finding
 
 TO_CONTINUE = 'set fault_tolerance.on_program_change to "warn" (TORCHFT_PLUS_ON_PROGRAM_CHANGE=warn)'
@@ -29,7 +28,10 @@ _COUNT = re.compile(
 )
 """Tells ``--log_every 5`` from ``--log_lr 5``."""
 _PATH_WORDS = ("path", "file", "folder", "outdir", "logdir")
-_SAVE_INTERVAL = re.compile(r"(checkpoint|ckpt|snapshot).*(every|interval|freq|period|steps|limit)")
+_SAVE_INTERVAL = re.compile(
+    r"^(?>.*?(checkpoint|ckpt|snapshot)).*(every|interval|freq|period|steps|limit)", re.MULTILINE
+)
+"""Only the first mention of a save is tried, so that a long key takes linear time."""
 _LIMIT = re.compile(
     r"(^-*((run|train|trainer|training)\.)?|\.(?=max|num|total))((max|num|n|total|train|training)[_-])*"
     r"(steps|epochs?|iters|iterations|updates)$"
@@ -42,12 +44,14 @@ _NOT_OF_TASK = re.compile(r"RESTART|RETRY|ATTEMPT|JOB_?ID|^(TORCHFT_|PL_|PYTHONH
 """These change with each launch, or a script sets them to the seed that it has drawn."""
 _TORCH_SEED = "torch's seed"
 _STAMP = re.compile(
-    r"(?<!\d)(20\d\d[-_/.]?(0[1-9]|1[0-2])[-_/.]?(0[1-9]|[12]\d|3[01])([-_/.:T ]?\d+)*|(1[7-9]|2\d)(?!\d*0000)\d{8}(?!\d))"
+    r"(?<!\d)(20\d\d[-_/.]?(0[1-9]|1[0-2])[-_/.]?(0[1-9]|[12]\d|3[01])([-_/.:T ]?\d++)*|(1[7-9]|2\d)(?!\d*0000)\d{8}(?!\d))"
 )
-"""A date with its time, or a Unix time."""
+"""A date with its time, or a Unix time. Unless its digits were possessive, a failing match would take exponential time."""
 _NUMBER = re.compile(r"[-+]?(\d+(\.\d*)?|\.\d+)([eE][-+]?\d+)?")
 _INTEGER = re.compile(r"[0-9]{1,20}")
 _IS_NUMBER = "number "
+_LARGE_TEXT = "the whole text"
+"""The only key of a settings file that is over the limits."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +96,8 @@ class Changes(NamedTuple):
     """Source files and packages."""
     seed_sources: Sequence[str] = ()
     """Whatever may have given the script another seed. If there is nothing, the script has drawn it."""
+    uncompared: Sequence[str] = ()
+    """The keys of TOML files that are now over the limits. The record has no digest of their text."""
 
     @property
     def names(self) -> list[str]:
@@ -195,15 +201,13 @@ def _settings_files(command: Command, contents: Mapping[str, bytes]) -> dict[str
 
 
 def _keys(path: str, data: bytes) -> dict[str, str]:
+    parse = parse_toml if path.endswith(".toml") else parse_yaml
     try:
-        text = data.decode("utf-8-sig")
-        tables = tomllib.loads(text) if path.endswith(".toml") else yaml.safe_load(text)
-        of_training = {key: value for key, value in tables.items() if key not in _OWN_TABLES}
-        return {key: str(value) for key, value in flat_keys(of_training)}
-    except (ValueError, AttributeError, RecursionError, yaml.YAMLError):
-        return {
-            "the text": digest(data)
-        }  # The script may have a parser that knows more, such as its own tags.
+        return {key: str(value) for key, value in training_keys(data, parse, _OWN_TABLES)}
+    except OverLimit:
+        return {_LARGE_TEXT: digest(data)}
+    except ValueError:  # The script may have a parser that knows more, such as its own tags.
+        return {"the text": digest(data)}
 
 
 def _values(texts: Mapping[str, str], cwd: str) -> dict[str, str]:
@@ -248,20 +252,39 @@ def _differing(old: Mapping[str, str], new: Mapping[str, str]) -> dict[str, str]
     return {name: value for name, value in sorted({**old, **new}.items()) if old.get(name) != new.get(name)}
 
 
+def _has_outgrown_keys(old: Mapping[str, str], new: Mapping[str, str]) -> bool:
+    """Return whether a file is over the limits now, but was recorded without them, or before it grew."""
+    return _LARGE_TEXT in new and _LARGE_TEXT not in old
+
+
+def _has_outgrown_part(old: str, new: str) -> bool:
+    """Like ``_has_outgrown_keys``, for a part of the fingerprint."""
+    return new.startswith(BY_TEXT) and not old.startswith(BY_TEXT)
+
+
 def changes_between(old: Identity, new: Identity) -> Changes:
     """Compare all but the ``settings``."""
     parts = changed_parts(old.program, new.program)
     code = [name for name in parts if name.endswith(".py") or name.startswith("package ")]
-    files = sorted(old.files.keys() & new.files.keys())
+    # Releases up to 0.6.0 have recorded the keys of any file, so its new form shows no edit. For YAML, the fingerprint does.
+    files = [
+        name
+        for name in sorted(old.files.keys() & new.files.keys())
+        if not _has_outgrown_keys(old.files[name], new.files[name])
+    ]
+    uncompared = [name for name in parts if _has_outgrown_part(old.program[name], new.program[name])]
     # The fingerprint takes any edit of a file for a change, so it counts only where the keys are not known.
     parsed = tuple(file.rpartition(" of ")[0] for file in files)
-    numbers = [name for name in parts if name not in code and not name.endswith(parsed)]
+    explained = {*code, *uncompared}
+    numbers = [name for name in parts if name not in explained and not name.endswith(parsed)]
     if old.options is None or new.options is None:
-        return Changes(numbers, flags=[] if old.command == new.command else ["the command"], code=code)
+        command = [] if old.command == new.command else ["the command"]
+        return Changes(numbers, flags=command, code=code, uncompared=uncompared)
     # An equal ID alone proves nothing, as the tasks of a sweep may run in turn in one allocation.
     is_requeued = old.slurm_job[:1] == new.slurm_job[:1] and old.slurm_job != new.slurm_job
     # A requeue starts such a sweep again at its first task, so it excuses only the seeds that count the requeues.
     excused = _unchanged(old.restart_offsets, new.restart_offsets) if is_requeued else set[str]()
+    known_paths = {*old.paths, *new.paths}
     values: list[str] = []
     paths: list[str] = []
     flags: list[str] = []
@@ -276,12 +299,12 @@ def changes_between(old: Identity, new: Identity) -> Changes:
         elif name not in old.options or name not in new.options:
             flags.append(name)
         else:
-            (paths if name in old.paths + new.paths else values).append(name)
+            (paths if name in known_paths else values).append(name)
     for file in files:
         for key, value in _differing(old.files[file], new.files[file]).items():
             name = f"{key} in {file}"
             is_number = value.startswith(_IS_NUMBER)
-            is_path = name in old.paths + new.paths and not is_number
+            is_path = name in known_paths and not is_number
             if _LIMIT.search(key.lower()) or name in excused:
                 limits.append(name)
             elif not _is_bookkeeping(_without_table(key), is_number):
@@ -298,4 +321,4 @@ def changes_between(old: Identity, new: Identity) -> Changes:
         seed_sources |= {*values, *paths, *(name for name in code if name.endswith(".py"))}
     elif _TORCH_SEED in excused:  # Any other variable, such as the number of a GPU, may have moved as much.
         seed_sources.clear()
-    return Changes(numbers, values, paths, flags, limits, code, sorted(seed_sources - excused))
+    return Changes(numbers, values, paths, flags, limits, code, sorted(seed_sources - excused), uncompared)

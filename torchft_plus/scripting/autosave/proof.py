@@ -180,6 +180,8 @@ class ResumeProof:
         self._compare_settings(record, state)
         if self._changes.code and job.settings.on_program_change == "refuse":
             raise self._refusal(f"it differs in {some(self._changes.code)}")
+        if uncompared := self._changes.uncompared:
+            self._conclude(Finding(Answer.UNCLEAR, f"{some(uncompared)} are too many or too deep to compare"))
         finding = self._changes.settle(Finding())
         if self._has_other_seed:  # Other weights must wait for the loaded ones.
             finding = max(self._from_leader(lambda: self._against_start(record)), finding, key=_answer)

@@ -18,6 +18,7 @@ from typing import Any
 import yaml
 
 from lighthouse.common.command_line import GOOD, PROGRAM, Parser, whole
+from lighthouse.common.text_files import decode, read_bounded
 from lighthouse.tools import Command
 from torchft_plus.core.config import ConfigError, RunFile, read_document, toml_file
 from torchft_plus.core.config.run_file import NO_FILE
@@ -311,13 +312,7 @@ def _memory_gib(processes: int, gpus: int) -> int:
 
 def _read_patch(path: Path) -> kubernetes.Object:
     try:
-        with path.open("rb") as file:
-            data = file.read(MAX_PATCH_BYTES + 1)
-        if len(data) > MAX_PATCH_BYTES:
-            raise ConfigError(
-                f"the pod patch {path} is larger than {MAX_PATCH_BYTES >> 10} KiB, which is the limit."
-            )
-        return parse_patch(toml_file.decode(data), f"the pod patch {path}")
+        return parse_patch(decode(read_bounded(path, MAX_PATCH_BYTES)), f"the pod patch {path}")
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(
             f"the pod patch {path} cannot be read: {getattr(error, 'strerror', error)}."

@@ -9,33 +9,29 @@ import json
 from collections.abc import Sequence
 from typing import Any, cast
 
-import yaml
-
 from torchft_plus.core.config import ConfigError
+from torchft_plus.core.process.documents import Limits, OverLimit
+from torchft_plus.core.process.yaml_documents import parse_yaml
 
 Object = dict[str, Any]
 _SECTIONS = ("all", "host", "worker", "launcher", "lighthouse")
 _PARTS = ("metadata", "spec", "container")
 MAX_PATCH_BYTES = 128 << 10
 """Limits the file, and also its text once the aliases are expanded."""
-MAX_PATCH_VALUES = 5_000
+_LIMITS = Limits(values=5_000, characters=MAX_PATCH_BYTES)
 
 
 def parse_patch(text: str, source: str) -> Object:
     """Parse the YAML of a patch. ``source`` names it in errors. Raises ConfigError."""
     try:
-        is_small = _is_small(yaml.compose(text, yaml.SafeLoader))
-        patch = json.loads(json.dumps(yaml.safe_load(text), allow_nan=False)) if is_small else None
-    except (yaml.YAMLError, TypeError, ValueError, RecursionError) as error:
+        patch = json.loads(json.dumps(parse_yaml(text, _LIMITS), allow_nan=False))
+    except OverLimit as error:
+        raise ConfigError(f"{source} {error}.") from error
+    except (TypeError, ValueError) as error:
         problem = " ".join(str(error).split())
         raise ConfigError(
             f"{source} is not one YAML document of strings, numbers and booleans: {problem}."
         ) from error
-    if not is_small:
-        raise ConfigError(
-            f"{source} has more than {MAX_PATCH_VALUES} keys and values or {MAX_PATCH_BYTES >> 10} KiB of text with its"
-            " aliases expanded, which is the limit."
-        )
     for section, parts in _mapping(patch, source, _SECTIONS).items():
         for part, value in _mapping(parts, f"{section} in {source}", _PARTS).items():
             if not isinstance(value, dict):
@@ -57,21 +53,6 @@ def apply_patches(pod: Object, patches: Sequence[Object], component: str) -> Obj
         for section in ("all", component):
             pod = _merge(pod, patch.get(section, {}), section)
     return pod
-
-
-def _is_small(root: yaml.Node | None) -> bool:
-    """Return whether a document is within the limits. Nested aliases can expand a few lines to gigabytes."""
-    nodes, characters = [] if root is None else [root], 0
-    for node in nodes:
-        if isinstance(node, yaml.ScalarNode):
-            characters += len(node.value)
-        elif isinstance(node, yaml.MappingNode):
-            nodes += [child for pair in node.value for child in pair]
-        else:
-            nodes += node.value
-        if len(nodes) > MAX_PATCH_VALUES or characters > MAX_PATCH_BYTES:
-            return False
-    return True
 
 
 def _mapping(value: Any, subject: str, keys: Sequence[str]) -> Object:

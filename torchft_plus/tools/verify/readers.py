@@ -6,7 +6,6 @@ import contextlib
 import csv
 import importlib
 import io
-import itertools
 import json
 import math
 import mmap
@@ -19,8 +18,9 @@ from typing import Any, cast
 
 import numpy as np
 import torch
-import yaml
 
+from torchft_plus.core.process.documents import Limits, OverLimit, with_bounded_keys
+from torchft_plus.core.process.yaml_documents import parse_yaml
 from torchft_plus.core.state.model.composite import leaves
 from torchft_plus.tools.verify.chunk_names import chunk_names
 from torchft_plus.tools.verify.compare import Contents
@@ -47,7 +47,10 @@ _DTYPES = {
     **{f"I{bits}": getattr(torch, f"int{bits}") for bits in (8, 16, 32, 64)},
     **{f"U{bits}": getattr(torch, f"uint{bits}") for bits in (8, 16, 32, 64)},
 }
-_MOST_ALIASED = 100_000
+_BEYOND_TEXT = Limits(values=100_000, characters=8 << 20)
+"""What the aliases and the dotted keys of an output may add to the size of its text."""
+_KEY_GROWTH = 32
+"""How much longer than a text its dotted keys may be. Each number of a long list repeats the list's key."""
 
 
 class Unreadable(Exception):
@@ -65,6 +68,8 @@ def read(path: Path) -> Contents:
             return reader(path)
     except Unreadable:
         raise
+    except OverLimit as error:
+        raise Unreadable(str(error)) from error
     except Exception as error:  # Each parser has its own errors for a damaged file.
         if "weights_only" in str(error):
             raise Unreadable("cannot be loaded with weights_only=True") from error
@@ -203,9 +208,15 @@ def _text(path: Path) -> str:
     return path.read_text(encoding="utf-8")
 
 
+def _bounded(document: object, text_size: int) -> Iterator[tuple[str, object]]:
+    """Flatten what was parsed from a text of that size. Raises OverLimit."""
+    return with_bounded_keys(_flatten(document), _KEY_GROWTH * text_size + _BEYOND_TEXT.characters)
+
+
 def _json(path: Path) -> Contents:
+    text = _text(path)
     try:
-        value: Any = json.loads(_text(path))
+        value: Any = json.loads(text)
     except ValueError:
         return _json_lines(path)
     history: Any = []
@@ -214,21 +225,22 @@ def _json(path: Path) -> Contents:
         history = value.pop("log_history", [])
         if path.name == "torchft_plus.json":
             value.pop("files", None)  # The sizes of the files beside it.
-    return Contents(dict(_flatten(value)), _curves(history))
+    return Contents(dict(_bounded(value, len(text))), _curves(history))
 
 
 def _yaml(path: Path) -> Contents:
     text = _text(path)
-    # Without aliases, each value takes at least a character. Nested ones can describe billions.
-    most = max(len(text), _MOST_ALIASED)
-    values = list(itertools.islice(_flatten(yaml.safe_load(text)), most + 1))
-    if len(values) > most:
-        raise Unreadable("its aliases stand for too many values")
-    return Contents(dict(values))
+    # An output may be a long table, so the limits grow with it. Without aliases, it has about a value per character at most.
+    limits = Limits(len(text) + _BEYOND_TEXT.values, len(text) + _BEYOND_TEXT.characters)
+    return Contents(dict(_bounded(parse_yaml(text, limits), len(text))))
 
 
 def _json_lines(path: Path) -> Contents:
-    return _log(json.loads(line) for line in _text(path).splitlines() if line.strip())
+    text = _text(path)
+    rows = [json.loads(line) for line in text.splitlines() if line.strip()]
+    for _ in _bounded(rows, len(text)):  # All rows share one limit.
+        pass
+    return _log(rows)
 
 
 def _csv(path: Path) -> Contents:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 from collections.abc import Mapping, MutableMapping
 from pathlib import Path
 
+from lighthouse.common.text_files import read_bounded
 from torchft_plus.core.communicators.nccl.api import FEATURES, Nccl
 from torchft_plus.core.communicators.nccl.settings import DEFAULT_MAX_CTAS
 from torchft_plus.core.device.environment import RCCL_DEFAULTS, TORCH_DEFAULTS, WITHOUT_REVOKE
@@ -153,7 +155,8 @@ def _configuration_files(environment: Mapping[str, str]) -> dict[str, str]:
     """Return the variables in the library's configuration files. The user's file overrides the system's."""
     name = "rccl.conf" if is_rocm() else "nccl.conf"
     own = environment.get("NCCL_CONF_FILE") or os.path.expanduser(f"~/.{name}")
-    texts = [
-        Path(path).read_text(errors="replace") for path in (f"/etc/{name}", own) if os.access(path, os.R_OK)
-    ]
+    texts: list[str] = []
+    for path in (f"/etc/{name}", own):
+        with contextlib.suppress(OSError):
+            texts.append(read_bounded(Path(path)).decode(errors="replace"))
     return dict(re.findall(r"^(\w+)=(\S*)", "\n".join(texts), re.MULTILINE))

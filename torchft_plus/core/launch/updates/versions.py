@@ -17,6 +17,7 @@ from typing import Any
 
 from lighthouse.common import ownership
 from lighthouse.common.formats import FormatError, check_format
+from lighthouse.common.text_files import read_bounded
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.run_file import NO_FILE
 from torchft_plus.core.launch.host.rank_environment import preload_of
@@ -71,7 +72,7 @@ def create(versions: Path, number: int, run: RunFile) -> None:
         _copy([*scripts, *project_files.named_by(command[place + 1 :]), *found], folder)
         if option_without_path(command[1:place]):
             command.insert(place, str(folder / "startup" / "sitecustomize.py"))
-        (folder / RUN_FILE).write_bytes(run.path.read_bytes())
+        (folder / RUN_FILE).write_bytes(read_bounded(run.path))
         origin = {"directory": os.getcwd(), "file": str(run.path), "arguments": run.trainer_arguments}
         write(folder / PROGRAM, {"command": command, "env": env, "preload": preload_of(run), **origin})
     except OSError as error:
