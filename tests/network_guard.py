@@ -17,6 +17,8 @@ NAMESPACE_VARIABLE = "TEST_NETWORK_NAMESPACE"
 """Names the network namespace in which the test itself runs. Any other one has been made by the test."""
 _TEST_HOSTS = "10.0.0.0/8"
 """The tests give these addresses to the hosts in their namespaces."""
+_ROUTE_PROBE = ("192.0.2.1", 9)
+"""The product connects a datagram socket to this reserved address to learn its default route. That sends nothing."""
 
 # A fork keeps these, whatever variables it is given.
 _log = None
@@ -40,6 +42,11 @@ def allows_address(address, *, in_test_namespace=False, is_own=False):
     if parsed.is_multicast or parsed.is_reserved:  # A socket can be bound to these too.
         return False
     return is_own or (in_test_namespace and parsed in ipaddress.ip_network(_TEST_HOSTS))
+
+
+def is_route_probe(address, *, is_datagram):
+    """Return whether a ``connect`` only asks the kernel for the default route."""
+    return is_datagram and address == _ROUTE_PROBE
 
 
 def allows_unknown_name(name):
@@ -166,6 +173,10 @@ def _guard_sockets(socket):
         if connection.family in (socket.AF_INET, socket.AF_INET6) and isinstance(address, tuple) and address:
             _check_host(address[0])
 
+    def check_connect(connection, address):
+        if not is_route_probe(address, is_datagram=connection.type == socket.SOCK_DGRAM):
+            check_address(connection, address)
+
     def check_sendto(connection, *arguments):
         check_address(connection, arguments[-1])
 
@@ -175,8 +186,8 @@ def _guard_sockets(socket):
     def check_name(host, *arguments, **keywords):
         _look_up(host)
 
-    _check_first(socket.socket, "connect", check_address)
-    _check_first(socket.socket, "connect_ex", check_address)
+    _check_first(socket.socket, "connect", check_connect)
+    _check_first(socket.socket, "connect_ex", check_connect)
     _check_first(socket.socket, "sendto", check_sendto)
     _check_first(socket.socket, "sendmsg", check_sendmsg)
     for name in ("getaddrinfo", "gethostbyname", "gethostbyname_ex"):

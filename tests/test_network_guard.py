@@ -8,7 +8,7 @@ import sys
 import forks
 import offline
 import pytest
-from network_guard import LOG_VARIABLE, allows_address, allows_unknown_name, hosts_of_target
+from network_guard import LOG_VARIABLE, allows_address, allows_unknown_name, hosts_of_target, is_route_probe
 
 FORBIDDEN = "127.0.0.77"
 FORBID = f"""
@@ -77,6 +77,13 @@ def test_an_own_address_is_allowed_but_no_group_of_receivers():
     assert allows_address("172.17.0.2", is_own=True)
     for address in ("224.0.0.251", "ff02::1", "255.255.255.255"):
         assert not allows_address(address, is_own=True)
+
+
+def test_only_the_products_question_for_its_default_route_is_excepted():
+    assert is_route_probe(("192.0.2.1", 9), is_datagram=True)
+    assert not is_route_probe(("192.0.2.1", 9), is_datagram=False)
+    assert not is_route_probe(("192.0.2.1", 53), is_datagram=True)
+    assert not allows_address("192.0.2.1")
 
 
 def test_only_a_made_up_name_may_be_unknown():
