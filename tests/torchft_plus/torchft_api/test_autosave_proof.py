@@ -444,9 +444,14 @@ def test_a_change_after_a_launch_of_the_last_release(name):
 @pytest.mark.parametrize("has_keys", [False, True], ids=["0.5.0", "0.6.0"])
 @pytest.mark.parametrize(("name", "line"), [("large.yaml", "clip: {}"), ("large.toml", "clip = {}")])
 def test_a_file_that_an_earlier_release_has_read_without_limits(monkeypatch, capsys, name, line, has_keys):
+    loaded_program.note_modules()
+    parts = loaded_program._parts
+    modules = loaded_program._seen_modules
+
     def launch(clip):
-        monkeypatch.setattr(loaded_program, "_parts", {})  # As in a new process.
-        monkeypatch.setattr(loaded_program, "_seen_modules", set())
+        # A process keeps the first digest that it has seen of a file, but each launch is a new process.
+        monkeypatch.setattr(loaded_program, "_parts", dict(parts))
+        monkeypatch.setattr(loaded_program, "_seen_modules", set(modules))
         return Job(arguments=f"--config {name}", files={name: line.format(clip) + "\n" + "#" * 600_000})
 
     with mock.patch.object(named_files, "_LIMITS", Limits(1 << 30, 1 << 30)):
