@@ -295,6 +295,7 @@ LAUNCHER_EVENTS: Mapping[str, Fields] = {
         "counted": bool | None,
         "last_line": str | None,
     },
+    "groups_ended": {"groups": list},
     "kept_out": {"replica_id": str, "reason": str},
     "killing": {"replica_id": str, "incarnation": str, "cause": str, "reason": str},
     "stopping": {"replica_id": str},

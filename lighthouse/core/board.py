@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import re
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
@@ -68,7 +68,7 @@ class BoardAnswer(StrEnum):
     For one that has ``RESUMED``: the groups in ``awaited`` hold that state, and write the output.
     """
     NO_WRITER = "no writer"
-    """Before the first step, the writer has not appeared in time."""
+    """Before the first step, the writer has not appeared in time, or will not be started again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,6 +168,8 @@ class Board:
         """A release visits all groups, so it does not follow the report of each one that has finished."""
         self._writer_has_started = False
         """Whether a process of the group of index 0 has reported before its first step, or has exited."""
+        self._without_writer: set[Process] = set()
+        """The processes that were connected when the launcher last said that it does not start that group again."""
 
     def report(self, stream: object, report: Attendance, now_ms: int) -> None:
         """Record a report that arrived on ``stream``, which identifies the connection."""
@@ -206,6 +208,15 @@ class Board:
         connection = self._connections.get(process.replica_id)
         if connection is not None and process.incarnation in ("", connection.report.process.incarnation):
             del self._connections[process.replica_id]
+
+    def groups_ended(self, names: Iterable[str]) -> None:
+        """Record which groups the launcher does not start again. It repeats this about once a second.
+
+        It applies only to the processes that are connected now, because a later one may belong to another launch.
+        """
+        self._without_writer = set()
+        if any(map(is_first_group, names)):
+            self._without_writer = {connection.report.process for connection in self._connections.values()}
 
     def answer(self, report: Attendance, view: JobView | None, now_ms: int) -> Answer:
         """Decide on a report that ``report`` has just recorded. ``view`` is the job's, and is needed only if it waits."""
@@ -327,8 +338,10 @@ class Board:
             is_expected = self._failed_writer is None and (view is None or view.quorum is None)
             is_expected &= not (self._writer_has_started and FINISHED in report.reached)
             limit_ms = deadlines.FIRST_WRITER.ms if is_expected else self._timeouts.timeout_ms
-            overdue = now_ms - since_ms >= limit_ms
-            return (BoardAnswer.NO_WRITER if overdue else BoardAnswer.WAIT), (meeting.writer or "the writer",)
+            is_overdue = now_ms - since_ms >= limit_ms
+            has_ended = report.process in self._without_writer
+            verdict = BoardAnswer.NO_WRITER if is_overdue or has_ended else BoardAnswer.WAIT
+            return verdict, (meeting.writer or "the writer",)
         awaited = tuple(name for name, other in starting.items() if other.barriers < report.barriers)
         return (BoardAnswer.WAIT if awaited else BoardAnswer.CONTINUE), awaited
 

@@ -76,6 +76,11 @@ class BoardService:
         if job_id in self._boards:
             self._boards[job_id].exited(process)
 
+    def groups_ended(self, job_id: str, names: Sequence[str]) -> None:
+        """Record which groups the job's launcher does not start again."""
+        if job_id in self._boards:
+            self._boards[job_id].groups_ended(names)
+
 
 def _attendance(request: pb.BoardRequest) -> Attendance:
     head = Head(

@@ -661,6 +661,8 @@ class LighthouseDaemon:
         if process is not None:
             history.received_again(process, repeated)
         history.received(process, events)
+        if process is None:
+            self._board.groups_ended(job_id, history.ended_groups)
         orders = history.scale_orders.take() if request.takes_orders and process is None else ()
         return pb.TellReply(orders=orders).SerializeToString()
 

@@ -9,7 +9,7 @@ import logging
 import math
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -58,6 +58,8 @@ class JobHistory:
         self.run = RunHistory()
         self.scale_orders = ScaleOrders()
         """Their answers arrive among the launcher's events."""
+        self.ended_groups: Sequence[str] = ()
+        """The groups that the current launcher does not start again."""
         self._waiting: list[tuple[float, int, Event]] = []
         self._numbers = itertools.count()
         self._senders: OrderedDict[Process | None, _Sender] = OrderedDict()
@@ -104,6 +106,8 @@ class JobHistory:
                 self.scale_orders.answered(event)
             if event.kind == "run":
                 self._describe(event)
+            elif process is None and event.kind == "groups_ended":
+                self.ended_groups = event.texts("groups")
             elif process is None or self._newest.get(process.replica_id, process) == process:
                 self._hold(replace(event, time=sender.local_time(event)))
 
@@ -152,6 +156,7 @@ class JobHistory:
         known = self.run.description
         if event.replica_id != "launcher" or (known is not None and known.time == event.time):
             return
+        self.ended_groups = ()
         if not event.fields.get("adopted") and (known is not None or self.run.end() is not None):
             self.run = RunHistory()
         self.run.add(event)

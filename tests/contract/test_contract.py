@@ -309,11 +309,17 @@ def test_a_lost_job_falls_back_from_a_damaged_checkpoint(job, lost_run):
     job.assert_right_output()
 
 
+def assert_failed_to_load(job, run):
+    """TorchTitan refuses the checkpoint, and the other scripts fail until their groups are given up. No group hangs."""
+    assert run.status == (2 if job.name == "titan" else 1) and run.first_step() is None, run
+    assert "launch.deadline_s" not in run.console, run
+
+
 def test_a_lost_job_with_only_damaged_checkpoints_does_not_start_over(job, lost_run):
     for checkpoint in {*job.checkpoints().values(), *job.output.rglob("*.ckpt")}:
         damage(checkpoint)
     run = job.launch()
-    assert run.status not in (0, 4) and run.first_step() is None, run
+    assert_failed_to_load(job, run)
     assert any(str(job.output) in log for log in run.logs.values()), run
 
 
@@ -349,7 +355,7 @@ def test_a_damaged_named_checkpoint_is_refused(job, lost_run):
     checkpoint = job.checkpoints()[2 * SAVE_EVERY]
     damage(checkpoint)
     run = job.launch(named=named(job, 2 * SAVE_EVERY))
-    assert run.status not in (0, 4) and run.first_step() is None, run
+    assert_failed_to_load(job, run)
     assert any(checkpoint.name in log for log in run.logs.values()), run
 
 

@@ -33,6 +33,7 @@ from torchft_plus.core.launch.cluster.incarnations import Incarnation
 from torchft_plus.core.launch.job_end import JobEnd
 from torchft_plus.core.launch.policy import interface as policy
 from torchft_plus.core.launch.policy.core import RestartPolicy
+from torchft_plus.core.launch.policy.groups import Phase
 from torchft_plus.core.manager.end import exit_report, process_end
 from torchft_plus.core.manager.job import checkpoints
 from torchft_plus.core.manager.job.peers import meetings
@@ -542,6 +543,11 @@ class Launcher:
         """Whether it is absent, or a host's reports are late."""
         return self.absent_until_s > 0 or max(self.silent_until_s.values()) > self._world.now_s
 
+    def has_given_up(self, name: str) -> bool:
+        """Whether the run goes on without the group, and a launcher is there to say so."""
+        is_in_charge = not (self.absent_until_s or self._policy.is_ending)
+        return is_in_charge and self._policy.groups[name].phase is Phase.GIVEN_UP
+
     def start(self, adopts: bool) -> None:
         """Start a launcher. One that adopts the run knows only the logs and ``launcher.json``."""
         saved = json.dumps(self._policy.save(0)) if adopts else ""
@@ -576,6 +582,8 @@ class Launcher:
         for process in (one for one in reports if isinstance(one, Process)):
             self._on_exit(process)
         self._decide(None)
+        if not self._policy.is_ending:
+            self._world.lighthouse.board.groups_ended(self._policy.ended_groups)
         if self._end is not None:
             end = self._job_end.judge(self._end)
             for event in self.own_events:
@@ -776,6 +784,8 @@ class World:
         # Before the first step, a writer that is gone may return. But it may have reached this barrier already.
         if name not in (self.job.names[0], "the writer"):
             return False
+        if self.launcher.has_given_up(self.job.names[0]):
+            return True
         writers = [one for one in self._all if one.name == self.job.names[0] and one.link.is_open]
         if not writers or writers[-1].link.attendance.barriers < report.barriers:
             return False

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
-from end_world import GRACE_S, PLACES, SCRIPTS, STEPS, Job, World
+from end_world import GRACE_S, LIMITS, PLACES, SCRIPTS, STEPS, Job, World
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.internal.conjecture import providers
@@ -161,6 +161,17 @@ def test_a_launcher_that_adopts_the_run_does_not_restart_a_group_that_has_comple
     assert (summary.exit_code, world.launcher.current["replica_1"].number) == (0, 1)
 
 
+def test_the_others_train_without_a_first_group_that_is_given_up_before_the_first_step() -> None:
+    world = World(Job("framework"))
+    world.traps += [("replica_0", "start", "kill")] * (LIMITS.restarts.max_restarts + 1)
+    try:
+        summary = world.run_to_end()
+    finally:
+        world.close()
+    assert (summary.abandoned, world.disk) == ("replica_0", {"checkpoint", "model"})
+    assert "barrier_skipped" in [one.code for one in summary.coded_reservations]
+
+
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_the_rules_hold_in_many_drawn_runs() -> None:
@@ -234,6 +245,15 @@ BUGS = {
         IN_VAIN,
         Job("framework", restart_s=12),
         ((0, "load", "refuse"), (1, "start", "slow")),
+    ),
+    "waits for a writer that has been given up": Bug(
+        board.Board,
+        "_before_first_step",
+        " or has_ended",
+        "",
+        IN_VAIN,
+        Job("framework"),
+        ((0, "start", "kill"),) * (LIMITS.restarts.max_restarts + 1),
     ),
     "does not wait for the writer of a run with no step left": Bug(
         Output,

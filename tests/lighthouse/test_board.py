@@ -239,6 +239,28 @@ def test_before_the_first_step_an_absent_writer_is_reported(before, limit_ms):
 
 
 @pytest.mark.parametrize(
+    ("ended", "verdict"), [("replica_0", BoardAnswer.NO_WRITER), ("replica_10", BoardAnswer.WAIT)]
+)
+def test_before_the_first_step_a_writer_that_is_not_started_again_is_not_awaited(ended, verdict):
+    groups = Groups(head=None)
+    assert groups.barrier("b").verdict is BoardAnswer.WAIT
+    groups.board.groups_ended([ended])
+    assert groups.barrier("b").verdict is verdict
+
+
+@pytest.mark.parametrize("change", ["another launch", "started after all"])
+def test_a_writer_that_has_ended_is_awaited_again(change):
+    groups = Groups(head=None)
+    groups.barrier("b")
+    groups.board.groups_ended(["replica_0"])
+    if change == "another launch":
+        groups.ask("b", process=Process("b", "2"))
+    else:
+        groups.board.groups_ended([])
+    assert groups.barrier("b").verdict is BoardAnswer.WAIT
+
+
+@pytest.mark.parametrize(
     ("writer", "limit_ms"), [("is late", 1_800_000), ("died", 60_000), ("exited", 60_000)]
 )
 def test_a_run_with_no_step_left_waits_long_only_for_a_writer_that_has_not_started(writer, limit_ms):

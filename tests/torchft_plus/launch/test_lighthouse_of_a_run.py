@@ -8,7 +8,7 @@ import socket
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 import grpc
@@ -16,12 +16,16 @@ import pytest
 from launching import eventually, launch
 
 from lighthouse.common.messages import Process
+from lighthouse.core.board import BARRIER, BoardAnswer
 from lighthouse.history.event import Event
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import SERVICE
 from lighthouse.server.scale_orders import ScaleOrders
+from lighthouse.server.threaded import LighthouseServer
 from torchft_plus.core.launch.host.ports import PortPicker, ephemeral_start
 from torchft_plus.core.launch.own_lighthouse.lighthouse_reporter import LighthouseReporter
+from torchft_plus.core.manager.job.peers.board import BoardLink
+from torchft_plus.core.manager.settings import Settings
 
 
 @pytest.mark.slow
@@ -116,6 +120,33 @@ def test_a_scale_order_arrives_once_although_a_reply_is_lost(monkeypatch: pytest
     got = []
     eventually(lambda: got.extend(reporter.take_orders()) or got)
     assert [order.replicas for order in got] == [3]
+
+
+def test_the_board_learns_from_the_launcher_that_the_first_group_is_not_started_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The second process connects later, so only a repetition of the event can release it."""
+    monkeypatch.setattr("torchft_plus.core.launch.own_lighthouse.lighthouse_reporter._POLL_S", 0.01)
+    with LighthouseServer(bind="127.0.0.1:0") as lighthouse, ExitStack() as stack:
+
+        def start(name: str) -> BoardLink:
+            place = {"replica_id": name, "group_rank": 0, "group_world_size": 1}
+            settings = Settings.resolve(min_replica_size=1, lighthouse_address=lighthouse.address(), **place)
+            return stack.enter_context(closing(BoardLink(settings)))
+
+        def barrier(link: BoardLink) -> BoardAnswer:
+            return link.ask(60, barriers=1, waits_for=BARRIER).verdict
+
+        early = start("replica_1")
+        assert barrier(early) is BoardAnswer.WAIT
+        reporter = stack.enter_context(
+            closing(LighthouseReporter(lighthouse.address, early._settings.job_id))
+        )
+        reporter.forward(Event("launcher", 0, 0.0, "run"))
+        reporter.forward(Event("launcher", 0, 0.0, "groups_ended", fields={"groups": ["replica_0"]}))
+        eventually(lambda: barrier(early) is BoardAnswer.NO_WRITER)
+        late = start("replica_2")
+        eventually(lambda: barrier(late) is BoardAnswer.NO_WRITER)
 
 
 def test_closing_does_not_wait_for_a_lighthouse_that_never_comes() -> None:

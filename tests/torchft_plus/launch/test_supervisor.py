@@ -83,7 +83,7 @@ def test_a_group_that_always_crashes_is_given_up(tmp_path: Path) -> None:
     table = "max_restarts = 2\nrestart_delay_ms = 20"
     plan = {"replica_1": "crash_at_start"}
     run = launch(tmp_path, table=table, plan=plan, FAKE_TOGETHER="0", FAKE_STEPS="120", FAKE_HOLD_AT="100")
-    eventually(lambda: len(run.events("exit")) >= 3)
+    eventually(lambda: len(run.events("exit")) >= 3 and bool(run.events("groups_ended")))
     run.release()
     status, output = run.finish()
     assert status == 1
@@ -93,6 +93,7 @@ def test_a_group_that_always_crashes_is_given_up(tmp_path: Path) -> None:
         "NOT FINISHED" not in output and "the run finished, but the launcher gave up on replica_1" in output
     )
     assert len([e for e in run.events("spawn") if e["replica_id"] == "replica_1"]) == 3
+    assert [event["groups"] for event in run.events("groups_ended")] == [["replica_1"]]
     assert run.summary()["steps"] == 120  # The other group finished.
 
 

@@ -158,6 +158,8 @@ class Supervisor:
         self._end: End | None = None
         self._leaves_ranks = False
         """Whether the ranks keep running after this launcher exits, for another launcher to adopt."""
+        self._ended_groups: list[str] = []
+        """The groups in this launcher's last event "groups_ended"."""
 
         self._follower = EventFollower(folder / "events", environment, has_ranks=run.launch.is_local)
         log = self._log = self._follower.open_log("launcher", "launcher")
@@ -368,10 +370,18 @@ class Supervisor:
             if self._notice is not None:
                 self._notice.tick()
             self._decide(None, now_s)
+            self._log_ended_groups()
             self._save()
             self._watch_lighthouse(now_s)
             self._backlog.work()
             self._observer.refresh(self._history)
+
+    def _log_ended_groups(self) -> None:
+        """The Lighthouse gets this event, so that no barrier waits for a first group that cannot come (rule E4)."""
+        policy = self._state.policy
+        if not policy.is_ending and policy.ended_groups != self._ended_groups:
+            self._ended_groups = policy.ended_groups
+            self._log.emit("groups_ended", groups=self._ended_groups)
 
     def _save(self) -> None:
         """Save the decisions for a successor. A stop by signal is not among them: the scheduler may only be moving us."""

@@ -35,7 +35,7 @@ class LighthouseReporter:
     """Delivers exit reports in order, and retries until the Lighthouse has accepted them.
 
     Reports are kept while the Lighthouse is down, because after a restart it must know which members of its last quorum are
-    certainly gone (rules L5 and R2). Events are only for its dashboard, and have lower priority.
+    certainly gone (rules L5 and R2). Events are for its dashboard and its board, and have lower priority.
 
     Args:
         address: returns the Lighthouse's current address, or an empty string while it has none.
@@ -71,7 +71,7 @@ class LighthouseReporter:
 
     def forward(self, event: Event) -> None:
         """Forward one of the launcher's events. Returns at once."""
-        if event.kind in ("run", "scale"):
+        if event.kind in ("run", "scale", "groups_ended"):
             self._lasting = self._lasting | {event.kind: event}
         self._events.append(event)
         self._pending.set()

@@ -253,6 +253,11 @@ class RestartPolicy:
         return [name for name, group in self.groups.items() if group.is_wanted]
 
     @property
+    def ended_groups(self) -> list[str]:
+        """The groups that are not started again, because they were given up or stopped."""
+        return [name for name, group in self.groups.items() if group.phase in (Phase.GIVEN_UP, Phase.STOPPED)]
+
+    @property
     def awaited_hosts(self) -> list[str]:
         """The hosts without which a group cannot start."""
         waiting = (group for group in self.groups.values() if group.phase is Phase.WAITING_FOR_HOST)

@@ -260,7 +260,7 @@ class Meetings:
             self._writer_is_absent = True
             self._warn(
                 "continues past a barrier although the group of index 0, which is the main process before the first"
-                " step, has not started: what that group prepares may be missing or out of date",
+                " step, is absent: what that group prepares may be missing or out of date",
                 reservation=Reservation(
                     Code.BARRIER_SKIPPED, "a group did not wait for what the main process prepares"
                 ),
