@@ -7,6 +7,7 @@ The PATH chooses the version: see scripts/unpack-slurm.
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -30,6 +31,7 @@ SlurmdSpoolDir={folder}/spool-%n
 SlurmctldPidFile={folder}/slurmctld.pid
 SlurmdPidFile={folder}/slurmd-%n.pid
 SlurmctldLogFile={folder}/slurmctld.log
+SlurmctldDebug=verbose
 SlurmdLogFile={folder}/slurmd-%n.log
 ProctrackType=proctrack/linuxproc
 TaskPlugin=task/none
@@ -168,12 +170,49 @@ class SlurmCluster:
     def kill_node(self, node: str) -> float:
         return kill_host(node)
 
+    def fail_node(self, node: str) -> float:
+        """Kill the node and mark it as down, without waiting for ``SlurmdTimeout``. Return the time of the kill."""
+        self.ask("scontrol", "setdebugflags", "+agent")  # Log the end of each request, for ``repair_node``.
+        since = self.kill_node(node)
+        self.ask("scontrol", "update", f"NodeName={node}", "State=DOWN", "Reason=SlurmdTimeout")
+        return since
+
+    def repair_node(self, node: str) -> None:
+        """Bring a node back after ``fail_node``, once slurmctld has given up killing the steps that it had.
+
+        slurmctld tries for ten seconds. If the node is no longer down by then, it repeats the requests a minute later.
+        A requeued job numbers its steps from 0 again, so they would kill its new steps on that node. At a site, the
+        hold of a requeued job outlasts that minute.
+        """
+        self._until(lambda: not self._is_killing_steps())
+        self.ask("scontrol", "setdebugflags", "-agent")
+        self.start_node(node)
+        self.ask("scontrol", "update", f"NodeName={node}", "State=RESUME")
+
+    def start_requeued(self, job: str) -> None:
+        """End the hold of a requeued job, which is two minutes by default.
+
+        slurmd refuses a credential from the second in which it revoked the last one. That was no later than the
+        requeue, which SLURM records as the time of submission.
+        """
+        environment = os.environ | self.environment | {"SLURM_TIME_FORMAT": "%s"}
+        requeued_s = int(self.ask("squeue", "-ho%V", "-j", job, env=environment) or 0)
+        self._until(lambda: time.time() >= requeued_s + 1)
+        self.ask("scontrol", "update", f"JobId={job}", "StartTime=now")
+
     def close(self) -> None:
         for host in (CONTROLLER, *NODES):
             self.kill_node(host)
         for daemon in self.daemons.values():
             daemon.wait()
         self.network.close()
+
+    def _is_killing_steps(self) -> bool:
+        """Return whether slurmctld is still sending a request to kill a failed node's step."""
+        log = (self.folder / "slurmctld.log").read_text()
+        begun = re.findall(r"Killing .*StepId=.* failed node", log)
+        ended = re.findall(r"end agent .*msg_type:REQUEST_TERMINATE_TASKS", log)
+        return len(ended) < len(begun)
 
     def _start(self, name: str, host: str, *command: str) -> None:
         if name in self.daemons:

@@ -197,7 +197,7 @@ def test_scale_gets_and_returns_nodes_and_the_launcher_keeps_them_after_the_batc
     run.until(lambda: read_events(on_host, "commit", since + 5), "steps without a launcher")
     assert json.loads(run.tool("report", str(run.folder), "--json"))["time"] > since + 5
     run.until(lambda: slurm.ask("squeue", "-ho%t", "-j", job) == "PD", "SLURM to requeue the job")
-    slurm.ask("scontrol", "update", f"JobId={job}", "StartTime=now")  # Otherwise it waits for two minutes.
+    slurm.start_requeued(job)
     run.until(lambda: len(run.events("launcher", "host", since, state="up")) == 2, "the next launcher", 200)
     run.await_all(time.time())
     assert [run.life(f"replica_{index}") for index in range(3)] == lives and nodes() == 2

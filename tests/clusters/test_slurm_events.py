@@ -37,10 +37,9 @@ def current_slurm(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatc
 class Events:
     """Makes things happen to a submitted run, whose partition has exactly the groups' nodes."""
 
-    def __init__(self, slurm: SlurmCluster, run: ForkedRun, hold_s: float = 1) -> None:
+    def __init__(self, slurm: SlurmCluster, run: ForkedRun) -> None:
         self.slurm = slurm
         self.run = run
-        self._hold_s = hold_s
         self._launches = 0
         for partition in ("train", "first"):
             slurm.ask("scontrol", "update", f"PartitionName={partition}", f"Nodes=n[1-{len(run.names)}]")
@@ -54,8 +53,7 @@ class Events:
             queue = self.slurm.ask("squeue", "-ho%A %T %r").splitlines()
             time.sleep(0.5)
             for job in (line.split()[0] for line in queue if line.endswith("PENDING BeginTime")):
-                time.sleep(self._hold_s)  # SLURM refuses a start within the second of the job's end.
-                self.slurm.ask("scontrol", "update", f"JobId={job}", "StartTime=now")
+                self.slurm.start_requeued(job)
             return False
 
         self.run.until(holds, what, PATIENCE_S)
@@ -100,15 +98,6 @@ class Events:
         parent = Path(f"/proc/{lighthouse}/stat").read_text().rpartition(")")[2].split()[1]
         self.await_adoption(kill([int(parent)]))
 
-    def lose(self, node: str) -> float:
-        since = self.slurm.kill_node(node)
-        self.slurm.ask("scontrol", "update", f"NodeName={node}", "State=DOWN", "Reason=SlurmdTimeout")
-        return since
-
-    def repair(self, node: str) -> None:
-        self.slurm.start_node(node)
-        self.slurm.ask("scontrol", "update", f"NodeName={node}", "State=RESUME")
-
     def preempt(self, grace_s: int) -> None:
         self.slurm.ask("scontrol", "update", "PartitionName=train", f"GraceTime={grace_s}")
         self.slurm.ask("sbatch", "-pfirst", "--exclusive", "--output=/dev/null", "--wrap=true")
@@ -149,7 +138,7 @@ def test_two_jobs_save_and_end_although_the_launchers_job_is_gone(
     job = submit(slurm, run, "--no-check", starts=False)
     events.next_launch()
     slurm.ask("scontrol", "update", f"JobId={job}", "Requeue=0")
-    events.lose(slurm.ask("squeue", "-ho%B", "-j", job))
+    slurm.fail_node(slurm.ask("squeue", "-ho%B", "-j", job))
     events.await_empty_queue()
     run.folder /= "hosts/n1"
     assert saved_step(run) == max(events.steps())
@@ -194,16 +183,15 @@ def test_torchtitan_in_its_own_environment_ends_with_the_stock_jobs_weights_afte
         (run.directory / name).write_bytes(script)
     if not form:
         outside.unlink()
-    # Once a job has taken 10 s to end, slurmd looks only every 10 s, and may take the next start's steps for the old ones.
-    events = Events(slurm, run, hold_s=12)
+    events = Events(slurm, run)
     job = sbatch(slurm, run)
     events.next_launch()
 
     events.kill_launcher()
-    events.lose("n2")
+    slurm.fail_node("n2")
     events.await_step()
     events.await_step()
-    events.repair("n2")
+    slurm.repair_node("n2")
     slurm.ask("scontrol", "requeue", job)
     assert events.await_stop() == events.next_launch()
 
@@ -213,12 +201,12 @@ def test_torchtitan_in_its_own_environment_ends_with_the_stock_jobs_weights_afte
     assert (saved := events.await_stop()) == events.next_launch()
 
     node = slurm.ask("squeue", "-ho%B", "-j", job)
-    since = events.lose(node)
+    since = slurm.fail_node(node)
     if form:
         events.await_adoption(since)
     else:
         events.until(lambda: not events.job(), "the other node to requeue the job")
-        events.repair(node)
+        slurm.repair_node(node)
         assert events.next_launch() >= saved
 
     slurm.ask("scontrol", "update", f"JobId={job}", "EndTime=now+320")  # SLURM sends its warning.
