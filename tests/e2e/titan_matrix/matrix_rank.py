@@ -126,7 +126,9 @@ class Plot:
         if self.behind >= REPLAYED_STEPS + self.rank:
             self.may_arrive.set()
         if self.returned and self.contributions and self.rank == 0:
-            self.end_at(session.step + 2)  # No step commits without this rank, so all read the end in time.
+            # No step commits without this rank, so all read the end in time. It takes two more commits to log a digest,
+            # because a group that has returned takes none at its first commit, and logs each at the following one.
+            self.end_at(session.step + 2 * session._mode.steps_per_commit)
         if (end := self.folder / "end").is_symlink():
             port.total_steps = int(os.readlink(end))
         elif not self.victim and (self.folder / "died").exists():
