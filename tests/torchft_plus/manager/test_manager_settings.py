@@ -76,7 +76,7 @@ def test_an_invalid_setting_gets_a_one_line_error(
 def test_the_bind_host_may_be_an_interface() -> None:
     assert resolve({"TORCHFT_LIGHTHOUSE": "127.0.0.1:1", "TORCHFT_PLUS_BIND": "lo"}).bind_host == "127.0.0.1"
     with pytest.raises(SettingsError, match="TORCHFT_PLUS_BIND"):
-        resolve({"TORCHFT_LIGHTHOUSE": "127.0.0.1:1", "TORCHFT_PLUS_BIND": "no such.interface"})
+        resolve({"TORCHFT_LIGHTHOUSE": "127.0.0.1:1", "TORCHFT_PLUS_BIND": "no such.interface.invalid"})
 
 
 def test_security_comes_from_the_environment() -> None:
