@@ -4,11 +4,13 @@ import ctypes
 import importlib
 import json
 import os
+import select
 import signal
 import socket
 import subprocess
 import sys
 import threading
+import time
 from pathlib import Path
 
 import torch
@@ -17,6 +19,7 @@ from differential.jobs.work import Work
 from differential.traits import Case
 
 _ANSWER_DEADLINE_S = 900
+_SLICE_S = 0.1
 
 
 class Job:
@@ -59,6 +62,13 @@ class Job:
             self._work.note(group, step)
         report = [group, int(os.environ["RANK"]), os.getpid(), step, samples]
         self._test.send(json.dumps(report).encode())
+        self._await_answer()
+
+    def _await_answer(self):
+        """Wait in slices. A thread that starts another one can take a signal, and only this thread runs its handler."""
+        end_s = time.monotonic() + _ANSWER_DEADLINE_S
+        while not select.select([self._test], [], [], _SLICE_S)[0]:
+            assert time.monotonic() < end_s, "the test has not let this rank go on"
         self._test.recv(16)
 
 
