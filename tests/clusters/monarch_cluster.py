@@ -66,11 +66,17 @@ class MonarchCluster:
         return {int(pid) for command in commands for pid in subprocess.check_output(command).split()}
 
     def await_no_starter(self) -> None:
-        """Wait until the processes that start agents have ended. They are the workers' only children."""
-        children = ["pgrep", "--parent", ",".join(map(str, self._workers.values()))]
-        self._run.until(
-            lambda: not subprocess.run(children, capture_output=True).stdout, "the starters to end"
-        )
+        self._run.until(lambda: not self._starters(), "the starters to end")
+
+    def end_late_starters(self) -> None:
+        """Kill the starters that a dead controller had requested while its link was cut.
+
+        TCP delivers such a request after the cut, when Monarch has long reported that the start failed. So the controller
+        never gets a mesh that it could stop.
+        """
+        unsent = [*self.network.enter("head"), "ss", "-Htn", "state", "fin-wait-1", "dport", "=", "26600"]
+        self._run.until(lambda: not subprocess.check_output(unsent), "its last requests to arrive or expire")
+        kill(self._starters())
 
     def await_idle(self) -> None:
         self._run.until(
@@ -80,6 +86,11 @@ class MonarchCluster:
     def close(self) -> None:
         kill(self.processes("head", *self.hosts))
         self.network.close()
+
+    def _starters(self) -> list[int]:
+        """Return the processes that start agents. They are the workers' only children."""
+        children = ["pgrep", "--parent", ",".join(map(str, self._workers.values()))]
+        return list(map(int, subprocess.run(children, capture_output=True).stdout.split()))
 
     def _url(self, host: str) -> str:
         return f"tcp://{self.network.address(host)}:26600"

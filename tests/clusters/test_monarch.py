@@ -55,6 +55,8 @@ def test_the_groups_outlive_the_controllers_link_and_two_controllers(
     assert run.await_all(healed - CUT_S / 5) < healed, "they trained until the end of the cut"
 
     since = kill([run.launcher.pid])
+    run.launcher.wait(60)
+    cluster.end_late_starters()
     cluster.start_controller()
     await_hosts(run, 3, since)
     run.await_all(time.time())
