@@ -1,7 +1,8 @@
-"""Cuts a process that runs tests, and all that it starts, off from other machines.
+"""Keeps a test process and its children from connecting to other machines.
 
-Libraries are told not to search for credentials or send reports, and ``network_guard.py`` refuses what a Python process
-tries nonetheless. With root, the process also moves to a network namespace without a route, which holds any other program.
+Environment variables disable the libraries' credential lookups and telemetry. ``network_guard.py`` blocks any remaining
+connection from Python. With root, the process also enters a network namespace with only a loopback interface, which
+blocks native code and other programs.
 """
 
 import ctypes
