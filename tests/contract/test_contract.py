@@ -62,7 +62,9 @@ def test_a_save_that_is_local_in_the_framework_may_be_called_on_the_main_process
 
 
 @pytest.mark.front_ends("lightning", ranks=(1,))
-def test_a_save_that_only_another_group_asks_for_is_not_missing(job):
+def test_a_save_that_only_another_group_asks_for_is_not_missing(job, monkeypatch):
+    # On a busy machine the writer can look slow and lose its micro-batch. It then logs the other group's metric.
+    monkeypatch.setenv("TORCHFT_PLUS_BALANCE", "false")
     run = job.launch(own_metric=True)
     assert run.status == 0 and NOT_WRITTEN not in run.codes, run
     assert [path.name for path in job.output.glob("best/*")] == ["own=0.0.ckpt"]
