@@ -74,6 +74,12 @@ GOODBYE = Deadline(
 REFUSED_READER = Deadline(
     1, "A refused joiner to read its TLS error", "The connection is closed.", Cost.NOTHING
 )
+CANCELLED_READ = Deadline(
+    2.0,
+    "NIXL's running read of a piece, when a download is cancelled",
+    "The read is abandoned. Over TCP, UCX may then end the donor.",
+    Cost.PROCESS,
+)
 THREADS = Deadline(
     30, "Threads that copy or digest state, at shutdown", "They are left behind.", Cost.NOTHING
 )

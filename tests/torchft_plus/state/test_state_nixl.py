@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import signal
 import threading
+from dataclasses import replace
 
 import pytest
 from state_network import Proxy, big_registry, donor_processes
 from state_replicas import apply, fetch, head_at, serve
 
+from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.security import Security
 from torchft_plus.core.state.joiner.donor_connection import DonorConnection
 from torchft_plus.core.state.transport.pieces import piece_transport
@@ -81,6 +83,33 @@ def test_a_read_in_progress_ends_on_a_cancel_or_a_donor_fault(
             assert fetch(big_registry(96, filled=False)[0], HEAD, address, transport=NIXL), (
                 "the donor is none the worse"
             )
+
+
+@pytest.mark.slow
+def test_a_cancel_lets_a_posted_read_finish(monkeypatch: pytest.MonkeyPatch) -> None:
+    """UCX may end the donor of an abandoned read. It does so only now and then, so this checks the joiner's side."""
+    call, abort = nixl_transport._Agent.call, DonorConnection.abort
+    cancel, aborted, calls = threading.Event(), threading.Event(), []
+
+    def cancel_within_read(agent: object, name: str, *arguments: object) -> object:
+        calls.append(name)
+        result = call(agent, name, *arguments)
+        if name == "postXferReq":
+            cancel.set()
+            assert aborted.wait(30)
+            return nixl_transport._nixl.NIXL_IN_PROG
+        return result
+
+    monkeypatch.setattr(deadlines, "CANCELLED_READ", replace(deadlines.CANCELLED_READ, s=30))
+    monkeypatch.setattr(DonorConnection, "abort", lambda one: (abort(one), aborted.set()))
+    monkeypatch.setattr(nixl_transport._Agent, "call", cancel_within_read)
+    joiner, _ = big_registry(96, filled=False)
+    with (
+        donor_processes(1, 96, HEAD, "nixl") as (_, (address,)),
+        pytest.raises(StateError, match="cancelled"),
+    ):
+        fetch(joiner, HEAD, address, transport=NIXL, cancel=cancel, connections_per_donor=1)
+    assert calls[calls.index("postXferReq") + 1] == "getXferStatus"
 
 
 @pytest.mark.slow

@@ -19,6 +19,7 @@ from typing import Any
 
 import numpy as np
 
+from lighthouse.common.deadlines import state as deadlines
 from torchft_plus.core.state.model.manifest import PIECE_BYTES
 from torchft_plus.core.state.transport.http import ProtocolError, Stream
 from torchft_plus.core.state.transport.pieces import Seen
@@ -126,10 +127,12 @@ class _Channel:
         request = self._agent.call("createXferReq", _nixl.NIXL_READ, here, there, self._peer, b"", [])
         started_s = time.monotonic()
         try:
-            self._stream.check_wait(started_s)  # Over TCP, an abandoned read can make UCX end the donor.
+            self._stream.check_wait(started_s)
             status = self._agent.call("postXferReq", request, b"")
             while status != _nixl.NIXL_SUCCESS:
-                self._stream.check_wait(started_s)
+                # Over TCP, an abandoned read can make UCX end the donor. So a cancelled fetch lets it finish.
+                if time.monotonic() > started_s + deadlines.CANCELLED_READ.s:
+                    self._stream.check_wait(started_s)
                 time.sleep(_POLL_S)  # The library has no blocking wait.
                 status = self._agent.call("getXferStatus", request)
         finally:
