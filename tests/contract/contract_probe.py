@@ -38,8 +38,8 @@ class Fault:
         do: the name of a method of ``Actions``.
         at: a name that is passed to ``Probe.point``. "step" follows each step and its save, "write" precedes the writing of
             each file in the output folder, "operation" is each change to that folder, and "prune" each that removes
-            a part of the first checkpoint. "evaluation" needs the option ``best``. Trainer also has "train" and
-            "trained", before and after ``train``.
+            a part of the first checkpoint. "evaluation" needs the option ``best``. Trainer also has "script" before it
+            is built, "train" and "trained" before and after ``train``, and with ``best`` "load" before it loads the optimizer.
         step: the number of committed steps, or None for any.
         index: how often the process has reached that point before, in that step. None for any.
         group: the index of the group, or None for any.
@@ -108,6 +108,17 @@ class Actions:
     def return_after_training(self):
         if self._probe.restarted:
             wait_until(lambda: self._probe.rows("trained"))
+
+    def await_evaluation(self):
+        wait_until(lambda: self._probe.rows("evaluating"))
+
+    def await_reader(self):
+        self._probe.note("evaluating")
+        wait_until(lambda: self._probe.rows("reading"))
+
+    def read_after_training(self):
+        self._probe.note("reading")
+        wait_until(lambda: self._probe.rows("trained"))
 
     def spike(self):
         from torchft_plus.core.manager.injected import faults

@@ -45,6 +45,11 @@ def train(probe):
             output.metrics["eval_score"] = probe.evaluate()
             return output
 
+        def _load_optimizer_and_scheduler(self, checkpoint):
+            probe.point("load")
+            super()._load_optimizer_and_scheduler(checkpoint)
+
+    probe.point("script")
     best = {"eval_strategy": "steps", "eval_steps": recipe.SAVE_EVERY}
     best |= {"load_best_model_at_end": True, "metric_for_best_model": "score"}
     batches = probe.options.get("evaluation_batches", 0)
@@ -83,6 +88,7 @@ def train(probe):
     if probe.options.get("scaler"):
         probe.note("scale", scale=trainer.accelerator.scaler.get_scale())
     probe.note("curve", steps=[row["step"] for row in trainer.state.log_history if "loss" in row])
+    probe.note("best", step=trainer.state.best_global_step)
     probe.note("scheduler", steps=trainer.lr_scheduler.last_epoch)
     probe.point("trained")
     if trainer.is_world_process_zero() or not probe.options.get("saves_on_main_only"):

@@ -13,8 +13,8 @@ def slow_evaluation(step):
     return Fault("sleep", "evaluation batch", step, rank=None, always=True, seconds=1)
 
 
-def interrupt_and_resume(job, step, **options):
-    """Return both runs. They have the same command, as an autosave requires."""
+def interrupt_and_resume(job, step, *faults, **options):
+    """Return both runs. They have the same command, as an autosave requires. The second one gets ``faults``."""
     options["evaluation_batches"] = BATCHES
     first = job.launch(
         Fault("terminate_job", "evaluation batch", step, index=1), slow_evaluation(step), **options
@@ -22,7 +22,7 @@ def interrupt_and_resume(job, step, **options):
     assert not first.summary["failures"] and first.summary["steps"] == step, first
     first.folder = first.folder.rename(job.folder / "interrupted")
     job._launches = 0
-    second = job.launch(**options)
+    second = job.launch(*faults, **options)
     assert second.status == 0 and "checkpoints_not_written" not in second.codes, second
     return first, second
 
@@ -61,6 +61,23 @@ def test_an_interrupted_evaluation_is_repeated(job, step, has_autosave):
     assert {row["steps"] for row in second.rows("scheduler")} == {scheduler_steps}, second
     if job.name == "lightning":
         job.assert_right_output()
+
+
+@pytest.mark.front_ends("trainer")
+def test_a_late_group_does_not_repeat_an_evaluation_that_the_writer_saves_during_its_load(job):
+    _, second = interrupt_and_resume(
+        job,
+        STEPS,
+        Fault("await_evaluation", "script", group=1),
+        Fault("await_reader", "evaluation", group=0),
+        Fault("read_after_training", "load", group=1),
+        best=STEPS,
+    )
+    assert {(row["group"], row["steps"]) for row in second.rows("scheduler")} == {
+        (group, STEPS // SAVE_EVERY) for group in (0, 1)
+    }, second
+    assert {row["step"] for row in second.rows("best")} == {STEPS}, second
+    assert_best(job, second, STEPS)
 
 
 @pytest.mark.long

@@ -282,6 +282,10 @@ class FaultTolerantMixin(HubUploads):
     def _prepare_for_training(self, *args: Any, **kwargs: Any) -> Any:
         prepared = self._prepare_job(*args, **kwargs)
         if self._resume_from and not self._job.storage.from_peers:
+            self._progress = trainer_interruption.reload_if_repeated(
+                self, self._job, self._resume_from, self._progress
+            )
+        if self._resume_from and not self._job.storage.from_peers:  # That reload may have failed too.
             self._job.load_progress(self._progress)
         self._counted_step = self._initial_global_step = self.state.global_step
         self._take_over_batches()

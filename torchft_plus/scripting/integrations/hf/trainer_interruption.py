@@ -4,9 +4,19 @@ from __future__ import annotations
 
 import time
 from contextlib import AbstractContextManager
+from functools import partial
+from pathlib import Path
 from typing import Any
 
-from torchft_plus.scripting.integrations.common.job import Job
+from transformers import TrainerState
+
+from torchft_plus.core.state.errors import StateError
+from torchft_plus.scripting.integrations.common.job import INTERRUPTED, Job
+from torchft_plus.scripting.integrations.common.staging import complete_update
+from torchft_plus.scripting.integrations.hf import checkpoint_folder
+
+_RESULTS = ("log_history", "best_metric", "best_global_step", "best_model_checkpoint")
+"""The fields of Trainer's state that an evaluation changes."""
 
 
 def interruptible(trainer: Any, job: Job) -> AbstractContextManager[None]:
@@ -27,12 +37,44 @@ def interruptible(trainer: Any, job: Job) -> AbstractContextManager[None]:
     return job.evaluating(on_interruption)
 
 
+def reload_if_repeated(trainer: Any, job: Job, checkpoint: str, progress: dict[str, Any]) -> dict[str, Any]:
+    """Return the progress that belongs to the loaded state. Call on all ranks after the load.
+
+    The writer may repeat the evaluation, and save its step again, while a late group reads that checkpoint file by file.
+    Such a group has a part of each save, so it loads again what the evaluation has changed.
+    """
+    if not any(job.services.exchange(INTERRUPTED in progress)):
+        return progress
+    folder = Path(checkpoint)
+    newer = job.services.from_leader(partial(_progress_after_evaluation, folder))
+    if newer is None:
+        return progress
+
+    def load_results() -> None:
+        state = TrainerState.load_from_json(str(folder / "trainer_state.json"))
+        for name in _RESULTS:
+            setattr(trainer.state, name, getattr(state, name))
+
+    job.storage.load_more(checkpoint, load_results)
+    trainer._load_optimizer_and_scheduler(checkpoint)
+    return newer
+
+
+def _progress_after_evaluation(folder: Path) -> dict[str, Any] | None:
+    try:
+        complete_update(folder)
+        progress = checkpoint_folder.read_progress(folder)
+    except (OSError, StateError):
+        return None  # The writer has trained on and pruned it, so this group fetches the state anyway.
+    return None if INTERRUPTED in progress else progress
+
+
 def repeat(trainer: Any, job: Job, ignore_keys: list[str] | None) -> None:
     """If the state is that of an interrupted evaluation, do what Trainer would have done from there to the next step."""
     if (place := job.take_interrupted()) is None:
         return
     if not job.manager.started:
-        # With no step left, nothing else keeps the writer from rewriting the checkpoint that a slower group still reads.
+        # With no step left, only this keeps the groups that have started together. For later ones, see ``reload_if_repeated``.
         job.barrier()
 
     def evaluate_and_save() -> None:
