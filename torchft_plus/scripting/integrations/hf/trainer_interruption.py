@@ -15,9 +15,6 @@ from torchft_plus.scripting.integrations.common.job import INTERRUPTED, Job
 from torchft_plus.scripting.integrations.common.staging import complete_update
 from torchft_plus.scripting.integrations.hf import checkpoint_folder
 
-_RESULTS = ("log_history", "best_metric", "best_global_step", "best_model_checkpoint")
-"""The fields of Trainer's state that an evaluation changes."""
-
 
 def interruptible(trainer: Any, job: Job) -> AbstractContextManager[None]:
     """Return the block for an evaluation that follows a step or an epoch."""
@@ -51,9 +48,11 @@ def reload_if_repeated(trainer: Any, job: Job, checkpoint: str, progress: dict[s
         return progress
 
     def load_results() -> None:
-        state = TrainerState.load_from_json(str(folder / "trainer_state.json"))
-        for name in _RESULTS:
-            setattr(trainer.state, name, getattr(state, name))
+        saved = TrainerState.load_from_json(str(folder / "trainer_state.json"))
+        trainer.state.log_history = saved.log_history
+        trainer.state.best_metric = saved.best_metric
+        trainer.state.best_global_step = saved.best_global_step
+        trainer.state.best_model_checkpoint = saved.best_model_checkpoint
 
     job.storage.load_more(checkpoint, load_results)
     trainer._load_optimizer_and_scheduler(checkpoint)
