@@ -36,7 +36,7 @@ from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.resuming.loading import CheckpointMismatch
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.manager.training.outcome import RegistrationError
-from torchft_plus.core.process import last_words, worker_signals
+from torchft_plus.core.process import gloo_workers, last_words, worker_signals
 from torchft_plus.core.state.errors import UnsupportedStateError
 
 logger = get_logger("core.manager.end.process_end", former="manager.end.process_end")
@@ -70,6 +70,7 @@ def end_with_process(ending: Ending) -> None:
     """Call ``ending.end`` on any exit of the process that still runs Python code."""
     _used.set()
     _living.add(ending)
+    gloo_workers.await_idle_at_exit()
 
 
 def handle_sigterm(handler: Callable[[int, FrameType | None], Any]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from torchft_plus.core.process import gloo_workers
 from torchft_plus.scripting.autopatch.recording import loops, trainers
 from torchft_plus.scripting.autopatch.recording.recorder import Recorder
 
@@ -15,6 +16,7 @@ def patch(module: Any) -> None:
     match module.__name__:
         case "torch":
             loops.watch_torch(_recorder)
+            gloo_workers.await_idle_at_exit()  # An abort would count as a failure of the stock job.
         case "torchft_plus.core.manager.manager":
             loops.watch_manager(_recorder, module.Manager)
         case "torchft_plus.core.reduce.accumulation_sums":
