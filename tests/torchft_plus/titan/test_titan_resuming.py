@@ -9,6 +9,7 @@ import pytest
 import torch
 from event_logs import events_in
 from in_process import CONSTANT, DILOCO, EMA, STOCK, TOKENS, micro_batches, saved_steps, saving
+from titan_runs import shown
 
 from lighthouse.history.event import Event
 from lighthouse.history.run import RunHistory
@@ -17,6 +18,7 @@ from torchft_plus.core.launch.job_end import JobEnd
 from torchft_plus.core.launch.policy.interface import End, Finishing
 from torchft_plus.titan import export
 from torchft_plus.titan.__main__ import main
+from torchft_plus.titan.metrics.tensorboard_sink import TensorBoardSink
 from torchft_plus.titan.training.checkpoint_origin import saved_head_in
 
 pytestmark = [
@@ -54,6 +56,24 @@ def test_a_run_resumes_from_its_newest_intact_checkpoint(job, damaged):
         and first["start_id"] != last["start_id"]
         and last["start_step"] == 2
     )
+
+
+@pytest.mark.parametrize("written", [1, 2], ids=["last point lost", "nothing lost"])
+def test_a_resumed_run_adds_the_points_that_were_not_written_before_its_checkpoint(job, monkeypatch, written):
+    def write_until_killed(sink, rows):
+        logged.update({row.step: row.values[name] for row in rows})
+        if early := [row for row in rows if row.step <= written]:
+            write(sink, early)
+
+    name, logged = "loss_metrics/global_avg_loss", {}
+    write, flags = TensorBoardSink.write, (saving(1), "--metrics.enable_tensorboard")
+    with monkeypatch.context() as patch:
+        patch.setattr(TensorBoardSink, "write", write_until_killed)
+        job.train(3, *flags)
+    shutil.rmtree(FOLDER / "step-3")
+    job.train(3, *flags)
+    (run,) = {file.parent for file in Path("dump").rglob("events.out.tfevents.*")}
+    assert list(logged) == [1, 2, 3] and shown(run)[name] == pytest.approx(logged)
 
 
 def test_diloco_resumes_at_the_last_sync_with_the_global_weights_and_the_outer_momentum(job):

@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from numbers import Real
 from typing import Any, NamedTuple, Protocol
 
 from lighthouse.common.deadlines import storage as deadlines
@@ -15,6 +16,8 @@ from torchft_plus.core.loggers import get_logger
 logger = get_logger("titan.metrics.curve")
 
 KEPT_ROWS = 1000
+_SAVED_ROWS = 8
+"""A checkpoint holds this many rows, because the sink's thread may lag behind."""
 CLOSE_TIMEOUT_S = deadlines.LAST_METRICS.s
 _RETRY_PAUSE_S = 30.0
 
@@ -64,9 +67,11 @@ class Curve:
     Args:
         sink: The destination for rows.
         tag: torchtitan's prefix for all metric names.
+        is_saved: Whether checkpoints hold the last rows. That needs a sink that always knows which steps it has.
     """
 
-    def __init__(self, sink: Sink, tag: str | None = None) -> None:
+    def __init__(self, sink: Sink, tag: str | None = None, is_saved: bool = False) -> None:
+        self.is_saved = is_saved
         self._sink = sink
         self._prefix = "" if tag is None else f"{tag}/"
         self._pending: list[Row] = []
@@ -108,6 +113,16 @@ class Curve:
                 self._has_update = True
                 self._changed.notify()
             self._committed_step, self._term, self._done = step, term, done
+
+    def to_save(self, step: int) -> list[Row]:
+        """Return the last rows up to ``step``. They may not be written yet, and a resumed run does not log them again."""
+        rows = [row for row in (*self._rows, *self._pending) if row.step <= step][-_SAVED_ROWS:]
+        return [row._replace(values=_numbers_in(row.values)) for row in rows]
+
+    def restore(self, rows: Sequence[Sequence[Any]]) -> None:
+        """Take a result of ``to_save``, before the first step. The writer adds those rows that the sink lacks."""
+        with self._changed:
+            self._rows = [Row(*row) for row in rows]
 
     def close(self) -> None:
         """Flush the committed rows, waiting at most ``CLOSE_TIMEOUT_S``. Idempotent."""
@@ -153,3 +168,7 @@ class Curve:
                         "could not write metrics, and will retry later: %s: %s", type(error).__name__, error
                     )
                 opened, failed_at = None, time.monotonic()
+
+
+def _numbers_in(values: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: float(value) for name, value in values.items() if isinstance(value, Real)}

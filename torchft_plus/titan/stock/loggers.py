@@ -47,7 +47,7 @@ def with_curves(metrics: Any, plugin: TitanConfig, curves: list[Curve]) -> Any:
 
 def _builders(plugin: TitanConfig, curves: list[Curve]) -> tuple[Callable[..., Curve], Callable[..., Curve]]:
     def tensorboard(log_dir: str, tag: str | None = None, config_dict: Any = None) -> Curve:
-        curves.append(Curve(TensorBoardSink(*_shared_folder(log_dir, plugin)), tag))
+        curves.append(Curve(TensorBoardSink(*_shared_folder(log_dir, plugin)), tag, is_saved=True))
         return curves[-1]
 
     def wandb(log_dir: str, config_dict: Any = None, tag: str | None = None) -> Curve:

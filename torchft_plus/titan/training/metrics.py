@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, replace
 from typing import Any
 
@@ -51,12 +51,15 @@ class FaultToleranceMetrics:
 
     # --- set-up and checkpoints --------------------------------------------------------------------------------------
 
-    def join(self, saved: Mapping[str, Any]) -> None:
-        """Restore the counters once the Manager has its head. ``saved`` is the checkpoint's ``to_save`` result, or empty."""
+    def join(self, saved: Mapping[str, Any], rows: Sequence[Any] = ()) -> None:
+        """Restore the counters once the Manager has its head. The arguments are from ``to_save`` and ``rows_to_save``."""
         lost = 0
         # A checkpoint from another folder starts a new experiment.
         if saved and saved["folder"] == self._folder:
             self._ledger, lost = replace(Ledger(**saved["ledger"]), start_id=""), saved["batches_lost"]
+            for curve in self._context.curves:
+                if curve.is_saved:
+                    curve.restore(rows)
         self._ledger.batches = self._batches_read() - lost  # A resumed run may split the data differently.
         # Each group has its own clock, so the values are left out of the digest.
         self._context.manager.state.register_values(
@@ -72,6 +75,11 @@ class FaultToleranceMetrics:
             "ledger": asdict(self._ledger),
             "batches_lost": self._batches_read() - self._ledger.batches,
         }
+
+    def rows_to_save(self, commits: int) -> Sequence[Any]:
+        """Return this rank's last points, for the checkpoint after that many commits."""
+        curve = next((curve for curve in self._context.curves if curve.is_saved), None)
+        return () if curve is None else curve.to_save(commits * self._window)
 
     def _take_ledger(self, values: dict[str, Any]) -> None:
         self._ledger, self._logged_s = Ledger(**values), None

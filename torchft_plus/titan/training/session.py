@@ -21,7 +21,13 @@ from lighthouse.common import exit_status
 from lighthouse.common.messages import Head
 from torchft_plus.core.config.run_file import GLOO_BETWEEN_GPUS
 from torchft_plus.core.config.strict_table import ConfigError
-from torchft_plus.core.data.streams.reader_state import from_stored, stored_attributes, to_json, to_stored
+from torchft_plus.core.data.streams.reader_state import (
+    from_stored,
+    stored_attributes,
+    stored_metric_rows,
+    to_json,
+    to_stored,
+)
 from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager import survivor
@@ -95,6 +101,7 @@ class Session:
         self._saved: SavedHead | None = None
         self._saved_readers: dict[str, Any] = {}
         self._saved_attributes: str | None = None
+        self._saved_rows: list[Any] = []
         self._data_doubt = ""
         """Why the loaded checkpoint may not continue the data where it was, or an empty string."""
         self._warms_up = self._timeouts_lowered = False
@@ -248,7 +255,7 @@ class Session:
                     saved.positions, self._saved_readers, self._saved_attributes, saved.norms
                 )
                 restore_progress(manager, Head(saved.step, saved.quorum_id), progress)
-            self._mode.metrics.join({} if saved is None else saved.metrics)
+            self._mode.metrics.join({} if saved is None else saved.metrics, self._saved_rows)
 
     @property
     def manager(self) -> Manager:
@@ -450,7 +457,8 @@ class Session:
         )
         state = {KEY: saved.to_text()}
         if self._checkpoints.expects_readers:
-            of_rank = to_stored(self._data_layout, progress.reader_states, progress.attributes or "")
+            rows = self._mode.metrics.rows_to_save(head.step)
+            of_rank = to_stored(self._data_layout, progress.reader_states, progress.attributes or "", rows)
             state[f"{READERS}{dist.get_rank()}"] = of_rank
         return state
 
@@ -484,6 +492,7 @@ class Session:
         of_rank = state_dict.get(f"{READERS}{dist.get_rank()}", "[null, {}]")
         layout, readers = from_stored(of_rank)
         self._saved_attributes = stored_attributes(of_rank)
+        self._saved_rows = stored_metric_rows(of_rank)
         self._saved_readers = readers if layout == self._data_layout and self._saved.positions else {}
         self._data_doubt = ""
         if restarts_data:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import json
+from collections.abc import Sequence
 from typing import Any, cast
 
 import torch
@@ -59,18 +60,25 @@ def from_json(text: str) -> tuple[int, Any]:
     return version, decode(document["state"], _NAME, tensor)
 
 
-def to_stored(layout: object, states: object, attributes: str = "") -> str:
+def to_stored(layout: object, states: object, attributes: str = "", metric_rows: Sequence[Any] = ()) -> str:
     """Return a checkpoint's entry for the ``reader_states`` of one rank, which apply only under ``layout``.
 
-    It also holds the changed ``attributes`` of that rank's modules, because torch cannot load optional entries.
+    It also holds the changed ``attributes`` of that rank's modules and its last ``metric_rows``, because torch cannot
+    load optional entries.
     """
-    optional = {"attributes": attributes} if attributes else {}
+    given = {"attributes": attributes, "metric_rows": metric_rows}
+    optional = {name: value for name, value in given.items() if value}
     return json.dumps({"format": FORMAT, "layout": layout, "states": states, **optional})
 
 
 def stored_attributes(text: str) -> str | None:
     """Return the ``attributes`` that were passed to ``to_stored``, if any."""
     return None if text.startswith("[") else json.loads(text).get("attributes")
+
+
+def stored_metric_rows(text: str) -> list[Any]:
+    """Return the ``metric_rows`` that were passed to ``to_stored``."""
+    return [] if text.startswith("[") else json.loads(text).get("metric_rows", [])
 
 
 def from_stored(text: str) -> tuple[Any, dict[str, Any]]:
