@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import signal
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
@@ -14,6 +15,8 @@ MAX_WAITS = 5
 """A run gives up when this many jobs in a row have reached their time limit while they waited for nodes."""
 MAX_DEATHS = 5
 """A job gives up when its launcher has been killed this often within ``_DEATHS_EVERY_S``."""
+SUCCESSION_VARIABLE = "TORCHFT_PLUS_SUCCESSION"
+"""Gives the ranks ``Start.succession``, so that they can take a checkpoint folder from an earlier job of their chain."""
 _DEATHS_EVERY_S = 600
 _NOT_FINISHED = 1
 _KILLS = (signal.SIGKILL, signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT)
@@ -55,6 +58,29 @@ class Job:
             self.state in ("CONFIGURING", "RUNNING", "RESIZING", "SUSPENDED", "STOPPED")
             and not self.is_preempted
         )
+
+
+@dataclass(frozen=True, slots=True)
+class Start:
+    """One start of a batch job. A requeued job keeps its ID, and has one more restart."""
+
+    job: str
+    restarts: int
+
+    @classmethod
+    def of_folder(cls, name: str) -> Start | None:
+        """Return the start for which the script of one job has made the folder ``nodes-JOB[-RESTARTS].XXXX``."""
+        match = re.fullmatch(r"nodes-([0-9]+)(?:-([0-9]+))?\.\w+", name)
+        return cls(match[1], int(match[2] or 0)) if match else None
+
+    @property
+    def succession(self) -> str:
+        """The value of ``SUCCESSION_VARIABLE``."""
+        return f"{self.job}.{self.restarts}"
+
+    def replaces(self, other: Start) -> bool:
+        """Return whether this is a later start of the same job."""
+        return self.job == other.job and self.restarts > other.restarts
 
 
 class Next(Enum):

@@ -27,6 +27,14 @@ def say(text: str) -> None:
         print(f"{PROGRAM}: {text}", file=sys.stderr, flush=True)
 
 
+def export_start(start: decisions.Start | None) -> None:
+    """Tell this process's children which start of which job they belong to. An inherited value is an earlier job's."""
+    if start is None:
+        os.environ.pop(decisions.SUCCESSION_VARIABLE, None)
+    else:
+        os.environ[decisions.SUCCESSION_VARIABLE] = start.succession
+
+
 def common_parser() -> argparse.ArgumentParser:
     """Return a parser for the options that both scripts pass."""
     parser = argparse.ArgumentParser()

@@ -17,6 +17,8 @@ from pathlib import Path
 from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.core.launch.backends.base import last_line, start_detached
 from torchft_plus.core.launch.backends.slurm_nodes import Order
+from torchft_plus.tools.commands.batch.decisions import Start
+from torchft_plus.tools.commands.batch.launches import export_start
 from torchft_plus.tools.render.slurm_scripts import STARTED
 
 _POLL_S = 0.5
@@ -32,6 +34,8 @@ class _Node:
 
     def serve(self) -> None:
         """Follow the orders until SIGTERM has come and the agent has exited. SLURM limits that time."""
+        # An order carries only the variables that the launcher has changed, not those that it has inherited.
+        export_start(Start.of_folder(self._folder.name))
         for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP):
             signal.signal(number, self._pass_on)
         print(STARTED, flush=True)

@@ -15,7 +15,7 @@ from pathlib import Path
 from lighthouse.common import ownership
 from torchft_plus.core.launch.backends.slurm_nodes import FOLDER_VARIABLE
 from torchft_plus.tools.commands.batch import decisions
-from torchft_plus.tools.commands.batch.launches import Launches, common_parser
+from torchft_plus.tools.commands.batch.launches import Launches, common_parser, export_start
 from torchft_plus.tools.render.slurm_scripts import STARTED
 
 _HERE = "--launch.host_python="
@@ -30,6 +30,7 @@ def main(words: list[str]) -> None:
     options = parser.parse_args(words[:split])
     nodes: Path = options.nodes_folder.absolute()
     os.environ[FOLDER_VARIABLE] = str(nodes)
+    export_start(decisions.Start.of_folder(nodes.name))
     launches = Launches(options, words[split + 1 :])
     signal.signal(signal.SIGUSR2, lambda *_: None)  # A notice for the agents reaches every step.
     print(STARTED, flush=True)

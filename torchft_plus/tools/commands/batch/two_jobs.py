@@ -19,7 +19,7 @@ from torchft_plus.core.launch.run_paths import for_launcher
 from torchft_plus.tools.commands.batch import decisions
 from torchft_plus.tools.commands.batch.decisions import Job, Next
 from torchft_plus.tools.commands.batch.hosts_job import HostsJob
-from torchft_plus.tools.commands.batch.launches import Launches, common_parser, say
+from torchft_plus.tools.commands.batch.launches import Launches, common_parser, export_start, say
 
 _QUERY_EVERY_S = 10.0
 
@@ -176,12 +176,12 @@ def main(words: list[str]) -> int:
         parser.add_argument(flag, type=int, required=True)
     first = words.index("--")
     second = words.index("--", first + 1)
+    options = parser.parse_args(words[:first])
+    export_start(decisions.Start(options.job, int(os.environ.get("SLURM_RESTART_COUNT") or 0)))
     for name in os.environ.keys() - without_job(os.environ).keys():
         del os.environ[name]
     try:
-        return _BatchJob(
-            parser.parse_args(words[:first]), words[first + 1 : second], words[second + 1 :]
-        ).run()
+        return _BatchJob(options, words[first + 1 : second], words[second + 1 :]).run()
     except ConfigError as error:
         say(str(error))
         return FAILED
