@@ -161,7 +161,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
     "save_due": {**_SAVE, "writer": str},
     "save_settled": _SAVE,
     "saving": _SAVE,
-    "saved": {**_SAVE, "resumable": bool | None},
+    "saved": {**_SAVE, "resumable": bool | None, "path": str | None},
     "not_saved": {**_SAVE, "text": str},
     "schedule": {"steps": int | None, "batches": int, "batch_size": int | None},
     "own_counter": {"text": str},
@@ -173,6 +173,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
         "code": str | None,
         "guess": bool | None,
         "known": bool | None,
+        "gone": list | None,
     },
     "dropped": {"lines": int, "unseen": int},
     "end": {

@@ -309,11 +309,12 @@ class RunRecord:
             (step, counted), self._open_loss = self._open_loss, None
             self.step = max(self.step, base_step)
             self.unrepaired_losses -= base_step == self._autoresumed_step
-            if base_step < self.saves.resumable_step:
-                name = f" ({self.saves.resumable_name})" if self.saves.resumable_name else ""
+            if base_step < self.saves.resumable.step:
+                newest = self.saves.resumable.checkpoints[0]
+                name = f" ({newest.name})" if newest.name else ""
                 self.ignored_checkpoint = (
                     f"the run fell back to step {self.unit.steps(base_step)} beside its checkpoint of step "
-                    f"{self.unit.steps(self.saves.resumable_step)}{name}"
+                    f"{self.unit.steps(newest.commit)}{name}"
                 )
             if (lost_steps := step - base_step) > counted:
                 self.rolled_back_steps += lost_steps - counted

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.absences import KEPT
 from lighthouse.history.event import Event
+from lighthouse.history.resumable import Resumable, Written
 
 _SHOWN = 5
 
@@ -48,12 +49,11 @@ class Saves:
         """The saves that are neither begun nor last."""
         self._step = 0
         """The newest commit of any group."""
-        self.resumable_step = 0
-        """The newest committed step that is known to be in a checkpoint from which training can resume."""
-        self.resumable_name = ""
+        self.resumable = Resumable()
 
     def add(self, event: Event) -> None:
         """Process one event."""
+        self.resumable.follow_losses(event)
         if event.group_rank == 0 and event.kind in ("start", "commit", "end"):
             self._follow_writer(event)
         if event.kind == "exit" and event.fields.get("first"):
@@ -68,12 +68,8 @@ class Saves:
         if event.kind == "save_due" and self._has_passed(event.text("writer"), event.integer("commit", -1)):
             return
         save = self._saves.setdefault(key, _Save(event.integer("commit", -1)))
-        if (
-            event.kind == "saved"
-            and event.fields.get("resumable", True)
-            and save.commit >= self.resumable_step
-        ):
-            self.resumable_step, self.resumable_name = save.commit, event.text("name")
+        if event.kind == "saved" and event.fields.get("resumable", True) and save.commit >= 0:
+            self.resumable.add(Written(save.commit, *key, event.text("path")))
         save.last |= bool(event.fields.get("last"))
         # Releases up to 0.2.0 have no names, and logged "saved" before an asynchronous write had ended.
         revoked = event.kind == "not_saved" and "name" not in event.fields

@@ -170,7 +170,7 @@ def summarise(
         steps=record.step,
         first_step=record.first_step,
         ignored_checkpoint=record.ignored_checkpoint,
-        saved_step=None if record.first_step is None else max(record.first_step, record.saves.resumable_step),
+        saved_step=None if record.first_step is None else max(record.first_step, record.saves.resumable.step),
         steps_wanted=steps_wanted,
         loss=loss_of(record.last_commit) if record.last_commit is not None else None,
         seconds=record.seconds,

@@ -123,7 +123,12 @@ def _saved_line(summary: Summary, saved: int, unit: StepUnit) -> str:
     if saved >= summary.steps:
         step = "further step" if summary.rolled_back_step_count else "step"
         return f"The checkpoint of {unit.name(saved)} is on disk, so no {step} is lost."
-    newest = f"the newest known checkpoint is of {unit.name(saved)}" if saved else "no checkpoint is known"
+    if not saved:
+        newest = "no checkpoint is known"
+    elif saved == summary.first_step:  # Nothing shows whether the checkpoint of that step still exists.
+        newest = f"no checkpoint is known since the run resumed from {unit.name(saved)}"
+    else:
+        newest = f"the newest known checkpoint is of {unit.name(saved)}"
     first = unit.steps(saved) + 1
     last = unit.steps(summary.steps)
     lost = f"step {last} is" if first == last else f"steps {first} to {last} are"

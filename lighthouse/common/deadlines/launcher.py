@@ -225,6 +225,12 @@ CLEAN_UP = Deadline(
     "It is killed or left behind.",
     Cost.NOTHING,
 )
+LAST_LOOK = Deadline(
+    3.0,
+    "The folder of the checkpoints, before the verdict of an unfinished run",
+    "The verdict names the newest save that was reported.",
+    Cost.REPORT,
+)
 RELEASE_HOSTS = Deadline(
     30.0, "The scheduler to take its hosts back", "The launcher exits without that.", Cost.NOTHING
 )

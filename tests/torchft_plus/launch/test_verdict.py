@@ -32,7 +32,7 @@ def test_a_run_that_may_have_compared_some_slices_is_not_said_to_have_compared_n
     [
         ([(13, True)], "The checkpoint of step 13 is on disk, so no step is lost."),
         ([(12, True), (13, False)], "is of step 12, so step 13 is lost"),
-        ([], "is of step 10, so steps 11 to 13 are lost"),
+        ([], "resumed from step 10, so steps 11 to 13 are lost"),
     ],
 )
 def test_a_stopped_run_names_the_step_on_disk_or_the_lost_ones(saves, line) -> None:

@@ -41,6 +41,7 @@ from torchft_plus.core.launch.events.backlog import Backlog
 from torchft_plus.core.launch.events.event_follower import EventFollower
 from torchft_plus.core.launch.faults.chaos import Schedule, describe
 from torchft_plus.core.launch.faults.injector import FaultInjector
+from torchft_plus.core.launch.gone_checkpoints import gone_checkpoints
 from torchft_plus.core.launch.handover import HandoverWriter, read_handover
 from torchft_plus.core.launch.job_end import JobEnd
 from torchft_plus.core.launch.own_lighthouse.lighthouse_keeper import LighthouseKeeper
@@ -302,6 +303,8 @@ class Supervisor:
             return replace(self._history.summary(end, number), saved_step=None, stock_comparison=None)
         self._backlog.work(math.inf)
         self._poll(self._clock.now_s())
+        if not end.finished:
+            self._report_gone_checkpoints()
         self._faults.excuse_past_faults()
         summary = self._history.summary(end, number)
         if self._notice is not None:
@@ -320,6 +323,13 @@ class Supervisor:
         )
         self._poll(self._clock.now_s())  # This passes the event on to the display and the Lighthouse.
         return summary
+
+    def _report_gone_checkpoints(self) -> None:
+        """Keep the verdict from naming a checkpoint that no longer exists. The event tells ``report`` too."""
+        written = self._history.record.saves.resumable.checkpoints
+        if gone := gone_checkpoints(written, self._run.launch.is_local):
+            self._log.emit("warning", text=f"the checkpoint {gone[0]} is gone", gone=gone)
+            self._poll(self._clock.now_s())
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         self._signals.add(number, time.monotonic())

@@ -502,7 +502,7 @@ class Checkpoints:
     def _log_as_saved(self, call: _Call, save: RunningSave) -> None:
         if not call.logged_as_saved:
             call.logged_as_saved = True
-            self._emit("saved", call, resumable=save.resumable)
+            self._emit("saved", call, resumable=save.resumable, path=save.paths[-1] if save.paths else "")
             self._files.saved(call.request.name, save.paths, call.head.step)
 
     def _await(self, call: _Call) -> BoardAnswer:
