@@ -147,11 +147,19 @@ class ScriptSweep(Sweep):
         (found,) = set(reader.run(lambda job: job.manager.load_checkpoint(self.location)))
         if not found:
             return None
+        (folder,) = self.root.glob(f"step-{reader.jobs[0].manager.current_step()}-*")
+        files = [folder / f"rank-{rank}.safetensors" for rank in range(len(reader.jobs))]
+        # Earlier releases read the usual names, so whenever those are complete they must hold what was loaded.
+        previous = [file.with_name(f".torchft_plus-previous-{file.name}") for file in files]
+        if self._are_committed(previous) and not self._are_committed(files):
+            files = previous
         tensors = []
-        for rank, job in enumerate(reader.jobs):
-            (file,) = self.root.glob(f"step-{job.manager.current_step()}-*/rank-{rank}.safetensors")
+        for file, job in zip(files, reader.jobs, strict=True):
             tensors += [*stamped_tensors(file), *job.net.parameters()]
         return stamp_of(*tensors)
+
+    def _are_committed(self, files):
+        return all(Path(f"{file}{self._suffix}").exists() for file in files)
 
 
 def stamped_tensors(file):
@@ -183,10 +191,6 @@ def root(tmp_path):
     return folder
 
 
-def known_gap(*values, reason):
-    return pytest.param(*values, marks=pytest.mark.xfail(reason=reason, raises=WrongCheckpoint, strict=True))
-
-
 @pytest.mark.each_row_once
 @pytest.mark.parametrize("previous", [None, OLD], ids=["first", "pruning"])
 @pytest.mark.parametrize(
@@ -212,10 +216,11 @@ def test_a_save_in_the_background(groups_of, root, prefix):
     [
         ("", 1),
         ("objects://", 1),
-        known_gap("server://", 1, reason="the committed file is overwritten in place"),
-        known_gap("", 2, reason="each rank replaces its own file, and nothing tells the two saves apart"),
+        ("server://", 1),
+        ("", 2),
+        ("server://", 2),
     ],
-    ids=["disk", "object_store", "file_server", "two_ranks"],
+    ids=["disk", "object_store", "file_server", "two_ranks", "two_ranks_on_a_server"],
 )
 def test_a_second_save_of_the_same_step(groups_of, root, prefix, ranks):
     sweep = ScriptSweep(root, prefix, groups_of[ranks])

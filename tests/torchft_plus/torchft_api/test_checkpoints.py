@@ -165,6 +165,29 @@ def test_shutdown_raises_if_no_group_can_write_the_last_checkpoint(tmp_path, dis
     assert ["last save is missing" in str(result) for result in results].count(True) == 1
 
 
+def test_a_failed_second_save_of_a_step_leaves_the_first_until_a_later_one(tmp_path, disk):
+    def script(job):
+        job.train(2, tmp_path)
+        disk.on_write = fail(FULL, [2], ranks=[1])
+        job.manager.save_checkpoint(tmp_path)
+        job.train(3)
+
+    def resume_from(location):
+        def resumed(job):
+            job.manager.load_checkpoint(location)
+            return job.manager.current_step(), job.train(
+                4, tmp_path if location == tmp_path else None, keep=1
+            )
+
+        return run_all(resumed, ranks=2)
+
+    assert run_all(script, ranks=2) == [None] * 2
+    (named,) = tmp_path.glob("step-2-*")
+    for location in (named, named / "rank-0.safetensors", tmp_path):
+        assert resume_from(location) == [(2, plain_weights(4))] * 2
+    assert steps_in(tmp_path) == [4]
+
+
 def test_a_save_after_shutdown_is_written_at_once_or_raises(tmp_path, disk):
     with lone_job() as job:
         job.train(3, tmp_path)

@@ -2,6 +2,9 @@
 
 A checkpoint is complete when every rank's file is committed. Each rank looks only at its own files, because the ranks of a
 group need not share a disk.
+
+While a second save of the same commit replaces a checkpoint, each rank keeps its *previous* file beside it, under a hidden
+name. That set counts only as a whole, and only while the files of the usual names are incomplete.
 """
 
 from __future__ import annotations
@@ -13,12 +16,14 @@ import re
 from collections.abc import Collection, Iterable
 
 from lighthouse.common.messages import Head
+from lighthouse.common.ownership import OWN_FOLDER
 from torchft_plus.core.config.urls import without_password
-from torchft_plus.core.manager.job.saves.storage import MARKER, open_storage
+from torchft_plus.core.manager.job.saves.storage import MARKER, LocalStorage, open_storage
 from torchft_plus.scripting.checkpoints.files import Contents, write_file
 
 _STEP = re.compile(r"step-(0|[1-9][0-9]*)-(0|[1-9][0-9]*)")
 _RANK = re.compile(r"rank-[0-9]+\.safetensors")
+_PREVIOUS = f"{OWN_FOLDER}-previous-"
 
 
 class RankFolder:
@@ -40,6 +45,13 @@ class RankFolder:
         inner.name = f"{self.name.rstrip('/')}/{name}"
         return inner
 
+    @property
+    def previous(self) -> RankFolder:
+        """This rank's view of the previous files in the same folder."""
+        view = copy.copy(self)
+        view._file = _PREVIOUS + self._file
+        return view
+
     def path(self, head: Head) -> str:
         """Return this rank's file for ``head``."""
         return f"{self._folder(head)}/{self._file}"
@@ -57,7 +69,7 @@ class RankFolder:
         names = self.storage.names(self.root)
         if any(map(_STEP.fullmatch, names)):
             return None
-        if _STEP.fullmatch(last) or any(map(_RANK.match, names)):
+        if _STEP.fullmatch(last) or any(_RANK.match(name.removeprefix(_PREVIOUS)) for name in names):
             return f"{self.root}/{self._file}"
         if not names and (last.endswith(".safetensors") or self.storage.is_file(self.root)):
             return self.root
@@ -67,23 +79,47 @@ class RankFolder:
         """Return the names of the files of each checkpoint, complete or not."""
         matches = filter(None, map(_STEP.fullmatch, self.storage.names(self.root)))
         heads = [Head(int(match[1]), int(match[2])) for match in matches]
-        return {head: self.storage.names(self._folder(head)) for head in heads}
+        return {head: self.names(head) for head in heads}
+
+    def names(self, head: Head) -> list[str]:
+        """Return the names of the files of one checkpoint."""
+        return self.storage.names(self._folder(head))
+
+    def is_committed(self, names: list[str]) -> bool:
+        """Return whether this rank's file is committed, given the ``names`` in its checkpoint."""
+        return self.storage.is_committed(self._file, names)
+
+    def has_file(self, names: list[str]) -> bool:
+        """Like ``is_committed``, but a file without a marker counts too."""
+        return self._file in names
 
     def committed(self, listing: dict[Head, list[str]]) -> list[Head]:
         """Return the heads for which this rank's file is committed."""
-        return [head for head, names in listing.items() if self.storage.is_committed(self._file, names)]
+        return [head for head, names in listing.items() if self.is_committed(names)]
 
     def present(self, listing: dict[Head, list[str]]) -> list[Head]:
         """Like ``committed``, but include files without a marker, as in a copy of a disk's folder."""
-        return [head for head, names in listing.items() if self._file in names]
+        return [head for head, names in listing.items() if self.has_file(names)]
 
     def stage(self, contents: Contents) -> str:
         """Write this rank's file without committing it. See ``Storage.stage``."""
         return self.storage.stage(self.path(contents.manifest.head), functools.partial(write_file, contents))
 
+    def keep_previous(self, head: Head) -> None:
+        """Make this rank's committed file its previous one too."""
+        target = self.previous.path(head)
+        self.storage.duplicate(self.path(head), target)
+        if not isinstance(self.storage, LocalStorage):
+            self.storage.commit(target, target)
+
+    def withdraw(self, head: Head) -> None:
+        """Remove this rank's file, the marker first. Call only if the checkpoint is incomplete, or has another set."""
+        folder = self._folder(head)
+        self.storage.remove(folder, [self._file + MARKER, self._file], keeps_folder=True, by=folder)
+
     def remove(self, head: Head, names: Iterable[str], by: str = "") -> None:
         """Remove this rank's files among the ``names`` of a checkpoint, the marker first. See ``Storage.remove``."""
-        own = [name for name in names if name.startswith(self._file)]
+        own = [name for name in names if name.removeprefix(_PREVIOUS).startswith(self._file)]
         self.storage.remove(
             self._folder(head), sorted(own, key=lambda name: not name.endswith(MARKER)), by=by
         )
@@ -97,16 +133,25 @@ def head_in(first_file: str) -> Head | None:
     storage, path = open_storage(first_file)
     parent, _, name = path.rpartition("/")
     match = _STEP.fullmatch(parent.rpartition("/")[2])
-    return (
-        Head(int(match[1]), int(match[2]))
-        if match and storage.is_committed(name, storage.names(parent))
-        else None
-    )
+    if match is None:
+        return None
+    names = storage.names(parent)
+    if storage.is_committed(name, names) or storage.is_committed(_PREVIOUS + name, names):
+        return Head(int(match[1]), int(match[2]))
+    return None
+
+
+def previous_file(path: str) -> str:
+    """Return the previous file that belongs to ``path``."""
+    parent, _, name = path.rpartition("/")
+    return f"{parent}/{_PREVIOUS}{name}"
 
 
 def first_file_beside(path: str) -> str:
     """Return the file of rank 0 in the checkpoint of another rank's file."""
-    return f"{path.rpartition('/')[0]}/rank-0.safetensors"
+    parent, _, name = path.rpartition("/")
+    first = f"{parent}/rank-0.safetensors"
+    return previous_file(first) if name.startswith(_PREVIOUS) else first
 
 
 def outdated(found: Iterable[Head], usable: Collection[Head], newest: Head, keep: int) -> list[Head]:

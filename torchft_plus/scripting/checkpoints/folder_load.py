@@ -22,8 +22,8 @@ from torchft_plus.core.state.model.registry import StateRegistry, attributes_of
 from torchft_plus.core.state.model.segments import gather
 from torchft_plus.core.state.model.sources import StateSource
 from torchft_plus.scripting.checkpoints.files import read_file
-from torchft_plus.scripting.checkpoints.folder import RankFolder, first_file_beside
-from torchft_plus.scripting.checkpoints.folder_save import common_heads, on_all_ranks
+from torchft_plus.scripting.checkpoints.folder import RankFolder, first_file_beside, previous_file
+from torchft_plus.scripting.checkpoints.folder_save import common_heads, complete_files, on_all_ranks
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,16 +78,16 @@ class Search:
         named = on_all_ranks(job.exchange, folder.named_file)
         if any(named):
             self.is_named = True
-            return self._named(named[job.settings.group_rank] or folder.root)
+            return self._named(self._complete_file(named[job.settings.group_rank] or folder.root))
         listing: dict[Head, list[str]] = {}
         on_all_ranks(job.exchange, lambda: listing.update(folder.listing()))
-        committed = job.exchange([(head.step, head.quorum_id) for head in folder.committed(listing)])
-        complete, newest = common_heads(committed), max(listing, key=lambda head: head.order, default=None)
-        if newest is not None and newest not in complete:
+        complete = complete_files(folder, listing, job.exchange)
+        newest = max(listing, key=lambda head: head.order, default=None)
+        if newest is not None and newest not in complete.values():
             self.unfinished = folder.storage.describe(folder.path(newest).rpartition("/")[0])
         if complete:
             try:
-                return self._newest(complete)
+                return self._first_usable(complete)
             except NoUsableCheckpoint as error:
                 raise NoUsableCheckpoint(
                     f"{error}: restore one from a backup, or remove {folder.name} to train from the start"
@@ -97,17 +97,17 @@ class Search:
     def newer_than(self, step: int) -> Verified | None:
         """Like ``run``, but consider only later steps. If those are damaged and ``step`` is not 0, warn and return None."""
         folder, job = self._folder, self._job
+        listing: dict[Head, list[str]] = {}
 
         def committed() -> list[tuple[int, int]]:
-            return [
-                (head.step, head.quorum_id) for head in folder.committed(folder.listing()) if head.step > step
-            ]
+            listing.update({head: names for head, names in folder.listing().items() if head.step > step})
+            return [(head.step, head.quorum_id) for head in folder.committed(listing)]
 
         of_ranks = on_all_ranks(job.exchange, committed)
-        complete = common_heads(of_ranks)
+        complete = complete_files(folder, listing, job.exchange)
         try:
             if complete:
-                return self._newest(complete)
+                return self._first_usable(complete)
             if of_ranks[0]:  # This raises CheckpointMismatch if the files are those of a smaller group.
                 with contextlib.suppress(NoUsableCheckpoint):
                     self._newest(common_heads(of_ranks[:1])[:1])
@@ -118,6 +118,17 @@ class Search:
                 raise NoUsableCheckpoint(f"{error}: remove {folder.name} to train from the start") from error
             job.warn(f"{error}, so the job continues from step {step}")
         return None
+
+    def _complete_file(self, path: str) -> str:
+        """Return ``path``, or its previous file if a second save of that checkpoint was interrupted."""
+        storage, previous = self._folder.storage, previous_file(path)
+
+        def committed() -> list[bool]:
+            names = storage.names(path.rpartition("/")[0])
+            return [storage.is_committed(file.rpartition("/")[2], names) for file in (path, previous)]
+
+        usual, earlier = zip(*on_all_ranks(self._job.exchange, committed), strict=True)
+        return previous if all(earlier) and not all(usual) else path
 
     def _named(self, path: str) -> Verified:
         try:
@@ -160,7 +171,7 @@ class Search:
     def _newest(self, heads: list[Head]) -> Verified:
         return self._first_usable({self._folder.path(head): head for head in heads})
 
-    def _first_usable(self, files: dict[str, Head | None]) -> Verified:
+    def _first_usable(self, files: Mapping[str, Head | None]) -> Verified:
         """Return the first of ``files`` that is intact on all ranks. Each has the head that its place promises, if any."""
         verified: list[Verified] = []
         describe, first = self._folder.storage.describe, next(iter(files))

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 from collections.abc import Callable, Collection
 from typing import Any, TypeVar
 
 from lighthouse.common.messages import Head
 from torchft_plus.core.loggers import get_logger
+from torchft_plus.core.manager.job.saves.storage import LocalStorage
 from torchft_plus.scripting.checkpoints.files import Contents
 from torchft_plus.scripting.checkpoints.folder import RankFolder, outdated
 
@@ -40,17 +42,19 @@ def may_be_wrong_place(error: OSError) -> bool:
     return error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
 
 
-def save(folder: RankFolder, contents: Contents, exchange: Exchange) -> None:
+def save(folder: RankFolder, contents: Contents, exchange: Exchange, is_shared: bool = False) -> None:
     """Write a checkpoint. It replaces one of the same head, because a per-epoch scheduler may have stepped since.
 
     Args:
         folder, contents: this rank's.
         exchange: returns the values of all ranks.
+        is_shared: other groups may be writing the same save here, so files of this head are not an earlier save's.
 
     Raises:
         OSError: on all ranks, if one could not write. Older checkpoints are then untouched.
     """
     head, staged = contents.manifest.head, list[str]()
+    has_previous = not is_shared and _make_way(folder, head, exchange)
     try:
         on_all_ranks(exchange, lambda: staged.append(folder.stage(contents)))
         on_all_ranks(exchange, lambda: folder.storage.commit(staged[0], folder.path(head)))
@@ -58,6 +62,42 @@ def save(folder: RankFolder, contents: Contents, exchange: Exchange) -> None:
         for path in staged:
             folder.storage.discard(path)
         raise
+    if has_previous:
+        with contextlib.suppress(OSError):  # Previous files no longer count, and are pruned with the others.
+            folder.previous.withdraw(head)
+
+
+def _make_way(folder: RankFolder, head: Head, exchange: Exchange) -> bool:
+    """Free the usual names on all ranks, so that no file of a new save can complete an earlier one of the same head.
+
+    A complete checkpoint remains as the previous files. Return whether there are any.
+    """
+    previous = folder.previous
+
+    def look() -> dict[str, bool]:
+        names = folder.names(head)
+        return {
+            "committed": folder.is_committed(names),
+            "file": folder.has_file(names),
+            "previous": previous.has_file(names),
+        }
+
+    def keep_previous() -> None:
+        with contextlib.suppress(FileNotFoundError):  # Another group is replacing it too, and has kept it.
+            folder.keep_previous(head)
+
+    ranks = on_all_ranks(exchange, look)
+    has_previous = any(rank["previous"] for rank in ranks)
+    if len(ranks) == 1 and isinstance(folder.storage, LocalStorage):
+        return has_previous  # One rename replaces the whole checkpoint.
+    if all(rank["committed"] for rank in ranks):
+        if has_previous:  # These are from a yet earlier save.
+            on_all_ranks(exchange, lambda: previous.withdraw(head))
+        on_all_ranks(exchange, keep_previous)
+        has_previous = True
+    if any(rank["file"] for rank in ranks):
+        on_all_ranks(exchange, lambda: folder.withdraw(head))
+    return has_previous
 
 
 def prune(
@@ -90,6 +130,15 @@ def prune(
                 folder.remove(old, listing[old], by=folder.path(head))
     except OSError as error:
         logger.warning("older checkpoints in %s could not be removed: %s", folder.name, error)
+
+
+def complete_files(folder: RankFolder, listing: dict[Head, list[str]], exchange: Exchange) -> dict[str, Head]:
+    """Return this rank's file of each checkpoint that is complete on all ranks, newest first."""
+    files: dict[Head, str] = {}
+    for view in (folder.previous, folder):
+        committed = exchange([(head.step, head.quorum_id) for head in view.committed(listing)])
+        files |= {head: view.path(head) for head in common_heads(committed)}
+    return {files[head]: head for head in sorted(files, key=lambda head: head.order, reverse=True)}
 
 
 def common_heads(of_ranks: list[list[tuple[int, int]]]) -> list[Head]:

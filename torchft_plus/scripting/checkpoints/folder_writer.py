@@ -43,6 +43,8 @@ class Target:
     """Like ``prepare``, but runs before older checkpoints are removed."""
     records: tuple[str, ...] = ()
     """The names of further files in the folder without which the save is of no use."""
+    is_shared: bool = False
+    """See ``folder_save.save``."""
 
 
 class FolderWriter:
@@ -116,7 +118,7 @@ class FolderWriter:
     def _store(self, target: Target, save: RunningSave, contents: Contents, exchange: Exchange) -> None:
         if target.prepare is not None:
             folder_save.on_all_ranks(exchange, target.prepare)
-        folder_save.save(target.folder, contents, exchange)
+        folder_save.save(target.folder, contents, exchange, target.is_shared)
         if target.confirm is not None:
             folder_save.on_all_ranks(exchange, target.confirm)
         if target.keep is not None:

@@ -104,6 +104,8 @@ class ScriptCheckpoints(StepObserver):
         """The step of the last order for each series of folders, whose names differ only in numbers."""
         self._unrequested: list[RankFolder] = []
         """The unrequested saves that this job has found or written. The next checkpoint in their folder supersedes them."""
+        self._written: dict[str, Head] = {}
+        """The folders into which this process has written the last commit with ``every_group``."""
         self._closed = False
 
     # --- saving ---
@@ -217,7 +219,9 @@ class ScriptCheckpoints(StepObserver):
         self._writer.await_upload()
         superseded = [place for place in self._unrequested if unrequested_saves.is_in(order.folder, place)]
         confirm = partial(self._remove_unrequested, superseded) if superseded else None
-        target = Target(order.folder, order.keep, confirm=confirm)
+        # With every_group, the files that a group finds at its first save of a commit are its peers' of the same save.
+        is_shared = order.every_group and not self._is_repeated(order.folder)
+        target = Target(order.folder, order.keep, confirm=confirm, is_shared=is_shared)
         if save.moment is not None:
             self._writer.write(save, target, Selection(save.moment.snapshot), background=False)
             return
@@ -228,6 +232,14 @@ class ScriptCheckpoints(StepObserver):
             except OSError as error:
                 order.failure = error
                 raise
+
+    def _is_repeated(self, folder: RankFolder) -> bool:
+        """Note a write of the last commit, and return whether this process has written that into ``folder`` before."""
+        head = self._job.status.head
+        self._written = {root: written for root, written in self._written.items() if written == head}
+        is_repeated = folder.root in self._written
+        self._written[folder.root] = head
+        return is_repeated
 
     def _remove_unrequested(self, places: list[RankFolder]) -> None:
         for place in places:
