@@ -149,6 +149,30 @@ def test_a_job_that_repeats_a_step_fails():
     assert re.search(r"without repeating a step +FAILED", report)
 
 
+def test_a_job_that_resumes_from_a_later_step_fails():
+    status, report = Script().play(lost_steps=-1).report()
+    assert status == 1 and "after step 20, and continued with step 22. It has loaded another run's" in report
+    assert re.search(r"without repeating a step +FAILED", report)
+
+
+def test_a_job_that_continues_an_earlier_run_is_killed_before_it_saves():
+    script = Script()
+    script.log(B, "quorum", base_step=500, in_sync=False)
+    script.log(A, "quorum", base_step=500, in_sync=True)
+    script.train(20)
+    assert script.stages.finished and script.injected == [("kill", A), ("kill", B)]
+    status, report = script.report(steps=Agreement(differences=["step 1 differs"]))
+    assert status == 5 and report.startswith("Inconclusive: the job resumes from step 500 of an earlier run")
+
+
+def test_a_late_group_is_not_taken_for_an_earlier_run():
+    script = Script()
+    script.log(B, "quorum", base_step=2, in_sync=False)
+    script.log(B, "quorum", base_step=4, in_sync=True)
+    script.log(A, "quorum", base_step=0, in_sync=True)
+    assert script.play().report()[0] == 0
+
+
 def test_a_stop_is_held_against_the_warning_of_slurm():
     script = Script().play(save_s=200)
     assert script.report()[0] == 0
@@ -300,3 +324,31 @@ def test_a_real_job_passes_only_if_it_resumes(options, status, text, tmp_path):
     assert done.returncode == status and text in report and report in done.stdout
     spans = set(Span) if status == 0 else set(Span) - {Span.SAVE}
     assert all(span.value in report for span in spans) and re.search(r"\ntorch +2\.", report)
+
+
+@pytest.mark.e2e
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.usefixtures("own_state_folder")
+def test_a_rehearsal_leaves_the_saves_of_a_stopped_run_alone(tmp_path):
+    def launch(*words):
+        return forks.run(
+            [sys.executable, forks.LAUNCHER, *words, "--replicas=2", "--autosave=saves", "train.py"],
+            cwd=tmp_path,
+            env=os.environ | {"PYTHONPATH": str(Path(__file__).parents[3])},
+            capture_output=True,
+            text=True,
+            timeout=280,
+        )
+
+    def saves():
+        paths = (path for path in (tmp_path / "saves").rglob("*") if ".torchft_plus" not in path.parts)
+        # Each launch writes its claim to the folder before it loads.
+        return {path: path.read_bytes() for path in paths if path.is_file() and path.name != "owner.json"}
+
+    (tmp_path / "train.py").write_text(LOOP)
+    assert launch("verify", "--rehearse").returncode == 0
+    before = saves()
+    done = launch("verify", "--rehearse")
+    assert done.returncode == 5 and "of an earlier run" in done.stdout, done.stdout
+    assert before and saves() == before

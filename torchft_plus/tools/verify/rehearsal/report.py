@@ -45,6 +45,8 @@ def conclude(
     run: RunFile, stages: Stages, summary: Summary | None, stock: StockTiming, steps: Agreement
 ) -> tuple[Outcome, str]:
     """Return the exit status and the report. ``summary`` is None if the Lighthouse did not start."""
+    if stages.refusal:
+        return Outcome.INCONCLUSIVE, f"Inconclusive: {stages.refusal}."
     measured, limits = stages.measurements, _limits(run)
     near = [span for span, limit in limits.items() if measured.seconds.get(span, 0.0) > _NEAR * limit.seconds]
     outcome, verdict = _verdict(stages, summary)
