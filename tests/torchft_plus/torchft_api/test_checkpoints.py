@@ -310,11 +310,11 @@ def test_a_named_checkpoint_that_is_missing_is_refused(saved, name):
         resume(saved / name)
 
 
-def test_a_run_that_went_back_to_a_named_checkpoint_keeps_it_and_replaces_the_newer_ones(saved):
+def test_a_run_that_went_back_to_a_named_checkpoint_keeps_it_and_discards_the_newer_ones(saved):
     with lone_job() as job:
         job.manager.load_checkpoint(file_of(saved, 2).parent)
         job.train(3, saved, every=3, keep=1)
-    assert steps_in(saved) == [2, 3]
+    assert steps_in(saved) == [2, 3, 4, 6]
     assert resume(saved) == (3, plain_weights(8))
 
 

@@ -15,9 +15,12 @@ import os
 import re
 from collections.abc import Collection, Iterable
 
+from lighthouse.common.formats import FormatError
 from lighthouse.common.messages import Head
 from lighthouse.common.ownership import OWN_FOLDER
 from torchft_plus.core.config.urls import without_password
+from torchft_plus.core.manager.job.folders.history import Checkpoint, History
+from torchft_plus.core.manager.job.folders.history_file import read_history
 from torchft_plus.core.manager.job.saves.storage import MARKER, LocalStorage, open_storage
 from torchft_plus.scripting.checkpoints.files import Contents, write_file
 
@@ -81,6 +84,18 @@ class RankFolder:
         heads = [Head(int(match[1]), int(match[2])) for match in matches]
         return {head: self.names(head) for head in heads}
 
+    def history(self) -> History:
+        """Return the folder's record of discarded checkpoints. Only rank 0 is sure to see it."""
+        try:
+            return read_history(self.storage, self.root)
+        except FormatError as error:  # The ranks fail together only on an OSError.
+            raise OSError(str(error)) from error
+
+    def discarded(self, heads: Collection[Head]) -> list[Head]:
+        """Return those of ``heads`` that a run has left behind by going back. See ``history``."""
+        discarded = self.history().discarded if heads else {}
+        return [head for head in heads if checkpoint_of(head) in discarded]
+
     def names(self, head: Head) -> list[str]:
         """Return the names of the files of one checkpoint."""
         return self.storage.names(self._folder(head))
@@ -126,6 +141,11 @@ class RankFolder:
 
     def _folder(self, head: Head) -> str:
         return f"{self.root}/step-{head.step}-{head.quorum_id}"
+
+
+def checkpoint_of(head: Head) -> Checkpoint:
+    """Return the name of a checkpoint in the folder's history."""
+    return Checkpoint(head.step, str(head.quorum_id))
 
 
 def head_in(first_file: str) -> Head | None:

@@ -23,7 +23,12 @@ from torchft_plus.core.state.model.segments import gather
 from torchft_plus.core.state.model.sources import StateSource
 from torchft_plus.scripting.checkpoints.files import read_file
 from torchft_plus.scripting.checkpoints.folder import RankFolder, first_file_beside, previous_file
-from torchft_plus.scripting.checkpoints.folder_save import common_heads, complete_files, on_all_ranks
+from torchft_plus.scripting.checkpoints.folder_save import (
+    common_heads,
+    complete_files,
+    current_listing,
+    on_all_ranks,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +70,8 @@ class Search:
         """This rank's files of the checkpoints that were skipped."""
         self.unfinished = ""
         """The newest checkpoint, if it lacks a file. Its save was interrupted, or is still running."""
+        self.discarded: set[Head] = set()
+        """The checkpoints that were not considered, because a run has gone back to an earlier one."""
 
     def run(self) -> Verified | None:
         """Return the checkpoint to resume from, or None if the job has completed none.
@@ -79,8 +86,7 @@ class Search:
         if any(named):
             self.is_named = True
             return self._named(self._complete_file(named[job.settings.group_rank] or folder.root))
-        listing: dict[Head, list[str]] = {}
-        on_all_ranks(job.exchange, lambda: listing.update(folder.listing()))
+        listing, self.discarded = current_listing(folder, job.exchange)
         complete = complete_files(folder, listing, job.exchange)
         newest = max(listing, key=lambda head: head.order, default=None)
         if newest is not None and newest not in complete.values():

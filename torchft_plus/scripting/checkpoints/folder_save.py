@@ -108,7 +108,7 @@ def prune(
     spared: Collection[str],
     damaged: Collection[str],
 ) -> None:
-    """Remove old checkpoints. A failure is only logged.
+    """Remove old checkpoints, but no discarded ones. A failure is only logged.
 
     Args:
         folder, exchange: see ``save``.
@@ -117,19 +117,27 @@ def prune(
         spared: files that are never removed.
         damaged: files that do not count as complete.
     """
-    listing: dict[Head, list[str]] = {}
-
-    def usable() -> list[tuple[int, int]]:
-        listing.update(folder.listing())
-        heads = [commit for commit in folder.committed(listing) if folder.path(commit) not in damaged]
-        return [(commit.step, commit.quorum_id) for commit in heads]
-
     try:
-        for old in outdated(listing, common_heads(on_all_ranks(exchange, usable)), head, keep):
+        listing, _ = current_listing(folder, exchange)
+        intact = [commit for commit in folder.committed(listing) if folder.path(commit) not in damaged]
+        usable = common_heads(exchange([(commit.step, commit.quorum_id) for commit in intact]))
+        for old in outdated(listing, usable, head, keep):
             if folder.path(old) not in spared:
                 folder.remove(old, listing[old], by=folder.path(head))
     except OSError as error:
         logger.warning("older checkpoints in %s could not be removed: %s", folder.name, error)
+
+
+def current_listing(folder: RankFolder, exchange: Exchange) -> tuple[dict[Head, list[str]], set[Head]]:
+    """Return this rank's listing without the discarded checkpoints, and those. Raises OSError on all ranks."""
+    listing: dict[Head, list[str]] = {}
+
+    def look() -> list[tuple[int, int]]:
+        listing.update(folder.listing())
+        return [(head.step, head.quorum_id) for head in folder.discarded(listing)]
+
+    discarded = {Head(*pair) for pairs in on_all_ranks(exchange, look) for pair in pairs}
+    return {head: names for head, names in listing.items() if head not in discarded}, discarded
 
 
 def complete_files(folder: RankFolder, listing: dict[Head, list[str]], exchange: Exchange) -> dict[str, Head]:

@@ -10,7 +10,7 @@ import contextlib
 import os
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import partial
@@ -19,17 +19,20 @@ from lighthouse.common.messages import Head
 from lighthouse.common.ownership import OWN_FOLDER
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.checkpoints import RunningSave
+from torchft_plus.core.manager.job.folders.history_file import write_history
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint
 from torchft_plus.core.manager.job.resuming.named_start import NamedStart
 from torchft_plus.core.manager.job.resuming.procedure import Format, FromPeers, resume
 from torchft_plus.core.manager.job.services import JobServices, RunsJob, job_of
+from torchft_plus.core.manager.training.outcome import StepOutcome
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.scripting.checkpoints import folder_save, unrequested_saves
 from torchft_plus.scripting.checkpoints.contents import Selection
-from torchft_plus.scripting.checkpoints.folder import RankFolder, head_in
+from torchft_plus.scripting.checkpoints.folder import RankFolder, checkpoint_of, head_in
 from torchft_plus.scripting.checkpoints.folder_load import Search, Verified
 from torchft_plus.scripting.checkpoints.folder_writer import FolderWriter, Target
+from torchft_plus.scripting.checkpoints.rollback import Rollback, describe_discarded
 from torchft_plus.scripting.checkpoints.unrequested_saves import Heir
 
 logger = get_logger("scripting.checkpoints.script_checkpoints", former="manager.job.saves.script_checkpoints")
@@ -106,6 +109,11 @@ class ScriptCheckpoints(StepObserver):
         """The unrequested saves that this job has found or written. The next checkpoint in their folder supersedes them."""
         self._written: dict[str, Head] = {}
         """The folders into which this process has written the last commit with ``every_group``."""
+        self._named: Head | None = None
+        """The checkpoint that the script has named and got, until the first commit."""
+        self._rollback: Rollback | None = None
+        self._discarded: set[Head] = set()
+        """Those that this process has found or made, in any folder."""
         self._closed = False
 
     # --- saving ---
@@ -139,6 +147,12 @@ class ScriptCheckpoints(StepObserver):
             self._without_step[order.folder.root] = order
         elif not (last.refused or last.catching_up):
             self._postponed.append(order)
+
+    def step_committed(self, outcome: StepOutcome, notes: Mapping[str, float]) -> None:
+        named, self._named = self._named, None
+        # A group that joins later cannot tell its run's checkpoints from those that are to be discarded.
+        if named is not None and outcome.head.step == named.step + 1:
+            self._rollback = Rollback(named, outcome.head)
 
     def between_steps(self) -> None:
         """Run the requested saves. Call when the state has received the whole update of the last step."""
@@ -218,10 +232,13 @@ class ScriptCheckpoints(StepObserver):
         order.failure = None
         self._writer.await_upload()
         superseded = [place for place in self._unrequested if unrequested_saves.is_in(order.folder, place)]
-        confirm = partial(self._remove_unrequested, superseded) if superseded else None
         # With every_group, the files that a group finds at its first save of a commit are its peers' of the same save.
         is_shared = order.every_group and not self._is_repeated(order.folder)
-        target = Target(order.folder, order.keep, confirm=confirm, is_shared=is_shared)
+        commit = self._job.status.head if save.moment is None else save.moment.head
+        head = Head(commit.step, commit.quorum_id)
+        prepare = partial(self._prepare, order.folder, head)
+        confirm = partial(self._confirm, order.folder, head, superseded)
+        target = Target(order.folder, order.keep, prepare, confirm, is_shared=is_shared)
         if save.moment is not None:
             self._writer.write(save, target, Selection(save.moment.snapshot), background=False)
             return
@@ -232,6 +249,25 @@ class ScriptCheckpoints(StepObserver):
             except OSError as error:
                 order.failure = error
                 raise
+
+    def _prepare(self, folder: RankFolder, head: Head) -> None:
+        """Bring the folder's history up to date before a save of ``head``, on the thread that writes. Raises OSError."""
+        if self._job.settings.group_rank == 0 and self._rollback is not None:
+            self._report_discarded(folder, self._rollback.record(folder, head))
+
+    def _confirm(self, folder: RankFolder, head: Head, superseded: list[RankFolder]) -> None:
+        """Like ``_prepare``, once all ranks have written."""
+        # A Lighthouse whose clock is behind may issue the quorum id of a discarded checkpoint again.
+        if self._job.settings.group_rank == 0 and head in self._discarded and folder.discarded([head]):
+            write_history(folder.storage, folder.root, folder.history().with_new(checkpoint_of(head)))
+        self._remove_unrequested(superseded)
+
+    def _report_discarded(self, folder: RankFolder, heads: Collection[Head]) -> None:
+        self._discarded.update(heads)
+        if heads and self._job.settings.group_rank == 0 and self._job.is_writer_group:
+            text = describe_discarded(folder, heads)
+            logger.warning("%s", text)
+            self._job.warn(text)
 
     def _is_repeated(self, folder: RankFolder) -> bool:
         """Note a write of the last commit, and return whether this process has written that into ``folder`` before."""
@@ -298,6 +334,7 @@ class ScriptCheckpoints(StepObserver):
         if self._searched is not None:
             job.ledger.forget_named()
         self._report_unfinished(search.unfinished, 0 if found is None else found.head.step)
+        self._report_discarded(place, search.discarded)
         if found is None:
             return False
         if self._searched is not None and not choice.has_unrequested:
@@ -306,6 +343,7 @@ class ScriptCheckpoints(StepObserver):
         if self.windows is not None:
             self.windows.resume()
         self._resumed = (found.head, found.path)
+        self._named = found.head if search.is_named else None
         self._is_first = False
         self._writer.damaged.update(search.damaged)
         if self._searched is None:  # The next launch loads the named one again.

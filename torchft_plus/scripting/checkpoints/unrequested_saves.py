@@ -70,7 +70,8 @@ def newer_of_other_script(folder: RankFolder, step: int) -> tuple[int, str] | No
 
 
 def _name_for_script(folder: RankFolder) -> str:
-    newest = max((head.order for head in folder.committed(folder.listing())), default=None)
+    saved = folder.committed(folder.listing())
+    newest = max((head.order for head in set(saved).difference(folder.discarded(saved))), default=None)
     script = "" if newest is None else os.path.basename(sys.argv[0])
     return f"left-{digest(repr([script, newest]))}"
 

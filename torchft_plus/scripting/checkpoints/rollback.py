@@ -1,0 +1,73 @@
+"""A script goes back by loading a named checkpoint, training on, and saving into a folder that holds that checkpoint.
+
+Only the save shows that intent. Until then the job may be an evaluation, or a branch that saves elsewhere, and those must
+not change the folder from which they have loaded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from lighthouse.common.messages import Head
+from torchft_plus.core.manager.job.folders.history import History
+from torchft_plus.core.manager.job.folders.history_file import write_history
+from torchft_plus.scripting.checkpoints.folder import RankFolder, checkpoint_of
+
+
+class Rollback:
+    """One rank's part in a run that has trained on from a named checkpoint.
+
+    Args:
+        base: the named checkpoint.
+        first: the commit that has followed it.
+    """
+
+    def __init__(self, base: Head, first: Head) -> None:
+        self._base = base
+        self._first = first
+        self._recorded: set[str] = set()
+
+    def record(self, folder: RankFolder, head: Head) -> list[Head]:
+        """Discard what follows the base in ``folder``, and return that. Call on rank 0 before a save of ``head``.
+
+        Raises:
+            OSError: the storage has failed.
+        """
+        if folder.root in self._recorded:
+            return []
+        listing = folder.listing()
+        saved = {*folder.committed(listing), *folder.previous.committed(listing)}
+        earlier = [found for found in saved if not self._is_own(found, head)]
+        newly_discarded: list[Head] = []
+        if self._base in earlier:
+            old = folder.history()
+            new = self._continued(old, earlier)
+            if new != old:
+                write_history(folder.storage, folder.root, new)
+            changed = new.discarded.keys() - old.discarded.keys()
+            newly_discarded = [found for found in earlier if checkpoint_of(found) in changed]
+        self._recorded.add(folder.root)
+        return newly_discarded
+
+    def _is_own(self, found: Head, head: Head) -> bool:
+        """Return whether this run has saved ``found``, in an earlier writer."""
+        return (
+            self._first.quorum_id <= found.quorum_id <= head.quorum_id
+            and self._base.step < found.step <= head.step
+        )
+
+    def _continued(self, old: History, earlier: Collection[Head]) -> History:
+        new = old.continued_from(checkpoint_of(self._base), map(checkpoint_of, earlier))
+        # A run that started over, or went back under an earlier release, has left lower steps of later quorums.
+        newer = [checkpoint_of(found) for found in earlier if found.order > self._base.order]
+        return History({**dict.fromkeys(newer), **new.discarded})
+
+
+def describe_discarded(folder: RankFolder, heads: Collection[Head]) -> str:
+    """Return the message about the discarded checkpoints in ``folder``."""
+    last = max(heads, key=lambda head: head.order)
+    return (
+        f"{folder.name} has {len(heads)} discarded checkpoint(s), up to step-{last.step}-{last.quorum_id}, because a run"
+        " has gone back to an earlier one. They are neither resumed nor pruned: remove them, or pass one to"
+        " load_checkpoint to continue it"
+    )
