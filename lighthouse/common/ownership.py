@@ -59,10 +59,13 @@ def write_own(path: Path, data: str | bytes, sync: bool = False) -> None:
         raise
 
 
-def put_in_place(staged: Place, target: Place, within: Place | None = None) -> None:
+def put_in_place(staged: Place, target: Place, within: Place | None = None, files: Any = None) -> None:
     """Rename what the job has written, as for ``remove_own``, to ``target``. A file of that name is replaced."""
     _require_own(staged, within)
-    os.replace(staged, target)
+    if files is None:
+        os.replace(staged, target)
+    else:
+        files.mv(staged, target)
 
 
 def remove_failed_save(path: Place, files: Any = None) -> None:

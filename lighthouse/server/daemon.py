@@ -6,6 +6,7 @@ import asyncio
 import json
 import logging
 import time
+import uuid
 import zlib
 from collections import deque
 from collections.abc import Callable
@@ -135,6 +136,7 @@ class LighthouseDaemon:
         self._is_elected = isinstance(storage, SharedStorage)
         self._store_thread = Spool("store")
         self._turns = Turns(self._start_store_call, self._begin_batch, self.stop)
+        self._instance = uuid.uuid4().hex
         self._health: Any = None
         self._traces = Traces()
         self._loop = asyncio.get_running_loop()
@@ -626,7 +628,8 @@ class LighthouseDaemon:
         ]
         for job in jobs:
             job.readers.extend(self._weights.readers(job.job_id))
-        return pb.StatusReply(jobs=jobs, http_port=self.http_port).SerializeToString()
+        reply = pb.StatusReply(jobs=jobs, http_port=self.http_port, instance=self._instance)
+        return reply.SerializeToString()
 
     async def _report_exit(self, data: bytes, context: Context) -> bytes:
         request = await self._request(pb.ReportExitRequest, data, context)

@@ -127,6 +127,18 @@ LISTING = Deadline(
     "The group fetches their state.",
     Cost.NOTHING,
 )
+SILENT_OWNER = Deadline(
+    45.0,
+    "A heartbeat of the launch that owns the checkpoint folder, in a second launch",
+    "The second launch takes the folder. If the first was only paused, it ends without saving.",
+    Cost.PROCESS,
+)
+RELEASE_OF_FOLDER = Deadline(
+    5.0,
+    "A group's last changes to the records of its checkpoint folder, at exit",
+    "The next launch may have to wait until the group's claim is silent.",
+    Cost.NOTHING,
+)
 SHELTER = Deadline(
     3.0,
     "Hard links to the checkpoints, before a group starts and around a save",

@@ -6,6 +6,7 @@ import contextlib
 import errno
 import os
 import re
+import shutil
 import uuid
 from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager
@@ -57,6 +58,18 @@ class Storage(Protocol):
 
     def opened(self, path: str) -> AbstractContextManager[BinaryIO]:
         """Open a file for reading."""
+        ...
+
+    def read_record(self, path: str, max_bytes: int) -> bytes | None:
+        """Return the beginning of a small file as it is now, or None if it does not exist."""
+        ...
+
+    def write_record(self, path: str, data: bytes, sync: bool = False) -> None:
+        """Create or replace one of our small files atomically. With ``sync``, it also survives a power failure."""
+        ...
+
+    def duplicate(self, source: str, target: str) -> None:
+        """Create ``target`` atomically with the contents of ``source``. The two may share their data."""
         ...
 
     def remove(self, folder: str, names: list[str], keeps_folder: bool = False, by: str = "") -> None:
@@ -139,6 +152,30 @@ class LocalStorage:
     def opened(self, path: str) -> AbstractContextManager[BinaryIO]:
         return open(path, "rb")
 
+    def read_record(self, path: str, max_bytes: int) -> bytes | None:
+        try:
+            with open(path, "rb") as file:
+                return file.read(max_bytes)
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+
+    def write_record(self, path: str, data: bytes, sync: bool = False) -> None:
+        Path(path).parent.mkdir(parents=True, exist_ok=True)
+        ownership.write_own(Path(path), data, sync)
+
+    def duplicate(self, source: str, target: str) -> None:
+        Path(target).parent.mkdir(parents=True, exist_ok=True)
+        try:
+            os.link(source, target)
+        except OSError:  # Some file systems have no hard links.
+            with open(source, "rb") as original:
+                staged = self.stage(target, lambda copy: shutil.copyfileobj(original, copy))
+            try:
+                self.commit(staged, target)
+            except OSError:
+                self.discard(staged)
+                raise
+
     def read(self, path: str) -> torch.Tensor:
         return torch.from_file(path, size=os.stat(path).st_size, dtype=torch.uint8, device="cpu")
 
@@ -215,6 +252,44 @@ class RemoteStorage:
     def opened(self, path: str) -> Generator[BinaryIO]:
         with _as_os_error(), self._files.open(path, "rb") as file:
             yield file
+
+    def read_record(self, path: str, max_bytes: int) -> bytes | None:
+        with _as_os_error():
+            self._files.invalidate_cache()
+            try:
+                with self._files.open(path, "rb") as file:
+                    return file.read(max_bytes)
+            except (FileNotFoundError, NotADirectoryError):
+                return None
+
+    def write_record(self, path: str, data: bytes, sync: bool = False) -> None:
+        self._create(path, lambda place: self._files.pipe_file(place, data))
+
+    def duplicate(self, source: str, target: str) -> None:
+        def copy(place: str) -> None:
+            try:
+                self._files.cp_file(source, place)
+            except NotImplementedError:
+                with self._files.open(source, "rb") as original:
+                    self.stage(place, lambda file: shutil.copyfileobj(original, file))
+
+        self._create(target, copy)
+
+    def _create(self, path: str, write: Callable[[str], object]) -> None:
+        """An object appears as a whole. A file server shows a part of a file, but can rename it."""
+        with _as_os_error():
+            if not self._has_folders:
+                write(path)
+                return
+            self._files.makedirs(path.rpartition("/")[0], exist_ok=True)
+            staged = f"{path}.{uuid.uuid4().hex}.tmp"
+            try:
+                write(staged)
+                ownership.put_in_place(staged, path, files=self._files)
+            except BaseException:
+                with contextlib.suppress(Exception):
+                    ownership.remove_own(staged, files=self._files)
+                raise
 
     def read(self, path: str) -> torch.Tensor:
         with _as_os_error():

@@ -1,0 +1,1 @@
+"""A checkpoint folder has one owner and one history."""

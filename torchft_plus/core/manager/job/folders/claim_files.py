@@ -1,0 +1,65 @@
+"""The files of the claims on a checkpoint folder: one for each holder, and a mark of the last generation."""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import asdict, fields
+from urllib.parse import quote
+
+from lighthouse.common.formats import check_format
+from lighthouse.common.ownership import OWN_FOLDER
+from torchft_plus.core.manager.job.folders.claims import FIRST_GENERATION, Claim, Holder
+from torchft_plus.core.manager.job.saves.storage import Storage
+
+FORMAT = 1
+_MAX_BYTES = 1 << 16
+_GENERATION = re.compile(r"generation-([0-9]{1,9})")
+
+
+class ClaimFiles:
+    """The files in ``ROOT/.torchft_plus/SUBJECT``. All methods raise ``OSError`` if the storage fails."""
+
+    def __init__(self, storage: Storage, root: str, subject: str) -> None:
+        self._storage = storage
+        self._parent = f"{root}/{OWN_FOLDER}"
+        self._folder = f"{self._parent}/{subject}"
+
+    def listing(self) -> tuple[list[str], int]:
+        """Return the names of the claims, and the last generation."""
+        names = self._storage.names(self._folder)
+        generations = [int(match[1]) for name in names if (match := _GENERATION.fullmatch(name))]
+        return [name for name in names if name.endswith(".json")], max([FIRST_GENERATION, *generations])
+
+    def read(self, name: str) -> Claim | None:
+        """Return a claim, or None if it is gone or damaged, as after a power failure."""
+        data = self._storage.read_record(f"{self._folder}/{name}", _MAX_BYTES)
+        try:
+            content = json.loads(data or b"")
+            check_format(name, content["format_version"], FORMAT)
+            values = {field.name: content["holder"][field.name] for field in fields(Holder)}
+            values["succession"] = tuple(map(int, values["succession"]))
+            values["pid"] = int(values["pid"])
+            return Claim(Holder(**values), int(content["generation"]), int(content["heartbeats"]))
+        except (ValueError, LookupError, TypeError, RecursionError):
+            return None
+
+    def write(self, claim: Claim) -> None:
+        """Create or replace the holder's file."""
+        text = json.dumps({"format_version": FORMAT, **asdict(claim)})
+        self._storage.write_record(f"{self._folder}/{name_of(claim.holder)}", text.encode())
+
+    def begin_generation(self, generation: int, previous: int) -> None:
+        """Make the folder remember ``generation`` in place of ``previous``."""
+        self._storage.write_record(f"{self._folder}/generation-{generation}", b"", sync=True)
+        self.remove([f"generation-{previous}"])
+
+    def remove(self, names: list[str]) -> None:
+        """Remove these files, and our folders if they are then empty."""
+        self._storage.remove(self._folder, names)
+        self._storage.remove(self._parent, [])
+
+
+def name_of(holder: Holder) -> str:
+    """Return the name of the holder's file."""
+    return f"{holder.token}-{quote(holder.group, safe='')[-150:]}.json"

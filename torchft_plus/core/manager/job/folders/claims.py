@@ -1,0 +1,186 @@
+"""Which launch may write a checkpoint folder. Pure.
+
+Each group of the owning launch keeps a *claim* in the folder, and changes it with every heartbeat. No clocks are compared:
+a claim is alive once an observer has seen it change, and silent once it has stayed the same for ``SILENT_OWNER`` on the
+observer's own clock. Object stores have no exclusive creation, so a launch writes its claim and then looks again.
+
+A launch that takes the folder from a silent owner begins a new *generation*. The folder remembers that, so an owner that
+was only paused learns that it is superseded, even after its successor has ended.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from lighthouse.common.deadlines import storage as deadlines
+
+FIRST_GENERATION = 1
+
+
+@dataclass(frozen=True, slots=True)
+class Holder:
+    """The process that holds a claim, which is rank 0 of a group."""
+
+    group: str
+    token: str
+    """The id of its launch. Without a launcher, a random id of the process."""
+    job_id: str
+    lighthouse: str
+    """The Lighthouse's address, as this process spells it."""
+    is_loopback: bool = False
+    """That address means another Lighthouse on another machine."""
+    instance: str = ""
+    """The id of the Lighthouse's process, or empty if it does not tell."""
+    chain: str = ""
+    succession: tuple[int, ...] = ()
+    """Orders the jobs and requeues of one SLURM ``chain``."""
+    host: str = ""
+    machine: str = ""
+    """Equal for processes that can see each other's ``pid``."""
+    pid: int = 0
+    started: str = ""
+    """Tells the process from a later one with the same ``pid``."""
+
+    def trains_with(self, other: Holder) -> bool:
+        """Return whether both are groups of one launch. In doubt they are, so that no group is refused by its own run."""
+        if self.token == other.token:
+            return True
+        if self.job_id != other.job_id or self.succeeds(other) or other.succeeds(self):
+            return False
+        if self.lighthouse == other.lighthouse and (not self.is_loopback or self.machine == other.machine):
+            return True
+        return self.instance == other.instance or not (self.instance and other.instance)
+
+    def succeeds(self, other: Holder) -> bool:
+        """Return whether the scheduler has started this holder's job in place of the other's."""
+        is_same_chain = bool(self.chain) and self.chain == other.chain
+        return is_same_chain and bool(other.succession) and self.succession > other.succession
+
+    @property
+    def precedence(self) -> str:
+        """Decides between launches that claim the folder at once. It is equal for the groups of a launch."""
+        return f"{self.instance or self.token} {self.job_id}"
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """The contents of one holder's file."""
+
+    holder: Holder
+    generation: int
+    heartbeats: int
+
+
+class Standing(Enum):
+    """Where a holder is on its way to the folder."""
+
+    ASKING = auto()
+    """It has written nothing, and waits to see whether another launch is alive."""
+    CLAIMING = auto()
+    """It writes its claim, and waits until other launches have noticed that."""
+    OWNING = auto()
+    OUSTED = auto()
+    """Another launch has the folder. This is final."""
+
+
+@dataclass(slots=True)
+class _Rival:
+    """The claim of another launch, as it was last seen."""
+
+    claim: Claim
+    unchanged_since_s: float
+    is_silent: bool = False
+    has_changed: bool = False
+
+    @property
+    def is_alive(self) -> bool:
+        return self.has_changed and not self.is_silent
+
+
+class Claimant:
+    """One holder's decisions. Claims are identified by the names of their files."""
+
+    def __init__(self, holder: Holder) -> None:
+        self.holder = holder
+        self.standing = Standing.ASKING
+        self.generation = FIRST_GENERATION
+        self.ousted_by: Holder | None = None
+        """None if the launch that has superseded this one has ended."""
+        self.siblings: set[str] = set()
+        """The claims of this launch. They stay so, even if its Lighthouse is replaced."""
+        self._rivals: dict[str, _Rival] = {}
+        self._claimed_at_s = 0.0
+
+    @property
+    def rivals(self) -> dict[str, Holder]:
+        """The claims of other launches in the last observation."""
+        return {name: rival.claim.holder for name, rival in self._rivals.items()}
+
+    @property
+    def silent(self) -> list[str]:
+        """Those of ``rivals`` whose holders count as dead."""
+        return [name for name, rival in self._rivals.items() if rival.is_silent]
+
+    def observe(
+        self, claims: Mapping[str, Claim], ended: Collection[str], last_generation: int, now_s: float
+    ) -> None:
+        """Advance by one look at the folder.
+
+        Args:
+            claims: the folder's.
+            ended: those whose processes are known to be gone.
+            last_generation: the newest that the folder remembers.
+            now_s: a monotonic time.
+        """
+        self.siblings.update(name for name, claim in claims.items() if self.holder.trains_with(claim.holder))
+        others = claims.keys() - self.siblings - set(ended)
+        self._rivals = {name: self._follow(name, claims[name], now_s) for name in sorted(others)}
+        own_generation = max((claims[name].generation for name in self.siblings & claims.keys()), default=0)
+        if self.standing is Standing.ASKING:
+            self._ask(own_generation, last_generation, now_s)
+        elif self.standing is not Standing.OUSTED:
+            self.generation = max(self.generation, own_generation)
+            self._defend(last_generation, now_s)
+
+    def _follow(self, name: str, claim: Claim, now_s: float) -> _Rival:
+        rival = self._rivals.get(name)
+        if rival is None or rival.claim != claim:
+            return _Rival(claim, now_s, has_changed=rival is not None)
+        rival.is_silent = now_s - rival.unchanged_since_s >= deadlines.SILENT_OWNER.s
+        return rival
+
+    def _ask(self, own_generation: int, last_generation: int, now_s: float) -> None:
+        rivals = self._rivals.values()
+        newest = max([last_generation, *(rival.claim.generation for rival in rivals)])
+        in_the_way = [rival for rival in rivals if not self.holder.succeeds(rival.claim.holder)]
+        if own_generation >= newest:
+            self._claim(own_generation, now_s)
+        elif alive := [rival for rival in in_the_way if rival.is_alive]:
+            self._oust(alive[0].claim.holder)
+        elif all(rival.is_silent for rival in in_the_way):
+            self._claim(newest + 1 if rivals else newest, now_s)
+
+    def _defend(self, last_generation: int, now_s: float) -> None:
+        winner = next((rival.claim.holder for rival in self._rivals.values() if self._loses_to(rival)), None)
+        # A superseded launch removes its claim when it notices, and may be in a save until then.
+        is_unopposed = all(rival.is_silent for rival in self._rivals.values())
+        if winner is not None or last_generation > self.generation:
+            self._oust(winner)
+        elif is_unopposed or now_s - self._claimed_at_s >= deadlines.SILENT_OWNER.s:
+            self.standing = Standing.OWNING
+
+    def _loses_to(self, rival: _Rival) -> bool:
+        if rival.claim.generation != self.generation:
+            return rival.claim.generation > self.generation
+        return rival.is_alive and rival.claim.holder.precedence > self.holder.precedence
+
+    def _claim(self, generation: int, now_s: float) -> None:
+        self.standing = Standing.CLAIMING
+        self.generation = generation
+        self._claimed_at_s = now_s
+
+    def _oust(self, winner: Holder | None) -> None:
+        self.standing = Standing.OUSTED
+        self.ousted_by = winner

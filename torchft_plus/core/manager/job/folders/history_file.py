@@ -1,0 +1,60 @@
+"""Stores a checkpoint folder's ``History``."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict
+from typing import Any
+
+from lighthouse.common.formats import FormatError, check_format
+from lighthouse.common.ownership import OWN_FOLDER
+from torchft_plus.core.config.urls import without_password
+from torchft_plus.core.manager.job.folders.history import Checkpoint, History
+from torchft_plus.core.manager.job.saves.storage import Storage
+
+FORMAT = 1
+_FILE = f"{OWN_FOLDER}/history.json"
+_MAX_BYTES = 16 << 20
+
+
+def read_history(storage: Storage, root: str) -> History:
+    """Return the history of the folder ``root``.
+
+    Raises:
+        OSError: the storage has failed.
+        FormatError: the file is damaged, or a later release wrote it.
+    """
+    data = storage.read_record(f"{root}/{_FILE}", _MAX_BYTES)
+    if data is None:
+        return History()
+    name = without_password(storage.describe(f"{root}/{_FILE}"))
+    try:
+        content = json.loads(data)
+        check_format(name, content["format_version"], FORMAT)
+        return History(
+            {
+                _checkpoint(row): None if row["continues"] is None else _checkpoint(row["continues"])
+                for row in content["discarded"]
+            }
+        )
+    except FormatError:
+        raise
+    except (ValueError, LookupError, TypeError, RecursionError) as error:
+        raise FormatError(
+            f"{name} is damaged, so it is not known which checkpoints were discarded: remove that file, and the"
+            " checkpoints that you do not want to continue"
+        ) from error
+
+
+def write_history(storage: Storage, root: str, history: History) -> None:
+    """Replace the history of the folder ``root`` atomically. Raises OSError."""
+    rows = [
+        {**asdict(checkpoint), "continues": None if parent is None else asdict(parent)}
+        for checkpoint, parent in history.discarded.items()
+    ]
+    text = json.dumps({"format_version": FORMAT, "discarded": rows})
+    storage.write_record(f"{root}/{_FILE}", text.encode(), sync=True)
+
+
+def _checkpoint(row: Any) -> Checkpoint:
+    return Checkpoint(int(row["step"]), str(row["stamp"]))

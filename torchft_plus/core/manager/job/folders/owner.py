@@ -1,0 +1,238 @@
+"""Holds one group's claim on a checkpoint folder. ``claims.py`` has the rules.
+
+Claims need the storage, but a failure of the storage never refuses or ends a launch.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+
+from lighthouse.common import exit_status
+from lighthouse.common.deadlines import storage as deadlines
+from torchft_plus.core.config.urls import without_password
+from torchft_plus.core.loggers import get_logger
+from torchft_plus.core.manager.job.folders import holders
+from torchft_plus.core.manager.job.folders.claim_files import ClaimFiles, name_of
+from torchft_plus.core.manager.job.folders.claims import Claim, Claimant, Holder, Standing
+from torchft_plus.core.manager.job.saves.storage import Storage
+from torchft_plus.core.manager.settings import Settings, SettingsError
+
+logger = get_logger("core.manager.job.folders.owner")
+
+_HEARTBEAT_EVERY_S = 10.0
+_POLL_S = 0.5
+"""The interval while another launch has a claim."""
+
+
+class FolderInUse(SettingsError):
+    """Another live launch writes the folder."""
+
+
+class FolderOwner:
+    """One group's claim, held by its rank 0. Any thread may call the methods.
+
+    Args:
+        storage, root: the folder.
+        holder: this process.
+        on_loss: called once with the reason, if another launch gets the folder after ``acquire`` or ``start``.
+        find_instance: returns the current ``Holder.instance``.
+        subject: what is claimed. Claims on different subjects do not affect each other.
+    """
+
+    def __init__(
+        self,
+        storage: Storage,
+        root: str,
+        holder: Holder,
+        on_loss: Callable[[str], object] = lambda reason: None,
+        find_instance: Callable[[], str] | None = None,
+        subject: str = "owner",
+    ) -> None:
+        self._files = ClaimFiles(storage, root, subject)
+        self._place = without_password(storage.describe(root))
+        self._claimant = Claimant(holder)
+        self._on_loss = on_loss
+        self._find_instance = find_instance
+        self._heartbeats = 0
+        self._has_asked_lighthouse = False
+        self._has_warned = False
+        self._has_reported_loss = False
+        self._releases_launch = False
+        self._lock = threading.Lock()
+        """Held for each turn."""
+        self._is_released = threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def acquire(self) -> None:
+        """Wait until this launch owns the folder, and keep the claim alive from then on.
+
+        Raises:
+            FolderInUse: another launch is alive.
+        """
+        with contextlib.suppress(OSError):  # The thread tries again.
+            self._settle()
+        if self._claimant.standing is Standing.OUSTED:
+            raise FolderInUse(self._reason())
+        self.start()
+
+    def start(self) -> None:
+        """Like ``acquire``, in the background. A refusal goes to ``on_loss``."""
+        if self._thread is None and not self._is_released.is_set():
+            self._thread = threading.Thread(target=self._run, name="folder-owner", daemon=True)
+            self._thread.start()
+            atexit.register(self.release)
+
+    def check(self) -> bool:
+        """Look at the folder now, and return whether this launch certainly owns it. Call before a save or a removal."""
+        self.start()
+        try:
+            self._settle()
+        except OSError:
+            return False
+        self._report_loss()
+        return self._claimant.standing is Standing.OWNING
+
+    @property
+    def is_ousted(self) -> bool:
+        """Whether another launch is known to have the folder."""
+        return self._claimant.standing is Standing.OUSTED
+
+    def release(self, whole_launch: bool = False) -> None:
+        """Remove the claim. With ``whole_launch`` no group writes any more, so the claims of dead groups go too."""
+        self._releases_launch = whole_launch
+        self._is_released.set()
+        atexit.unregister(self.release)
+        if self._thread is not None:
+            self._thread.join(deadlines.RELEASE_OF_FOLDER.s)
+
+    def _run(self) -> None:
+        pause_s = _HEARTBEAT_EVERY_S if self._claimant.standing is Standing.OWNING else 0
+        while not (self._is_released.wait(pause_s) or self.is_ousted):
+            pause_s = _HEARTBEAT_EVERY_S
+            with contextlib.suppress(OSError):
+                self._ask_lighthouse()
+                self._turn(is_heartbeat=True)
+                if self._claimant.standing is not Standing.OWNING or self._claimant.rivals:
+                    pause_s = _POLL_S
+            self._report_loss()
+        if not self.is_ousted:
+            with self._lock, contextlib.suppress(OSError):
+                siblings = (
+                    self._claimant.siblings.union(self._of_own_token()) if self._releases_launch else ()
+                )
+                self._files.remove([name_of(self._claimant.holder), *siblings])
+
+    def _of_own_token(self) -> list[str]:
+        """Return this launch's claims, also those that were written since the last turn."""
+        return [name for name in self._files.listing()[0] if name.startswith(self._claimant.holder.token)]
+
+    def _settle(self) -> None:
+        """Take turns until the launch owns the folder or is ousted."""
+        claimant = self._claimant
+        if not self._has_asked_lighthouse:
+            self._ask_lighthouse()
+        has_logged = False
+        while True:
+            self._turn(is_heartbeat=claimant.standing is not Standing.OWNING)
+            if claimant.standing in (Standing.OWNING, Standing.OUSTED) or self._is_released.is_set():
+                return
+            if rivals := claimant.rivals.keys() - claimant.silent:
+                if not has_logged:
+                    has_logged = True
+                    logger.warning(
+                        "%s has a claim on %s: waiting up to %g s to see whether it is alive",
+                        _describe(claimant.rivals.get(min(rivals))),
+                        self._place,
+                        deadlines.SILENT_OWNER.s,
+                    )
+                time.sleep(_POLL_S)
+
+    def _ask_lighthouse(self) -> None:
+        if self._find_instance is not None:
+            self._claimant.holder = replace(self._claimant.holder, instance=self._find_instance())
+        self._has_asked_lighthouse = True
+
+    def _turn(self, is_heartbeat: bool) -> None:
+        """Look at the folder, and write what follows from that. Raises OSError if it cannot be read."""
+        claimant = self._claimant
+        with self._lock:
+            if self.is_ousted:
+                return
+            names, last_generation = self._files.listing()
+            if claimant.standing is Standing.OWNING and last_generation <= claimant.generation:
+                # Otherwise the reads of a launch would grow with the square of its groups.
+                names = [name for name in names if name not in claimant.siblings]
+            claims = {name: claim for name in names if (claim := self._files.read(name)) is not None}
+            ended = [name for name, claim in claims.items() if holders.has_ended(claim.holder)]
+            claimant.observe(claims, ended, last_generation, time.monotonic())
+            if self.is_ousted:
+                with contextlib.suppress(OSError):
+                    self._files.remove([name_of(claimant.holder)] if self._heartbeats else [])
+            elif is_heartbeat and claimant.standing is not Standing.ASKING and not self._is_released.is_set():
+                predecessors = [
+                    name
+                    for name in claimant.siblings & claims.keys()
+                    if claims[name].holder.group == claimant.holder.group
+                ]
+                self._write(last_generation, {*ended, *claimant.silent, *predecessors})
+
+    def _write(self, last_generation: int, obsolete: set[str]) -> None:
+        claimant = self._claimant
+        self._heartbeats += 1
+        try:
+            self._files.write(Claim(claimant.holder, claimant.generation, self._heartbeats))
+            if claimant.generation > last_generation:
+                self._files.begin_generation(claimant.generation, last_generation)
+            if claimant.standing is Standing.OWNING and (obsolete := obsolete - {name_of(claimant.holder)}):
+                self._files.remove(sorted(obsolete))
+        except OSError as error:
+            if not self._has_warned:
+                self._has_warned = True
+                logger.warning("a second launch in %s may go unnoticed: %s", self._place, error)
+
+    def _report_loss(self) -> None:
+        if self.is_ousted and not (self._has_reported_loss or self._is_released.is_set()):
+            self._has_reported_loss = True
+            self._on_loss(self._reason())
+
+    def _reason(self) -> str:
+        other = _describe(self._claimant.ousted_by)
+        if self._heartbeats:
+            return (
+                f"{other} has taken over the checkpoints in {self._place}, so this one ends without saving. To run"
+                " both, give each a folder of its own"
+            )
+        return (
+            f"{other} is writing checkpoints to {self._place}. Stop it with torchft-plus stop, wait until it has"
+            " ended, or give this launch another folder"
+        )
+
+
+def owner_for(
+    storage: Storage, root: str, settings: Settings, report: Callable[[str], object]
+) -> FolderOwner:
+    """Return this group's claim. If it is lost, ``report`` logs the reason, and the process ends with status 2."""
+
+    def end(reason: str) -> None:
+        report(reason)
+        exit_status.end_now(reason, exit_status.REFUSED)
+
+    return FolderOwner(
+        storage, root, holders.holder_of(settings), end, partial(holders.lighthouse_instance, settings)
+    )
+
+
+def _describe(holder: Holder | None) -> str:
+    if holder is None:
+        return "another launch"
+    batch_job = f"SLURM job {holder.succession[0]}, " if holder.succession else ""
+    return (
+        f"another launch ({batch_job}job id {holder.job_id}, Lighthouse {holder.lighthouse}, process {holder.pid}"
+        f" on {holder.host})"
+    )
