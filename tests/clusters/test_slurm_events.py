@@ -121,6 +121,8 @@ def test_a_killed_launcher_a_preemption_and_scancel_lose_no_step(
     submit(slurm, run, "--no-check", "--for-hosts=--gpus-per-node=2", form=form, starts=False)
     events.next_launch()
     assert b"\0ROCR_VISIBLE_DEVICES=0,1\0" in Path(f"/proc/{run.agent_of('n1')}/environ").read_bytes()
+    succession = f"\0TORCHFT_PLUS_SUCCESSION={events.job()}.0\0"
+    assert succession.encode() in b"\0" + Path(f"/proc/{run.agent_of('n1')}/environ").read_bytes()
     events.kill_launcher()
     events.preempt(grace_s=3000)
     assert events.await_stop() == events.next_launch()

@@ -100,7 +100,9 @@ if versions.numbers(versions.installed("torchtitan") or "0.0") >= (0, 4):
         readme = (ROOT / "README.md").read_text()
         Path("my_run.toml").write_text(blocks(readme, "toml")[0])
         Path("assets/hf/Llama-3.1-8B").mkdir(parents=True)
-        rehearsal, run = re.findall(r"^torchft-plus (slurm .*) \| sbatch", readme, re.MULTILINE)
+        rehearsal, run = re.findall(
+            r"^(?:trial=\$\()?torchft-plus (slurm .*) \| sbatch", readme, re.MULTILINE
+        )
         for command in ("check my_run.toml", rehearsal, run):
             assert main(command.split()) == 0, capsys.readouterr().err
         speed = re.search(r"keeps about (0\.\d+) of its speed", readme)

@@ -12,8 +12,8 @@ import pytest
 
 from torchft_plus.core.config import ConfigError
 from torchft_plus.core.config.paths import Expander, for_shell, if_path_for_shell
-from torchft_plus.tools.commands.batch import decisions, hosts_job
-from torchft_plus.tools.commands.batch.decisions import Job, Next
+from torchft_plus.tools.commands.batch import decisions, hosts_job, one_job
+from torchft_plus.tools.commands.batch.decisions import Job, Next, Start
 from torchft_plus.tools.commands.batch.launches import Launches
 
 LINE = "7|RUNNING|1000|N/A|None|train|2|n[1-2]"
@@ -100,3 +100,22 @@ def test_bash_expands_a_path_as_the_launcher_does(text):
         ["bash", "--norc", "-c", script], env=paths.environment, text=True, timeout=60
     )
     assert printed.splitlines() == [paths.path(text, "key"), paths.if_path(text, "key")]
+
+
+def test_the_folder_of_the_nodes_names_the_start():
+    assert [Start.of_folder(name).succession for name in ("nodes-7.aB3x", "nodes-7-12.0000")] == [
+        "7.0",
+        "7.12",
+    ]
+    assert Start.of_folder("7-1") is None
+
+
+def test_only_a_later_start_of_the_same_job_ends_a_launcher(tmp_path, monkeypatch):
+    monkeypatch.setattr(one_job, "_LIST_EVERY_S", 0)
+    (tmp_path / "nodes-7-5.old0").mkdir()
+    later_starts = one_job._LaterStarts(tmp_path / "nodes-7-1.mine")
+    found = []
+    for name in ("nodes-7-1.mine", "nodes-7.aaaa", "nodes-8-2.aaaa", "nodes-77-2.aaaa", "nodes-7-2.aaaa"):
+        (tmp_path / name).mkdir()
+        found.append(later_starts.has_found_one())
+    assert found == [False, False, False, False, True]

@@ -13,6 +13,7 @@ import pytest
 import yaml
 
 from torchft_plus.cli import main
+from torchft_plus.tools.render.slurm_scripts import ONLY_ONCE
 
 TITAN = "[fault_tolerance]\nenable = true\n[launch]\nreplicas = 2\n"
 RECIPE = 'run = "my_recipes:small_llama"\n'
@@ -383,6 +384,30 @@ def test_a_job_that_times_out_in_the_queue_asks_for_more_time_and_finally_gives_
     ]
     minutes = re.findall(r"--time=(\d+)", Path("submitted").read_text())
     assert not minutes if refuses_more_time else int(minutes[0]) >= 2 * 5 + 240
+
+
+@pytest.mark.parametrize("form", ["", "--two-jobs"])
+@pytest.mark.parametrize(
+    ("other", "queue", "restarts", "ends"),
+    [
+        ("", "5 6", "", True),
+        ("--rehearse --minutes 9", "5 6", "", True),
+        ("--mine.rate 2", "5 6", "", False),
+        ("", "6 5", "", False),
+        ("", "5 6", "1", False),
+    ],
+)
+def test_a_job_ends_if_an_earlier_one_runs_the_same_run(
+    call: Call, form: str, other: str, queue: str, restarts: str, ends: bool
+) -> None:
+    Path("other.sh").write_text(call(f"slurm --no-check {other}"))
+    head, check, _ = call(f"slurm --no-check {form}").partition(ONLY_ONCE)
+    slurm = f"squeue() {{ echo {queue}; }}; scontrol() {{ cat other.sh; }}\n"
+    environment = {"SLURM_JOB_ID": "6", "SLURM_RESTART_COUNT": restarts, "PATH": os.environ["PATH"]}
+    done = subprocess.run(
+        ["bash", "-c", f"{slurm}{head}{check}\nexit 0"], env=environment, capture_output=True, timeout=60
+    )
+    assert (done.returncode, b"job 5 is already running" in done.stderr) == (2 * ends, ends)
 
 
 def test_the_grace_period_covers_a_last_checkpoint(call: Call) -> None:

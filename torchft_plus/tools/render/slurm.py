@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import math
 import re
 import shlex
@@ -13,7 +14,7 @@ from typing import cast
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.config.paths import for_shell, if_path_for_shell
 from torchft_plus.core.config.strict_table import parse_overrides
-from torchft_plus.tools.render.slurm_scripts import ONE_JOB, TWO_JOBS
+from torchft_plus.tools.render.slurm_scripts import ONE_JOB, ONLY_ONCE, TWO_JOBS
 
 NO_PROGRESS = 3
 """The exit status of ``commands.chain`` if the chain should end."""
@@ -86,6 +87,15 @@ def _array(words: Sequence[str]) -> str:
     return f"( {shlex.join(words)} )"
 
 
+def _identity(run: RunFile, directory: Path) -> str:
+    """Return what tells this run from others of its name. Its rehearsal writes the same files, so it has the same."""
+    launch = run.launch
+    overrides = [one for one in parse_overrides(run.trainer_arguments) if one[:2] != ("launch", "rehearse")]
+    settings = (run.training, run.fault_tolerance.autosave, launch.command, launch.env, overrides)
+    parts = (str(directory), str(directory / run.path), settings)
+    return hashlib.sha256(repr(parts).encode()).hexdigest()[:16]
+
+
 def batch_script(run: RunFile, name: str, python: str, directory: Path, options: SlurmOptions) -> str:
     """Return the script for ``sbatch``. ``python`` and ``directory`` must be the same on all nodes."""
     launch = run.launch
@@ -117,6 +127,7 @@ def batch_script(run: RunFile, name: str, python: str, directory: Path, options:
         variables["srun"] = f"({' '.join(map(if_path_for_shell, launch.cluster.srun_options))})"
         variables["folder"] = for_shell(folder)
     variables["options"] = _array(own)
+    variables["identity"] = _identity(run, directory)
     common = [f"--job-name={name}", f"--signal=B:USR1@{options.warning_s}", "--requeue", "--open-mode=append"]
     lines = [
         "#!/bin/bash",
@@ -126,4 +137,4 @@ def batch_script(run: RunFile, name: str, python: str, directory: Path, options:
         "job=$SLURM_JOB_ID",
         "export TORCHFT_PLUS_CHAIN=${TORCHFT_PLUS_CHAIN:-$job}",
     ]
-    return "\n".join([*lines, body])
+    return "\n".join([*lines, ONLY_ONCE, body])

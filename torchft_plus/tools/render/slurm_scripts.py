@@ -3,6 +3,20 @@
 STARTED = "torchft-plus: the step has started"
 """``ONE_JOB`` waits for this line from each step."""
 
+# SLURM's own --dependency=singleton knows only the job's name, which unrelated runs share, as in a sweep. It would also be
+# lost to any other --dependency. This asks only about jobs that began earlier, so of two jobs exactly one goes on.
+# A requeued job is left out, because in two jobs its groups are still training.
+ONLY_ONCE = r"""
+title=$SLURM_JOB_NAME
+[ -n "${SLURM_RESTART_COUNT:-}${SLURM_ARRAY_JOB_ID:-}" ] ||
+for other in $(squeue -h --all --me --name="$title" -t RUNNING,SUSPENDED --sort=S,i -o %A); do
+    [ "$other" = "$job" ] && break
+    scontrol write batch_script "$other" - 2>/dev/null | grep -qxF "identity=$identity" || continue
+    echo "torchft-plus: job $other is already running this run, so this job ends. To continue after that job, submit with" \
+        "--dependency=afterany:$other. If this is a different run, submit it with another --job-name." >&2
+    exit 2
+done"""
+
 # This script needs no Python outside a container. A job with --no-kill survives the loss of any node, but SLURM does not
 # requeue it when its script is lost. Together, the guards ask about that every ten seconds on average.
 ONE_JOB = r"""
@@ -12,6 +26,7 @@ scontrol --oneliner show node "$SLURM_JOB_NODELIST" >"$files/nodes" || exit 1
 unset $(compgen -e | grep -E '^(SLURM|SRUN|SQUEUE)_' | grep -vx SLURM_CONF)
 trap 'echo SIGUSR1 >>"$files/signals"' USR1
 trap 'echo SIGTERM >>"$files/signals"; ended=1' TERM
+trap 'echo SIGTERM >>"$files/signals"' EXIT  # SLURM cannot end the launcher on a node that it has given up.
 
 step() {  # NAME NODE COMMAND. No srun stays, because it would answer scancel by killing its step before the save.
     local log=$files/$1-$2
@@ -45,7 +60,7 @@ read -r status next 2>/dev/null <"$files/result" || { echo "torchft-plus: the la
 if ((status == 1 || status > 128)) && [[ $(squeue -h -j "$job" -t RUNNING -O PreemptTime) = *[0-9]* ]]; then
     scontrol requeue "$job"  # The run has stopped within the grace time of a preemption.
 elif [ -n "$next" ]; then
-    env $next sbatch --export=ALL --dependency=afterany:"$job" "$0" && exit 0
+    env $next sbatch --export=ALL --job-name="$title" --dependency=afterany:"$job" "$0" && exit 0
 fi
 exit "$status"
 """
@@ -53,7 +68,7 @@ exit "$status"
 TWO_JOBS = r"""
 # This job runs the launcher and the Lighthouse. It requests the groups' nodes as a second job, which survives the loss of
 # any node. If this job's node fails, SLURM requeues it, and the next launcher adopts the groups.
-"$python" -m torchft_plus.tools.commands.batch.two_jobs --job="$job" --script="$0" \
+"$python" -m torchft_plus.tools.commands.batch.two_jobs --job="$job" --script="$0" --job-name="$title" \
     "${options[@]}" -- "${salloc[@]}" -- "${run[@]}" &
 trap 'kill -USR1 $!' USR1
 trap 'kill -TERM $!; ended=1' TERM

@@ -158,6 +158,8 @@ class _BatchJob:
     def _submit(self, variables: Mapping[str, str]) -> int:
         os.environ.update(variables)
         sbatch = ("sbatch", "--export=ALL", f"--dependency=afterany:{self._options.job}")
+        if self._options.job_name:
+            sbatch = (*sbatch, f"--job-name={self._options.job_name}")
         if longer := os.environ.get("TORCHFT_PLUS_LONGER"):
             with contextlib.suppress(ConfigError):  # The cluster may refuse a longer time limit.
                 say(self._hosts.ask(*sbatch, *longer.split(), self._options.script))
@@ -174,6 +176,7 @@ def main(words: list[str]) -> int:
         parser.add_argument(flag, required=True)
     for flag in ("--minutes", "--warning-s", "--grace-s"):
         parser.add_argument(flag, type=int, required=True)
+    parser.add_argument("--job-name", default="", help="the batch job's name, which its successor keeps")
     first = words.index("--")
     second = words.index("--", first + 1)
     options = parser.parse_args(words[:first])
