@@ -60,7 +60,8 @@ class Upload(io.BytesIO):
 
     def close(self):
         if not self.closed:
-            outside = self._path.parents[2] / "upload"
+            root = next(folder for folder in self._path.parents if folder.name == "checkpoints")
+            outside = root.with_name(f"upload-{threading.get_ident()}")
             outside.write_bytes(self.getvalue())
             super().close()
             os.replace(outside, self._path)
@@ -188,6 +189,9 @@ def root(tmp_path):
     folder = tmp_path / "checkpoints"
     folder.mkdir()
     (folder / "notes.txt").write_text("the user's")
+    # Otherwise the owner's thread would create and remove this folder at any time.
+    (folder / ".torchft_plus").mkdir()
+    (folder / ".torchft_plus" / "kept").touch()
     return folder
 
 

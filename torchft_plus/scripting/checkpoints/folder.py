@@ -128,9 +128,8 @@ class RankFolder:
             self.storage.commit(target, target)
 
     def withdraw(self, head: Head) -> None:
-        """Remove this rank's file, the marker first. Call only if the checkpoint is incomplete, or has another set."""
-        folder = self._folder(head)
-        self.storage.remove(folder, [self._file + MARKER, self._file], keeps_folder=True, by=folder)
+        """Remove this rank's file. Call only if the checkpoint is incomplete, or has another complete set."""
+        self.storage.withdraw(self.path(head))
 
     def remove(self, head: Head, names: Iterable[str], by: str = "") -> None:
         """Remove this rank's files among the ``names`` of a checkpoint, the marker first. See ``Storage.remove``."""

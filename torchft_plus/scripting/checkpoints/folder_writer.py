@@ -45,6 +45,8 @@ class Target:
     """The names of further files in the folder without which the save is of no use."""
     is_shared: bool = False
     """See ``folder_save.save``."""
+    may_prune: Callable[[], bool] | None = None
+    """Like ``confirm``. Nothing is removed unless it returns True on all ranks."""
 
 
 class FolderWriter:
@@ -70,6 +72,13 @@ class FolderWriter:
     def is_idle(self) -> bool:
         """Whether no write continues in the background."""
         return self._upload is None or self._upload.done()
+
+    def when_idle(self, action: Callable[[], object]) -> None:
+        """Run ``action`` now, or on the thread of the write in the background when that ends."""
+        if self._upload is None:
+            action()
+        else:
+            self._upload.add_done_callback(lambda _: action())
 
     def snapshot(self, within_step: bool) -> Snapshot:
         """Return the state of the last commit. Raise OSError on all ranks if an unfinished step has destroyed it."""
@@ -123,6 +132,8 @@ class FolderWriter:
             folder_save.on_all_ranks(exchange, target.confirm)
         if target.keep is not None:
             save.committed()
+            if target.may_prune is not None and not all(folder_save.on_all_ranks(exchange, target.may_prune)):
+                return
             head = contents.manifest.head
             folder_save.prune(target.folder, head, exchange, target.keep, self.spared, self.damaged)
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import sys
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager
@@ -28,6 +27,7 @@ from torchft_plus.core.manager.job.services import JobServices, RunsJob, job_of
 from torchft_plus.core.manager.training.outcome import StepOutcome
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.scripting.checkpoints import folder_save, unrequested_saves
+from torchft_plus.scripting.checkpoints.claims import Claims, series_of
 from torchft_plus.scripting.checkpoints.contents import Selection
 from torchft_plus.scripting.checkpoints.folder import RankFolder, checkpoint_of, head_in
 from torchft_plus.scripting.checkpoints.folder_load import Search, Verified
@@ -97,6 +97,7 @@ class ScriptCheckpoints(StepObserver):
         self._resumed: tuple[Head, str] | None = None
         """The head that was loaded, and this rank's file of it."""
         self._writer = FolderWriter(job, "save")
+        self._claims = Claims(job.settings)
         self._searched: RankFolder | None = None
         """The folder in which the script looks for its newest checkpoint."""
         self._orders: dict[str, _Order] = {}
@@ -157,7 +158,11 @@ class ScriptCheckpoints(StepObserver):
     def between_steps(self) -> None:
         """Run the requested saves. Call when the state has received the whole update of the last step."""
         while self._postponed:
-            self._save(self._postponed.pop(0), last=False)
+            try:
+                self._save(self._postponed.pop(0), last=False)
+            finally:
+                if self._closed:
+                    self._claims.release(whole_launch=False)
         if self._job.saved_files.must_save_again and self._orders:
             self._job.saved_files.must_save_again = False
             self.save_last_state(within_step=False)
@@ -176,6 +181,7 @@ class ScriptCheckpoints(StepObserver):
 
         def write(save: RunningSave) -> None:
             self._writer.await_upload()
+            folder_save.on_all_ranks(self._job.exchange, partial(self._claims.require, folder))
             place = folder.subfolder(folder_save.on_all_ranks(self._job.exchange, name_for)[0])
             self._unrequested.append(place)
             self._list_as_own(place)
@@ -198,14 +204,27 @@ class ScriptCheckpoints(StepObserver):
 
     def close(self, wait: bool) -> None:
         self._closed = True
+        job = self._job
+        has_finished = wait and not (job.status.has_ended or job.is_unwinding)
+        is_last = job.role.holds_state and (has_finished or job.role.is_leaving)
+        self._writer.when_idle(partial(self._claims.release, whole_launch=is_last))
+
+    def _resumes_from(self, folder: RankFolder) -> bool:
+        if self._searched is not None:
+            return self._searched.root == folder.root
+        return self._resumed is not None and self._resumed[1] in (
+            folder.path(self._resumed[0]),
+            folder.previous.path(self._resumed[0]),
+        )
 
     def _save(self, order: _Order, last: bool) -> None:
         is_first, self._is_first = self._is_first, False
-        series = re.sub(r"\d+", "", order.folder.name)
+        series = series_of(order.folder)
         step = self._job.status.head.step
         is_periodic = self._asked_at.get(series, step) < step
         self._asked_at[series] = step
         self._list_as_own(order.folder)
+        self._claims.before_save(order.folder, order.keep is not None, self._resumes_from(order.folder))
         self._job.save(
             order.folder.name,
             lambda save: self._write(order, save),
@@ -238,7 +257,8 @@ class ScriptCheckpoints(StepObserver):
         head = Head(commit.step, commit.quorum_id)
         prepare = partial(self._prepare, order.folder, head)
         confirm = partial(self._confirm, order.folder, head, superseded)
-        target = Target(order.folder, order.keep, prepare, confirm, is_shared=is_shared)
+        may_prune = partial(self._claims.may_prune, order.folder)
+        target = Target(order.folder, order.keep, prepare, confirm, is_shared=is_shared, may_prune=may_prune)
         if save.moment is not None:
             self._writer.write(save, target, Selection(save.moment.snapshot), background=False)
             return
@@ -251,7 +271,8 @@ class ScriptCheckpoints(StepObserver):
                 raise
 
     def _prepare(self, folder: RankFolder, head: Head) -> None:
-        """Bring the folder's history up to date before a save of ``head``, on the thread that writes. Raises OSError."""
+        """Check the claim and update the history before a save of ``head``, on the thread that writes. Raises OSError."""
+        self._claims.require(folder)
         if self._job.settings.group_rank == 0 and self._rollback is not None:
             self._report_discarded(folder, self._rollback.record(folder, head))
 

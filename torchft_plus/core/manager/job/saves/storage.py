@@ -52,6 +52,10 @@ class Storage(Protocol):
         """Give up a result of ``stage``. Never raises."""
         ...
 
+    def withdraw(self, path: str) -> None:
+        """Remove the file of a save that is incomplete, or of which a complete duplicate exists. It may be missing."""
+        ...
+
     def read(self, path: str) -> torch.Tensor:
         """Return the bytes of a file as a uint8 tensor on the host."""
         ...
@@ -148,6 +152,9 @@ class LocalStorage:
     def discard(self, staged: str) -> None:
         with contextlib.suppress(OSError):
             self.remove(os.path.dirname(staged), [os.path.basename(staged)])
+
+    def withdraw(self, path: str) -> None:
+        ownership.remove_failed_save(path)
 
     def opened(self, path: str) -> AbstractContextManager[BinaryIO]:
         return open(path, "rb")
@@ -247,6 +254,11 @@ class RemoteStorage:
 
     def discard(self, staged: str) -> None:
         """Leave the file until it is pruned. Another group, or an earlier save of this step, may have committed it."""
+
+    def withdraw(self, path: str) -> None:
+        with _as_os_error():
+            for file in (path + MARKER, path):
+                ownership.remove_failed_save(file, self._files)
 
     @contextlib.contextmanager
     def opened(self, path: str) -> Generator[BinaryIO]:

@@ -1,0 +1,97 @@
+"""Two launches of a script, in one process, that use the same folder."""
+
+import threading
+from dataclasses import replace
+
+import pytest
+from checkpoint_jobs import lone_job, plain_weights, run_all, steps_in
+
+from lighthouse.common import exit_status
+from lighthouse.common.deadlines import storage as deadlines
+from torchft_plus.core.manager.job.folders import holders, owner
+from torchft_plus.scripting.checkpoints import folder_save
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
+
+
+@pytest.fixture(autouse=True)
+def endings(monkeypatch):
+    """Give each Manager a launch id of its own. Return the statuses and messages with which processes would have ended."""
+    ended = []
+    tokens = iter(range(100))
+    monkeypatch.setattr(holders, "launch_id", lambda: f"launch{next(tokens):02}")
+    monkeypatch.setattr(exit_status, "end_now", lambda message, status: ended.append((status, message)))
+    monkeypatch.setattr(owner, "_HEARTBEAT_EVERY_S", 0.05)
+    monkeypatch.setattr(owner, "_POLL_S", 0.02)
+    return ended
+
+
+def owner_threads():
+    return {thread for thread in threading.enumerate() if thread.name == "folder-owner"}
+
+
+@pytest.mark.parametrize(("resumes", "keep"), [(False, 1), (True, None)])
+def test_a_second_launch_ends_at_its_first_save_and_changes_nothing(tmp_path, endings, resumes, keep):
+    with lone_job() as first, lone_job() as second:
+        first.train(2, tmp_path)
+        if resumes:
+            second.manager.load_checkpoint(tmp_path)
+        with pytest.raises(OSError, match="another launch"):  # Only because the process has not really ended.
+            second.train(3, tmp_path, every=3, keep=keep, strict=True)
+        second.manager.shutdown(wait=False)
+        first.train(4, tmp_path)
+    assert steps_in(tmp_path) == [2, 4]
+    ((status, message),) = endings
+    assert status == 2 and str(tmp_path) in message
+
+
+def test_a_reader_and_a_launch_whose_files_cannot_collide_are_not_affected(tmp_path, endings):
+    with lone_job() as first, lone_job() as reader, lone_job() as other:
+        first.train(2, tmp_path)
+        assert reader.manager.load_checkpoint(tmp_path)
+        assert reader.train(4, tmp_path / "evaluation") == plain_weights(4)
+        other.train(3, tmp_path, every=3, keep=None)
+    assert steps_in(tmp_path) == [2, 3] and not endings
+
+
+@pytest.mark.parametrize("background", [False, True])
+def test_the_groups_of_a_launch_share_the_folder_and_leave_no_claim(tmp_path, endings, background):
+    results = run_all(lambda job: job.train(6, tmp_path, background=background), groups=2)
+    assert results == [plain_weights(6)] * 2 and not endings
+    assert steps_in(tmp_path) == [4, 6] and not list(tmp_path.glob(".torchft_plus/owner/*"))
+
+
+def test_a_launch_that_is_superseded_within_a_save_does_not_prune(tmp_path, endings, monkeypatch):
+    def save_and_lose(*arguments, save=folder_save.save):
+        save(*arguments)
+        (tmp_path / ".torchft_plus" / "owner" / "generation-2").touch()
+
+    with lone_job() as job:
+        job.train(2, tmp_path, keep=1)
+        monkeypatch.setattr(folder_save, "save", save_and_lose)
+        job.train(5, tmp_path, keep=1)
+    assert steps_in(tmp_path) == [2, 4] and [status for status, _ in endings] == [2]
+
+
+def test_a_dead_owner_on_another_host_needs_no_person(tmp_path, endings, monkeypatch):
+    with lone_job() as job:
+        job.train(2, tmp_path)
+        (claim,) = tmp_path.glob(".torchft_plus/owner/*.json")
+        text = claim.read_text()
+    claim.parent.mkdir(parents=True)
+    claim.write_text(text)
+    monkeypatch.setattr(deadlines, "SILENT_OWNER", replace(deadlines.SILENT_OWNER, s=0.2))
+    with lone_job() as job:
+        job.manager.load_checkpoint(tmp_path)
+        job.train(4, tmp_path, keep=1)
+    assert steps_in(tmp_path) == [4] and not endings
+
+
+def test_a_new_folder_for_each_save_costs_one_thread_and_a_save_after_shutdown_none(tmp_path):
+    before = owner_threads()
+    with lone_job() as job:
+        for step in range(1, 6):
+            job.train(step, tmp_path / f"epoch-{step}", every=1)
+        assert len(owner_threads() - before) == 1
+    job.manager.save_checkpoint(tmp_path / "final")
+    assert not owner_threads() - before and not list(tmp_path.glob("*/.torchft_plus"))
