@@ -33,7 +33,7 @@ from torchft_plus.titan.adapters import StockLoaders, complete, load_adapter
 from torchft_plus.titan.config import read
 from torchft_plus.titan.training.checkpoint import KEY, OUTER, READERS, SavedHead
 from torchft_plus.titan.training.checkpoint_origin import entry_in, saved_head_in
-from torchft_plus.titan.training.data import GroupPlace, VirtualGroup
+from torchft_plus.titan.training.data import GroupPlace, VirtualGroup, lag_of
 
 _USAGE = "usage: python -m torchft_plus.titan.export CHECKPOINT OUT --job.config_file RUN_FILE [--section.key value]..."
 _ADDED = "exported"
@@ -98,9 +98,10 @@ def _states(path: str, saved: SavedHead, loaders: StockLoaders) -> Iterator[dict
         for index in range(virtual_groups):
             virtual_group = VirtualGroup(index, virtual_groups)
             rank, ranks = virtual_group.shift(data_rank, data_ranks)
+            position = saved.positions.get(str(index), 0) - lag_of(str(index), readers)
             with Identity(*place.in_stock_job(virtual_group)):
                 loader = loaders.build(dp_rank=rank, dp_world_size=ranks)
-                state = _state_at(saved.positions.get(str(index), 0), loaders, loader, str(index), readers)
+                state = _state_at(position, loaders, loader, str(index), readers)
             print(f"found the position of data-parallel rank {rank}", flush=True)
             yield state
 

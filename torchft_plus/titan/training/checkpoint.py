@@ -45,6 +45,8 @@ class SavedHead:
     """The history of gradient norms."""
     run: str = ""
     """The launch that wrote it, if that has an ``exclude_from_loading``."""
+    virtual_groups: int = 0
+    """Number of virtual groups that the virtual ranks formed. Release 0.6.0 and earlier did not store it."""
 
     def without_data(self, virtual_ranks: int) -> SavedHead:
         """Return the head of a run that reads its data from the beginning. It keeps its seed."""
@@ -61,10 +63,11 @@ class SavedHead:
         if self.positions:
             raise ConfigError(
                 f"the checkpoint holds the data positions of {self.virtual_ranks} virtual ranks (groups x data-parallel ranks of a"
-                f" group), but this run has {virtual_ranks}, so it would train on the same batches again. Resume with the"
-                ' layout that wrote it, or add "dataloader" to the checkpoint\'s exclude_from_loading to read the data'
-                ' from the beginning. With fault_tolerance.batch = "constant" and a fixed global batch, the number of'
-                " groups may change."
+                f" group), but this run has {virtual_ranks}, so it would train on the same batches again. Resume with"
+                f" {self.virtual_ranks} data-parallel ranks in all groups together, or add"
+                ' "dataloader" to the checkpoint\'s exclude_from_loading to read the data from the beginning. With'
+                ' fault_tolerance.batch = "constant", the same global batch and no virtual_groups, any number of groups'
+                f" will do, if the data-parallel ranks of one group divide {self.virtual_ranks}."
             )
         return replace(self, virtual_ranks=virtual_ranks, positions={})
 
@@ -88,6 +91,7 @@ class SavedHead:
                 "metrics": dict(self.metrics),
                 **({"norms": dict(self.norms)} if self.norms else {}),
                 **({"run": self.run} if self.run else {}),
+                **({"virtual_groups": self.virtual_groups} if self.virtual_groups else {}),
             }
         )
 
@@ -110,6 +114,7 @@ class SavedHead:
             value.get("metrics", {}),
             value.get("norms", {}),
             value.get("run", ""),
+            int(value.get("virtual_groups", 0)),
         )
 
 

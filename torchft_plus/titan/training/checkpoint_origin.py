@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Any
 
 from torch.distributed.checkpoint import FileSystemReader
@@ -62,6 +62,15 @@ def entry_in(path: str, key: str, template: Any) -> Any:
     entries = {key: template}
     load(entries, storage_reader=_reader(path), no_dist=True)
     return entries[key]
+
+
+def texts_in(path: str, keys: Iterable[str]) -> dict[str, str]:
+    """Return those of the text entries ``keys`` that the checkpoint has. Not a collective."""
+    present = _keys(path)
+    entries = {key: "" for key in keys if key in present}
+    if entries:
+        load(entries, storage_reader=_reader(path), no_dist=True)
+    return entries
 
 
 def _keys(path: str) -> Collection[str]:

@@ -8,11 +8,27 @@ resumes at its previous incarnation's last commit.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 Batch = object
 """One item of torchtitan's dataloader. Only the adapter looks inside."""
+_LAG = " (lag)"
+
+
+def lag_of(name: str, reader_states: Mapping[str, Sequence[Any]]) -> int:
+    """Return by how many batches this rank's loader is behind the position of the virtual group ``name``.
+
+    A virtual rank has a lag if a resumed run has put it into one virtual group with others that had read more. The lag
+    stays the same during a launch. It is stored among the rank's reader states, so joiners and checkpoints get it.
+    """
+    return int(reader_states[name + _LAG][1]) if name + _LAG in reader_states else 0
+
+
+def lag_entry(name: str, lag: int) -> dict[str, list[Any]]:
+    """Inverse of ``lag_of``."""
+    return {name + _LAG: [0, str(lag)]}
 
 
 @dataclass(frozen=True, slots=True)

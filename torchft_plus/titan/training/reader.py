@@ -14,7 +14,7 @@ from torchft_plus.core.data.sources.held import held
 from torchft_plus.core.data.streams.checked_reader import CheckedReader, Match
 from torchft_plus.core.manager.training.readers import ReaderState
 from torchft_plus.titan.training.context import Context
-from torchft_plus.titan.training.data import Batch, CommittedBatches, VirtualGroup
+from torchft_plus.titan.training.data import Batch, CommittedBatches, VirtualGroup, lag_of
 from torchft_plus.titan.training.port import Loader
 
 
@@ -66,6 +66,8 @@ class VirtualGroupReader:
         )
         self.batches = CommittedBatches(self._load, context.port.timed)
         self._is_prepared = False
+        self._lag = 0
+        """See ``lag_of``. ``batches`` has the virtual group's positions, and ``_checked`` has the loader's."""
 
     def seek(self, position: int | None = None) -> None:
         """Seek to ``position``, by default the committed one, on the calling thread."""
@@ -92,19 +94,24 @@ class VirtualGroupReader:
         self.batches = CommittedBatches(self._load, self._context.port.timed)
         self._adopt(manager.reader_states, position)
         # Steps are committed meanwhile, and a position before the adopted state would be read from the start.
-        self._read_to(max(position, manager.positions.get(self.name, 0)))
+        self._read_to(self._in_loader(max(position, manager.positions.get(self.name, 0))))
         self._is_prepared = True
 
     def _adopt(self, states: Mapping[str, Sequence[Any]], position: int) -> None:
         """A prepared loader that is near ``position`` reads on, because loading a newer state opens its files again."""
         near = 2 * self._context.plugin.fault_tolerance.reader_state_every
-        if self._is_prepared and 0 <= position - self._checked.position <= near:
+        self._lag = lag_of(self.name, states)
+        if self._is_prepared and 0 <= self._in_loader(position) - self._checked.position <= near:
             states = {name: state for name, state in states.items() if name != self.name}
         self._checked.adopt(states, bare=True)
 
+    def _in_loader(self, position: int) -> int:
+        """Convert a position of the virtual group. A placeholder batch is read at position 0, whatever the lag."""
+        return max(0, position - self._lag)
+
     def states(self, newest: bool = False) -> Mapping[str, ReaderState]:
         """See ``Reader``. With ``newest``, a state is shared even if none is due."""
-        return self._checked.states(self.batches.position, newest)
+        return self._checked.states(self._in_loader(self.batches.position), newest)
 
     def stop(self) -> None:
         """End the running pass and the loader's worker processes."""
@@ -119,6 +126,7 @@ class VirtualGroupReader:
         del self.batches, self._checked, self._loader, self._follower
 
     def _load(self, position: int) -> Iterator[Batch]:
+        position = self._in_loader(position)
         self._read_to(position)
         if self._checked.position < position:
             raise ValueError(
@@ -157,6 +165,6 @@ class VirtualGroupReader:
             self._follow(position)
 
     def _follow(self, position: int) -> None:
-        doubtful = self._follower.advance(position) if self._follower else {}
+        doubtful = self._follower.advance(position + self._lag) if self._follower else {}
         if doubtful and self.reservations is not None:
             self.reservations.cannot_follow(", ".join(doubtful))

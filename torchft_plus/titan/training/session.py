@@ -21,13 +21,7 @@ from lighthouse.common import exit_status
 from lighthouse.common.messages import Head
 from torchft_plus.core.config.run_file import GLOO_BETWEEN_GPUS
 from torchft_plus.core.config.strict_table import ConfigError
-from torchft_plus.core.data.streams.reader_state import (
-    from_stored,
-    stored_attributes,
-    stored_metric_rows,
-    to_json,
-    to_stored,
-)
+from torchft_plus.core.data.streams.reader_state import to_json, to_stored
 from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager import survivor
@@ -43,7 +37,7 @@ from torchft_plus.core.process.scaling import declare_own_share
 from torchft_plus.titan import program
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.metrics.curve import Curve
-from torchft_plus.titan.seam import connect, loading_together, peers_hold_state
+from torchft_plus.titan.seam import connect, loading_together, peers_hold_state, settings_of
 from torchft_plus.titan.setup_errors import setting_up
 from torchft_plus.titan.training import sources
 from torchft_plus.titan.training.checkpoint import KEY, READERS, CommittedCheckpoints, SavedHead
@@ -53,6 +47,7 @@ from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import Batch, GroupPlace, VirtualGroup
 from torchft_plus.titan.training.disk import Disk, by_leader
 from torchft_plus.titan.training.loaders import VirtualGroupLoaders
+from torchft_plus.titan.training.other_layout import DataLayout, RankEntry, SavedRanks
 from torchft_plus.titan.training.port import Loader, TrainerPort
 from torchft_plus.titan.training.profiling import Profiler
 from torchft_plus.titan.training.reader import VirtualGroupReader
@@ -94,6 +89,7 @@ class Session:
         """This rank's place among the data-parallel ranks of its group, if the config has built the loader."""
         self._loaders: VirtualGroupLoaders | None = None
         self._trains = True
+        self._has_finished = False
         self.relies_on_peers = False
         """Whether other groups hold the state, so that this one reads no checkpoint."""
         self._connect = connect_manager or (lambda: connect(plugin))
@@ -190,7 +186,7 @@ class Session:
         self.context = context = Context(self.plugin, port, self.share, self._loaders_of(port), self.curves)
         self.reader = VirtualGroupReader(context, port.loader, self.share)
         self._checkpoints = CommittedCheckpoints(port.checkpoints, _DataOnly(self))
-        self._disk = Disk(context, self._checkpoints)
+        self._disk = Disk(context, self._checkpoints, lambda: settings_of(self.plugin))
         self._mode: StepMode
         if self.windowed:
             self._mode = Windows(context, self.reader, self._checkpoints)
@@ -255,6 +251,7 @@ class Session:
                     saved.positions, self._saved_readers, self._saved_attributes, saved.norms
                 )
                 restore_progress(manager, Head(saved.step, saved.quorum_id), progress)
+            self._disk.joined()
             self._mode.metrics.join({} if saved is None else saved.metrics, self._saved_rows)
 
     @property
@@ -454,6 +451,7 @@ class Session:
             metrics=self._mode.metrics.to_save(),
             norms=progress.norms,
             run=run_name() if has_exclusions else "",
+            virtual_groups=self._mode.virtual_groups,
         )
         state = {KEY: saved.to_text()}
         if self._checkpoints.expects_readers:
@@ -484,16 +482,19 @@ class Session:
             self._load_stock_head(step, restarts_data)
             return
         saved = SavedHead.from_text(text)
+        own = RankEntry.from_text(state_dict.get(f"{READERS}{dist.get_rank()}"))
+        saved_ranks = SavedRanks(self._disk.source, saved, dist.get_rank(), own)
         if restarts_data:
             saved = saved.without_data(self._virtual_ranks)
         self._follow_checkpoint(saved.virtual_ranks)
-        saved = saved.for_virtual_ranks(self._virtual_ranks)
+        layout = self._data_layout
+        saved, entry = saved_ranks.converted(saved.for_virtual_ranks(self._virtual_ranks), layout)
+        # The ranks of one group share the count of the whole job's tokens.
+        self.port.tokens = self.port.tokens * saved_ranks.data_ranks(layout) // layout.data_ranks
         self._saved = saved.for_steps_per_commit(self._mode.steps_per_commit)
-        of_rank = state_dict.get(f"{READERS}{dist.get_rank()}", "[null, {}]")
-        layout, readers = from_stored(of_rank)
-        self._saved_attributes = stored_attributes(of_rank)
-        self._saved_rows = stored_metric_rows(of_rank)
-        self._saved_readers = readers if layout == self._data_layout and self._saved.positions else {}
+        self._saved_attributes = entry.attributes
+        self._saved_rows = list(entry.metric_rows)
+        self._saved_readers = dict(entry.readers) if saved.positions else {}
         self._data_doubt = ""
         if restarts_data:
             self._saved_readers = {}
@@ -502,9 +503,9 @@ class Session:
                 f"the checkpoint of step {step} holds no data positions for {self._virtual_ranks} virtual ranks: every group"
                 " reads its data from the beginning"
             )
-        elif layout is not None and layout != self._data_layout and saved.positions:
+        elif saved.positions and (doubt := saved_ranks.doubt(layout)):
             self._data_doubt = (
-                f"the checkpoint of step {step} was written with another parallelism, dataloader or torchtitan version:"
+                f"the checkpoint of step {step} {doubt}:"
                 " each virtual rank skips its saved number of batches, which may not be the same samples"
             )
 
@@ -569,11 +570,10 @@ class Session:
             self._mode.follow_checkpoint(groups)
 
     @property
-    def _data_layout(self) -> list[int | str]:
-        """The settings that determine which data a rank reads. A reader's state is valid only for the same settings."""
+    def _data_layout(self) -> DataLayout:
         layout = self.port.layout
         degrees = (layout.dp_replicate, layout.dp_shard, layout.cp, layout.tp, layout.pp)
-        return [self._mode.virtual_groups, *degrees, self.port.loader_format()]
+        return DataLayout(self._mode.virtual_groups, *degrees, self.port.loader_format())
 
     @property
     def _virtual_ranks(self) -> int:
@@ -583,6 +583,7 @@ class Session:
 
     def training_ended(self) -> None:
         """Call after the last step."""
+        self._has_finished = True
         self._mode.end_of_training()
         self._mode.metrics.training_ended()
 
@@ -592,6 +593,7 @@ class Session:
             self.port.release_graphs()
         elif self.context.joined is not None:
             self.manager.shutdown()
+        self._disk.release_folder(self._has_finished)
         self._mode.close()
         self.reader.stop()
         if not survivor.is_unwinding():
