@@ -28,6 +28,8 @@ NEW = 3
 TIMEOUT = timedelta(hours=1)
 """For the Managers. A sweep runs between two steps, and must not count as a hang."""
 _UUID = re.compile("[0-9a-f]{32}")
+_CLAIMS = re.compile(r".*/\.torchft_plus/(owner|leaver)(/.*)?")
+"""A thread of the owner writes these at any time, and they are no part of a save."""
 _MONTH_NS = 30 * 86400 * 10**9
 
 
@@ -60,6 +62,8 @@ class Tree:
 
     def _add(self, folder):
         for entry in list(os.scandir(folder)):
+            if _CLAIMS.fullmatch(entry.path):
+                continue
             self._changed_ns[entry.path] = entry.stat().st_mtime_ns
             if entry.is_dir():
                 self.contents[entry.path] = None
@@ -97,7 +101,7 @@ def intercepted(root, before, native_writers):
         return os.path.abspath(path if dir_fd is None else os.path.join(resolve(dir_fd), path))
 
     def is_inside(path):
-        return f"{path}/".startswith(f"{root}/")
+        return f"{path}/".startswith(f"{root}/") and not _CLAIMS.fullmatch(path)
 
     def announced(name, path_count):
         stock = getattr(os, name)

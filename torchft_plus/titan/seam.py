@@ -56,7 +56,7 @@ def connect(config: TitanConfig) -> Manager:
     from torchft_plus.core.manager.settings import SettingsError
     from torchft_plus.titan.training.manager import TitanManager
 
-    settings = _settings(config)
+    settings = settings_of(config)
     try:
         chosen = backend(config.fault_tolerance.process_group)
     except ValueError as error:
@@ -69,7 +69,7 @@ def loading_together(config: TitanConfig) -> Generator[None]:
     """Like ``Meetings.loading``. torchtitan loads its checkpoint before there is a Manager."""
     from torchft_plus.core.manager.job.peers.prelude import meetings_without_manager
 
-    meetings = meetings_without_manager(_settings(config))
+    meetings = meetings_without_manager(settings_of(config))
     try:
         with meetings.loading():
             yield
@@ -77,7 +77,8 @@ def loading_together(config: TitanConfig) -> Generator[None]:
         meetings.close(script_ended=False)
 
 
-def _settings(config: TitanConfig) -> Settings:
+def settings_of(config: TitanConfig) -> Settings:
+    """Return this rank's settings."""
     from torchft_plus.core.manager.settings import Settings
 
     table = config.fault_tolerance

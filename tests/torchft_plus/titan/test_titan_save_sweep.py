@@ -27,13 +27,17 @@ from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, prepare
 from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.manager.job.folders.claim_files import ClaimFiles, name_of
+from torchft_plus.core.manager.job.folders.claims import Claim, Holder
+from torchft_plus.core.manager.job.folders.holders import holder_of
+from torchft_plus.core.manager.job.saves.storage import LocalStorage
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.process import worker_signals
 from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import load_adapter
 from torchft_plus.titan.stock.checkpoints import StockCheckpoints
 from torchft_plus.titan.training.checkpoint import CommittedCheckpoints
-from torchft_plus.titan.training.disk import Disk, claim
+from torchft_plus.titan.training.disk import Disk
 
 pytestmark = [pytest.mark.titan, pytest.mark.filterwarnings("ignore:Detected an existing checkpoint")]
 
@@ -137,11 +141,6 @@ def test_a_save_that_prunes(sweep, is_last):
     assert is_last or not (sweep.root / f"step-{OLDEST}").exists()
 
 
-@pytest.mark.xfail(
-    reason="torchtitan overwrites the checkpoint in place, so a death in that save damages it",
-    raises=ConfigError,
-    strict=True,
-)
 def test_a_second_save_of_the_same_step(sweep):
     sweep.save(OLD)
     sweep.run(OLD)
@@ -156,7 +155,7 @@ def test_the_save_on_leaving_removes_no_checkpoint(sweep):
     assert port.complete_steps() == [NEW, OLD, OLDEST]
 
 
-@pytest.mark.parametrize("other", ["is of an earlier run", "completes", "fails", "dies"])
+@pytest.mark.parametrize("other", ["is of an earlier run", "completes", "fails", "dies", "hangs"])
 def test_without_the_lighthouse_one_leaving_group_writes_and_the_others_wait(
     sweep, writer, monkeypatch, other
 ):
@@ -164,21 +163,33 @@ def test_without_the_lighthouse_one_leaving_group_writes_and_the_others_wait(
         waits.append(other)
         if other == "completes":
             (folder / ".metadata").touch()
-        elif other == "fails":
-            shutil.rmtree(folder)
+        if other in ("completes", "fails"):
+            claims.remove([name_of(holder)])
+        elif other == "hangs":
+            claims.write(Claim(holder, 1, heartbeats=len(waits)))
 
     context, job, folder, waits = sweep._disk._context, job_of(writer), sweep.root / f"step-{NEW}", []
     context.port.checkpoints._checkpointer.interval = 1000
-    context.plugin.fault_tolerance.busy_timeout_ms = 5000
-    quorum_id = writer.head().quorum_id - (other == "is of an earlier run")
-    assert claim(str(folder / f"torchft_plus.claim-{quorum_id}"))
+    context.plugin.fault_tolerance.busy_timeout_ms = 100_000
+    folder.mkdir()
+    holder = Holder("replica_1", "other", "job", "node:1")
+    if other == "is of an earlier run":  # Its process id belongs to another process now.
+        holder = replace(holder_of(job.settings), token="other", started="0")
+    claims = ClaimFiles(LocalStorage(), str(sweep.root), "leaver")
+    claims.write(Claim(holder, 1, heartbeats=0))
     monkeypatch.setattr(job._meetings._link, "ask", lambda *_, **__: None)
     clock = SimpleNamespace(monotonic=lambda: len(waits), sleep=end_other_save)
-    monkeypatch.setattr("torchft_plus.titan.training.disk.time", clock)
+    monkeypatch.setattr("torchft_plus.titan.training.folder_keeper.time", clock)
+    monkeypatch.setattr("torchft_plus.core.manager.job.folders.owner.time", clock)
+    warnings = []
+    context.warn = warnings.append
     assert job.meet_leavers(holds_state=True)
     sweep._disk.save_before_leaving(NEW)
-    assert len(waits) == {"is of an earlier run": 0, "completes": 1, "fails": 1, "dies": 5}[other]
-    assert bool(list(folder.glob("*.distcp"))) == (other in ("is of an earlier run", "fails"))
+    assert (
+        len(waits) == {"is of an earlier run": 0, "completes": 1, "fails": 1, "dies": 45, "hangs": 100}[other]
+    )
+    assert bool(list(folder.glob("*.distcp"))) == (other in ("is of an earlier run", "fails", "dies"))
+    assert bool(warnings) == (other == "hangs")
 
 
 def test_a_group_that_leaves_alone_overwrites_no_checkpoint(sweep):
@@ -234,6 +245,8 @@ def test_a_failed_export_is_removed_and_leaves_the_checkpoint_of_its_step(sweep,
 def disk_of(writer, port):
     context = SimpleNamespace(
         manager=writer,
+        joined=writer,
+        warn=job_of(writer).warn,
         port=SimpleNamespace(checkpoints=port, device="cpu"),
         plugin=SimpleNamespace(
             replica_name="replica_0",
@@ -241,7 +254,7 @@ def disk_of(writer, port):
             fault_tolerance=SimpleNamespace(busy_timeout_ms=60_000),
         ),
     )
-    return Disk(context, CommittedCheckpoints(port))
+    return Disk(context, CommittedCheckpoints(port), lambda: job_of(writer).settings)
 
 
 def test_torchtitan_never_raises_the_error_of_a_background_save(tmp_path, writer):

@@ -7,7 +7,7 @@ import copy
 import os
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from typing import Any
@@ -42,6 +42,7 @@ class StockCheckpoints:
         self.folder: str = checkpointer.folder
         self.initial_path: str | None = getattr(checkpointer, "initial_load_path", None)
         self.load_only: bool = getattr(checkpointer, "load_only", False)
+        self.may_prune: Callable[[int, int], bool] = lambda step, saving: True
         self._saving = 0
         self._upload: Future[Any] | None = None
         self._files_before: list[Any] = []
@@ -56,25 +57,18 @@ class StockCheckpoints:
             )
 
     def _may_delete(self, path: str) -> bool:
-        """Return False for an unfinished checkpoint that another group may still be writing.
+        """Return False for a checkpoint that is still needed, or an unfinished one that another group may be writing.
 
         torchtitan assumes that it is the only writer, and offers such a folder for deletion at every save. The age is
         measured from the first offer, so the storage's clock does not matter.
         """
         match = re.search(r"step-(\d+)/?$", path)
         if self._is_complete(path):
-            return match is None or self._is_superseded(int(match[1]))
+            return match is None or self.may_prune(int(match[1]), self._saving)
         if match and int(match[1]) > self._saving:
             return False  # A crashed run may have left it, and this run will write it again.
         now = time.monotonic()
         return now - self._unfinished_since.setdefault(path, now) > self._write_timeout_s
-
-    def _is_superseded(self, step: int) -> bool:
-        """Before 0.4, torchtitan counts what a dead writer has left among the checkpoints that it keeps."""
-        needed = getattr(self._checkpointer, "keep_latest_k", 0) - 1
-        if needed <= 0 or hasattr(self._checkpointer, "_is_valid_checkpoint"):
-            return True
-        return sum(other > step and other != self._saving for other in self.complete_steps()) >= needed
 
     def _take_futures(self) -> None:
         """Keep the errors of a background save from torchtitan, which would raise them in its next step or in ``close``.
@@ -103,6 +97,10 @@ class StockCheckpoints:
 
     # --- CheckpointPort, which documents these -------------------------------------------------------------------------
 
+    @property
+    def keep(self) -> int:
+        return getattr(self._checkpointer, "keep_latest_k", 0)
+
     def list_folder(self) -> list[str]:
         files, folder = url_to_fs(self.folder)
         # Unlike torchtitan's listing, this raises if the storage cannot be reached, so that no run starts over.
@@ -130,7 +128,7 @@ class StockCheckpoints:
             files.invalidate_cache()
             if not last_step and self.is_export(step):
                 return  # A shorter run has ended with it, and its files have other names than this save's.
-            # torchtitan overwrites in place, so an earlier checkpoint is intact only if the save has not touched it.
+            # Only torch's format is set aside before a save. Another is intact if the save has not touched it.
             is_untouched = step > self._saving or self._files_in(path) == self._files_before
             if not (is_untouched and self._is_complete(path)):
                 remove_failed_save(folder, files if "://" in path else None)
@@ -166,6 +164,9 @@ class StockCheckpoints:
             names.remove("train_state")
             states = states | {"train_state": data_only}
         return replaced(self._checkpointer, exclude_from_loading=sorted(names), states=states)
+
+    def reading(self, subfolder: str) -> AbstractContextManager[None]:
+        return replaced(self._checkpointer, folder=os.path.join(self.folder, subfolder))
 
     def load(self, step: int) -> bool:
         return self._load(step)

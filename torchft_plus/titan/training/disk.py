@@ -5,8 +5,9 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import time
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from dataclasses import asdict
 from functools import partial
 from typing import Any
 
@@ -14,42 +15,59 @@ import torch
 import torch.distributed as dist
 from torch.distributed.checkpoint.api import CheckpointException
 
+from lighthouse.common import exit_status
 from lighthouse.common.events import EventLog
 from lighthouse.common.formats import FormatError
+from lighthouse.common.ownership import OWN_FOLDER
 from lighthouse.history.output import SEED_CHECKPOINT
 from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.checkpoints import RunningSave
+from torchft_plus.core.manager.job.folders.owner import FolderInUse
+from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.resuming.ledger import Ledger, StartingGroup
 from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint, newest_usable
 from torchft_plus.core.manager.job.resuming.procedure import Format, resume
 from torchft_plus.core.manager.job.saves.saved_files import restore_without_manager
 from torchft_plus.core.manager.job.saves.storage_errors import cause_of
 from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.core.manager.settings import Settings
+from torchft_plus.core.manager.training.outcome import StepOutcome
+from torchft_plus.core.process import last_words
 from torchft_plus.core.process.own_saves import run_name
 from torchft_plus.core.process.verify_orders import is_verifying, remote_refusal
 from torchft_plus.titan.training import save_process
 from torchft_plus.titan.training.checkpoint import CommittedCheckpoints
 from torchft_plus.titan.training.checkpoint_origin import head_in, other_version_advice, saved_head_in
 from torchft_plus.titan.training.context import Context
+from torchft_plus.titan.training.folder_keeper import FolderKeeper, StepWrite
 from torchft_plus.titan.training.port import CheckpointPort
+from torchft_plus.titan.training.step_folder import ASIDE, StepFolder, Steps
 
 logger = get_logger("titan.training.disk")
 
 _MAX_TRIES = 100
-_POLL_S = 0.2
 
 
-class Disk:
+class Disk(StepObserver):
     """Loads and saves checkpoints for one rank. All ranks of a group must make the same calls.
 
     Args:
         context: The rank's context.
         checkpoints: Adds the session's entries to torchtitan's checkpoints.
+        settings: Returns the rank's settings. Only a rank that trains has them.
     """
 
-    def __init__(self, context: Context, checkpoints: CommittedCheckpoints) -> None:
+    stage = Stage.RESUMING
+
+    def __init__(
+        self, context: Context, checkpoints: CommittedCheckpoints, settings: Callable[[], Settings]
+    ) -> None:
         self._context, self._checkpoints = context, checkpoints
+        self._settings = settings
+        self._made_keeper: FolderKeeper | None = None
+        self._loaded_commit: int | None = None
+        """The step of the Manager's head when it joined, until its first commit."""
         self._table = context.plugin.checkpoint_table
         self._has_staged = False
         self.warnings: list[str] = []
@@ -65,6 +83,62 @@ class Disk:
         )
         self._ledger = Ledger(group)
 
+    # --- the folder's owner ------------------------------------------------------------------------------------------
+
+    def _keeper(self) -> FolderKeeper | None:
+        """Return None on other ranks than 0, and in a job that cannot save."""
+        port = self._context.port.checkpoints
+        if port is None or port.load_only or dist.get_rank() or (is_verifying() and "://" in port.folder):
+            return None
+        if self._made_keeper is None:
+            self._made_keeper = FolderKeeper(port, self._settings(), self._report_loss)
+        return self._made_keeper
+
+    def _acquire_folder(self) -> None:
+        """Raise ConfigError on all ranks if another launch writes the folder."""
+
+        def refusal() -> str:
+            try:
+                if (keeper := self._keeper()) is not None:
+                    keeper.owner.acquire()
+            except FolderInUse as error:
+                return f"{error} (dump_folder or {self._table}.folder)."
+            return ""
+
+        if text := by_leader(refusal, self._context.port.device):
+            raise ConfigError(text)
+
+    def _report_loss(self, reason: str) -> None:
+        if self._context.joined is None:
+            last_words.report(exit_status.REFUSED, reason)
+        else:
+            job_of(self._context.manager).emit("fatal", reason=reason, status=exit_status.REFUSED)
+
+    def joined(self) -> None:
+        """Call when the Manager has the loaded head. A group that has loaded nothing claims the folder now."""
+        self._loaded_commit = self._context.manager.head().step
+        job_of(self._context.manager).add(self)
+        if (keeper := self._keeper()) is not None:
+            keeper.owner.start()
+
+    def step_finished(self, outcome: StepOutcome) -> None:
+        if self._loaded_commit is None or outcome.refused:
+            return
+        follows_load = outcome.head.step == self._loaded_commit + 1
+        self._loaded_commit = None
+        if self._made_keeper is not None:
+            self._made_keeper.first_commit(follows_load, self._context.manager.is_writer_group())
+
+    def release_folder(self, has_finished: bool) -> None:
+        """Call when the group's saves have ended."""
+        if self._made_keeper is None:
+            return
+        is_last_holder = False
+        if self._context.joined is not None:
+            role = job_of(self._context.manager).role
+            is_last_holder = role.is_leaving and role.holds_state
+        self._made_keeper.close(whole_launch=has_finished or is_last_holder)
+
     # --- loading -----------------------------------------------------------------------------------------------------
 
     def begins_with(self, step: int) -> None:
@@ -74,16 +148,17 @@ class Disk:
             self._ledger.begin_with(port.path_of(step))
 
     def load(self, step: int) -> bool:
-        """Load the checkpoint of ``step``, or a newer one of this run. For -1, load the newest intact one.
+        """Load the checkpoint of ``step``, or a newer one of this run. For -1, load the current history's newest intact one.
 
         Raises:
-            ConfigError: Checkpoints exist, but training cannot resume from any of them.
+            ConfigError: Another launch writes the folder, or training cannot resume from any of its checkpoints.
         """
         if (port := self._context.port.checkpoints) is None:
             return False
+        self._acquire_folder()
         checkpoints = Format(
             partial(self._load_newest, port, step),
-            find=lambda: port.complete_steps()[:_MAX_TRIES],
+            find=partial(_listing, port),
             named=None if step == -1 else port.path_of(step),
             head_in=head_in,
         )
@@ -93,19 +168,16 @@ class Disk:
         if dist.get_rank() == 0:
             self.warnings.extend(restore_without_manager())
 
-    def _load_newest(self, port: CheckpointPort, step: int, newer: list[str], steps: list[int]) -> bool:
-        if not steps and (step == -1 or not port.is_export(step)):
-            self.source = port.initial_path
-            try:
-                return self._checkpoints.load(step, port.excluded)
-            except CheckpointException as error:
-                if not _is_mismatch(error):
-                    raise
-                raise ConfigError(
-                    f"the initial checkpoint cannot be loaded ({cause_of(error)}). It is from another model or torchtitan"
-                    f" version: correct {self._table}.initial_load_path, or convert the weights through Hugging"
-                    " Face's format."
-                ) from error
+    def _load_newest(
+        self, port: CheckpointPort, step: int, newer: list[str], listing: dict[str, Any]
+    ) -> bool:
+        if "problem" in listing:
+            raise ConfigError(f"{listing['problem']}.")
+        found = Steps(**listing["steps"])
+        self._refuse_if_missing(port, step, found, is_replaced=bool(newer), names=listing["names"])
+        if not (found.current or found.discarded) and (step == -1 or not port.is_export(step)):
+            return self._load_initial(port, step, is_folder_empty=not listing["names"])
+        steps = found.current[:_MAX_TRIES]
         if step != -1:
             steps = [*(int(path.rpartition("-")[2]) for path in newer), step]
         # Do not fall back to a seed checkpoint: it holds only a model, and would leave the optimizer with parts of a
@@ -117,22 +189,73 @@ class Disk:
             whole = by_leader(
                 lambda: [at for at in steps if _is_of_this_run(port.path_of(at))], self._context.port.device
             )
+
+        def load(saved_step: int) -> None:
+            self._load(
+                port, saved_step, () if saved_step in whole else port.excluded, saved_step in found.aside
+            )
+
         try:
-            newest_usable(
+            base = newest_usable(
                 sorted(steps, key=lambda saved_step: saved_step not in whole),
-                lambda saved_step: self._load(port, saved_step, () if saved_step in whole else port.excluded),
+                load,
                 self.warnings.append,
                 describe=port.path_of,
             )
         except NoUsableCheckpoint as error:
             raise ConfigError(f"{error}: restore one, or set another {self._table}.folder.") from error
+        if base is not None and (keeper := self._keeper()) is not None:
+            keeper.loaded(base, found)
         return True
 
-    def _load(self, port: CheckpointPort, step: int, excluded: Sequence[str]) -> None:
-        """torch raises a ``CheckpointException`` on all ranks of the group, so they need not compare their results."""
-        path = self.source = port.path_of(step)
+    def _load_initial(self, port: CheckpointPort, step: int, is_folder_empty: bool) -> bool:
+        """Leave the choice to torchtitan, in a folder without checkpoints."""
+        self.source = port.initial_path
         try:
-            self._checkpoints.load(step, excluded)
+            # torchtitan 0.2 loads its initial checkpoint only if the folder does not exist. Our records must not count.
+            with port.reading(f"{OWN_FOLDER}/none") if is_folder_empty else contextlib.nullcontext():
+                return self._checkpoints.load(step, port.excluded)
+        except FileNotFoundError as error:
+            if step == -1:
+                raise
+            raise ConfigError(
+                f"{self._table}.load_step is {step}, but {port.folder} has no checkpoint: correct the folder, or remove"
+                " that key to train from the start."
+            ) from error
+        except CheckpointException as error:
+            if not _is_mismatch(error):
+                raise
+            raise ConfigError(
+                f"the initial checkpoint cannot be loaded ({cause_of(error)}). It is from another model or torchtitan"
+                f" version: correct {self._table}.initial_load_path, or convert the weights through Hugging"
+                " Face's format."
+            ) from error
+
+    def _refuse_if_missing(
+        self, port: CheckpointPort, step: int, found: Steps, is_replaced: bool, names: list[str]
+    ) -> None:
+        """Raise ConfigError if the checkpoint to start from is gone, but others exist."""
+        key = f"{self._table}.load_step"
+        if step == -1 and found.discarded and not found.current:
+            raise ConfigError(
+                f"{port.folder} has only checkpoints of a discarded history, up to step {found.discarded[0]}: select one"
+                f" with {key}, or set another {self._table}.folder."
+            )
+        exists = f"step-{step}" in names or step in found.aside
+        if step != -1 and found.current and not (exists or is_replaced):
+            raise ConfigError(
+                f"{key} is {step}, but {port.path_of(step)} does not exist, or has been pruned. To continue from the"
+                f" newest checkpoint, which is of step {found.current[0]}, remove that key."
+            )
+
+    def _load(self, port: CheckpointPort, step: int, excluded: Sequence[str], is_aside: bool) -> None:
+        """torch raises a ``CheckpointException`` on all ranks of the group, so they need not compare their results."""
+        path = self.source = (
+            os.path.join(port.folder, ASIDE, f"step-{step}") if is_aside else port.path_of(step)
+        )
+        try:
+            with port.reading(ASIDE) if is_aside else contextlib.nullcontext():
+                self._checkpoints.load(step, excluded)
         except FormatError as error:
             raise ConfigError(f"training cannot resume from {path}: {error}.") from error
         except CheckpointException as error:
@@ -168,15 +291,16 @@ class Disk:
             with contextlib.suppress(Exception):  # The writer reports a state that cannot be saved.
                 as_requested = port.keep_train_state()
 
+        step_write = StepWrite(self._keeper(), port, step, last_step, job.saved_files.pruned)
+
         def write(save: RunningSave) -> None:
             self._await_upload(port)
             if port.is_asynchronous():
                 save_process.replace_if_dead(job.exchange)
-            if save.moment is not None:
-                if any(job.exchange(as_requested is None)) or as_requested is None:
-                    raise OSError(
-                        "its writer is gone, and the other groups could not copy the trainer's state"
-                    )
+            if save.moment is not None and any(job.exchange(as_requested is None)):
+                raise OSError("its writer is gone, and the other groups could not copy the trainer's state")
+            self._begin_on_all_ranks(step_write)
+            if save.moment is not None and as_requested is not None:
                 # A save that was made due is taken over after that block has ended.
                 due = contextlib.nullcontext() if port.is_due(step, last_step) else port.made_due()
                 with due, as_requested, save.moment.objects_restored():
@@ -187,6 +311,10 @@ class Disk:
             if "://" not in (path := port.path_of(step, last_step)):
                 save.paths = [os.path.abspath(path)]
             save.background = port.upload()
+            if save.background is None:
+                step_write.complete()
+            else:
+                save.background.add_done_callback(partial(_complete_if_written, step_write))
 
         save = job.run_save(
             "",
@@ -197,8 +325,7 @@ class Disk:
             every_group=every_group,
             periodic=port.is_asynchronous() and not every_group,
             probe=port.list_folder,  # torchtitan looks for old checkpoints on the training thread.
-            # A partial checkpoint would use disk space and count among the newest ones that are kept.
-            discard=lambda: port.remove(step, last_step),
+            discard=step_write.discard,
         )
         if save.written and save.background is not None and not self._has_staged:
             # The first copy also pins its memory, which may take longer than a step is allowed to. The other groups wait: if
@@ -207,6 +334,17 @@ class Disk:
                 port.wait_for_staging()
             self._has_staged = True
         return save.written
+
+    def _begin_on_all_ranks(self, step_write: StepWrite) -> None:
+        """No rank may write before rank 0 has made room. If it cannot, raise OSError on all ranks."""
+        failure = None
+        try:
+            step_write.begin()
+        except OSError as error:
+            failure = error
+        cause = job_of(self._context.manager).exchange("" if failure is None else cause_of(failure))[0]
+        if cause:
+            raise failure or OSError(cause)
 
     def save_seed(self, step: int, last_step: bool) -> bool:
         """Write a seed checkpoint, for which there is no Manager. Of a launcher's groups, only the first one writes."""
@@ -240,32 +378,27 @@ class Disk:
             # The checkpoint process may be dead, and a group that takes over would have to pin its memory first.
             port.stop_writing_in_background()
             is_missing = not port.is_due(step, False) or job.checkpoints.must_repeat("", step)
-            if is_missing and job.from_leader(lambda: self._may_write_as_leaver(port, step)):
-                with port.made_due():
-                    self.save(step, False, every_group=not job.role.is_leaving)
-            self._await_upload(port)
+            keeper = self._keeper()
+            try:
+                if is_missing and job.from_leader(lambda: self._may_write_as_leaver(keeper, step)):
+                    with port.made_due():
+                        self.save(step, False, every_group=not job.role.is_leaving)
+                self._await_upload(port)
+            finally:
+                if keeper is not None:
+                    keeper.end_turn()
+            is_last_holder = job.role.is_leaving and job.role.holds_state
+            if is_last_holder and keeper is not None and not keeper.has(step):
+                text = f"this group leaves, and finds no complete checkpoint in {port.path_of(step)}"
+                logger.warning("step %d: %s", step, text)
+                context.warn(text)
 
-    def _may_write_as_leaver(self, port: CheckpointPort, step: int) -> bool:
-        """Where the Lighthouse names no writer, the leaving groups would ruin each other's files. So one claims the save."""
-        manager, path = self._context.manager, port.path_of(step)
-        role = job_of(manager).role
-        if role.is_leaving and not role.is_self_appointed:
+    def _may_write_as_leaver(self, keeper: FolderKeeper | None, step: int) -> bool:
+        """Where the Lighthouse names no writer, the leaving groups would ruin each other's files. So they take turns."""
+        role = job_of(self._context.manager).role
+        if keeper is None or (role.is_leaving and not role.is_self_appointed):
             return True
-        if "://" in path:  # An object store has no exclusive creation.
-            return role.is_leaving or manager.is_writer_group()
-        if not role.is_leaving:  # Other groups keep the state, so no existing folder is worth overwriting.
-            return claim(path)
-        # The quorum id keeps an earlier run's claim from counting.
-        mark = os.path.join(path, f"torchft_plus.claim-{manager.head().quorum_id}")
-        if claim(mark):
-            return True
-        logger.info("another group writes %s", path)
-        # Whatever stops the job may kill the writer once this group has exited. A failed save removes its claim.
-        end_s = time.monotonic() + self._context.plugin.fault_tolerance.busy_timeout_ms / 1000
-        with contextlib.suppress(OSError):
-            while os.path.exists(mark) and step not in port.complete_steps() and time.monotonic() < end_s:
-                time.sleep(_POLL_S)
-        return claim(mark)  # After such a failure, this group still holds the state to save.
+        return keeper.await_turn(step, self._context.plugin.fault_tolerance.busy_timeout_ms / 1000)
 
     def _await_upload(self, port: CheckpointPort) -> None:
         """Wait for an asynchronous save. ``Checkpoints`` reports how it has ended."""
@@ -274,12 +407,18 @@ class Disk:
             port.upload(forget=True)
 
 
-def claim(folder: str) -> bool:
-    """Create ``folder``. Return False if it exists, so that only one of the groups that try gets True."""
-    with contextlib.suppress(OSError):
-        os.makedirs(folder)
-        return True
-    return not os.path.exists(folder)  # Saving will then fail too, and report why.
+def _listing(port: CheckpointPort) -> dict[str, Any]:
+    """Return what the ranks need to choose a checkpoint, as JSON."""
+    try:
+        steps = StepFolder(port).steps()
+    except FormatError as error:
+        return {"problem": str(error)}
+    return {"steps": asdict(steps), "names": [name for name in port.list_folder() if name != OWN_FOLDER]}
+
+
+def _complete_if_written(step_write: StepWrite, upload: Future[Any]) -> None:
+    if not upload.cancelled() and upload.exception() is None:
+        step_write.complete()
 
 
 def by_leader(decide: Callable[[], Any], device: torch.device) -> Any:

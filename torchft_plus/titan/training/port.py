@@ -54,6 +54,13 @@ class CheckpointPort(Protocol):
     load_only: bool
     excluded: Sequence[str]
     """The user's ``exclude_from_loading``."""
+    may_prune: Callable[[int, int], bool]
+    """Gets the step of a complete checkpoint that torchtitan would remove, and that of the running save."""
+
+    @property
+    def keep(self) -> int:
+        """The ``keep_latest_k`` in force, or 0 if all checkpoints are kept."""
+        ...
 
     def complete_steps(self) -> list[int]:
         """Return the steps of the complete checkpoints, newest first. Since 0.4, exports for Hugging Face are left out."""
@@ -96,6 +103,10 @@ class CheckpointPort(Protocol):
 
         The data's position is in ``train_state``. If only the former is wanted, ``data_only`` loads that entry.
         """
+        ...
+
+    def reading(self, subfolder: str) -> AbstractContextManager[None]:
+        """Return a block in which ``load`` takes ``subfolder`` of ``folder`` for the folder."""
         ...
 
     def load(self, step: int) -> bool:

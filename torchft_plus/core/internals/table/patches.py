@@ -533,7 +533,7 @@ SCOPED_PATCHES = (
             Names("torchtitan.training_engine:TrainingEngine", uses="sdc_replayer loss", since=(0, 4)),
             Names(
                 "torchtitan.components.checkpointer:BaseCheckpointManager",
-                uses="interval keep_latest_k states exclude_from_loading",
+                uses="interval keep_latest_k states exclude_from_loading folder",
                 since=(0, 4),
             ),
             Names("torchtitan.observability.metrics:MetricsProcessor", has="should_log", since=(0, 4)),
