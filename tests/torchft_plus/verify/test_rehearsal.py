@@ -190,6 +190,13 @@ def test_a_failure_that_was_not_injected_ends_the_rehearsal():
     assert "Failed: replica_0 ended with exit status 1: out of memory." in report
 
 
+def test_a_job_whose_folder_is_in_use_does_not_pass():
+    script = Script()
+    script.log("launcher", "exit", replica_id=A, first=True, status=2, last_line="another launch writes it")
+    status, report = script.play().report()
+    assert status == 1 and report.endswith("another launch writes it.") and "assed" not in report
+
+
 def after_the_kill():
     script = Script()
     for group in GROUPS:

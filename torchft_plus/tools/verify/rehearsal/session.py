@@ -54,7 +54,9 @@ def rehearse(run: RunFile, environment: Mapping[str, str], console: Console) -> 
     summary = supervise(stock.our_run(), environment, console, stages)
     steps = stock.compare()
     outcome, report = conclude(run, stages, summary, stock.timing, steps)
-    finding = outcome.finding(equals_stock=steps.is_complete)
+    # A refusal, as of a folder that another launch is using, says nothing about how the job survives faults.
+    was_refused = summary is not None and summary.is_refused_start
+    finding = None if was_refused else outcome.finding(equals_stock=steps.is_complete)
     for line in results.store(finding, "a rehearsal", stages.measurements.programs):
         console.out(line, highlight=False)
     try:
