@@ -87,6 +87,16 @@ def test_a_dead_owner_on_another_host_needs_no_person(tmp_path, endings, monkeyp
     assert steps_in(tmp_path) == [4] and not endings
 
 
+def test_a_finished_job_removes_the_claims_of_its_dead_groups(tmp_path):
+    with lone_job() as job:
+        job.train(2, tmp_path)
+        (claim,) = tmp_path.glob(".torchft_plus/owner/*.json")
+        claim.with_name(claim.name.replace("replica_0", "replica_1")).write_text(
+            claim.read_text().replace("replica_0", "replica_1")
+        )
+    assert not (tmp_path / ".torchft_plus").exists()
+
+
 def test_a_new_folder_for_each_save_costs_one_thread_and_a_save_after_shutdown_none(tmp_path):
     before = owner_threads()
     with lone_job() as job:
