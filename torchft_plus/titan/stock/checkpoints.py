@@ -42,7 +42,7 @@ class StockCheckpoints:
         self.folder: str = checkpointer.folder
         self.initial_path: str | None = getattr(checkpointer, "initial_load_path", None)
         self.load_only: bool = getattr(checkpointer, "load_only", False)
-        self.may_prune: Callable[[int, int], bool] = lambda step, saving: True
+        self._may_prune: Callable[[int, int], bool] = lambda step, saving: True
         self._saving = 0
         self._upload: Future[Any] | None = None
         self._files_before: list[Any] = []
@@ -64,7 +64,7 @@ class StockCheckpoints:
         """
         match = re.search(r"step-(\d+)/?$", path)
         if self._is_complete(path):
-            return match is None or self.may_prune(int(match[1]), self._saving)
+            return match is None or self._may_prune(int(match[1]), self._saving)
         if match and int(match[1]) > self._saving:
             return False  # A crashed run may have left it, and this run will write it again.
         now = time.monotonic()
@@ -100,6 +100,9 @@ class StockCheckpoints:
     @property
     def keep(self) -> int:
         return getattr(self._checkpointer, "keep_latest_k", 0)
+
+    def prune_only_if(self, may_prune: Callable[[int, int], bool]) -> None:
+        self._may_prune = may_prune
 
     def list_folder(self) -> list[str]:
         files, folder = url_to_fs(self.folder)

@@ -52,7 +52,7 @@ class FolderKeeper:
         self._turn: FolderOwner | None = None
         self._steps_in_save: tuple[int, Steps | None] | None = None
         """The step of the running save, and the folder as its pruning has found it."""
-        port.may_prune = self._may_prune
+        port.prune_only_if(self._may_prune)
 
     # --- the history ---
 

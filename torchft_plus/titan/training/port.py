@@ -54,12 +54,14 @@ class CheckpointPort(Protocol):
     load_only: bool
     excluded: Sequence[str]
     """The user's ``exclude_from_loading``."""
-    may_prune: Callable[[int, int], bool]
-    """Gets the step of a complete checkpoint that torchtitan would remove, and that of the running save."""
 
     @property
     def keep(self) -> int:
         """The ``keep_latest_k`` in force, or 0 if all checkpoints are kept."""
+        ...
+
+    def prune_only_if(self, may_prune: Callable[[int, int], bool]) -> None:
+        """Ask before a complete checkpoint is pruned. ``may_prune`` gets its step, and that of the running save."""
         ...
 
     def complete_steps(self) -> list[int]:
