@@ -119,3 +119,9 @@ def test_only_a_later_start_of_the_same_job_ends_a_launcher(tmp_path, monkeypatc
         (tmp_path / name).mkdir()
         found.append(later_starts.has_found_one())
     assert found == [False, False, False, False, True]
+
+
+@pytest.mark.parametrize(("listed", "expected"), [("", False), ("1", False), ("2", True)])
+def test_only_a_running_later_start_takes_the_hosts_job(listed, expected, monkeypatch):
+    monkeypatch.setattr(hosts_job, "query", lambda *_: listed)
+    assert hosts_job.HostsJob("run", "6", 60).has_later_start(1) is expected

@@ -68,6 +68,12 @@ class HostsJob:
         job = self._find(f"--jobs={self._batch_job}", patiently=True)
         return job is not None and job.state == "RUNNING" and job.is_preempted
 
+    def has_later_start(self, restarts: int) -> bool:
+        """Return whether the batch job is running again, after more than ``restarts`` requeues."""
+        selection = ("--all", "--me", f"--jobs={self._batch_job}", "--states=RUNNING")
+        count = self.insist("squeue", "--noheader", *selection, "--Format=RestartCnt")
+        return count.isdecimal() and int(count) > restarts
+
     def why_never(self, own_node: str) -> str:
         """Return why the job will be pending for ever, or an empty string."""
         job = self.find(patiently=False)

@@ -25,8 +25,11 @@ _QUERY_EVERY_S = 10.0
 
 
 class _BatchJob:
-    def __init__(self, options: argparse.Namespace, request: Sequence[str], run: Sequence[str]) -> None:
+    def __init__(
+        self, options: argparse.Namespace, restarts: int, request: Sequence[str], run: Sequence[str]
+    ) -> None:
         self._options = options
+        self._restarts = restarts
         self._request = request
         self._run = run
         self._own_node = os.environ.get("SLURMD_NODENAME", "")
@@ -57,6 +60,10 @@ class _BatchJob:
                         f"squeue does not list the granted job {self._hosts.name}: check --for-hosts."
                     )
             status = self._train(job)
+            # SLURM has given up this node, and the nodes of the groups now belong to the later start.
+            if self._hosts.has_later_start(self._restarts):
+                say("SLURM has started this job again, so its earlier start ends.")
+                return decisions.TERMINATED
             job = self._hosts.find()
             has_lost_nodes = job is None or not job.keeps_nodes
             if job is not None and self._verdict(job) is None:
@@ -180,11 +187,12 @@ def main(words: list[str]) -> int:
     first = words.index("--")
     second = words.index("--", first + 1)
     options = parser.parse_args(words[:first])
-    export_start(decisions.Start(options.job, int(os.environ.get("SLURM_RESTART_COUNT") or 0)))
+    restarts = int(os.environ.get("SLURM_RESTART_COUNT") or 0)
+    export_start(decisions.Start(options.job, restarts))
     for name in os.environ.keys() - without_job(os.environ).keys():
         del os.environ[name]
     try:
-        return _BatchJob(options, words[first + 1 : second], words[second + 1 :]).run()
+        return _BatchJob(options, restarts, words[first + 1 : second], words[second + 1 :]).run()
     except ConfigError as error:
         say(str(error))
         return FAILED
