@@ -1,0 +1,246 @@
+"""TorchTitan's checkpoint folder has one owner and one history, on a disk and in a bucket. See ``folder_lives``."""
+
+import importlib.util
+import itertools
+import re
+import shutil
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+
+if importlib.util.find_spec("torchtitan") is None:
+    pytest.skip("needs torchtitan", allow_module_level=True)
+
+import torch
+import torch.distributed.checkpoint as dcp
+from folder_lives import FULL_DISK, Format, Refused, die_at_every_operation_after_going_back, life_of, search
+from fsspec.core import url_to_fs
+from save_sweep import intercepted, stamp_of
+from test_titan_save_sweep import disk_of, stock_checkpointer, writer  # noqa: F401 - A fixture.
+
+from lighthouse.common.messages import Head
+from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.manager.job.folders.claim_files import ClaimFiles
+from torchft_plus.core.manager.job.folders.history import History
+from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.titan.stock.checkpoints import StockCheckpoints
+from torchft_plus.titan.training.folder_keeper import FolderKeeper
+from torchft_plus.titan.training.step_folder import StepFolder
+
+pytestmark = [pytest.mark.titan, pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
+
+KEEPS = (2, 2, 3)
+"""torchtitan refuses to keep only one."""
+
+
+class Launch:
+    """Our ``Disk`` around torchtitan's checkpoint manager. All launches share a Manager, which only runs their saves."""
+
+    def __init__(self, titan, load_step, **options):
+        self._manager = titan.manager
+        self._model = torch.nn.Linear(4, 1, bias=False).requires_grad_(False)
+        self._moments = torch.zeros(4)
+        self._stock = stock_checkpointer(titan.folder, self._model, self._moments, **options)
+        # torchtitan's thread would delete at a different point of each save.
+        self._stock.close()
+        if hasattr(self._stock, "purge_queue"):
+            self._stock.purge_queue.put = titan.purge
+        self._disk = disk_of(self._manager, StockCheckpoints(self._stock, write_timeout_s=-1))
+        try:
+            has_loaded = self._disk.load(load_step)
+        except ConfigError as error:
+            raise Refused(str(error)) from error
+        assert not self._disk.warnings
+        self.stamp = int(stamp_of(self._model.weight, self._moments)) if has_loaded else None
+        self._step = int(self._disk.source.rpartition("-")[2]) if has_loaded else 0
+        with mock.patch.object(job_of(self._manager), "add"):  # ``train`` reports the steps instead.
+            self._disk.joined()
+
+    def train(self, steps):
+        self._step += steps
+        head = Head(self._manager.head().step + 1)
+        self._disk.step_finished(SimpleNamespace(refused=False, head=head))
+        if (storing := self._disk._keeper()._storing) is not None:
+            storing.exception(60)
+
+    def save(self, stamp):
+        self._fill(stamp)
+        return self._disk.save(self._step, False)
+
+    def save_on_leaving(self, stamp):
+        self._fill(stamp)
+        self._stock.interval = 1000
+        events = []
+        listeners = job_of(self._manager).listeners
+        listeners.append(lambda kind, _: events.append(kind))
+        try:
+            self._disk.save_before_leaving(self._step)
+        finally:
+            listeners.pop()
+        return "saved" in events
+
+    def close(self):
+        self._disk.release_folder(has_finished=False)
+
+    def _fill(self, stamp):
+        self._model.weight.fill_(stamp)
+        self._moments.fill_(stamp)
+
+
+class OnDisk(Format):
+    prunes_first = True
+
+    def __init__(self, folder, manager):
+        self.folder = str(folder)
+        self.manager = manager
+        self._stamps = {}
+        """By the files of a checkpoint."""
+        self._read = {}
+        """By the files of the folder."""
+
+    def launch(self, keep, place):
+        return Launch(self, -1 if place is None else place, keep_latest_k=keep)
+
+    def read(self):
+        key = frozenset(item for item in self.files().items() if "/owner/" not in item[0])
+        if key not in self._read:
+            self._read[key] = Launch(self, -1, keep_latest_k=0, load_only=True).stamp
+        return self._read[key]
+
+    def write_without_record(self, step, stamp):
+        state = {
+            "weight": torch.full((1, 4), float(stamp)),
+            "optimizer": {"exp_avg": torch.full((4,), float(stamp))},
+        }
+        dcp.save(state, checkpoint_id=f"{self.folder}/step-{step}")
+
+    def found(self):
+        """A checkpoint counts wherever it is in the folder. The one under the usual name comes first."""
+        files = self.files()
+        places = {}
+        for name in sorted(files, key=len):
+            if match := re.fullmatch(r"((?:.*/)?step-(\d+))/\.metadata", name):
+                key = frozenset(content for path, content in files.items() if path.startswith(f"{match[1]}/"))
+                if key not in self._stamps:
+                    self._stamps[key] = _stamp_in(f"{self.folder}/{match[1]}")
+                if self._stamps[key] is not None:
+                    places.setdefault(int(match[2]), self._stamps[key])
+        return places
+
+    def has_usual_name(self, place):
+        return _stamp_in(f"{self.folder}/step-{place}") == self.found()[place]
+
+    def files(self):
+        """Return the contents of each file, or a digest of them."""
+        paths = filter(Path.is_file, Path(self.folder).rglob("*"))
+        return {str(path.relative_to(self.folder)): path.read_bytes() for path in paths}
+
+    def operations(self, before):
+        return intercepted(self.folder, before, ())
+
+    def purge(self, path):
+        shutil.rmtree(path, ignore_errors=True)
+
+
+class InBucket(OnDisk):
+    _WRITES = ("put_object", "copy_object", "complete_multipart_upload")
+    _REMOVALS = ("delete_object", "delete_objects")
+
+    def __init__(self, bucket, name, manager):
+        super().__init__(f"{bucket.url}/{name}", manager)
+        self._bucket = bucket
+        self._prefix = f"{name}/"
+
+    def files(self):
+        url_to_fs(self.folder)[0].invalidate_cache()
+        listing = self._bucket.client.list_objects_v2(Bucket=self._bucket.name, Prefix=self._prefix)
+        return {one["Key"].removeprefix(self._prefix): one["ETag"] for one in listing.get("Contents", [])}
+
+    @contextmanager
+    def operations(self, before):
+        from s3fs import S3FileSystem, core
+
+        stock = S3FileSystem._call_s3
+
+        async def call(files, method, *arguments, **named):
+            if method in self._WRITES + self._REMOVALS:
+                before("write" if method in self._WRITES else "remove", [named.get("Key", "")])
+            return await stock(files, method, *arguments, **named)
+
+        def call_and_wait(files, *arguments, **named):
+            return core.sync(files.loop, call, files, *arguments, **named)
+
+        with mock.patch.multiple(S3FileSystem, _call_s3=call, call_s3=call_and_wait):
+            yield
+
+    def purge(self, path):
+        files, folder = url_to_fs(path)
+        with suppress(OSError):
+            files.rm(folder, recursive=True)
+
+
+def _stamp_in(path):
+    """Return the stamp that torch finds in a checkpoint, or None if it cannot load it."""
+    state = {"weight": torch.zeros(1, 4), "optimizer": {"exp_avg": torch.zeros(4)}}
+    try:
+        dcp.load(state, checkpoint_id=path, no_dist=True)
+    except dcp.CheckpointException:
+        return None
+    return int(stamp_of(state["weight"], state["optimizer"]["exp_avg"]))
+
+
+@pytest.fixture
+def on_disk(tmp_path, writer):  # noqa: F811
+    numbers = itertools.count()
+    return lambda: OnDisk(tmp_path / str(next(numbers)), writer)
+
+
+def test_lives_on_a_disk(on_disk):
+    search(on_disk, KEEPS, examples=15, operations=18)
+
+
+def test_a_death_at_every_operation_after_going_back(on_disk):
+    die_at_every_operation_after_going_back(on_disk, keep=2)
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.torchtitan("0.3", "0.4", "0.5")
+def test_lives_in_a_bucket(bucket, writer):  # noqa: F811
+    numbers = itertools.count()
+    search(lambda: InBucket(bucket, f"run-{next(numbers)}", writer), KEEPS, examples=2, operations=8)
+
+
+BUGS = {
+    "going back discards nothing": (History, "continued_from", lambda history, *_: history, "history"),
+    "torchtitan prunes by step alone": (FolderKeeper, "_may_prune", lambda *_: True, "safety"),
+    "a checkpoint is overwritten in place": (StepFolder, "has_torch_checkpoint", lambda *_: False, "safety"),
+    "a superseded launch does not notice": (ClaimFiles, "begin_generation", lambda *_: None, "owner"),
+}
+
+
+@pytest.mark.parametrize("name", BUGS)
+def test_the_model_notices_a_planted_bug(on_disk, monkeypatch, name):
+    *replacement, rule = BUGS[name]
+    monkeypatch.setattr(*replacement)
+    with pytest.raises(AssertionError, match=f"^{rule}: "):
+        play_a_troubled_life(on_disk())
+
+
+def test_the_life_that_shows_the_planted_bugs(on_disk):
+    play_a_troubled_life(on_disk())
+
+
+def play_a_troubled_life(titan):
+    with life_of(titan, 2, (2, 4, 5)) as life:
+        life.launch(2)
+        life.train(2)
+        life.save((FULL_DISK, 6))
+        life.save()
+        life.pause()
+        life.launch()
+        life.launch_beside()
+        life.stop()
+        life.wake()
