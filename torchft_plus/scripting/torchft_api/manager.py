@@ -339,6 +339,7 @@ class Manager(NativeManager):
         Args:
             folder: a path or an fsspec URL, where the checkpoints are kept as one safetensors file per rank.
             keep: how many checkpoints to keep, or None for all. Older ones are removed once the new one is complete.
+                Those that a run has discarded by going back are neither counted nor removed.
             every_group: let every group that holds the state write, for local disks.
             strict: raise if the write fails.
             background: copy the state, and write it while training continues. If the last such write still runs, the
