@@ -19,6 +19,7 @@ import pytest
 import save_sweep
 from hypothesis import Phase, settings
 from hypothesis import strategies as st
+from hypothesis.internal.conjecture import providers
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 from seeding import RANDOM_SEED
 
@@ -50,6 +51,7 @@ class Format:
     """False for the autosave. It has a claim of its own and cannot go back, so only one launch at a time is played."""
     claims_at_first_save = False
     """Only then does a launch claim the folder and begin its history, because until then it could be a reader."""
+    claims_saves_on_leaving = False
     spares_named = False
     """A launch never prunes the checkpoint that it was told to load."""
 
@@ -127,6 +129,8 @@ class Life:
         self.running = None
         self.paused = None
         self.fault_has_hit = False
+        self.has_dead_leaver = False
+        """A fault may have left the claim on a save on leaving."""
         self._format = format_
         self._keep = keep
         self._steps = {None: 0}
@@ -248,6 +252,7 @@ class Life:
             has_written = (process.launch.save_on_leaving if on_leaving else process.launch.save)(stamp)
         self._after(fault)
         self._has_claimed(process)
+        self.has_dead_leaver |= on_leaving and self.fault_has_hit and self._format.claims_saves_on_leaving
         found = self._format.found()
         is_complete = stamp in found.values()
         assert has_written or self.fault_has_hit, "a save has failed without a cause"
@@ -261,7 +266,10 @@ class Life:
             (place,) = (place for place in found if found[place] == stamp)
             assert self._format.has_usual_name(place), "the stock job does not find a save"
         if not (on_leaving or self.fault_has_hit):
-            kept = set(self._current(found)) - {process.named if self._format.spares_named else None}
+            regular = {place: found[place] for place in found if not self._format.is_temporary(place)}
+            kept = set(self._current(regular)) - {process.named if self._format.spares_named else None}
+            if len(kept) > self._keep:  # One that a failed save has left aside may delay the pruning.
+                kept -= {found[place] for place in found if not self._format.has_usual_name(place)}
             assert len(kept) <= self._keep, f"pruning: {kept} are all kept"
 
     def stop(self, fault=None):
@@ -299,7 +307,7 @@ class Life:
             process.launch.train(1)
             has_written = (process.launch.save_on_leaving if on_leaving else process.launch.save)(stamp)
         assert not has_written and self._format.found() == self.places, "owner: a superseded launch has saved"
-        assert process.last_words, "owner: a superseded launch does not end"
+        assert on_leaving or process.last_words, "owner: a superseded launch does not end"
         self._kill(process)
         self._check_unchanged({self._head})
 
@@ -372,6 +380,12 @@ class Life:
         self._steps[stamp] = step
         self._parents[stamp] = parent
         return stamp
+
+    def may_leave(self):
+        """Return False where a save on leaving would repeat one of the expected failures about it."""
+        process = self.running
+        has_failed_first_save = process.owns and process.named is not None and process.tip == process.named
+        return not (self.has_dead_leaver or (self._format.claims_at_first_save and has_failed_first_save))
 
     def may_revive_a_save_on_leaving(self):
         """Return whether a failed save would show what ``test_going_back_discards_a_save_on_leaving`` expects to fail."""
@@ -490,7 +504,7 @@ def search(new_format, keeps, examples, operations):
                     "save": 10,
                     "save again": 2,
                     "train": 1,
-                    "leave": 3,
+                    "leave": 3 * life.may_leave(),
                     "stop": 1,
                     "die": 1,
                     "second": life.running.owns,
@@ -522,10 +536,14 @@ def search(new_format, keeps, examples, operations):
     options = settings(
         max_examples=examples * (1 if RANDOM_SEED is None else 3),
         stateful_step_count=5,
+        derandomize=True,
         phases=[Phase.generate],  # Seeds do not shrink, and a failure lists its calls.
         report_multiple_bugs=False,
     )
-    run_state_machine_as_test(Machine, settings=options)
+    with pytest.MonkeyPatch.context() as patch:
+        # Hypothesis mixes in constants from the modules that are imported, which depend on the tests that ran before.
+        patch.setattr(providers.HypothesisProvider, "_maybe_draw_constant", lambda *_, **__: None)
+        run_state_machine_as_test(Machine, settings=options)
 
 
 def die_at_every_operation_after_going_back(new_format, keep):

@@ -16,7 +16,15 @@ if importlib.util.find_spec("torchtitan") is None:
 
 import torch
 import torch.distributed.checkpoint as dcp
-from folder_lives import FULL_DISK, Format, Refused, die_at_every_operation_after_going_back, life_of, search
+from folder_lives import (
+    DEATH,
+    FULL_DISK,
+    Format,
+    Refused,
+    die_at_every_operation_after_going_back,
+    life_of,
+    search,
+)
 from fsspec.core import url_to_fs
 from save_sweep import intercepted, stamp_of
 from test_titan_save_sweep import disk_of, stock_checkpointer, writer  # noqa: F401 - A fixture.
@@ -92,6 +100,7 @@ class Launch:
 
 class OnDisk(Format):
     prunes_first = True
+    claims_saves_on_leaving = True
 
     def __init__(self, folder, manager):
         self.folder = str(folder)
@@ -211,6 +220,31 @@ def test_a_death_at_every_operation_after_going_back(on_disk):
 def test_lives_in_a_bucket(bucket, writer):  # noqa: F811
     numbers = itertools.count()
     search(lambda: InBucket(bucket, f"run-{next(numbers)}", writer), KEEPS, examples=2, operations=8)
+
+
+@pytest.mark.xfail(reason="it waits until that claim is silent", raises=AssertionError, strict=True)
+def test_a_dead_leaver_does_not_delay_a_later_launch(on_disk):
+    with life_of(on_disk(), 2) as life:
+        life.launch()
+        life.train(1)
+        life.save((DEATH, 11), on_leaving=True)
+        life.launch()
+        life.stop()
+        life.launch()
+        life.train(1)
+        life.save(on_leaving=True)
+
+
+@pytest.mark.xfail(reason="a pruned fork is taken for a current one", raises=AssertionError, strict=True)
+def test_going_back_to_a_history_whose_fork_is_pruned(on_disk):
+    with life_of(on_disk(), 2, (1, 2)) as life:
+        for base, distances in ((1, (2, 2)), (3, (3, 1, 1)), (2, ()), (5, (4,))):
+            life.launch(base)
+            for steps in distances:
+                life.train(steps)
+                life.save()
+            life.train(1)
+            life.stop()
 
 
 BUGS = {

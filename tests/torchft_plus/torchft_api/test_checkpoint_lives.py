@@ -164,7 +164,8 @@ class AutosaveFolder(Format):
 
     def read(self):
         """No job only reads an autosave, so one starts in a copy."""
-        key = frozenset(path for path in self._folder.rglob("*") if path.suffix in (".safetensors", ".json"))
+        files = [path for path in self._folder.rglob("*") if path.is_file() and path.name != OWNER]
+        key = frozenset((path, path.read_bytes()) for path in files)
         if key not in self._read:
             copy = self._folder.with_name(f"{self._folder.name}-copy-{len(self._read)}")
             shutil.copytree(self._folder, copy, ignore=shutil.ignore_patterns(OWNER))
@@ -230,6 +231,20 @@ def test_going_back_discards_a_save_on_leaving(new_folder):
         life.launch(second)
         life.train(2)
         life.save((FULL_DISK, 13))
+
+
+@pytest.mark.xfail(reason="only the script's own saves record it", raises=AssertionError, strict=True)
+def test_a_save_on_leaving_records_that_the_run_went_back(new_folder):
+    with life_of(new_folder(), 2, (2, 4)) as life:
+        life.launch(min(life.places))
+        life.train(1)
+        life.save((FULL_DISK, 1))
+        life.train(2)
+        life.save(on_leaving=True)
+        life.stop()
+        life.launch()
+        life.train(2)
+        life.save()
 
 
 def test_lives_of_an_autosave(tmp_path, monkeypatch):
