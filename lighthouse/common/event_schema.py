@@ -173,7 +173,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
         "code": str | None,
         "guess": bool | None,
         "known": bool | None,
-        "gone": list | None,
+        "gone": _LIST | None,
     },
     "dropped": {"lines": int, "unseen": int},
     "end": {
