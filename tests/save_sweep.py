@@ -28,7 +28,7 @@ NEW = 3
 TIMEOUT = timedelta(hours=1)
 """For the Managers. A sweep runs between two steps, and must not count as a hang."""
 _UUID = re.compile("[0-9a-f]{32}")
-_CLAIMS = re.compile(r".*/\.torchft_plus/(owner|leaver)(/.*)?")
+_CLAIMS = re.compile(r".*/\.torchft_plus/(owner|leaver-[0-9-]+)(/.*)?")
 """A thread of the owner writes these at any time, and they are no part of a save."""
 _MONTH_NS = 30 * 86400 * 10**9
 

@@ -29,7 +29,6 @@ from torchft_plus import Manager, prepare
 from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.core.manager.job.folders.claim_files import ClaimFiles, name_of
 from torchft_plus.core.manager.job.folders.claims import Claim, Holder
-from torchft_plus.core.manager.job.folders.holders import holder_of
 from torchft_plus.core.manager.job.saves.storage import LocalStorage
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.process import worker_signals
@@ -173,9 +172,8 @@ def test_without_the_lighthouse_one_leaving_group_writes_and_the_others_wait(
     context.plugin.fault_tolerance.busy_timeout_ms = 100_000
     folder.mkdir()
     holder = Holder("replica_1", "other", "job", "node:1")
-    if other == "is of an earlier run":  # Its process id belongs to another process now.
-        holder = replace(holder_of(job.settings), token="other", started="0")
-    claims = ClaimFiles(LocalStorage(), str(sweep.root), "leaver")
+    quorum_id = writer.head().quorum_id - (other == "is of an earlier run")
+    claims = ClaimFiles(LocalStorage(), str(sweep.root), f"leaver-{NEW}-{quorum_id}")
     claims.write(Claim(holder, 1, heartbeats=0))
     monkeypatch.setattr(job._meetings._link, "ask", lambda *_, **__: None)
     clock = SimpleNamespace(monotonic=lambda: len(waits), sleep=end_other_save)

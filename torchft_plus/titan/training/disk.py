@@ -398,7 +398,8 @@ class Disk(StepObserver):
         role = job_of(self._context.manager).role
         if keeper is None or (role.is_leaving and not role.is_self_appointed):
             return True
-        return keeper.await_turn(step, self._context.plugin.fault_tolerance.busy_timeout_ms / 1000)
+        timeout_s = self._context.plugin.fault_tolerance.busy_timeout_ms / 1000
+        return keeper.await_turn(step, self._context.manager.head().quorum_id, timeout_s)
 
     def _await_upload(self, port: CheckpointPort) -> None:
         """Wait for an asynchronous save. ``Checkpoints`` reports how it has ended."""

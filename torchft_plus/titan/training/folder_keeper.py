@@ -12,6 +12,7 @@ from dataclasses import replace
 
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.formats import FormatError
+from lighthouse.common.ownership import OWN_FOLDER
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.folders import holders
 from torchft_plus.core.manager.job.folders.history import History
@@ -25,6 +26,7 @@ from torchft_plus.titan.training.step_folder import StepFolder, Steps
 logger = get_logger("titan.training.folder_keeper")
 
 _POLL_S = 0.2
+_TURN = "leaver-"
 
 
 class FolderKeeper:
@@ -124,7 +126,7 @@ class FolderKeeper:
             return step in self.folder.steps().current
         return False
 
-    def await_turn(self, step: int, timeout_s: float) -> bool:
+    def await_turn(self, step: int, quorum_id: int, timeout_s: float) -> bool:
         """Wait until no other leaving group saves, and return whether ``step`` is still missing. Then call ``end_turn``.
 
         Whatever stops the job may kill the writer once this group has exited, so this one stays until the save is complete.
@@ -133,8 +135,10 @@ class FolderKeeper:
         # With a token and a job of its own, each group competes for the turn as launches do for the folder.
         alone = uuid.uuid4().hex[:12]
         holder = replace(holders.holder_of(self._settings), token=alone, job_id=alone)
+        # A group that has died in an earlier save must not delay this one, which may have only a short grace period.
+        subject = f"{_TURN}{step}-{quorum_id}"
         while not self.has(step) and time.monotonic() < end_s:
-            self._turn = FolderOwner(self.folder.storage, self.folder.root, holder, subject="leaver")
+            self._turn = FolderOwner(self.folder.storage, self.folder.root, holder, subject=subject)
             try:
                 self._turn.acquire()
             except FolderInUse:
@@ -153,7 +157,16 @@ class FolderKeeper:
         """Give up the folder. See ``FolderOwner.release``."""
         if self._storing is not None:
             ends_within(self._storing, deadlines.RELEASE_OF_FOLDER.s)
+        if whole_launch and not self.owner.is_ousted:
+            ends_within(start_reading(self._remove_turns), deadlines.RELEASE_OF_FOLDER.s)
         self.owner.release(whole_launch)
+
+    def _remove_turns(self) -> None:
+        """Remove the claims of groups that have died while they saved."""
+        storage, records = self.folder.storage, f"{self.folder.root}/{OWN_FOLDER}"
+        for name in storage.names(records):
+            if name.startswith(_TURN):
+                storage.remove(f"{records}/{name}", storage.names(f"{records}/{name}"))
 
 
 class StepWrite:
