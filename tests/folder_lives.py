@@ -51,7 +51,6 @@ class Format:
     """False for the autosave. It has a claim of its own and cannot go back, so only one launch at a time is played."""
     claims_at_first_save = False
     """Only then does a launch claim the folder and begin its history, because until then it could be a reader."""
-    claims_saves_on_leaving = False
     spares_named = False
     """A launch never prunes the checkpoint that it was told to load."""
 
@@ -129,8 +128,6 @@ class Life:
         self.running = None
         self.paused = None
         self.fault_has_hit = False
-        self.has_dead_leaver = False
-        """A fault may have left the claim on a save on leaving."""
         self._format = format_
         self._keep = keep
         self._steps = {None: 0}
@@ -252,7 +249,6 @@ class Life:
             has_written = (process.launch.save_on_leaving if on_leaving else process.launch.save)(stamp)
         self._after(fault)
         self._has_claimed(process)
-        self.has_dead_leaver |= on_leaving and self.fault_has_hit and self._format.claims_saves_on_leaving
         found = self._format.found()
         is_complete = stamp in found.values()
         assert has_written or self.fault_has_hit, "a save has failed without a cause"
@@ -381,23 +377,6 @@ class Life:
         self._parents[stamp] = parent
         return stamp
 
-    def may_leave(self):
-        """Return False where a save on leaving would repeat one of the expected failures about it."""
-        process = self.running
-        has_failed_first_save = process.owns and process.named is not None and process.tip == process.named
-        return not (self.has_dead_leaver or (self._format.claims_at_first_save and has_failed_first_save))
-
-    def may_revive_a_save_on_leaving(self):
-        """Return whether a failed save would show what ``test_going_back_discards_a_save_on_leaving`` expects to fail."""
-        left = [stamp for place, stamp in self.places.items() if self._format.is_temporary(place)]
-        abandoned = [stamp for stamp in left if stamp != self._head]
-        for stamp in abandoned:
-            while stamp is not None and stamp != self.running.tip:
-                stamp = self._parents[stamp]
-            if stamp is not None and stamp == self.running.named:
-                return True
-        return False
-
     def _current(self, places):
         """Return the stamps of the current history among ``places``, newest first."""
         line = []
@@ -504,7 +483,7 @@ def search(new_format, keeps, examples, operations):
                     "save": 10,
                     "save again": 2,
                     "train": 1,
-                    "leave": 3 * life.may_leave(),
+                    "leave": 3,
                     "stop": 1,
                     "die": 1,
                     "second": life.running.owns,
@@ -519,8 +498,7 @@ def search(new_format, keeps, examples, operations):
             if life.running is None:
                 return
             if action in ("save", "save again", "leave"):
-                chance = 0 if life.may_revive_a_save_on_leaving() else 0.4
-                life.save(self._fault(chance, operations), on_leaving=action == "leave")
+                life.save(self._fault(0.4, operations), on_leaving=action == "leave")
             if action in ("leave", "stop") and life.running is not None:
                 life.stop(self._fault(0.2, 3))
             elif action == "die":

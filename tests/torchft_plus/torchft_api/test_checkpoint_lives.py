@@ -209,11 +209,6 @@ def test_a_death_at_every_operation_after_going_back(new_folder):
     die_at_every_operation_after_going_back(new_folder, keep=1)
 
 
-@pytest.mark.xfail(
-    reason="a save on leaving counts again whenever the checkpoint before it is the newest",
-    raises=AssertionError,
-    strict=True,
-)
 def test_going_back_discards_a_save_on_leaving(new_folder):
     with life_of(new_folder(), 3, (2,)) as life:
         (first,) = life.places
@@ -233,7 +228,6 @@ def test_going_back_discards_a_save_on_leaving(new_folder):
         life.save((FULL_DISK, 13))
 
 
-@pytest.mark.xfail(reason="only the script's own saves record it", raises=AssertionError, strict=True)
 def test_a_save_on_leaving_records_that_the_run_went_back(new_folder):
     with life_of(new_folder(), 2, (2, 4)) as life:
         life.launch(min(life.places))

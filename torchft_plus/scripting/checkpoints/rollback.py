@@ -11,6 +11,7 @@ from collections.abc import Collection
 from lighthouse.common.messages import Head
 from torchft_plus.core.manager.job.folders.history import History
 from torchft_plus.core.manager.job.folders.history_file import write_history
+from torchft_plus.scripting.checkpoints import unrequested_saves
 from torchft_plus.scripting.checkpoints.folder import RankFolder, checkpoint_of
 
 
@@ -41,7 +42,9 @@ class Rollback:
         newly_discarded: list[Head] = []
         if self._base in earlier:
             old = folder.history()
-            new = self._continued(old, earlier)
+            # A save on leaving would count again as soon as the checkpoint before it is the newest.
+            left = [found for found in unrequested_saves.heads_in(folder) if not self._is_own(found, head)]
+            new = self._continued(old, [*earlier, *left])
             if new != old:
                 write_history(folder.storage, folder.root, new)
             changed = new.discarded.keys() - old.discarded.keys()

@@ -181,7 +181,7 @@ class ScriptCheckpoints(StepObserver):
 
         def write(save: RunningSave) -> None:
             self._writer.await_upload()
-            folder_save.on_all_ranks(self._job.exchange, partial(self._claims.require, folder))
+            folder_save.on_all_ranks(self._job.exchange, partial(self._prepare, folder, self._head_of(save)))
             place = folder.subfolder(folder_save.on_all_ranks(self._job.exchange, name_for)[0])
             self._unrequested.append(place)
             self._list_as_own(place)
@@ -253,8 +253,7 @@ class ScriptCheckpoints(StepObserver):
         superseded = [place for place in self._unrequested if unrequested_saves.is_in(order.folder, place)]
         # With every_group, the files that a group finds at its first save of a commit are its peers' of the same save.
         is_shared = order.every_group and not self._is_repeated(order.folder)
-        commit = self._job.status.head if save.moment is None else save.moment.head
-        head = Head(commit.step, commit.quorum_id)
+        head = self._head_of(save)
         prepare = partial(self._prepare, order.folder, head)
         confirm = partial(self._confirm, order.folder, head, superseded)
         may_prune = partial(self._claims.may_prune, order.folder)
@@ -269,6 +268,10 @@ class ScriptCheckpoints(StepObserver):
             except OSError as error:
                 order.failure = error
                 raise
+
+    def _head_of(self, save: RunningSave) -> Head:
+        commit = self._job.status.head if save.moment is None else save.moment.head
+        return Head(commit.step, commit.quorum_id)
 
     def _prepare(self, folder: RankFolder, head: Head) -> None:
         """Check the claim and update the history before a save of ``head``, on the thread that writes. Raises OSError."""
@@ -401,12 +404,17 @@ class ScriptCheckpoints(StepObserver):
             except NoUsableCheckpoint as error:
                 job.warn(f"the state that was saved on leaving is skipped: {error.__cause__ or error}")
         newest = max(filter(None, found), key=lambda save: save.head.order, default=None)
+        if newest is not None and self._is_discarded(folder, newest.head):
+            return None
         if newest is not None and job.is_writer_group:
             job.warn(
                 f"the job continues from step {newest.head.step}, which it saved on leaving: remove "
                 f"{folder.subfolder(OWN_FOLDER).name} to use only the script's checkpoints"
             )
         return newest
+
+    def _is_discarded(self, folder: RankFolder, head: Head) -> bool:
+        return any(folder_save.on_all_ranks(self._job.exchange, lambda: bool(folder.discarded([head]))))
 
     def _report_newer(self, folder: RankFolder, step: int) -> None:
         """Warn if another script has left a later state than ``step``. That may be the wanted one, or follow a best model."""

@@ -13,6 +13,7 @@ import re
 import sys
 from enum import Enum, auto
 
+from lighthouse.common.messages import Head
 from lighthouse.common.ownership import OWN_FOLDER
 from torchft_plus.core.process.command import Command, digest
 from torchft_plus.scripting.checkpoints.folder import RankFolder
@@ -55,6 +56,13 @@ def find(folder: RankFolder) -> tuple[list[str], list[str]]:
         [f"{OWN_FOLDER}/{name}" for name in names if name in own],
         [f"{OWN_FOLDER}/{name}" for name in names if name.startswith(of_script) and name not in own],
     )
+
+
+def heads_in(folder: RankFolder) -> set[Head]:
+    """Return the commits of all unrequested saves in ``folder``, of any script. Raises OSError."""
+    names = filter(_FOR_SCRIPT.match, folder.storage.names(f"{folder.root}/{OWN_FOLDER}"))
+    places = [folder.subfolder(f"{OWN_FOLDER}/{name}") for name in names]
+    return {head for place in places for head in place.committed(place.listing())}
 
 
 def newer_of_other_script(folder: RankFolder, step: int) -> tuple[int, str] | None:

@@ -48,7 +48,9 @@ class History:
         while fork is not None and fork in discarded:
             fork = discarded.pop(fork)
         previous = fork
-        for checkpoint in self.current(found):
+        # A checkpoint at which another history has forked must be discarded too, even if it has been pruned.
+        forks = filter(None, self.discarded.values())
+        for checkpoint in self.current({*found, *forks}):
             if fork is None or checkpoint > fork:
                 discarded[checkpoint] = previous
                 previous = checkpoint
