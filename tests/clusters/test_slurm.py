@@ -108,13 +108,14 @@ def test_two_jobs_are_refused_if_the_partition_can_never_grant_them(
 ) -> None:
     run = make_run(4)
     slurm.ask("scontrol", "update", "PartitionName=train", "MaxTime=300")
-    advice = {
-        submit(slurm, run, "--no-check", form=("--two-jobs",), starts=False): "use one job",
-        submit(slurm, run, "--no-check", "--launch.replicas=5", starts=False): "grants at most 4",
-        submit(slurm, run, "--no-check", "--minutes=400", starts=False): "lower --minutes",
-    }
-    run.until(lambda: not slurm.ask("squeue", "-h"), "no job to be left", 400)
-    for job, text in advice.items():
+    cases = [
+        ((), {"form": ("--two-jobs",)}, "use one job"),
+        (("--launch.replicas=5",), {}, "grants at most 4"),
+        (("--minutes=400",), {}, "lower --minutes"),
+    ]
+    for flags, named, text in cases:  # One at a time, because a second job of a running run ends at once.
+        job = submit(slurm, run, "--no-check", *flags, starts=False, **named)
+        run.until(lambda: not slurm.ask("squeue", "-h"), "no job to be left", 400)
         assert text in (run.directory / f"slurm-{job}.out").read_text()
 
 
