@@ -52,7 +52,7 @@ class Format:
     claims_at_first_save = False
     """Only then does a launch claim the folder and begin its history, because until then it could be a reader."""
     spares_named = False
-    """A launch never prunes the checkpoint that it was told to load."""
+    """Whether pruning keeps the checkpoint that the user has named for loading."""
 
     def launch(self, keep, place):
         """Start a launch from the checkpoint at ``place``, or for None from the newest. Raises ``Refused``."""

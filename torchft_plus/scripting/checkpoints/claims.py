@@ -62,7 +62,8 @@ class Claims:
 
     def release(self, whole_launch: bool) -> None:
         """See ``FolderOwner.release``."""
-        owners, self._owners = self._owners, {}
+        owners = self._owners
+        self._owners = {}
         self._last_of_series.clear()
         for owner in owners.values():
             owner.release(whole_launch)

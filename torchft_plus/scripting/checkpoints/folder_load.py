@@ -127,7 +127,8 @@ class Search:
 
     def _complete_file(self, path: str) -> str:
         """Return ``path``, or its previous file if a second save of that checkpoint was interrupted."""
-        storage, previous = self._folder.storage, previous_file(path)
+        storage = self._folder.storage
+        previous = previous_file(path)
 
         def committed() -> list[bool]:
             names = storage.names(path.rpartition("/")[0])

@@ -150,7 +150,8 @@ class ScriptCheckpoints(StepObserver):
             self._postponed.append(order)
 
     def step_committed(self, outcome: StepOutcome, notes: Mapping[str, float]) -> None:
-        named, self._named = self._named, None
+        named = self._named
+        self._named = None
         # A group that joins later cannot tell its run's checkpoints from those that are to be discarded.
         if named is not None and outcome.head.step == named.step + 1:
             self._rollback = Rollback(named, outcome.head)

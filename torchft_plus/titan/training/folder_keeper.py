@@ -65,7 +65,8 @@ class FolderKeeper:
 
     def first_commit(self, follows_load: bool, is_writer_group: bool) -> None:
         """Begin the planned history. A launch that never trains changes nothing, and a late group leaves it to the others."""
-        history, self._planned = self._planned, None
+        history = self._planned
+        self._planned = None
         if not follows_load:
             return
         self._unstored = history
@@ -163,7 +164,8 @@ class FolderKeeper:
 
     def _remove_turns(self) -> None:
         """Remove the claims of groups that have died while they saved."""
-        storage, records = self.folder.storage, f"{self.folder.root}/{OWN_FOLDER}"
+        storage = self.folder.storage
+        records = f"{self.folder.root}/{OWN_FOLDER}"
         for name in storage.names(records):
             if name.startswith(_TURN):
                 storage.remove(f"{records}/{name}", storage.names(f"{records}/{name}"))
