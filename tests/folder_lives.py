@@ -47,8 +47,8 @@ class Format:
 
     prunes_first = False
     """It makes room before a save, so a failed one leaves one checkpoint fewer."""
-    has_claims = True
-    """False for the autosave. It has a claim of its own and cannot go back, so only one launch at a time is played."""
+    is_automatic = False
+    """True for the autosave. A user goes back by removing steps, and a fault at the start refuses the launch."""
     claims_at_first_save = False
     """Only then does a launch claim the folder and begin its history, because until then it could be a reader."""
     spares_named = False
@@ -64,6 +64,10 @@ class Format:
 
     def found(self):
         """Return the stamp at each place that the format's own loader can read completely."""
+        raise NotImplementedError
+
+    def remove(self, place):
+        """Remove a checkpoint as a user does. Only for a format that ``is_automatic``."""
         raise NotImplementedError
 
     def has_usual_name(self, place):
@@ -192,6 +196,8 @@ class Life:
     def launch(self, place=None, fault=None):
         """Start a launch while no other one runs."""
         self.log.append(f"launch({place!r}, {fault})")
+        if place is not None and self._format.is_automatic:
+            self._remove_after(place)
         process = self._new_process()
         with self._action(process, fault):
             process.launch = self._format.launch(self._keep, place)
@@ -339,7 +345,7 @@ class Life:
             self._beat(self.running)
 
     def _has_claimed(self, process):
-        process.owns = self._format.has_claims
+        process.owns = True
         if self.paused is not None and self.running is None and not self.paused.is_superseded:
             self._kill(self.paused)  # The model cannot tell whether the dead launch got as far as its claim.
             self.paused = None
@@ -376,6 +382,12 @@ class Life:
         self._steps[stamp] = step
         self._parents[stamp] = parent
         return stamp
+
+    def _remove_after(self, place):
+        self._head = self.places[place]
+        for later in [other for other, stamp in self.places.items() if stamp > self._head]:
+            self._format.remove(later)
+        self.places = self._format.found()
 
     def _current(self, places):
         """Return the stamps of the current history among ``places``, newest first."""
@@ -449,7 +461,7 @@ def search(new_format, keeps, examples, operations):
         def begin(self, seed):
             self.rng = random.Random(seed)
             self.format = new_format()
-            earlier_steps = self.rng.choice([(), (2,), (2, 4), (1, 2, 4)]) * self.format.has_claims
+            earlier_steps = self.rng.choice([(), (2,), (2, 4), (1, 2, 4)]) * (not self.format.is_automatic)
             self.life = Life(self.format, self.rng.choice(keeps), earlier_steps)
             self.stack.callback(self.life.close)
 
@@ -474,9 +486,10 @@ def search(new_format, keeps, examples, operations):
                 life.wake(on_leaving=rng.random() < 0.3)
             elif life.running is None:
                 places = sorted(place for place in life.places if not self.format.is_temporary(place))
-                goes_back = self.format.has_claims and places and rng.random() < 0.6
+                goes_back = places and rng.random() < 0.6
                 life.launch(
-                    rng.choice(places) if goes_back else None, self._fault(0.15 * self.format.has_claims, 8)
+                    rng.choice(places) if goes_back else None,
+                    self._fault(0 if self.format.is_automatic else 0.15, 8),
                 )
             else:
                 actions = {

@@ -1,6 +1,7 @@
 """An autosave folder that another run takes, that the groups do not share, or whose storage fails."""
 
 import errno
+import itertools
 import json
 import os
 import subprocess
@@ -14,14 +15,14 @@ import torch
 from checkpoint_jobs import lone_job, lone_manager, plain_weights, run_all, steps_in
 from fsspec.core import url_to_fs
 
-from lighthouse.calls import LighthouseUnreachable
+from lighthouse.common import exit_status
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.core.ids import COUNTER_BITS
 from torchft_plus import SettingsError, prepare
-from torchft_plus.core.config.options import Options
+from torchft_plus.core.config.options import DEFAULT_AUTOSAVE_VARIABLE, Options
+from torchft_plus.core.manager.job.folders import holders, owner
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.scripting.autosave import autosave, removal
-from torchft_plus.scripting.autosave import guards as autosave_guards
 from torchft_plus.scripting.autosave.autosave import autosave_of
 from torchft_plus.scripting.autosave.launcher import clean_up
 from torchft_plus.scripting.checkpoints import folder_save
@@ -29,7 +30,7 @@ from torchft_plus.scripting.checkpoints.folder import RankFolder
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
 OF_ANY_RESUME = ("resumed", "resumed_after_change", "autosave_unproven")
-TAKEN = "another run has taken the autosave folder"
+TAKEN = "another launch has taken over the autosave folder"
 
 
 @pytest.fixture
@@ -39,13 +40,21 @@ def folder(tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def apart(monkeypatch):
-    """No run reaches the Lighthouse of the folder's owner."""
+def endings(monkeypatch):
+    """Give each Manager a launch id of its own. Return the statuses with which processes would have ended."""
+    statuses = []
+    tokens = itertools.count()
+    monkeypatch.setattr(holders, "launch_id", lambda: f"launch{next(tokens):02}")
+    monkeypatch.setattr(exit_status, "end_now", lambda message, status: statuses.append(status))
+    monkeypatch.setattr(owner, "_POLL_S", 0.02)
+    return statuses
 
-    def fetch_status(*_, **__):
-        raise LighthouseUnreachable("it is on another host's loopback")
 
-    monkeypatch.setattr(autosave_guards, "fetch_status", fetch_status)
+@pytest.fixture
+def silent(monkeypatch):
+    """Every owner seems to be paused."""
+    monkeypatch.setattr(owner, "_HEARTBEAT_EVERY_S", 1000)
+    monkeypatch.setattr(deadlines, "SILENT_OWNER", replace(deadlines.SILENT_OWNER, s=0.1))
 
 
 def reports_of(job):
@@ -91,19 +100,32 @@ def clean_up_after(fields, has_succeeded):
 
 
 def contents(folder):
-    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+    paths = (path for path in folder.rglob("*") if ".torchft_plus" not in path.parts)
+    return {path: path.read_bytes() for path in paths if path.is_file()}
 
 
-def test_a_folder_whose_owner_answers_is_refused(folder):
+def test_a_second_launch_is_refused_before_it_trains(folder, endings, monkeypatch):
+    monkeypatch.setattr(owner, "_HEARTBEAT_EVERY_S", 0.05)
     with lone_job() as first, lone_job() as second:
         autosave_step(first, 2)
-        with pytest.raises(SettingsError, match="another run is using"):
+        files = contents(folder)
+        with pytest.raises(SettingsError, match=f"process {os.getpid()} on .* another folder"):
             second.train(1)
+        assert contents(folder) == files
         autosave_step(first, 4)
-    assert steps_in(folder) == [2, 4]
+    assert steps_in(folder) == [2, 4] and not endings
+    assert not (folder / ".torchft_plus").exists()
 
 
-def test_a_run_that_has_lost_its_claim_changes_nothing_and_says_so(folder, apart):
+def test_a_default_folder_has_no_claim(tmp_path, monkeypatch):
+    monkeypatch.setenv(DEFAULT_AUTOSAVE_VARIABLE, str(tmp_path / "autosave"))
+    with lone_job() as job:
+        autosave_step(job, 2)
+        assert steps_in(tmp_path / "autosave/torchft-plus-autosave") == [2]
+        assert not list(tmp_path.rglob(".torchft_plus"))
+
+
+def test_a_superseded_launch_changes_nothing_and_ends(folder, endings, silent):
     with lone_job() as first, lone_job() as second:
         reports = reports_of(first)
         autosave_step(first, 2)
@@ -111,7 +133,7 @@ def test_a_run_that_has_lost_its_claim_changes_nothing_and_says_so(folder, apart
         settle()
         files = contents(folder)
         autosave_step(first, 6)
-        assert first.train(8) == plain_weights(8)
+        assert endings == [2]
         finish(first)
         assert len(reports) == 1 and TAKEN in reports[0]
         assert contents(folder) == files
@@ -119,6 +141,44 @@ def test_a_run_that_has_lost_its_claim_changes_nothing_and_says_so(folder, apart
         assert steps_in(folder) == [2, 4]
         finish(second)
     assert not folder.exists()
+
+
+def test_a_superseded_launch_does_not_succeed(folder, endings, silent, monkeypatch):
+    removals = []
+    monkeypatch.setattr(removal.Removal, "run_at_exit", lambda rank: removals.append(rank))
+    with lone_job() as first, lone_job() as second:
+        autosave_step(first, 2)
+        second.manager.start_quorum()
+        first.manager.shutdown()
+        assert endings == [2] and not removals
+
+
+def test_a_finished_run_leaves_the_folder_to_one_that_has_come_since(folder, endings, monkeypatch):
+    removals = []
+    monkeypatch.setattr(removal.Removal, "run_at_exit", lambda rank: removals.append(rank))
+    with lone_job() as first:
+        autosave_step(first, 2)
+    with lone_job() as second:
+        second.train(3)
+        settle()
+        finish(first)
+        removals[0].mark_and_remove()
+        assert steps_in(folder) == [2] and not endings
+
+
+@pytest.mark.parametrize("has_launcher", [False, True])
+@pytest.mark.parametrize("scheme", ["", "memory://"])
+def test_claims_do_not_keep_a_finished_folder(tmp_path, monkeypatch, scheme, has_launcher):
+    removals = []
+    monkeypatch.setattr(removal.Removal, "run_at_exit", lambda rank: removals.append(rank))
+    monkeypatch.setenv("TORCHFT_PLUS_AUTOSAVE", location := f"{scheme}{tmp_path}/saves")
+    files, root = url_to_fs(location)
+    with lone_job() as job:
+        autosave_step(job, 2)
+        for name in ("generation-1", "dead-replica_1.json"):
+            files.pipe_file(f"{root}/torchft-plus-autosave/.torchft_plus/owner/{name}", b"")
+    finish(job) if has_launcher else removals[0].mark_and_remove()
+    assert not files.find(root)
 
 
 @pytest.mark.parametrize("layout", [{"groups": 2}, {"ranks": 2}], ids=str)
@@ -133,22 +193,31 @@ def test_without_a_launcher_the_last_rank_to_succeed_removes_the_autosaves(folde
     assert list(folder.parent.iterdir()) == [folder.parent / "job.json"]
 
 
-def test_a_run_that_loses_its_claim_within_a_write_does_not_prune(folder, monkeypatch):
+def test_a_run_that_loses_its_claim_within_a_write_does_not_prune(folder, endings, monkeypatch):
     def save(*arguments, write=folder_save.save):
         write(*arguments)
-        owner = json.loads((folder / "owner.json").read_text())
-        (folder / "owner.json").write_text(json.dumps(owner | {"epoch": owner["epoch"] + 1}))
+        (folder / ".torchft_plus/owner/generation-2").touch()
 
     with lone_job() as job:
-        reports = reports_of(job)
         autosave_step(job, 2)
         autosave_step(job, 4)
         monkeypatch.setattr(folder_save, "save", save)
         autosave_step(job, 6)
-    assert steps_in(folder) == [2, 4, 6] and TAKEN in reports[0]
+    assert steps_in(folder) == [2, 4, 6] and endings == [2]
 
 
-def test_the_states_of_two_jobs_are_never_mixed(folder, apart, monkeypatch):
+def test_a_job_is_refused_if_another_has_saved_since_its_process_began(folder, endings, monkeypatch):
+    with lone_job() as second:
+        with lone_job() as first:
+            autosave_step(first, 2)
+        files = contents(folder)
+        monkeypatch.setattr("sys.argv", ["another.py"])
+        with pytest.raises(SettingsError, match="another job has saved"):
+            second.train(1)
+    assert contents(folder) == files
+
+
+def test_the_states_of_two_jobs_in_one_process_are_never_mixed(folder, monkeypatch):
     with lone_job() as first, lone_job() as second:
         reports = reports_of(second)
         first.train(1)
@@ -162,7 +231,7 @@ def test_the_states_of_two_jobs_are_never_mixed(folder, apart, monkeypatch):
         autosave_step(second, 4)
         finish(second)
         assert contents(folder) == files and steps_in(folder) == [2]
-        assert reports and all(TAKEN in text for text in reports)
+        assert reports and all("another job has saved" in text for text in reports)
 
 
 @pytest.mark.parametrize("scheme", ["", "memory://"])
@@ -191,7 +260,7 @@ def test_the_other_files_of_the_named_folder_are_neither_used_nor_touched(tmp_pa
         ("suspect.json", "[", "may be bad"),
     ],
 )
-def test_a_folder_that_cannot_be_understood_is_refused(folder, apart, name, text, message):
+def test_a_folder_that_cannot_be_understood_is_refused(folder, name, text, message):
     with lone_job() as job:
         autosave_step(job, 2)
     (folder / name).unlink() if text is None else (folder / name).write_text(text)
@@ -214,7 +283,7 @@ def test_an_unfinished_run_leaves_its_default_autosave_only_as_the_newest_state(
     assert folder.exists() == stays == (f"--autosave {folder.parent}" in "".join(lines))
 
 
-def test_a_finished_job_of_the_earlier_layout_keeps_its_states_and_starts_over(folder, apart):
+def test_a_finished_job_of_the_earlier_layout_keeps_its_states_and_starts_over(folder):
     with lone_job() as job:
         autosave_step(job, 2)
     record = json.loads((folder / "job.json").read_text())
@@ -233,18 +302,21 @@ def test_a_finished_job_of_the_earlier_layout_keeps_its_states_and_starts_over(f
     assert steps_in(folder.parent) == [2] and len(os.listdir(folder.parent)) == 1
 
 
-def test_a_dead_owner_whose_clock_was_ahead_does_not_block_the_folder(folder, apart):
+def test_a_dead_owner_whose_clock_was_ahead_does_not_block_the_folder(folder):
     with lone_job() as job:
         autosave_step(job, 2)
-    owner = json.loads((folder / "owner.json").read_text())
-    (folder / "owner.json").write_text(json.dumps(owner | {"epoch": 2 * owner["epoch"]}))
+    written = json.loads((folder / "owner.json").read_text())
+    of_release = {"lighthouse": "127.0.0.1:1", "job_id": "default", "epoch": 2 * written["epoch"]}
+    (folder / "owner.json").write_text(json.dumps(written | of_release))
     with lone_job() as job:
         autosave_step(job, 4)
     assert steps_in(folder) == [2, 4]
+    finish(job)
+    assert not folder.exists()
 
 
 @pytest.mark.parametrize("starts_first", [True, False])
-def test_a_loop_that_may_have_chosen_its_batch_before_the_load_is_told_so(folder, apart, starts_first):
+def test_a_loop_that_may_have_chosen_its_batch_before_the_load_is_told_so(folder, starts_first):
     with lone_job() as job:
         autosave_step(job, 2)
     with lone_job() as job:
@@ -374,9 +446,7 @@ def train_levels(steps, as_function, change):
         ({"level": 1, "table": [1]}, 0, "cannot be restored"),
     ],
 )
-def test_an_autosave_restores_or_reports_the_changes_to_a_dataset(
-    values, level, report, as_function, folder, apart
-):
+def test_an_autosave_restores_or_reports_the_changes_to_a_dataset(values, level, report, as_function, folder):
     def change(data):
         vars(data).update(values)
 

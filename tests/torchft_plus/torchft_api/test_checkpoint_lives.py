@@ -14,11 +14,12 @@ from folder_lives import FULL_DISK, Format, Refused, die_at_every_operation_afte
 from save_sweep import TIMEOUT, WrongCheckpoint, intercepted, put_stamp, stamp_of
 from test_checkpoint_sweep import stamped_tensors
 
+from lighthouse.common.ownership import OWN_FOLDER
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.manager.start import fixed_settings
-from torchft_plus.core.process.autosave_layout import OWNER
+from torchft_plus.core.process.autosave_layout import OWNER, SUBFOLDER
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.scripting.autosave import autosave
 from torchft_plus.scripting.autosave.removal import Removal
@@ -153,7 +154,7 @@ class AutosavedLaunch(Launch):
 
 
 class AutosaveFolder(Format):
-    has_claims = False
+    is_automatic = True
 
     def __init__(self, folder):
         self._folder = folder
@@ -162,13 +163,17 @@ class AutosaveFolder(Format):
     def launch(self, keep, place):
         return AutosavedLaunch(self._folder)
 
+    def remove(self, place):
+        shutil.rmtree(self._folder / SUBFOLDER / place)
+
     def read(self):
         """No job only reads an autosave, so one starts in a copy."""
-        files = [path for path in self._folder.rglob("*") if path.is_file() and path.name != OWNER]
+        paths = (path for path in self._folder.rglob("*") if OWN_FOLDER not in path.parts)
+        files = [path for path in paths if path.is_file() and path.name != OWNER]
         key = frozenset((path, path.read_bytes()) for path in files)
         if key not in self._read:
             copy = self._folder.with_name(f"{self._folder.name}-copy-{len(self._read)}")
-            shutil.copytree(self._folder, copy, ignore=shutil.ignore_patterns(OWNER))
+            shutil.copytree(self._folder, copy, ignore=shutil.ignore_patterns(OWNER, OWN_FOLDER))
             launch = AutosavedLaunch(copy)
             launch.close()
             self._read[key] = launch.stamp
@@ -241,7 +246,8 @@ def test_a_save_on_leaving_records_that_the_run_went_back(new_folder):
         life.save()
 
 
-def test_lives_of_an_autosave(tmp_path, monkeypatch):
+@pytest.fixture
+def new_autosave(tmp_path, monkeypatch):
     def run_now(function):
         future = Future()
         try:
@@ -253,4 +259,25 @@ def test_lives_of_an_autosave(tmp_path, monkeypatch):
     monkeypatch.setattr(autosave, "start_reading", run_now)  # The order of the operations is then fixed.
     monkeypatch.setattr(Removal, "run_at_exit", lambda _: None)  # No launch has finished.
     numbers = itertools.count()
-    search(lambda: AutosaveFolder(tmp_path / str(next(numbers))), keeps=(2,), examples=3, operations=20)
+    return lambda: AutosaveFolder(tmp_path / str(next(numbers)))
+
+
+def test_lives_of_an_autosave(new_autosave):
+    search(new_autosave, keeps=(2,), examples=3, operations=30)
+
+
+def test_an_autosave_goes_back_beside_a_paused_owner(new_autosave):
+    with life_of(new_autosave(), 2) as life:
+        life.launch()
+        for _ in range(2):
+            life.train(2)
+            life.save()
+        life.launch_beside()
+        life.pause()
+        life.launch(min(life.places, key=life.places.get))
+        life.wake()
+        for _ in range(2):
+            life.train(1)
+            life.save()
+        life.die()
+        life.launch()

@@ -20,6 +20,7 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
 from enum import Enum, auto
+from functools import partial
 from typing import Any
 
 import torch
@@ -28,7 +29,9 @@ from lighthouse.common import exit_status
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.formats import FormatError
 from lighthouse.common.messages import Head
+from lighthouse.core.ids import COUNTER_BITS
 from torchft_plus.core.loggers import get_logger
+from torchft_plus.core.manager.job.folders.owner import FolderInUse, FolderOwner, owner_for
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.resuming.procedure import Format, FromPeers, await_storage, resume
 from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
@@ -39,15 +42,15 @@ from torchft_plus.core.manager.job.services import JobServices, RunsJob, job_of
 from torchft_plus.core.manager.settings import Settings, SettingsError
 from torchft_plus.core.manager.start import fixed_settings
 from torchft_plus.core.manager.training.outcome import Ended, StepOutcome, StepPlan
+from torchft_plus.core.process import last_words
 from torchft_plus.core.process.autosave_layout import RECORD, SUBFOLDER
 from torchft_plus.core.process.verify_orders import AUTOSAVE, own_autosave
 from torchft_plus.core.reduce.reduction import AttachedReduction
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.joiner.fsdp import reshard_all
 from torchft_plus.core.state.model.transient_source import with_written_buffers
-from torchft_plus.scripting.autosave import guards
+from torchft_plus.scripting.autosave import guards, last_run
 from torchft_plus.scripting.autosave import record as records
-from torchft_plus.scripting.autosave.claim import Claim, ClaimLost
 from torchft_plus.scripting.autosave.evidence import Sample
 from torchft_plus.scripting.autosave.proof import ResumeProof
 from torchft_plus.scripting.autosave.record import Record
@@ -120,9 +123,12 @@ class Autosave(StepObserver):
         self.unsampled: Head | None = None
         """The state that this group has just saved, until a loader has recorded the next batch."""
         self._announced_epoch: int | None = None
-        self._claim = Claim(folder, job.settings, self._holds_other_job)
-        self._claimed_epoch: int | None = None
-        """The last epoch in which this process has tried to claim the folder."""
+        self._owner: FolderOwner | None = None
+        """The group's claim on a named folder. Rank 0 has it from the first step on."""
+        self._noted_epoch: int | None = None
+        """The last epoch that this process has tried to write to the folder."""
+        self._epochs: set[int] = set()
+        """Those of this run that this process has seen."""
         self._sharing = Sharing(job, folder)
         self._frozen_at_start: dict[str, str] = {}
         self._free_bytes: Future[int] | None = None
@@ -175,7 +181,7 @@ class Autosave(StepObserver):
         head = Head(progress["step"], progress["quorum_id"])
         if self._stage is _Stage.OFF or not head.step:
             return
-        self._claim.follow(head.quorum_id)
+        self._follow(head.quorum_id)
         try:
             self._update_record(
                 progress["positions"], checkpoint=(head.step, head.quorum_id, os.path.abspath(path))
@@ -246,6 +252,9 @@ class Autosave(StepObserver):
                 lambda: shutil.disk_usage(os.path.dirname(self._given.root)).free
             )
         has_saved = any(job.exchange(self._record is not None))
+        if self.is_named and self._settings.group_rank == 0 and self._owner is None:
+            report = partial(last_words.report, exit_status.REFUSED)
+            self._owner = owner_for(self._folder.storage, self._folder.root, self._settings, report)
 
         def check_and_load(*_: object) -> Head | None:
             if self.is_named:
@@ -266,6 +275,8 @@ class Autosave(StepObserver):
             return None
         if not isinstance(loaded, FromPeers):
             return loaded
+        if self._owner is not None:
+            self._owner.start()  # A group that joins does not wait for the storage.
         if has_saved:  # If the peers are lost first, this group restarts and loads the autosave.
             job.forgo_own_state()
         return None
@@ -277,16 +288,19 @@ class Autosave(StepObserver):
         job, folder, settings = self._job, self._folder, self._settings
 
         def check() -> str:
-            if not self.is_named or settings.group_rank:
+            if self._owner is None:
                 return ""
-            problem = guards.unrecorded_states(folder)
             try:
+                self._owner.acquire()
+                last_run.read_epoch(folder)  # It may be of a later release.
+                problem = guards.unrecorded_states(folder)
                 for used in (folder, self._given) if self._continues_earlier else (folder,):
-                    problem = problem or guards.other_owner(used, settings) or guards.suspect_state(used)
-            except FormatError as error:
+                    problem = problem or guards.suspect_state(used)
+            except (FolderInUse, FormatError) as error:
                 return str(error)
+            problem = problem or self._other_job()
             if not problem:
-                guards.claim(folder, settings)
+                last_run.write_epoch(folder, None)
             return problem
 
         try:
@@ -299,6 +313,12 @@ class Autosave(StepObserver):
             # Only the writes fail like this, and they follow all comparisons.
             job.warn(f"the autosave folder {folder.name} is full ({error})")
             return ""
+
+    def _other_job(self) -> str:
+        """Look for a record that another job has written since this process began. Raises OSError."""
+        if not self._holds_other_job():
+            return ""
+        return f"another job has saved in {self._folder.name} meanwhile: give each job a folder of its own"
 
     def _holds_other_job(self) -> bool:
         try:
@@ -360,18 +380,24 @@ class Autosave(StepObserver):
             self._is_due = True
             self._saved_at_s = time.monotonic()
             self._covered_step = outcome.head.step
-        epoch = self._claim.follow(outcome.head.quorum_id)
+        epoch = self._follow(outcome.head.quorum_id)
         if self._stage is _Stage.OFF or self._settings.group_rank:
             return
         self._announce(outcome.head.quorum_id)
         self._sharing.step_committed(outcome.head)
-        if self.is_named and self._job.role.is_writer_group and epoch != self._claimed_epoch:
-            self._claimed_epoch = epoch
-            start_reading(self._claim_early)
+        if self._owner is not None and self._job.role.is_writer_group and epoch != self._noted_epoch:
+            self._noted_epoch = epoch
+            start_reading(self._note_epoch_early)
+
+    def _follow(self, quorum_id: int) -> int:
+        """Note a quorum of this run, and return its epoch."""
+        epoch = quorum_id >> COUNTER_BITS
+        self._epochs = self._epochs | {epoch}  # Other threads read it.
+        return epoch
 
     def _announce(self, quorum_id: int) -> None:
         """Tell the launcher which folder this run uses, and under which epoch."""
-        epoch = self._claim.follow(quorum_id)
+        epoch = self._follow(quorum_id)
         if self._stage is _Stage.OFF or self._settings.group_rank or epoch == self._announced_epoch:
             return
         self._announced_epoch = epoch
@@ -384,16 +410,33 @@ class Autosave(StepObserver):
             continues_earlier=self._continues_earlier,
         )
 
-    def _claim_early(self) -> None:
-        """Stop an earlier run now instead of at the first save, which tries again if the storage fails."""
-        try:
-            self._claim.hold()
-        except ClaimLost as error:
-            self._job.warn(str(error))
+    def _note_epoch_early(self) -> None:
+        """Keep an earlier run from removing the folder. The first save tries again if the storage fails."""
+        with self._record_lock:
+            self._note_epoch()
 
-    def _hold_claim(self) -> None:
-        if self.is_named and self._settings.group_rank == 0:
-            self._claim.hold()
+    def _note_epoch(self) -> None:
+        """Mark a named folder as this run's. Raises SaveDeclined if it is another's, or another OSError."""
+        if self._owner is None:
+            return
+        self._require_claim()
+        try:
+            found = last_run.read_epoch(self._folder)
+        except FormatError as error:
+            raise SaveDeclined(str(error)) from error
+        # Claims do not tell apart two jobs in one process, or those of one launcher.
+        if found not in self._epochs and (problem := self._other_job()):
+            raise SaveDeclined(problem)
+        if found != max(self._epochs):
+            last_run.write_epoch(self._folder, max(self._epochs))
+
+    def _require_claim(self) -> None:
+        """Raise SaveDeclined if another launch has the folder. A failure of the storage is left for the write to report."""
+        if self._owner is not None and not self._owner.check() and self._owner.is_ousted:
+            raise SaveDeclined(f"another launch has taken over the autosave folder {self._folder.name}")
+
+    def _may_prune(self) -> bool:
+        return self._owner is None or self._owner.check()
 
     def step_begins(self, plan: StepPlan, at_boundary: bool) -> None:
         self._refuse_if_alone()
@@ -413,7 +456,7 @@ class Autosave(StepObserver):
         with job.saving(_NAME, periodic=background, automatic=True) as save, ExitStack() as views:
             if not save.is_writer_group:
                 return
-            self._claim.follow(self._job.status.head.quorum_id)
+            self._follow(self._job.status.head.quorum_id)
             self._writer.await_upload()
             for view in self._views:
                 views.enter_context(view())
@@ -428,8 +471,8 @@ class Autosave(StepObserver):
                 self._folder,
                 _KEEP,
                 lambda: self._update_record(positions),
-                self._hold_claim,
-                (records.RECORD,),
+                records=(records.RECORD,),
+                may_prune=self._may_prune,
             )
             self._writer.write(save, target, selection, background)
             if save.background is not None and self._settings.autosave_every_s is None:
@@ -462,7 +505,7 @@ class Autosave(StepObserver):
         if self._settings.group_rank:
             return
         with self._record_lock:
-            self._hold_claim()
+            self._note_epoch()
             record = (
                 records.read_record(self._folder)
                 or self._record
@@ -474,7 +517,6 @@ class Autosave(StepObserver):
             if sample is not None:  # Its own state may still be unwritten.
                 record = replace(record, samples=[sample, *record.samples[: _KEEP + _KEPT_CHECKPOINTS]])
             records.write_record(self._folder, self.proof.signed(record))
-            self._hold_claim()  # A run that has claimed the folder meanwhile may not have seen the record.
 
     # --- the end ---
 
@@ -483,7 +525,7 @@ class Autosave(StepObserver):
         doubts_state = ended.code in (exit_status.REPLICAS_DIFFER, exit_status.NOT_FINITE)
         if doubts_state and self.is_named and self._settings.group_rank == 0:
             with contextlib.suppress(OSError):
-                self._claim.require()
+                self._require_claim()
                 if records.read_record(self._folder) is not None:
                     guards.mark_suspect(self._folder, ended.reason)
 
@@ -491,7 +533,9 @@ class Autosave(StepObserver):
         self._sharing.stop()
         settings = self._settings
         role = self._job.role
-        if settings.has_watchdog or self._job.status.has_ended or sys.exception() is not None:
+        if self._job.status.has_ended or sys.exception() is not None:
+            return
+        if self._is_superseded() or settings.has_watchdog:
             return
         if role.head is None or settings.replica_id not in role.members:
             return
@@ -503,6 +547,24 @@ class Autosave(StepObserver):
             ranks=len(role.members) * settings.group_world_size,
             timeout_s=settings.timeout_ms / 1000,
         ).run_at_exit()
+
+    def _is_superseded(self) -> bool:
+        """Look once more, because success removes the folder. If the claim is lost, that ends the process."""
+        if self._owner is None:
+            return False
+        if self._owner.is_ousted:
+            return True
+        with contextlib.suppress(RuntimeError):  # No thread can start while Python exits.
+            ends_within(start_reading(self._owner.check), deadlines.RELEASE_OF_FOLDER.s)
+        return self._owner.is_ousted
+
+    def close(self, wait: bool) -> None:
+        if self._owner is None:
+            return
+        job = self._job
+        has_finished = wait and not (job.status.has_ended or job.is_unwinding)
+        is_last = job.role.holds_state and (has_finished or job.role.is_leaving)
+        self._writer.when_idle(partial(self._owner.release, whole_launch=is_last))
 
 
 def autosave_of(manager: RunsJob) -> Autosave | None:

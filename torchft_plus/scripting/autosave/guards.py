@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import uuid
-from typing import Any
 
-from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_status
 from torchft_plus.core.manager.job.saves.storage import MARKER
 from torchft_plus.core.manager.job.services import JobServices
-from torchft_plus.core.manager.settings import Settings
-from torchft_plus.core.process.autosave_layout import OWNER, RECORD, SUSPECT, Damaged
+from torchft_plus.core.process.autosave_layout import RECORD, SUSPECT, Damaged
 from torchft_plus.scripting.autosave.record import read_json, read_record, write_json
 from torchft_plus.scripting.checkpoints.folder import RankFolder
 from torchft_plus.scripting.checkpoints.folder_save import on_all_ranks
@@ -41,46 +38,6 @@ def suspect_state(folder: RankFolder) -> str:
 def mark_suspect(folder: RankFolder, reason: str) -> None:
     """Keep later runs from resuming unasked. Raises OSError."""
     write_json(folder, SUSPECT, {"reason": reason})
-
-
-def read_owner(folder: RankFolder) -> dict[str, Any]:
-    """Return what ``claim`` has written, or nothing if that is missing or damaged. Raises OSError or FormatError."""
-    try:
-        return read_json(folder, OWNER) or {}
-    except Damaged:
-        return {}
-
-
-def other_owner(folder: RankFolder, settings: Settings) -> str:
-    """Ask the Lighthouse of the run that has last claimed the folder whether that run lives. Raises OSError."""
-    owner = read_owner(folder)
-    try:
-        address, job_id = str(owner["lighthouse"]), str(owner["job_id"])
-        # Different addresses can reach the same Lighthouse, so compare the processes of the two runs instead.
-        theirs = _processes(address, job_id, settings)
-    except LighthouseRefused:
-        return _in_use(folder)
-    except (LighthouseUnreachable, ValueError, LookupError, TypeError):
-        return ""
-    with contextlib.suppress(LighthouseUnreachable, LighthouseRefused):
-        if theirs and theirs.isdisjoint(_processes(settings.lighthouse_address, settings.job_id, settings)):
-            return _in_use(folder)
-    return ""
-
-
-def claim(folder: RankFolder, settings: Settings, epoch: int | None = None) -> None:
-    """Record that this run uses the folder. See ``claim.py`` for ``epoch``. Raises OSError."""
-    owner = {"lighthouse": settings.lighthouse_address, "job_id": settings.job_id, "epoch": epoch}
-    write_json(folder, OWNER, owner)
-
-
-def _processes(address: str, job_id: str, settings: Settings) -> set[str]:
-    reply = fetch_status(address, job_id, security=settings.security, wait=False)
-    return {peer.process.incarnation for job in reply.jobs for peer in job.peers if peer.connected}
-
-
-def _in_use(folder: RankFolder) -> str:
-    return f"another run is using the autosave folder {folder.name}: stop it, or name another folder"
 
 
 def unshared(folder: RankFolder, job: JobServices) -> str:

@@ -18,7 +18,7 @@ from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.end import exit_report, process_end
 from torchft_plus.core.manager.job.saves.backlog import start_reading
 from torchft_plus.core.process.autosave_layout import OWNER, RECORD
-from torchft_plus.scripting.autosave.guards import read_owner
+from torchft_plus.scripting.autosave.last_run import read_epoch
 from torchft_plus.scripting.autosave.record import write_json
 from torchft_plus.scripting.checkpoints.folder import RankFolder
 
@@ -58,7 +58,7 @@ class Removal:
     def mark_and_remove(self) -> None:
         """Record this rank's success, and remove the folder if it is the last. Raises OSError or FormatError."""
         folder = self.folder
-        if read_owner(folder).get("epoch") not in (None, self.head.quorum_id >> COUNTER_BITS):
+        if read_epoch(folder) not in (None, self.head.quorum_id >> COUNTER_BITS):
             return
         markers = [f"marker-{self.head.step}-{self.head.quorum_id}-{rank}" for rank in range(self.ranks)]
         write_json(folder, markers[self.rank], {})
