@@ -7,12 +7,25 @@ for people: they are shown, and nothing is decided from them.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from enum import StrEnum
 from types import UnionType
 from typing import cast
 
 FORMAT_FIELD = "log_format"
 FORMAT = 2
 """The version in the ``log_format`` field of each line. A line without one has format 1. New kinds and fields do not change it."""
+
+
+class Refusal(StrEnum):
+    """The ``cause`` of a ``fatal`` or ``crashed`` event whose status 2 is not due to the configuration."""
+
+    FOLDER_IN_USE = "folder_in_use"
+    """Another launch was writing the checkpoint folder already."""
+    FOLDER_TAKEN_OVER = "folder_taken_over"
+    """Another launch has superseded this one."""
+    EARLIER_RUN = "earlier_run"
+    """A rehearsal would continue an earlier run."""
+
 
 Fields = Mapping[str, type | UnionType]
 _NUMBER = int | float
@@ -132,8 +145,15 @@ RANK_EVENTS: Mapping[str, Fields] = {
     "left": {"reason": str},
     "autosaving": {"folder": str, "epoch": int, "named": bool, "continues_earlier": bool},
     "autoresumed": {"step": int, "exact": bool},
+    "unusable": {"checkpoint": str},
     "last_holder": {"step": int},
-    "fatal": {"reason": str, "status": int | None, "silent_rank": int | None, "raised": bool | None},
+    "fatal": {
+        "reason": str,
+        "status": int | None,
+        "silent_rank": int | None,
+        "raised": bool | None,
+        "cause": str | None,
+    },
     "nonfinite": {"step": int, "in_a_row": int},
     "spike": {
         "step": int,
@@ -189,7 +209,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
         "device_bytes": int | None,
         "device_peak_bytes": int | None,
     },
-    "crashed": {"status": int, "reason": str},
+    "crashed": {"status": int, "reason": str, "cause": str | None},
     "announce": {"text": str},
     "loss": {"value": _NUMBER},
     "metrics": {"step": int, "grad_norm": _NUMBER, "peak_tokens_per_s": _NUMBER | None},

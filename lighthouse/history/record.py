@@ -6,6 +6,7 @@ from collections import Counter, OrderedDict, deque
 from dataclasses import dataclass, replace
 
 from lighthouse.common import exit_status
+from lighthouse.common.event_schema import Refusal
 from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.absences import KEPT, Absences
 from lighthouse.history.communicator_failures import CommunicatorFailures
@@ -105,6 +106,8 @@ class RunRecord:
         """How often each ``[[chaos]]`` entry has fired, by its index."""
         self.fatal_messages: dict[int, str] = {}
         """The last error message that a trainer logged for each exit status."""
+        self.lost_folder = ""
+        """If another launch has the checkpoint folder, the ``Refusal`` of the first rank that has noticed."""
         self.kept_out: dict[str, str] = {}
         """The groups whose script keeps them from returning, each with the reason."""
         self.spikes: Counter[str] = Counter()
@@ -201,6 +204,8 @@ class RunRecord:
 
     def _keep_facts(self, event: Event) -> None:
         """Keep what the verdict quotes, and count the incidents that need more than ``_incident_text``."""
+        if event.text("cause") in (Refusal.FOLDER_IN_USE, Refusal.FOLDER_TAKEN_OVER):
+            self.lost_folder = self.lost_folder or event.text("cause")
         match event.kind:
             case "stock_comparison":
                 self.stock_comparison = StockComparison.read(event)

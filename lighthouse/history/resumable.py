@@ -9,9 +9,6 @@ from dataclasses import dataclass
 from lighthouse.history.event import Event
 
 _KEPT = 8
-# These two are parts of the messages of ``newest_usable``, which reach the logs only as text.
-_DAMAGED = re.compile(r"the checkpoint (.+?) is damaged \(")
-_ALL_DAMAGED = "no other checkpoint is usable"
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +20,7 @@ class Written:
     """The step as the trainer counts it."""
     name: str
     path: str
-    """Where its writer has put it. Empty for an object store, and in the logs of earlier releases."""
+    """The path or URL where its writer has put it. Empty if the log does not say."""
 
     def is_named_in(self, description: str) -> bool:
         """Return whether ``description`` is the path of this checkpoint or of one of its files. It may be relative."""
@@ -51,15 +48,8 @@ class Resumable:
 
     def follow_losses(self, event: Event) -> None:
         """Forget the checkpoints that a rank could not load, or that the launcher has missed."""
-        if event.kind == "warning":
-            gone = event.texts("gone")
-            damaged = _DAMAGED.findall(event.text("text"))
-            self.checkpoints = [
-                one
-                for one in self.checkpoints
-                if not (one.path in gone or any(map(one.is_named_in, damaged)))
-            ]
-        elif event.kind in ("fatal", "exit") and _ALL_DAMAGED in event.text("reason") + event.text(
-            "last_line"
-        ):
-            self.checkpoints = []
+        if event.kind == "unusable":
+            location = event.text("checkpoint")
+            self.checkpoints = [one for one in self.checkpoints if not one.is_named_in(location)]
+        elif event.kind == "warning":
+            self.checkpoints = [one for one in self.checkpoints if one.path not in event.texts("gone")]

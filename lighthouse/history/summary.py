@@ -119,10 +119,12 @@ class Summary:
     """``reservations`` with their codes."""
     stock_comparison: StockComparison | None = None
     """Whether the script has passed a comparison with its stock job. None for TorchTitan, and without a launcher."""
+    lost_folder: str = ""
+    """If the run is unfinished and another launch has its checkpoint folder, "folder_in_use" or "folder_taken_over"."""
 
     @property
     def is_refused_start(self) -> bool:
-        """Whether a trainer has rejected its configuration before the run's first step."""
+        """Whether a trainer has rejected its configuration, or was denied its folder, before the run's first step."""
         return self.exit_code == ExitCode.REFUSED and self.first_step is None
 
     def set_reservations(self, found: Iterable[Reservation]) -> None:
@@ -167,6 +169,7 @@ def summarise(
         reason=record.fatal_messages.get(end.status, end.reason) if end.status else end.reason,
         abandoned=end.abandoned,
         lost_output=end.lost_output,
+        lost_folder="" if end.finished else record.lost_folder,
         steps=record.step,
         first_step=record.first_step,
         ignored_checkpoint=record.ignored_checkpoint,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import statistics
 from collections.abc import Sequence
 
+from lighthouse.common.event_schema import Refusal
 from lighthouse.common.reservations import Concern, Reservation
 from lighthouse.history.digests import DigestVerdict, Divergence
 from lighthouse.history.model_reservations import HEADING, SUSPICION_HEADING, heading_of
@@ -120,6 +121,12 @@ def _lost_line(summary: Summary, unit: StepUnit) -> str:
 
 
 def _saved_line(summary: Summary, saved: int, unit: StepUnit) -> str:
+    if (
+        summary.lost_folder == Refusal.FOLDER_TAKEN_OVER
+    ):  # That launch may have pruned what this one has saved.
+        return (
+            "Another launch has taken over the checkpoint folder, so its verdict says which steps are saved."
+        )
     if saved >= summary.steps:
         step = "further step" if summary.rolled_back_step_count else "step"
         return f"The checkpoint of {unit.name(saved)} is on disk, so no {step} is lost."
@@ -255,7 +262,9 @@ def _verdict_line(summary: Summary) -> str:
         ExitCode.NOT_FINISHED: f"the run finished, but the launcher gave up on {summary.abandoned}"
         if summary.abandoned
         else "the run did not finish",
-        ExitCode.REFUSED: "the trainer rejected its configuration",
+        ExitCode.REFUSED: "another launch has the checkpoint folder"
+        if summary.lost_folder
+        else "the trainer rejected its configuration",
         ExitCode.REPLICAS_DIFFER: "the replicas could not be verified as equal",
         ExitCode.STEPS_LOST: "steps were lost"
         if summary.lost_step_count or summary.rolled_back_step_count or not summary.total_losses

@@ -32,6 +32,7 @@ from torchft_plus.core.launch.policy.interface import (
     BlockHosts,
     Busy,
     End,
+    GroupGone,
     HostLost,
     HostUp,
     Kill,
@@ -41,6 +42,7 @@ from torchft_plus.core.launch.policy.interface import (
     PolicyEffect,
     Progressed,
     Promote,
+    RankExited,
     Say,
     StandbyExited,
     Start,
@@ -101,6 +103,14 @@ def test_injected_faults_do_not_count(status: int) -> None:
     for now_ms in range(0, 10_000, 100):
         policy.die(B, now_ms, status, injected=True)
         assert policy.next_at(now_ms) == [start(B)]
+
+
+def test_a_launch_ends_at_once_if_another_has_its_folder() -> None:
+    policy = Policy()
+    reason = "The run ends: another launch has the checkpoint folder."
+    exit_ = RankExited(A, 0, 2, finished=False, injected=False, has_lost_folder=True)
+    assert policy.at(1, exit_, GroupGone(A, False)) == [Kill(A), Say(reason), *terminated(B, C)]
+    assert policy.die(B, 2, 2) + policy.die(C, 2, -15) == [Kill(B), Kill(C), End(False, reason, 2)]
 
 
 def test_a_wrong_configuration_is_not_tried_again() -> None:

@@ -10,11 +10,20 @@ from in_process import DILOCO, STOCK, saved_steps, saving
 
 from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.core.manager.job.folders import holders, owner
+from torchft_plus.core.process import last_words
 
 pytestmark = [pytest.mark.titan, pytest.mark.torchtitan("0.4", "0.5")]
 FOLDER = Path("dump/checkpoint")
 BACK = "--checkpointer.load_step=2 --optim.max_norm=0.001"
 KEEP_TWO = "--checkpointer.keep_latest_k=2"
+
+
+@pytest.fixture
+def told(monkeypatch):
+    """Return the fields of the events that the launcher would get from a rank without a Manager."""
+    events = []
+    monkeypatch.setattr(last_words, "emit", lambda kind, **fields: events.append(fields))
+    return events
 
 
 def step_of_launch(job, *flags):
@@ -69,7 +78,7 @@ def test_a_damaged_history_and_a_load_step_without_checkpoints_are_refused_with_
         step_of_launch(job)
 
 
-def test_a_second_launch_is_refused_before_it_trains_and_a_reader_is_not(job, monkeypatch):
+def test_a_second_launch_is_refused_before_it_trains_and_a_reader_is_not(job, told, monkeypatch):
     monkeypatch.setattr(owner, "_HEARTBEAT_EVERY_S", 0.05)
     monkeypatch.setattr(owner, "_POLL_S", 0.05)
     job.train(1, saving(1))
@@ -79,6 +88,16 @@ def test_a_second_launch_is_refused_before_it_trains_and_a_reader_is_not(job, mo
     monkeypatch.setattr(holders, "holder_of", lambda settings: replace(holder_of(settings), token="second"))
     with pytest.raises(ConfigError, match=r"another launch \(job id job2.*dump_folder"):
         step_of_launch(job)
+    assert [fields["cause"] for fields in told] == ["folder_in_use"]
     assert step_of_launch(job, "--checkpointer.load_only") == 1
     first.train()
     assert saved_steps() == [1, 2] and step_of_launch(job) == 2
+
+
+def test_the_launcher_learns_of_damaged_checkpoints_although_no_manager_starts(job, told):
+    job.train(2, saving(1))
+    for file in FOLDER.glob("step-*/*.distcp"):
+        file.write_bytes(b"")
+    with pytest.raises(ConfigError, match="no other checkpoint is usable"):
+        step_of_launch(job)
+    assert told == [{"checkpoint": f"{FOLDER}/step-{step}"} for step in (2, 1)]

@@ -327,7 +327,7 @@ class Supervisor:
     def _report_gone_checkpoints(self) -> None:
         """Keep the verdict from naming a checkpoint that no longer exists. The event tells ``report`` too."""
         written = self._history.record.saves.resumable.checkpoints
-        if gone := gone_checkpoints(written, self._run.launch.is_local):
+        if gone := gone_checkpoints(written, self._run.launch.is_local, self._run.launch.env):
             self._log.emit("warning", text=f"the checkpoint {gone[0]} is gone", gone=gone)
             self._poll(self._clock.now_s())
 

@@ -27,10 +27,12 @@ import torch
 
 from lighthouse.common import exit_status
 from lighthouse.common.deadlines import storage as deadlines
+from lighthouse.common.event_schema import Refusal
 from lighthouse.common.formats import FormatError
 from lighthouse.common.messages import Head
 from lighthouse.core.ids import COUNTER_BITS
 from torchft_plus.core.loggers import get_logger
+from torchft_plus.core.manager.job.folders import holders
 from torchft_plus.core.manager.job.folders.owner import FolderInUse, FolderOwner, owner_for
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.resuming.procedure import Format, FromPeers, await_storage, resume
@@ -124,9 +126,7 @@ class Autosave(StepObserver):
         """The state that this group has just saved, until a loader has recorded the next batch."""
         self._announced_epoch: int | None = None
         self._owner: FolderOwner | None = None
-        """The group's claim on a named folder. Rank 0 has it from the first step on."""
-        self._noted_epoch: int | None = None
-        """The last epoch that this process has tried to write to the folder."""
+        """The group's claim, if another launch may use the folder. Rank 0 has it from the first step on."""
         self._epochs: set[int] = set()
         """Those of this run that this process has seen."""
         self._sharing = Sharing(job, folder)
@@ -252,9 +252,8 @@ class Autosave(StepObserver):
                 lambda: shutil.disk_usage(os.path.dirname(self._given.root)).free
             )
         has_saved = any(job.exchange(self._record is not None))
-        if self.is_named and self._settings.group_rank == 0 and self._owner is None:
-            report = partial(last_words.report, exit_status.REFUSED)
-            self._owner = owner_for(self._folder.storage, self._folder.root, self._settings, report)
+        if self.is_named:
+            self._make_owner()
 
         def check_and_load(*_: object) -> Head | None:
             if self.is_named:
@@ -273,13 +272,21 @@ class Autosave(StepObserver):
             self._stage = _Stage.OFF
             job.warn(f"autosave is off: {error}")
             return None
+        # SLURM may start a job's successor while it still runs, and the two have the same default folder.
+        if not self.is_named and holders.holder_of(self._settings).succession:
+            self._make_owner()
+        if self._owner is not None:
+            self._owner.start()  # A group that has not acquired the folder does so in the background.
         if not isinstance(loaded, FromPeers):
             return loaded
-        if self._owner is not None:
-            self._owner.start()  # A group that joins does not wait for the storage.
         if has_saved:  # If the peers are lost first, this group restarts and loads the autosave.
             job.forgo_own_state()
         return None
+
+    def _make_owner(self) -> None:
+        if self._settings.group_rank == 0 and self._owner is None:
+            report = partial(last_words.report, exit_status.REFUSED)
+            self._owner = owner_for(self._folder.storage, self._folder.root, self._settings, report)
 
     def _parameters(self) -> list[torch.Tensor]:
         return [tensor for part in self._attached for _, tensor in part.held_parameters()]
@@ -296,7 +303,10 @@ class Autosave(StepObserver):
                 problem = guards.unrecorded_states(folder)
                 for used in (folder, self._given) if self._continues_earlier else (folder,):
                     problem = problem or guards.suspect_state(used)
-            except (FolderInUse, FormatError) as error:
+            except FolderInUse as error:
+                last_words.report(exit_status.REFUSED, str(error), Refusal.FOLDER_IN_USE)
+                return str(error)
+            except FormatError as error:
                 return str(error)
             problem = problem or self._other_job()
             if not problem:
@@ -380,14 +390,11 @@ class Autosave(StepObserver):
             self._is_due = True
             self._saved_at_s = time.monotonic()
             self._covered_step = outcome.head.step
-        epoch = self._follow(outcome.head.quorum_id)
+        self._follow(outcome.head.quorum_id)
         if self._stage is _Stage.OFF or self._settings.group_rank:
             return
         self._announce(outcome.head.quorum_id)
         self._sharing.step_committed(outcome.head)
-        if self._owner is not None and self._job.role.is_writer_group and epoch != self._noted_epoch:
-            self._noted_epoch = epoch
-            start_reading(self._note_epoch_early)
 
     def _follow(self, quorum_id: int) -> int:
         """Note a quorum of this run, and return its epoch."""
@@ -401,6 +408,8 @@ class Autosave(StepObserver):
         if self._stage is _Stage.OFF or self._settings.group_rank or epoch == self._announced_epoch:
             return
         self._announced_epoch = epoch
+        if self._owner is not None:
+            start_reading(self._note_epoch_early)
         given = self._given
         self._job.emit(
             "autosaving",
@@ -416,7 +425,7 @@ class Autosave(StepObserver):
             self._note_epoch()
 
     def _note_epoch(self) -> None:
-        """Mark a named folder as this run's. Raises SaveDeclined if it is another's, or another OSError."""
+        """Mark a claimed folder as this run's. Raises SaveDeclined if it is another's, or another OSError."""
         if self._owner is None:
             return
         self._require_claim()

@@ -102,6 +102,8 @@ class FolderWriter:
         if isinstance((folder := target.folder).storage, LocalStorage):
             records = [f"{folder.root}/{name}" for name in target.records]
             save.paths = [*records, os.path.dirname(folder.path(head))]
+        else:
+            save.url = folder.storage.describe(os.path.dirname(folder.path(head)))
         if not background:
             self._store(target, save, live_contents(state, head, selection), self._job.exchange)
             return

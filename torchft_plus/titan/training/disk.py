@@ -16,11 +16,13 @@ import torch.distributed as dist
 from torch.distributed.checkpoint.api import CheckpointException
 
 from lighthouse.common import exit_status
+from lighthouse.common.event_schema import Refusal
 from lighthouse.common.events import EventLog
 from lighthouse.common.formats import FormatError
 from lighthouse.common.ownership import OWN_FOLDER
 from lighthouse.history.output import SEED_CHECKPOINT
 from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.checkpoints import RunningSave
 from torchft_plus.core.manager.job.folders.owner import FolderInUse
@@ -72,6 +74,7 @@ class Disk(StepObserver):
         self._has_staged = False
         self.warnings: list[str] = []
         """Warnings from loading, kept until the event log exists."""
+        self._unusable: list[str] = []
         self.source: str | None = None
         """The checkpoint that is being loaded, or was loaded last."""
         # It needs no peers, because the session does not call ``load`` if they hold the state.
@@ -80,6 +83,7 @@ class Disk(StepObserver):
             partial(by_leader, device=context.port.device),
             self.warnings.append,
             self._restore,
+            note_unusable=self._note_unusable,
         )
         self._ledger = Ledger(group)
 
@@ -102,22 +106,28 @@ class Disk(StepObserver):
                 if (keeper := self._keeper()) is not None:
                     keeper.owner.acquire()
             except FolderInUse as error:
-                return f"{error} (dump_folder or {self._table}.folder)."
+                reason = f"{error} (dump_folder or {self._table}.folder)."
+                last_words.report(exit_status.REFUSED, reason, Refusal.FOLDER_IN_USE)
+                return reason
             return ""
 
         if text := by_leader(refusal, self._context.port.device):
             raise ConfigError(text)
 
-    def _report_loss(self, reason: str) -> None:
+    def _report_loss(self, reason: str, cause: Refusal) -> None:
         if self._context.joined is None:
-            last_words.report(exit_status.REFUSED, reason)
+            last_words.report(exit_status.REFUSED, reason, cause)
         else:
-            job_of(self._context.manager).emit("fatal", reason=reason, status=exit_status.REFUSED)
+            job_of(self._context.manager).emit(
+                "fatal", reason=reason, status=exit_status.REFUSED, cause=cause.value
+            )
 
     def joined(self) -> None:
         """Call when the Manager has the loaded head. A group that has loaded nothing claims the folder now."""
         self._loaded_commit = self._context.manager.head().step
         job_of(self._context.manager).add(self)
+        for checkpoint in self._unusable:
+            self._context.manager.events.emit("unusable", checkpoint=checkpoint)
         if (keeper := self._keeper()) is not None:
             keeper.owner.start()
 
@@ -162,7 +172,16 @@ class Disk(StepObserver):
             named=None if step == -1 else port.path_of(step),
             head_in=head_in,
         )
-        return resume(self._ledger, checkpoints) is True
+        try:
+            return resume(self._ledger, checkpoints) is True
+        except BaseException:
+            for checkpoint in self._unusable:  # No Manager will log them.
+                last_words.emit("unusable", checkpoint=checkpoint)
+            raise
+
+    def _note_unusable(self, checkpoint: str) -> None:
+        if dist.get_rank() == 0:
+            self._unusable.append(without_password(checkpoint))
 
     def _restore(self) -> None:
         if dist.get_rank() == 0:
@@ -201,6 +220,7 @@ class Disk(StepObserver):
                 load,
                 self.warnings.append,
                 describe=port.path_of,
+                note_unusable=self._note_unusable,
             )
         except NoUsableCheckpoint as error:
             raise ConfigError(f"{error}: restore one, or set another {self._table}.folder.") from error
@@ -310,6 +330,8 @@ class Disk(StepObserver):
                 save.resumable = self._checkpoints.save(step, last_step)
             if "://" not in (path := port.path_of(step, last_step)):
                 save.paths = [os.path.abspath(path)]
+            else:
+                save.url = path
             save.background = port.upload()
             if save.background is None:
                 step_write.complete()

@@ -11,6 +11,7 @@ from concurrent.futures import Future
 from dataclasses import replace
 
 from lighthouse.common.deadlines import storage as deadlines
+from lighthouse.common.event_schema import Refusal
 from lighthouse.common.formats import FormatError
 from lighthouse.common.ownership import OWN_FOLDER
 from torchft_plus.core.loggers import get_logger
@@ -39,7 +40,7 @@ class FolderKeeper:
     """
 
     def __init__(
-        self, port: CheckpointPort, settings: Settings, report_loss: Callable[[str], object]
+        self, port: CheckpointPort, settings: Settings, report_loss: Callable[[str, Refusal], object]
     ) -> None:
         self._port = port
         self._settings = settings

@@ -355,6 +355,11 @@ class RestartPolicy:
         group.suspect.failed_audits += event.status == exit_status.FAILED_AUDIT
         if event.status == exit_status.NOT_REPRODUCIBLE:
             group.incarnation.depart(Departure.NOT_REPRODUCIBLE)
+        if event.has_lost_folder and not self._ending:  # No group of this launch can save any more.
+            self._kill(group)
+            self._status = exit_status.REFUSED
+            self._stop("The run ends: another launch has the checkpoint folder.")
+            return
         if self._may_replace_rank(group, event):
             self._effects.append(ReplaceRank(group.replica_id, event.rank))
             group.incarnation = SupervisedIncarnation(Arrival.UNWINDING)

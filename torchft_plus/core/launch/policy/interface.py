@@ -42,6 +42,8 @@ class RankExited:
     is_behind: bool = False
     """Whether other groups have committed later steps."""
     fault: Fault | None = None
+    has_lost_folder: bool = False
+    """Whether a rank has reported that another launch has the run's checkpoint folder."""
 
 
 @dataclass(frozen=True, slots=True)

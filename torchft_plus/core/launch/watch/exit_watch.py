@@ -103,6 +103,7 @@ class ExitWatch:
             alone=alone,
             is_behind=history.progress.replicas[incarnation.replica_id].step < history.record.step,
             fault=fault,
+            has_lost_folder=bool(history.record.lost_folder),
         )
         if self._updater is not None:
             exited = self._updater.judge_exit(incarnation, exited, description)

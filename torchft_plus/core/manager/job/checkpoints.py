@@ -19,6 +19,7 @@ from typing import Any
 from lighthouse.common.messages import Head
 from lighthouse.core.board import BoardAnswer
 from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.member import JobMember
 from torchft_plus.core.manager.job.peers.meetings import Meetings, key_of_call
@@ -79,6 +80,8 @@ class RunningSave(Save):
     """Call once all ranks have written, if older checkpoints are removed next. A death meanwhile then loses no save."""
     paths: Sequence[str] = ()
     """The absolute paths of the local files or folders that it writes, the checkpoint last. See ``SavedFiles``."""
+    url = ""
+    """The checkpoint's URL, if it has no ``paths``."""
     moment: Moment | None = None
     """Set if the save is taken over within the next step. The registered tensors and ``progress`` are those of the request."""
 
@@ -502,7 +505,8 @@ class Checkpoints:
     def _log_as_saved(self, call: _Call, save: RunningSave) -> None:
         if not call.logged_as_saved:
             call.logged_as_saved = True
-            self._emit("saved", call, resumable=save.resumable, path=save.paths[-1] if save.paths else "")
+            path = save.paths[-1] if save.paths else without_password(save.url)
+            self._emit("saved", call, resumable=save.resumable, path=path)
             self._files.saved(call.request.name, save.paths, call.head.step)
 
     def _await(self, call: _Call) -> BoardAnswer:

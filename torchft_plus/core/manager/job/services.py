@@ -17,6 +17,7 @@ from typing import Any, Protocol, TypeVar, runtime_checkable
 from lighthouse.common.reservations import Code, Reservation
 from lighthouse.core.board import BoardAnswer
 from lighthouse.core.shared_work import Work
+from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.checkpoints import Checkpoints, Request, RunningSave
 from torchft_plus.core.manager.job.group.exchange import GroupExchange
@@ -103,6 +104,7 @@ class JobServices:
                 self.saved_files.restore,
                 self.peers_hold_state,
                 self.rely_on_peers,
+                self._note_unusable,
             )
         )
         self.checkpoints = Checkpoints(member, self._meetings, self.saved_files)
@@ -190,7 +192,13 @@ class JobServices:
     ) -> T | None:
         """Like ``loading.newest_usable``, on all ranks."""
         with self.loading_together():
-            return loading.newest_usable(candidates, load, self.warn, self.exchange, describe)
+            return loading.newest_usable(
+                candidates, load, self.warn, self.exchange, describe, self._note_unusable
+            )
+
+    def _note_unusable(self, checkpoint: str) -> None:
+        if self.settings.group_rank == 0:
+            self.emit("unusable", checkpoint=without_password(checkpoint))
 
     def peers_hold_state(self) -> bool:
         """Ask the Lighthouse whether this starting group could fetch the state from others. Not a collective."""

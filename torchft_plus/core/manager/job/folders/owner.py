@@ -15,6 +15,7 @@ from functools import partial
 
 from lighthouse.common import exit_status
 from lighthouse.common.deadlines import storage as deadlines
+from lighthouse.common.event_schema import Refusal
 from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.folders import holders
@@ -102,6 +103,11 @@ class FolderOwner:
     def is_ousted(self) -> bool:
         """Whether another launch is known to have the folder."""
         return self._claimant.standing is Standing.OUSTED
+
+    @property
+    def refusal(self) -> Refusal:
+        """How the other launch has got the folder, if ``is_ousted``."""
+        return Refusal.FOLDER_TAKEN_OVER if self._heartbeats else Refusal.FOLDER_IN_USE
 
     def release(self, whole_launch: bool = False) -> None:
         """Remove the claim. With ``whole_launch`` no group writes any more, so the claims of dead groups go too."""
@@ -203,7 +209,7 @@ class FolderOwner:
 
     def _reason(self) -> str:
         other = _describe(self._claimant.ousted_by)
-        if self._heartbeats:
+        if self.refusal is Refusal.FOLDER_TAKEN_OVER:
             return (
                 f"{other} has taken over the checkpoints in {self._place}, so this one ends without saving. To run"
                 " both, give each a folder of its own"
@@ -215,17 +221,18 @@ class FolderOwner:
 
 
 def owner_for(
-    storage: Storage, root: str, settings: Settings, report: Callable[[str], object]
+    storage: Storage, root: str, settings: Settings, report: Callable[[str, Refusal], object]
 ) -> FolderOwner:
     """Return this group's claim. If it is lost, ``report`` logs the reason, and the process ends with status 2."""
 
     def end(reason: str) -> None:
-        report(reason)
+        report(reason, owner.refusal)
         exit_status.end_now(reason, exit_status.REFUSED)
 
-    return FolderOwner(
+    owner = FolderOwner(
         storage, root, holders.holder_of(settings), end, partial(holders.lighthouse_instance, settings)
     )
+    return owner
 
 
 def _describe(holder: Holder | None) -> str:

@@ -12,11 +12,9 @@ may fail, or another job may reuse its path. So a listed checkpoint is resumed f
 
 from __future__ import annotations
 
-import functools
-import itertools
 import json
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -51,6 +49,8 @@ class StartingGroup:
     restore: Callable[[], object]
     peers_hold_state: Callable[[], bool] = lambda: False
     rely_on_peers: Callable[[str], bool] = lambda problem: False
+    note_unusable: Callable[[str], object] = lambda checkpoint: None
+    """Keeps the verdict from naming that checkpoint."""
 
 
 class Ledger:
@@ -88,7 +88,7 @@ class Ledger:
             own = self.begin_with(named)
             if own.is_empty or self.group.peers_hold_state():
                 return []
-            paths = own.newest(head_in)
+            paths = own.newest(head_in, self._skip)
             if not paths or paths[0] == own.named:
                 return []
             text = f"resuming from {paths[0]}, which this run has saved since it began with {own.named}"
@@ -97,6 +97,13 @@ class Ledger:
             return paths
 
         return self.group.from_leader(find)
+
+    def _skip(self, path: str) -> None:
+        self.group.note_unusable(path)
+        if os.path.exists(path):  # Otherwise it was pruned, or its failure has been reported.
+            text = f"the checkpoint {path} is damaged or incomplete: trying an older one"
+            logger.warning("%s", text)
+            self.group.warn(text)
 
     def noted_checkpoints(self) -> dict[str, int]:
         """Return the path and the step of each of ``noted`` that exists, newest first.
@@ -160,21 +167,27 @@ class OwnSaves:
         except OSError as error:
             logger.warning("a restart of all groups may go back to %s: %s", self.named, error)
 
-    def newest(self, head_in: Callable[[str], Head | None]) -> list[str]:
-        """Return the paths of the newest few that were written. ``head_in`` reads a checkpoint, and may raise."""
-        return list(itertools.islice(self._written(head_in), _CANDIDATES))
+    def newest(
+        self, head_in: Callable[[str], Head | None], skip: Callable[[str], object] = lambda path: None
+    ) -> list[str]:
+        """Return the paths of the newest few that were written.
 
-    def _written(self, head_in: Callable[[str], Head | None]) -> Iterator[str]:
-        head_in = functools.cache(head_in)
+        Args:
+            head_in: reads a checkpoint, and may raise.
+            skip: called with each path that cannot be read, and is listed as newer than those.
+        """
+        heads: dict[str, Head | None] = {}
+        written: list[str] = []
         for listed, path in self._saves:
-            try:
-                head = head_in(path)
-            except BaseException as error:
-                if not is_failure(error):
-                    raise
-                continue
-            if head == listed:
-                yield path
+            if path not in heads:
+                heads[path] = _head_if_readable(head_in, path)
+                if heads[path] is None:
+                    skip(path)
+            if heads[path] == listed:
+                written.append(path)
+            if len(written) == _CANDIDATES:
+                break
+        return written
 
     def _read(self, file: Path) -> list[tuple[Head, str]]:
         try:
@@ -186,6 +199,15 @@ class OwnSaves:
         except Exception as error:  # noqa: BLE001 - The named checkpoint is still right.
             logger.warning("the list of this run's checkpoints in %s cannot be read: %s", file, error)
             return []
+
+
+def _head_if_readable(head_in: Callable[[str], Head | None], path: str) -> Head | None:
+    try:
+        return head_in(path)
+    except BaseException as error:
+        if not is_failure(error):
+            raise
+        return None
 
 
 def _absolute(path: str) -> str:

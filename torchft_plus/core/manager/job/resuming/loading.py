@@ -68,6 +68,7 @@ def newest_usable(
     warn: Callable[[str], None],
     exchange: Callable[[Any], Sequence[Any]] = lambda value: [value],
     describe: Callable[[T], str] = str,
+    note_unusable: Callable[[str], object] = lambda checkpoint: None,
 ) -> T | None:
     """Load the first of ``candidates`` that is not damaged, and return it. Return None if there are no candidates.
 
@@ -80,6 +81,7 @@ def newest_usable(
         warn: called with a message for each skipped checkpoint.
         exchange: returns the value of each rank. Not needed if ``load`` fails on all ranks alike.
         describe: names a checkpoint in messages.
+        note_unusable: called with the description of each damaged checkpoint, also of the last.
 
     Raises:
         NoUsableCheckpoint: all candidates are damaged.
@@ -106,6 +108,7 @@ def newest_usable(
             raise failure
         if is_mismatch:
             raise CheckpointMismatch(f"another rank cannot resume from {describe(candidate)} ({cause})")
+        note_unusable(describe(candidate))
         damage = f"the checkpoint {describe(candidate)} is damaged ({cause})"
     if damage:
         raise NoUsableCheckpoint(f"{damage}, and no other checkpoint is usable") from failure
