@@ -125,6 +125,28 @@ def test_a_default_folder_has_no_claim(tmp_path, monkeypatch):
         assert not list(tmp_path.rglob(".torchft_plus"))
 
 
+def test_a_job_that_slurm_has_replaced_leaves_the_default_folder_alone(
+    tmp_path, endings, silent, monkeypatch
+):
+    folder = tmp_path / "autosave/torchft-plus-autosave"
+    monkeypatch.setenv(DEFAULT_AUTOSAVE_VARIABLE, str(folder.parent))
+    monkeypatch.setenv("TORCHFT_PLUS_CHAIN", "chain")
+    monkeypatch.setenv("TORCHFT_PLUS_SUCCESSION", "7.0")
+    with lone_job() as first:
+        autosave_step(first, 2)
+        monkeypatch.setenv("TORCHFT_PLUS_SUCCESSION", "7.1")
+        with lone_job() as second:
+            second.manager.start_quorum()
+            second.train(3)
+            autosave_of(second.manager).note_checkpoint(tmp_path, second.manager.progress())
+            settle()
+            files = contents(folder)
+            autosave_step(first, 6)
+            epoch = first.manager.head().quorum_id >> COUNTER_BITS
+            clean_up_after({"folder": str(folder.parent), "epoch": epoch}, has_succeeded=False)
+            assert endings == [2] and contents(folder) == files
+
+
 def test_a_superseded_launch_changes_nothing_and_ends(folder, endings, silent):
     with lone_job() as first, lone_job() as second:
         reports = reports_of(first)
@@ -278,7 +300,7 @@ def test_an_unfinished_run_leaves_its_default_autosave_only_as_the_newest_state(
         autosave_step(job, 2)
         progress = job.manager.progress() | {"step": checkpoint_step}
         autosave_of(job.manager).note_checkpoint(tmp_path if exists else tmp_path / "pruned", progress)
-    fields = {"folder": str(folder.parent), "named": False}
+    fields = {"folder": str(folder.parent), "named": False, "epoch": progress["quorum_id"] >> COUNTER_BITS}
     lines = clean_up_after(fields, has_succeeded=False)
     assert folder.exists() == stays == (f"--autosave {folder.parent}" in "".join(lines))
 

@@ -68,7 +68,7 @@ def clean_up(run: RunFile, announced: Iterable[Event], has_succeeded: bool) -> l
                 if has_succeeded:
                     lines.extend(folder.after_success(events))
                 else:
-                    lines.extend(folder.after_default_run())
+                    lines.extend(folder.after_default_run(events))
             except Exception as error:  # noqa: BLE001 - the libraries behind fsspec have their own exceptions
                 lines.append(f"The autosaves in {name}/{SUBFOLDER} could not be removed: {error}.")
 
@@ -132,7 +132,7 @@ class _Folder:
 
     def after_success(self, events: list[Event]) -> list[str]:
         """Remove the autosaves, unless a run of another epoch has taken the folder."""
-        if self._read(OWNER).get("epoch") not in (None, *(event.integer("epoch") for event in events)):
+        if self._is_of_other_run(events):
             return []
         lines: list[str] = []
         if any(event.fields.get("continues_earlier") for event in events):
@@ -143,15 +143,20 @@ class _Folder:
         self._remove()
         return lines
 
-    def after_default_run(self) -> list[str]:
+    def after_default_run(self, events: list[Event]) -> list[str]:
         """Remove the default folder of an unfinished run, unless it has the newest state."""
         matches = (_STEP.fullmatch(entry["name"].rpartition("/")[2]) for entry in self._list(self._own))
         newest = max((int(match[1]) for match in matches if match), default=0)
         noted = self._read(RECORD).get("checkpoints", ())
         if newest > max((step for step, _, path in noted if os.path.exists(path)), default=0):
             return [f"The run has left an autosave. To resume from it, add --autosave {self._name}"]
-        self._remove()
+        if not self._is_of_other_run(events):
+            self._remove()
         return []
+
+    def _is_of_other_run(self, events: list[Event]) -> bool:
+        """See ``last_run.py``."""
+        return self._read(OWNER).get("epoch") not in (None, *(event.integer("epoch") for event in events))
 
     def _read(self, name: str) -> dict[str, Any]:
         try:
