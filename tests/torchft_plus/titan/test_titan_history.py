@@ -8,9 +8,11 @@ from pathlib import Path
 import pytest
 from in_process import DILOCO, STOCK, saved_steps, saving
 
+from lighthouse.common import exit_status
 from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.core.manager.job.folders import holders, owner
 from torchft_plus.core.process import last_words
+from torchft_plus.core.process.verify_orders import REHEARSAL_VARIABLE
 
 pytestmark = [pytest.mark.titan, pytest.mark.torchtitan("0.4", "0.5")]
 FOLDER = Path("dump/checkpoint")
@@ -101,3 +103,18 @@ def test_the_launcher_learns_of_damaged_checkpoints_although_no_manager_starts(j
     with pytest.raises(ConfigError, match="no other checkpoint is usable"):
         step_of_launch(job)
     assert told == [{"checkpoint": f"{FOLDER}/step-{step}"} for step in (2, 1)]
+
+
+def test_a_rehearsal_may_start_from_an_earlier_run_but_not_in_its_folder(job, monkeypatch):
+    def end_now(message, status):
+        raise SystemExit(message)
+
+    job.train(2, saving(1))
+    monkeypatch.setenv(REHEARSAL_VARIABLE, "1")
+    monkeypatch.setattr(exit_status, "end_now", end_now)
+    initial = f"--checkpointer.initial_load_path={FOLDER.absolute()}/step-2"
+    branch = job.train(3, saving(1, "other"), initial, "--checkpointer.initial_load_model_only=false")
+    assert branch.attempts[0].before.step == 2
+    with pytest.raises(SystemExit, match="would continue an earlier run"):
+        job.train(5, saving(1), KEEP_TWO)
+    assert saved_steps() == [1, 2]

@@ -3,17 +3,22 @@
 import os
 import re
 import sys
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
 import forks
 import pytest
 
+from lighthouse.common import exit_status
 from lighthouse.common.reservations import warning_fields
 from lighthouse.history.event import Event
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.config.run_file import NO_FILE
+from torchft_plus.core.launch.host.rank_environment import Place, rank_environment
 from torchft_plus.core.manager.core.proof_gate import RESERVATIONS
+from torchft_plus.core.manager.job.resuming.rehearsal_guard import RehearsalGuard
+from torchft_plus.core.process.verify_orders import REHEARSAL_VARIABLE
 from torchft_plus.tools.verify.rehearsal import one_job
 from torchft_plus.tools.verify.rehearsal.measurements import Span
 from torchft_plus.tools.verify.rehearsal.report import StockTiming, conclude
@@ -155,22 +160,47 @@ def test_a_job_that_resumes_from_a_later_step_fails():
     assert re.search(r"without repeating a step +FAILED", report)
 
 
-def test_a_job_that_continues_an_earlier_run_is_killed_before_it_saves():
+def test_a_job_that_would_continue_an_earlier_run_is_inconclusive():
     script = Script()
-    script.log(B, "quorum", base_step=500, in_sync=False)
-    script.log(A, "quorum", base_step=500, in_sync=True)
-    script.train(20)
-    assert script.stages.finished and script.injected == [("kill", A), ("kill", B)]
+    script.log("launcher", "exit", replica_id=A, first=True, status=2)
+    script.log(A, "fatal", status=2, reason="it would continue a run", cause="earlier_run")
     status, report = script.report(steps=Agreement(differences=["step 1 differs"]))
-    assert status == 5 and report.startswith("Inconclusive: the job resumes from step 500 of an earlier run")
+    assert (status, report) == (5, "Inconclusive: it would continue a run.")
 
 
-def test_a_late_group_is_not_taken_for_an_earlier_run():
+@pytest.mark.parametrize(("lost_steps", "status"), [(0, 0), (1, 1)])
+def test_a_job_that_starts_from_another_folder_is_rehearsed_from_that_step(lost_steps, status):
     script = Script()
-    script.log(B, "quorum", base_step=2, in_sync=False)
-    script.log(B, "quorum", base_step=4, in_sync=True)
-    script.log(A, "quorum", base_step=0, in_sync=True)
-    assert script.play().report()[0] == 0
+    script.step = 500
+    script.log(A, "quorum", base_step=500, in_sync=True)
+    outcome, report = script.play(lost_steps=lost_steps).report()
+    assert script.injected == [("kill", A), ("terminate", A), ("terminate", B)]
+    assert outcome == status and ("after step 520, and continued with step 520" in report) == bool(status)
+
+
+@pytest.mark.parametrize(("rehearses", "is_first"), [(True, True), (True, False), (False, True)])
+def test_only_the_first_incarnations_of_a_rehearsal_are_guarded(rehearses, is_first):
+    run = RunFile.load(NO_FILE, ['--launch.command=["true"]', f"--launch.rehearse={str(rehearses).lower()}"])
+    place = Place(0, 0, "incarnation", 1, "127.0.0.1:1", Path("events"), is_first=is_first)
+    assert (REHEARSAL_VARIABLE in rank_environment({}, run, place, 0)) == (rehearses and is_first)
+
+
+@pytest.mark.parametrize(
+    ("step", "is_late", "ends"), [(0, False, False), (500, False, True), (4, True, False)]
+)
+def test_a_script_is_ended_unless_it_starts_at_step_0_or_is_late(monkeypatch, step, is_late, ends):
+    statuses = []
+    monkeypatch.setenv(REHEARSAL_VARIABLE, "1")
+    monkeypatch.setattr(exit_status, "end_now", lambda message, status: statuses.append(status))
+    script = Script()
+    job = SimpleNamespace(
+        settings=SimpleNamespace(group_rank=0),
+        status=SimpleNamespace(head=SimpleNamespace(step=step)),
+        peers_hold_state=lambda: is_late,
+        emit=partial(script.log, A),
+    )
+    RehearsalGuard(job).before_first_step()
+    assert statuses == [2] * ends and bool(script.stages.refusal) == ends
 
 
 def test_a_stop_is_held_against_the_warning_of_slurm():
@@ -357,5 +387,5 @@ def test_a_rehearsal_leaves_the_saves_of_a_stopped_run_alone(tmp_path):
     assert launch("verify", "--rehearse").returncode == 0
     before = saves()
     done = launch("verify", "--rehearse")
-    assert done.returncode == 5 and "of an earlier run" in done.stdout, done.stdout
+    assert done.returncode == 5 and "continue an earlier run" in done.stdout, done.stdout
     assert before and saves() == before

@@ -25,6 +25,7 @@ from torchft_plus.core.manager.job.exits.exits import Exits
 from torchft_plus.core.manager.job.group.ranks import GroupRanks
 from torchft_plus.core.manager.job.peers.place import group_in_run
 from torchft_plus.core.manager.job.resuming.named_start import NamedStart
+from torchft_plus.core.manager.job.resuming.rehearsal_guard import RehearsalGuard
 from torchft_plus.core.manager.job.run_record import SavedProgress, shown
 from torchft_plus.core.manager.job.services import JobServices, job_of
 from torchft_plus.core.manager.job.status import RankStatus
@@ -122,7 +123,7 @@ class Manager:
             self._runtime, lambda: self.state.holds_state and not status.is_unapplied
         )
         self._exits = Exits(job, self._runtime, self._generators, lambda: self.in_step)
-        job.add(self.ranks, NamedStart(job, self.state), self._publishing, self._exits)
+        job.add(self.ranks, NamedStart(job, self.state), RehearsalGuard(job), self._publishing, self._exits)
         self._stepper = Stepper(self, job, self._runtime, self._generators, self._first_start)
         job.add(self._stepper)
         self._end = RankEnd(job, self._runtime)
@@ -792,6 +793,7 @@ class Manager:
         for head in loaded:
             self.restore_head(head, self.positions, self.reader_states)
             self._generators.caught_up(head.step)
+        self._job.get(RehearsalGuard).before_first_step()
         report_ready(self._job, self._runtime, self._data_groups)
         return bool(loaded)
 

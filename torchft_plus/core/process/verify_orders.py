@@ -18,6 +18,8 @@ AUTOSAVE = "autosave"
 """The name of an autosave in events, and the folder among the ``Marks`` that replaces the user's."""
 STOCK_VARIABLE = "TORCHFT_PLUS_STOCK_JOB"
 """Set in the ranks of the stock job, to the number of ranks that a group would have."""
+REHEARSAL_VARIABLE = "TORCHFT_PLUS_REHEARSAL_START"
+"""Set in the first incarnation of each group of a rehearsal."""
 
 
 def stock_group_size() -> int:

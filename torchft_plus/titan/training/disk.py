@@ -30,6 +30,7 @@ from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.resuming.ledger import Ledger, StartingGroup
 from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint, newest_usable
 from torchft_plus.core.manager.job.resuming.procedure import Format, resume
+from torchft_plus.core.manager.job.resuming.rehearsal_guard import RehearsalGuard
 from torchft_plus.core.manager.job.saves.saved_files import restore_without_manager
 from torchft_plus.core.manager.job.saves.storage_errors import cause_of
 from torchft_plus.core.manager.job.services import job_of
@@ -75,6 +76,7 @@ class Disk(StepObserver):
         self.warnings: list[str] = []
         """Warnings from loading, kept until the event log exists."""
         self._unusable: list[str] = []
+        self._folder_has_run = False
         self.source: str | None = None
         """The checkpoint that is being loaded, or was loaded last."""
         # It needs no peers, because the session does not call ``load`` if they hold the state.
@@ -126,6 +128,7 @@ class Disk(StepObserver):
         """Call when the Manager has the loaded head. A group that has loaded nothing claims the folder now."""
         self._loaded_commit = self._context.manager.head().step
         job_of(self._context.manager).add(self)
+        job_of(self._context.manager).get(RehearsalGuard).folder_has_run = self._folder_has_run
         for checkpoint in self._unusable:
             self._context.manager.events.emit("unusable", checkpoint=checkpoint)
         if (keeper := self._keeper()) is not None:
@@ -193,6 +196,7 @@ class Disk(StepObserver):
         if "problem" in listing:
             raise ConfigError(f"{listing['problem']}.")
         found = Steps(**listing["steps"])
+        self._folder_has_run = not port.load_only and any((*found.current, *found.discarded))
         self._refuse_if_missing(port, step, found, is_replaced=bool(newer), names=listing["names"])
         if not (found.current or found.discarded) and (step == -1 or not port.is_export(step)):
             return self._load_initial(port, step, is_folder_empty=not listing["names"])

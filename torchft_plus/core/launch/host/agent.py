@@ -251,6 +251,7 @@ class HostAgent:
             replica_index=order.replica_index,
             replaces=order.replaces,
             fault_step=order.fault_step,
+            is_first=order.number == 1,
             slot=order.slot,
             incarnation=order.incarnation,
             master_port=order.master_port or self._ports.pick(),

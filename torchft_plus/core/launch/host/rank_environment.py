@@ -16,6 +16,7 @@ from torchft_plus.core.device.environment import ON_ONE_MACHINE, RCCL_DEFAULTS, 
 from torchft_plus.core.process import fault_orders, recorder_notes, succession, version
 from torchft_plus.core.process.launch_id import launch_of
 from torchft_plus.core.process.scaling import STARTING_GROUPS_VARIABLE
+from torchft_plus.core.process.verify_orders import REHEARSAL_VARIABLE
 
 _STARTUP_FOLDER = Path(__file__).absolute().parents[3] / "scripting" / "autopatch" / "startup"
 _OF_AGENT = {
@@ -49,6 +50,8 @@ class Place:
     """For a successor, the running incarnation of its group."""
     fault_step: int = 0
     """The step after which the group's program has crashed or hung, or 0."""
+    is_first: bool = False
+    """Whether this is the group's first incarnation."""
 
 
 def with_own_python(command: Sequence[str]) -> list[str]:
@@ -158,6 +161,7 @@ def rank_environment(base: Mapping[str, str], run: RunFile, place: Place, rank: 
         **incarnation_variables(place),
         **({succession.VARIABLE: place.replaces} if place.replaces else {}),
         **({FAULT_STEP_VARIABLE: str(place.fault_step)} if place.fault_step else {}),
+        **({REHEARSAL_VARIABLE: "1"} if run.launch.rehearse and place.is_first else {}),
     }
 
 

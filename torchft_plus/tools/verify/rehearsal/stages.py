@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from enum import Enum
 
+from lighthouse.common.event_schema import Refusal
 from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.event import Event
 from torchft_plus.core.launch.faults.chaos import Injection
@@ -81,21 +82,15 @@ class Stages:
         """The steps to which each group has contributed in this stage, since its last start."""
         self._stopped_step = 0
         """The last step that a process from before the stop has committed."""
-        self._joined: set[str] = set()
-        """The groups that have been in a quorum."""
-        self._has_begun = False
-        """Whether a group has begun with step 0, so that any later state is the rehearsal's own."""
-        self._last_kills: list[Injection] = []
 
     def feed(self, event: Event, now_s: float) -> None:
         """See ``Schedule``."""
         self.measurements.add(event)
+        if event.text("cause") == Refusal.EARLIER_RUN:  # The exit of that group may have arrived first.
+            self.refusal = event.text("reason")
+            self.finished = "The rehearsal does not continue an earlier run."
         group = event.subject
         if self.finished or group not in self._groups:
-            return
-        if not self._has_begun and event.group_rank == 0:
-            self._watch_beginning(event, group)
-        if self.refusal:
             return
         if event.kind == "exit" and event.fields.get("first") and not event.fields.get("injected"):
             how = event.text("signal") or f"exit status {event.integer('status')}"
@@ -112,25 +107,6 @@ class Stages:
             self._on_commit(event, now_s)
         elif group not in self._doomed:
             self._watch_membership(event, group)
-
-    def _watch_beginning(self, event: Event, group: str) -> None:
-        """End a job that has loaded an earlier run's checkpoint, because its saves would replace and prune that run's."""
-        if event.kind not in ("quorum", "catching_up") or group in self._joined:
-            return
-        self._joined.add(group)
-        if not event.fields.get("in_sync"):
-            return  # It gets its state from another group, whose events may arrive later.
-        if not (step := event.integer("base_step")):
-            self._has_begun = True
-            return
-        self.refusal = (
-            f"the job resumes from step {self.measurements.unit.steps(step)} of an earlier run, whose checkpoints a"
-            " rehearsal would replace. Give the rehearsal a new dump_folder, or for a script a new folder for its saves,"
-            " and no checkpoint to resume from"
-        )
-        self.finished = "The rehearsal does not continue an earlier run."
-        # After a mere stop, the groups would finish their step and save it.
-        self._last_kills = [Injection("kill", name, step=step) for name in self._groups]
 
     def _watch_membership(self, event: Event, group: str) -> None:
         """Fail if a group loses its place or is denied one, although the rehearsal has not ended it."""
@@ -156,9 +132,7 @@ class Stages:
         if self._progress_s is None:
             self._progress_s = now_s
         if self.finished:
-            kills = self._last_kills
-            self._last_kills = []
-            return kills
+            return []
         if self._stage is not Stage.STOP and not any(map(self._lacks_steps, self._groups)):
             if self._evictions:
                 self._fail("; ".join(self._evictions.values()))
