@@ -2,12 +2,18 @@
 
 import errno
 import shutil
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from unittest import mock
 
 import pytest
-from checkpoint_jobs import lone_job, plain_weights, run_all, steps_in
+from checkpoint_jobs import Job, lone_job, lone_manager, manager_of, plain_weights, run_all, steps_in
+from torch.utils.data import DataLoader
 
 from lighthouse.core import ids
+from lighthouse.server.threaded import LighthouseServer
+from torchft_plus import prepare
 from torchft_plus.core.manager.job.saves.storage import LocalStorage
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
@@ -94,3 +100,49 @@ def test_all_groups_and_ranks_go_back_together(tmp_path, layout):
     run_all(lambda job: job.train(4, tmp_path), **layout)
     assert run_all(go_back, **layout) == [plain_weights(9)] * 2
     assert steps_in(tmp_path) == [2, 4, 9]
+
+
+@contextmanager
+def closing_manager(lighthouse, group):
+    manager = manager_of(lighthouse, group)
+    try:
+        yield manager
+    finally:
+        manager.shutdown(wait=False)
+
+
+def test_a_group_that_joins_late_records_the_rollback_if_it_saves_first(tmp_path, monkeypatch):
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "2")
+
+    def job_with_loader(manager):
+        job = Job(manager)
+        prepare(manager, DataLoader(range(100)))
+        return job
+
+    with lone_manager() as manager:
+        job_with_loader(manager).train(6, tmp_path, keep=None)
+    with (
+        LighthouseServer(bind="127.0.0.1:0", expected_replicas=1) as lighthouse,
+        ThreadPoolExecutor() as pool,
+    ):
+        has_joined = threading.Event()
+
+        def join_and_save():
+            with closing_manager(lighthouse, 1) as manager:
+                job = job_with_loader(manager)
+                manager.load_checkpoint(named(tmp_path, 2))
+                while manager.last_outcome is None or manager.last_outcome.catching_up:
+                    job.train(manager.current_step() + 1)
+                manager.save_checkpoint(tmp_path, keep=1, every_group=True)
+                has_joined.set()
+                return manager.current_step()
+
+        with closing_manager(lighthouse, 0) as manager:
+            job = job_with_loader(manager)
+            manager.load_checkpoint(named(tmp_path, 2))
+            job.train(20)
+            late = pool.submit(join_and_save)
+            while not (has_joined.is_set() or late.done()):
+                job.train(manager.current_step() + 1)
+        step = late.result(60)
+    assert steps_in(tmp_path) == [2, 4, 6, step]

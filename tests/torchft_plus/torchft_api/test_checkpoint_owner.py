@@ -1,7 +1,9 @@
 """Two launches of a script, in one process, that use the same folder."""
 
+import errno
 import threading
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 from checkpoint_jobs import lone_job, plain_weights, run_all, steps_in
@@ -9,6 +11,7 @@ from checkpoint_jobs import lone_job, plain_weights, run_all, steps_in
 from lighthouse.common import exit_status
 from lighthouse.common.deadlines import storage as deadlines
 from torchft_plus.core.manager.job.folders import holders, owner
+from torchft_plus.core.process import last_words
 from torchft_plus.scripting.checkpoints import folder_save
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
@@ -26,12 +29,20 @@ def endings(monkeypatch):
     return ended
 
 
+@pytest.fixture
+def causes(monkeypatch):
+    """Return the causes that the launcher would have been told."""
+    told = []
+    monkeypatch.setattr(last_words, "emit", lambda kind, **fields: told.append(fields.get("cause")))
+    return told
+
+
 def owner_threads():
     return {thread for thread in threading.enumerate() if thread.name == "folder-owner"}
 
 
 @pytest.mark.parametrize(("resumes", "keep"), [(False, 1), (True, None)])
-def test_a_second_launch_ends_at_its_first_save_and_changes_nothing(tmp_path, endings, resumes, keep):
+def test_a_second_launch_ends_at_its_first_save_and_changes_nothing(tmp_path, endings, causes, resumes, keep):
     with lone_job() as first, lone_job() as second:
         first.train(2, tmp_path)
         if resumes:
@@ -43,6 +54,7 @@ def test_a_second_launch_ends_at_its_first_save_and_changes_nothing(tmp_path, en
     assert steps_in(tmp_path) == [2, 4]
     ((status, message),) = endings
     assert status == 2 and str(tmp_path) in message
+    assert causes == ["folder_in_use"]
 
 
 def test_a_reader_and_a_launch_whose_files_cannot_collide_are_not_affected(tmp_path, endings):
@@ -61,7 +73,7 @@ def test_the_groups_of_a_launch_share_the_folder_and_leave_no_claim(tmp_path, en
     assert steps_in(tmp_path) == [4, 6] and not list(tmp_path.glob(".torchft_plus/owner/*"))
 
 
-def test_a_launch_that_is_superseded_within_a_save_does_not_prune(tmp_path, endings, monkeypatch):
+def test_a_launch_that_is_superseded_within_a_save_does_not_prune(tmp_path, endings, causes, monkeypatch):
     def save_and_lose(*arguments, save=folder_save.save):
         save(*arguments)
         (tmp_path / ".torchft_plus" / "owner" / "generation-2").touch()
@@ -71,6 +83,7 @@ def test_a_launch_that_is_superseded_within_a_save_does_not_prune(tmp_path, endi
         monkeypatch.setattr(folder_save, "save", save_and_lose)
         job.train(5, tmp_path, keep=1)
     assert steps_in(tmp_path) == [2, 4] and [status for status, _ in endings] == [2]
+    assert causes == ["folder_taken_over"]
 
 
 def test_a_dead_owner_on_another_host_needs_no_person(tmp_path, endings, monkeypatch):
@@ -105,3 +118,41 @@ def test_a_new_folder_for_each_save_costs_one_thread_and_a_save_after_shutdown_n
         assert len(owner_threads() - before) == 1
     job.manager.save_checkpoint(tmp_path / "final")
     assert not owner_threads() - before and not list(tmp_path.glob("*/.torchft_plus"))
+
+
+def test_a_second_launch_that_has_asked_for_a_save_ends_before_its_first_step(tmp_path, endings, monkeypatch):
+    with lone_job() as first, lone_job() as second:
+        first.train(2, tmp_path)
+        second.manager.load_checkpoint(tmp_path)
+        second.manager.save_checkpoint(tmp_path)
+        monkeypatch.setattr(
+            exit_status, "end_now", lambda _, status: endings.append((status, second.manager.last_outcome))
+        )
+        second.train(3)
+    assert endings == [(2, None)]
+
+
+def test_a_load_warns_once_of_a_live_owner_and_claims_nothing(tmp_path, endings, caplog):
+    with lone_job() as first, lone_job() as reader:
+        first.train(2, tmp_path)
+        for _ in range(2):
+            reader.manager.load_checkpoint(tmp_path)
+        reader.train(3)
+        assert len(list(tmp_path.glob(".torchft_plus/owner/*.json"))) == 1
+    with lone_job() as later:
+        later.manager.load_checkpoint(tmp_path)
+    assert caplog.text.count("has a claim on") == 1 and not endings
+
+
+def test_a_second_launch_spares_what_the_first_has_saved_before_it_ended(tmp_path, endings, caplog):
+    with lone_job() as first, lone_job() as second:
+        first.train(2, tmp_path, keep=1)
+        second.manager.load_checkpoint(tmp_path)
+        first.train(8, tmp_path, keep=1)
+        first.manager.shutdown()
+        with mock.patch.object(folder_save, "save", side_effect=OSError(errno.ENOSPC, "full")):
+            second.train(4, tmp_path, keep=1)
+        assert not (tmp_path / ".torchft_plus" / "history.json").exists()  # Step 8 is the only checkpoint.
+        second.train(6, tmp_path, keep=1)
+    assert steps_in(tmp_path) == [6, 8] and not endings
+    assert caplog.text.count("1 discarded checkpoint") == 1

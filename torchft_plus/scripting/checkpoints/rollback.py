@@ -6,7 +6,7 @@ not change the folder from which they have loaded.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from lighthouse.common.messages import Head
 from torchft_plus.core.manager.job.folders.history import History
@@ -27,6 +27,15 @@ class Rollback:
         self._base = base
         self._first = first
         self._recorded: set[str] = set()
+
+    def as_json(self) -> list[list[int]]:
+        """Return what a group that joins later needs to know."""
+        return [[head.step, head.quorum_id] for head in (self._base, self._first)]
+
+    @classmethod
+    def from_json(cls, pairs: Sequence[Sequence[int]]) -> Rollback:
+        """Inverse of ``as_json``."""
+        return cls(*(Head(step, quorum_id) for step, quorum_id in pairs))
 
     def record(self, folder: RankFolder, head: Head) -> list[Head]:
         """Discard what follows the base in ``folder``, and return that. Call on rank 0 before a save of ``head``.
@@ -64,6 +73,36 @@ class Rollback:
         # A run that started over, or went back under an earlier release, has left lower steps of later quorums.
         newer = [checkpoint_of(found) for found in earlier if found.order > self._base.order]
         return History({**dict.fromkeys(newer), **new.discarded})
+
+
+def discard_further(
+    folder: RankFolder, loaded: Head | None, head: Head, damaged: Collection[str]
+) -> list[Head]:
+    """Discard the checkpoints beyond ``head`` that were saved after this run's load, and return them. Raises OSError.
+
+    Their launch has ended before this one's first save, so the two never met. That save would prune them. Call once it is
+    complete, because the folder may have no other checkpoint.
+
+    Args:
+        folder: rank 0's view of the folder from which the run has resumed.
+        loaded: the checkpoint that it has got, if any.
+        head: that of its first save there.
+        damaged: the files that its load has skipped.
+    """
+    further = [
+        found
+        for found in folder.committed(folder.listing())
+        if found.step > head.step
+        and found.order < head.order
+        and (loaded is None or found.order > loaded.order)
+        and folder.path(found) not in damaged
+    ]
+    old = folder.history() if further else History()
+    further = [found for found in further if checkpoint_of(found) not in old.discarded]
+    if further:
+        new = History({**old.discarded, **dict.fromkeys(map(checkpoint_of, further))})
+        write_history(folder.storage, folder.root, new)
+    return further
 
 
 def describe_discarded(folder: RankFolder, heads: Collection[Head]) -> str:

@@ -32,7 +32,7 @@ from torchft_plus.scripting.checkpoints.contents import Selection
 from torchft_plus.scripting.checkpoints.folder import RankFolder, checkpoint_of, head_in
 from torchft_plus.scripting.checkpoints.folder_load import Search, Verified
 from torchft_plus.scripting.checkpoints.folder_writer import FolderWriter, Target
-from torchft_plus.scripting.checkpoints.rollback import Rollback, describe_discarded
+from torchft_plus.scripting.checkpoints.rollback import Rollback, describe_discarded, discard_further
 from torchft_plus.scripting.checkpoints.unrequested_saves import Heir
 
 logger = get_logger("scripting.checkpoints.script_checkpoints", former="manager.job.saves.script_checkpoints")
@@ -113,6 +113,8 @@ class ScriptCheckpoints(StepObserver):
         self._named: Head | None = None
         """The checkpoint that the script has named and got, until the first commit."""
         self._rollback: Rollback | None = None
+        self._has_checked_searched = False
+        """A save has looked for what another launch has added to ``_searched`` since the load."""
         self._discarded: set[Head] = set()
         """Those that this process has found or made, in any folder."""
         self._closed = False
@@ -149,12 +151,30 @@ class ScriptCheckpoints(StepObserver):
         elif not (last.refused or last.catching_up):
             self._postponed.append(order)
 
+    def first_start(self) -> None:
+        # The script has shown its intent, even if that save is never due.
+        for order in self._without_step.values():
+            if self._resumes_from(order.folder):
+                self._claims.before_training(order.folder)
+
     def step_committed(self, outcome: StepOutcome, notes: Mapping[str, float]) -> None:
         named = self._named
         self._named = None
-        # A group that joins later cannot tell its run's checkpoints from those that are to be discarded.
         if named is not None and outcome.head.step == named.step + 1:
             self._rollback = Rollback(named, outcome.head)
+
+    def _share_rollback(self) -> None:
+        """A group that joins later cannot tell by itself which checkpoints are its run's, and which are to be discarded."""
+
+        def get() -> object:
+            return None if self._rollback is None else self._rollback.as_json()
+
+        def receive(value: list[list[int]] | None) -> None:
+            if value is not None and self._rollback is None:
+                self._rollback = Rollback.from_json(value)
+
+        # Only a loader registers these values. To do so here would make the next checkpoint differ from the script's state.
+        self._job.record.send_to_joiners("rollback", get, receive)
 
     def between_steps(self) -> None:
         """Run the requested saves. Call when the state has received the whole update of the last step."""
@@ -257,7 +277,7 @@ class ScriptCheckpoints(StepObserver):
         head = self._head_of(save)
         prepare = partial(self._prepare, order.folder, head)
         confirm = partial(self._confirm, order.folder, head, superseded)
-        may_prune = partial(self._claims.may_prune, order.folder)
+        may_prune = partial(self._may_prune, order.folder, head)
         target = Target(order.folder, order.keep, prepare, confirm, is_shared=is_shared, may_prune=may_prune)
         if save.moment is not None:
             self._writer.write(save, target, Selection(save.moment.snapshot), background=False)
@@ -279,6 +299,21 @@ class ScriptCheckpoints(StepObserver):
         self._claims.require(folder)
         if self._job.settings.group_rank == 0 and self._rollback is not None:
             self._report_discarded(folder, self._rollback.record(folder, head))
+
+    def _may_prune(self, folder: RankFolder, head: Head) -> bool:
+        """Return whether the complete save of ``head`` may displace older checkpoints. Like ``_confirm``."""
+        if not self._claims.may_prune(folder):
+            return False
+        is_searched = self._searched is not None and self._searched.root == folder.root
+        if self._job.settings.group_rank == 0 and is_searched and not self._has_checked_searched:
+            loaded = None if self._resumed is None else self._resumed[0]
+            try:
+                self._report_discarded(folder, discard_further(folder, loaded, head, self._writer.damaged))
+            except OSError as error:
+                logger.warning("older checkpoints in %s could not be removed: %s", folder.name, error)
+                return False
+            self._has_checked_searched = True
+        return True
 
     def _confirm(self, folder: RankFolder, head: Head, superseded: list[RankFolder]) -> None:
         """Like ``_prepare``, once all ranks have written."""
@@ -351,6 +386,8 @@ class ScriptCheckpoints(StepObserver):
             self._is_first = False
             self._searched = None if search.is_named else place
             job.ledger.forget_named()
+            if search.is_named:
+                self._share_rollback()
             if choice is FromPeers.UNREAD:
                 register()
             return choice is FromPeers.UNREAD
@@ -358,6 +395,8 @@ class ScriptCheckpoints(StepObserver):
         self._searched = None if search.is_named or choice.is_replacement else place
         if self._searched is not None:
             job.ledger.forget_named()
+            if job.is_writer_group:
+                self._claims.warn_of_owner(place)
         self._report_unfinished(search.unfinished, 0 if found is None else found.head.step)
         self._report_discarded(place, search.discarded)
         if found is None:
@@ -369,10 +408,12 @@ class ScriptCheckpoints(StepObserver):
             self.windows.resume()
         self._resumed = (found.head, found.path)
         self._named = found.head if search.is_named else None
+        self._rollback = None  # The checkpoint may hold that of an earlier launch.
         self._is_first = False
         self._writer.damaged.update(search.damaged)
         if self._searched is None:  # The next launch loads the named one again.
             self._writer.spared.add(place.named_file() or found.path)
+            self._share_rollback()
         self._named_start.script_has_loaded(choice.is_replacement)
         logger.info("resuming from step %d of the checkpoint %s", found.head.step, found.name)
         restore(found.head)
