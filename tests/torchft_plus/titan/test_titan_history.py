@@ -110,7 +110,7 @@ def test_a_rehearsal_may_start_from_an_earlier_run_but_not_in_its_folder(job, mo
         raise SystemExit(message)
 
     job.train(2, saving(1))
-    monkeypatch.setenv(REHEARSAL_VARIABLE, "1")
+    monkeypatch.setenv(REHEARSAL_VARIABLE, "first")
     monkeypatch.setattr(exit_status, "end_now", end_now)
     initial = f"--checkpointer.initial_load_path={FOLDER.absolute()}/step-2"
     branch = job.train(3, saving(1, "other"), initial, "--checkpointer.initial_load_model_only=false")

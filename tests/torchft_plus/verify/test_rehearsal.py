@@ -178,11 +178,13 @@ def test_a_job_that_starts_from_another_folder_is_rehearsed_from_that_step(lost_
     assert outcome == status and ("after step 520, and continued with step 520" in report) == bool(status)
 
 
-@pytest.mark.parametrize(("rehearses", "is_first"), [(True, True), (True, False), (False, True)])
-def test_only_the_first_incarnations_of_a_rehearsal_are_guarded(rehearses, is_first):
+@pytest.mark.parametrize(
+    ("rehearses", "is_first", "value"), [(True, True, "first"), (True, False, "later"), (False, True, None)]
+)
+def test_the_ranks_know_their_incarnation_in_a_rehearsal(rehearses, is_first, value):
     run = RunFile.load(NO_FILE, ['--launch.command=["true"]', f"--launch.rehearse={str(rehearses).lower()}"])
     place = Place(0, 0, "incarnation", 1, "127.0.0.1:1", Path("events"), is_first=is_first)
-    assert (REHEARSAL_VARIABLE in rank_environment({}, run, place, 0)) == (rehearses and is_first)
+    assert rank_environment({}, run, place, 0).get(REHEARSAL_VARIABLE) == value
 
 
 @pytest.mark.parametrize(
@@ -190,7 +192,7 @@ def test_only_the_first_incarnations_of_a_rehearsal_are_guarded(rehearses, is_fi
 )
 def test_a_script_is_ended_unless_it_starts_at_step_0_or_is_late(monkeypatch, step, is_late, ends):
     statuses = []
-    monkeypatch.setenv(REHEARSAL_VARIABLE, "1")
+    monkeypatch.setenv(REHEARSAL_VARIABLE, "first")
     monkeypatch.setattr(exit_status, "end_now", lambda message, status: statuses.append(status))
     script = Script()
     job = SimpleNamespace(

@@ -18,8 +18,10 @@ AUTOSAVE = "autosave"
 """The name of an autosave in events, and the folder among the ``Marks`` that replaces the user's."""
 STOCK_VARIABLE = "TORCHFT_PLUS_STOCK_JOB"
 """Set in the ranks of the stock job, to the number of ranks that a group would have."""
-REHEARSAL_VARIABLE = "TORCHFT_PLUS_REHEARSAL_START"
-"""Set in the first incarnation of each group of a rehearsal."""
+REHEARSAL_VARIABLE = "TORCHFT_PLUS_REHEARSAL"
+"""Set in the ranks of a rehearsal, to one of the next two."""
+FIRST_INCARNATION = "first"
+LATER_INCARNATION = "later"
 
 
 def stock_group_size() -> int:

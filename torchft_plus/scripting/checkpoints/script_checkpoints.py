@@ -23,6 +23,7 @@ from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint
 from torchft_plus.core.manager.job.resuming.named_start import NamedStart
 from torchft_plus.core.manager.job.resuming.procedure import Format, FromPeers, resume
+from torchft_plus.core.manager.job.resuming.rehearsal_guard import RehearsalGuard
 from torchft_plus.core.manager.job.services import JobServices, RunsJob, job_of
 from torchft_plus.core.manager.training.outcome import StepOutcome
 from torchft_plus.core.state.errors import StateError
@@ -296,6 +297,7 @@ class ScriptCheckpoints(StepObserver):
 
     def _prepare(self, folder: RankFolder, head: Head) -> None:
         """Check the claim and update the history before a save of ``head``, on the thread that writes. Raises OSError."""
+        self._job.get(RehearsalGuard).before_save(head, folder.listing)
         self._claims.require(folder)
         if self._job.settings.group_rank == 0 and self._rollback is not None:
             self._report_discarded(folder, self._rollback.record(folder, head))
@@ -408,6 +410,7 @@ class ScriptCheckpoints(StepObserver):
             self.windows.resume()
         self._resumed = (found.head, found.path)
         self._named = found.head if search.is_named else None
+        job.get(RehearsalGuard).named = self._named
         self._rollback = None  # The checkpoint may hold that of an earlier launch.
         self._is_first = False
         self._writer.damaged.update(search.damaged)

@@ -16,7 +16,7 @@ from torchft_plus.core.device.environment import ON_ONE_MACHINE, RCCL_DEFAULTS, 
 from torchft_plus.core.process import fault_orders, recorder_notes, succession, version
 from torchft_plus.core.process.launch_id import launch_of
 from torchft_plus.core.process.scaling import STARTING_GROUPS_VARIABLE
-from torchft_plus.core.process.verify_orders import REHEARSAL_VARIABLE
+from torchft_plus.core.process.verify_orders import FIRST_INCARNATION, LATER_INCARNATION, REHEARSAL_VARIABLE
 
 _STARTUP_FOLDER = Path(__file__).absolute().parents[3] / "scripting" / "autopatch" / "startup"
 _OF_AGENT = {
@@ -150,6 +150,7 @@ def rank_environment(base: Mapping[str, str], run: RunFile, place: Place, rank: 
         place: where this incarnation of the group runs.
         rank: group rank.
     """
+    incarnation = FIRST_INCARNATION if place.is_first else LATER_INCARNATION
     return host_environment(base, run, place.slot) | {
         "RANK": str(rank),
         "LOCAL_RANK": str(rank % run.launch.ranks_per_host),
@@ -161,7 +162,7 @@ def rank_environment(base: Mapping[str, str], run: RunFile, place: Place, rank: 
         **incarnation_variables(place),
         **({succession.VARIABLE: place.replaces} if place.replaces else {}),
         **({FAULT_STEP_VARIABLE: str(place.fault_step)} if place.fault_step else {}),
-        **({REHEARSAL_VARIABLE: "1"} if run.launch.rehearse and place.is_first else {}),
+        **({REHEARSAL_VARIABLE: incarnation} if run.launch.rehearse else {}),
     }
 
 
