@@ -159,3 +159,13 @@ def test_a_save_calls_the_overrides_of_a_subclass(tmp_path):
         Job(manager).train(3, tmp_path)
         manager.shutdown()
     assert calls == ["saving", [2]]
+
+
+def test_a_second_launch_that_is_stopped_does_not_displace_the_further_run(tmp_path, caplog):
+    with lone_job() as first, lone_job() as second:
+        first.train(2, tmp_path)
+        second.manager.load_checkpoint(tmp_path)
+        first.train(40, tmp_path, every=40)
+        leave(second)
+    assert loaded_step(tmp_path) == 40
+    assert "another launch has saved a later step" in caplog.text

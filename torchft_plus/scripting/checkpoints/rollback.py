@@ -75,18 +75,15 @@ class Rollback:
         return History({**dict.fromkeys(newer), **new.discarded})
 
 
-def discard_further(
-    folder: RankFolder, loaded: Head | None, head: Head, damaged: Collection[str]
-) -> list[Head]:
-    """Discard the checkpoints beyond ``head`` that were saved after this run's load, and return them. Raises OSError.
+def further_in(folder: RankFolder, loaded: Head | None, head: Head, damaged: Collection[str]) -> list[Head]:
+    """Return the checkpoints of later steps than ``head`` that another launch has saved since the load. Raises OSError.
 
-    Their launch has ended before this one's first save, so the two never met. That save would prune them. Call once it is
-    complete, because the folder may have no other checkpoint.
+    They are of earlier quorums, so a save of ``head`` would count as newer.
 
     Args:
-        folder: rank 0's view of the folder from which the run has resumed.
+        folder: this rank's view of the folder from which the run has resumed.
         loaded: the checkpoint that it has got, if any.
-        head: that of its first save there.
+        head: its last commit.
         damaged: the files that its load has skipped.
     """
     further = [
@@ -97,12 +94,14 @@ def discard_further(
         and (loaded is None or found.order > loaded.order)
         and folder.path(found) not in damaged
     ]
-    old = folder.history() if further else History()
-    further = [found for found in further if checkpoint_of(found) not in old.discarded]
-    if further:
-        new = History({**old.discarded, **dict.fromkeys(map(checkpoint_of, further))})
+    return list(set(further).difference(folder.discarded(further)))
+
+
+def discard(folder: RankFolder, heads: Collection[Head]) -> None:
+    """Keep these checkpoints from being resumed or pruned. Call on rank 0. Raises OSError."""
+    if heads:
+        new = History({**folder.history().discarded, **dict.fromkeys(map(checkpoint_of, heads))})
         write_history(folder.storage, folder.root, new)
-    return further
 
 
 def describe_discarded(folder: RankFolder, heads: Collection[Head]) -> str:

@@ -24,6 +24,7 @@ from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint
 from torchft_plus.core.manager.job.resuming.named_start import NamedStart
 from torchft_plus.core.manager.job.resuming.procedure import Format, FromPeers, resume
 from torchft_plus.core.manager.job.resuming.rehearsal_guard import RehearsalGuard
+from torchft_plus.core.manager.job.saves.storage_errors import SaveDeclined
 from torchft_plus.core.manager.job.services import JobServices, RunsJob, job_of
 from torchft_plus.core.manager.training.outcome import StepOutcome
 from torchft_plus.core.state.errors import StateError
@@ -33,7 +34,7 @@ from torchft_plus.scripting.checkpoints.contents import Selection
 from torchft_plus.scripting.checkpoints.folder import RankFolder, checkpoint_of, head_in
 from torchft_plus.scripting.checkpoints.folder_load import Search, Verified
 from torchft_plus.scripting.checkpoints.folder_writer import FolderWriter, Target
-from torchft_plus.scripting.checkpoints.rollback import Rollback, describe_discarded, discard_further
+from torchft_plus.scripting.checkpoints.rollback import Rollback, describe_discarded, discard, further_in
 from torchft_plus.scripting.checkpoints.unrequested_saves import Heir
 
 logger = get_logger("scripting.checkpoints.script_checkpoints", former="manager.job.saves.script_checkpoints")
@@ -203,7 +204,8 @@ class ScriptCheckpoints(StepObserver):
 
         def write(save: RunningSave) -> None:
             self._writer.await_upload()
-            folder_save.on_all_ranks(self._job.exchange, partial(self._prepare, folder, self._head_of(save)))
+            for check in (self._decline_if_overtaken, self._prepare):
+                folder_save.on_all_ranks(self._job.exchange, partial(check, folder, self._head_of(save)))
             place = folder.subfolder(folder_save.on_all_ranks(self._job.exchange, name_for)[0])
             self._unrequested.append(place)
             self._list_as_own(place)
@@ -308,14 +310,25 @@ class ScriptCheckpoints(StepObserver):
             return False
         is_searched = self._searched is not None and self._searched.root == folder.root
         if self._job.settings.group_rank == 0 and is_searched and not self._has_checked_searched:
-            loaded = None if self._resumed is None else self._resumed[0]
-            try:
-                self._report_discarded(folder, discard_further(folder, loaded, head, self._writer.damaged))
+            try:  # Their launch has ended before this one's first save, so the two never met.
+                further = self._further_in(folder, head)
+                discard(folder, further)
             except OSError as error:
                 logger.warning("older checkpoints in %s could not be removed: %s", folder.name, error)
                 return False
             self._has_checked_searched = True
+            self._report_discarded(folder, further)
         return True
+
+    def _further_in(self, folder: RankFolder, head: Head) -> list[Head]:
+        loaded = None if self._resumed is None else self._resumed[0]
+        return further_in(folder, loaded, head, self._writer.damaged)
+
+    def _decline_if_overtaken(self, folder: RankFolder, head: Head) -> None:
+        """A launch that has never saved may be a second one, whose save on leaving would displace the owner's run."""
+        has_read_folder = self._resumed is not None or self._is_first
+        if has_read_folder and not self._orders and self._further_in(folder, head):
+            raise SaveDeclined(f"another launch has saved a later step in {folder.name}")
 
     def _confirm(self, folder: RankFolder, head: Head, superseded: list[RankFolder]) -> None:
         """Like ``_prepare``, once all ranks have written."""
