@@ -41,7 +41,9 @@ class Job:
         return [int(line) for line in (self.folder / "steps").read_text().split()]
 
     def files(self):
-        files = (file for file in self.autosave.rglob("*") if file.is_file() and file.name != "owner.json")
+        """Leave out the claims. The launcher may end a refused group's rank 0 before that has removed its own."""
+        paths = (path for path in self.autosave.rglob("*") if ".torchft_plus" not in path.parts)
+        files = (file for file in paths if file.is_file() and file.name != "owner.json")
         return {file: hashlib.sha256(file.read_bytes()).hexdigest() for file in files}
 
     def assert_stock_model(self):
