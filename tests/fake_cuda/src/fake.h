@@ -29,6 +29,8 @@ cudaError_t sticky_error(int device);
 
 // A kernel takes multiprocessors before it runs, and gives them back with a negative count.
 bool take_multiprocessors(int device, int count);
+// The same for the memory of a communicator, which is only counted.
+bool take_memory(int device, long megabytes);
 
 }  // namespace fake
 

@@ -16,6 +16,7 @@
 #include <memory>
 #include <optional>
 #include <random>
+#include <set>
 #include <thread>
 #include <vector>
 
@@ -38,6 +39,7 @@ struct ncclComm {
   std::atomic<ncclResult_t> result{ncclSuccess}, proxy_result{ncclSuccess};
   std::atomic<bool> stop{false}, revoked{false}, aborted{false}, lost_peer{false};
   std::atomic<int> callers{0}, launched{0}, begun{0}, ended{0};
+  std::atomic<long> megabytes{0};  // Of the device's memory.
   double premultiplier = 1;
   long collectives = 0, exchanges = 0;  // Launched so far. An exchange is a send to, and a receive from, every rank.
   bool has_pairs = false;               // After other sends or receives, the ranks' counts of exchanges may differ.
@@ -104,6 +106,21 @@ bool pay(ncclComm* comm, Clock::time_point end) {
     if (comm->stopped()) return false;
     std::this_thread::sleep_until(std::min(end, Clock::now() + std::chrono::milliseconds(10)));
   }
+  return true;
+}
+
+// Like the real library's, it belongs to the process and is never cleared (ncclLastError in debug.cc).
+std::atomic<const char*> last_error{""};
+
+// Buffers come from the driver, which does not know what torch's allocator could give back (include/alloc.h).
+bool take_memory(ncclComm* comm, long megabytes) {
+  if (comm->blocking) return true;
+  if (!fake::take_memory(comm->device, megabytes)) {
+    fake::add("out_of_memory");
+    last_error = "Cuda failure 2 'out of memory'";
+    return false;
+  }
+  comm->megabytes += megabytes;
   return true;
 }
 
@@ -177,6 +194,7 @@ ncclResult_t meet(ncclComm* comm, const char* point) {
   if (!await(comm, [&] { return complete() || fake::get("fail_builds"); }) || !complete()) return ncclInternalError;
   fake::add(comm->blocking ? "trainer_builds" : "builds");
   if (!comm->blocking && !pay(comm, Clock::now() + std::chrono::milliseconds(fake::get("build_ms")))) return ncclInternalError;
+  if (!take_memory(comm, fake::get("communicator_mb"))) return ncclUnhandledCudaError;
   auto shares_device = [&](auto& one) { return one.device == ranks[comm->rank].device; };
   return std::count_if(ranks, ranks + comm->size, shares_device) > 1 ? ncclInvalidUsage : ncclSuccess;
 }
@@ -303,6 +321,10 @@ bool connect(ncclComm* comm, const Kernel& kernel) {
   if (!lazy && !(kernel.algorithms >> 2 * kPointToPoint)) return true;
   fault_point(comm, "connect", true);
   if (comm->proxy_result || comm->stopped()) return false;
+  std::set<int> new_peers;
+  for (auto& one : kernel.transfers)
+    if (one.peer != comm->rank && kernel.algorithms & ~ranks[comm->rank].connected[one.peer]) new_peers.insert(one.peer);
+  if (!take_memory(comm, new_peers.size() * fake::get("connection_mb"))) return false;
   for (auto& one : kernel.transfers) ranks[comm->rank].connected[one.peer] |= kernel.algorithms;
   comm->shared->ring();
   return await(comm, [&] { return connected(true); });
@@ -480,7 +502,7 @@ ncclResult_t ncclRedOpDestroy(ncclRedOp_t, ncclComm_t) { return ncclSuccess; }
 // --- communicators ---
 
 const char* ncclGetErrorString(ncclResult_t result) { return result == ncclRemoteError ? "remote process exited" : "error of the fake"; }
-const char* ncclGetLastError(ncclComm_t) { return ""; }
+const char* ncclGetLastError(ncclComm_t) { return last_error; }
 ncclResult_t ncclGetVersion(int* version) { return *version = fake::get("rocm") ? fake::get("rccl_version") : NCCL_VERSION_CODE, ncclSuccess; }
 ncclResult_t ncclCommCount(const ncclComm_t comm, int* size) { return *size = comm->size, ncclSuccess; }
 ncclResult_t ncclCommUserRank(const ncclComm_t comm, int* rank) { return *rank = comm->rank, ncclSuccess; }
@@ -537,6 +559,7 @@ ncclResult_t ncclCommAbort(ncclComm_t comm) {
   wait_for_kernels(comm);
   fault_point(comm, "free", false);
   if (!comm->blocking) fake::drain_device();
+  fake::take_memory(comm->device, -comm->megabytes.exchange(0));
   comm->shared->ranks[comm->rank].freed = true;
   comm->shared->ring();
   if (!comm->blocking) fake::add("communicators", -1);

@@ -42,7 +42,8 @@ std::vector<std::string> split(const char* text) {
 
 struct Table {
   std::mutex mutex;
-  std::map<std::string, long> values{{"memory_mb", 81920}, {"multiprocessors", 132}, {"gpus_per_node", 1}, {"rccl_version", 22707}};
+  std::map<std::string, long> values{{"memory_mb", 81920}, {"multiprocessors", 132}, {"gpus_per_node", 1}, {"rccl_version", 22707},
+                                     {"communicator_mb", 16}, {"connection_mb", 2}};
   std::map<std::string, fake::Clock::time_point> busy_until;  // Of each resource that is charged for.
   Table() {
     for (auto& pair : split(getenv("FAKE_CUDA"))) {
@@ -341,6 +342,15 @@ bool fake::take_multiprocessors(int device, int count) {
   return true;
 }
 
+bool fake::take_memory(int device, long megabytes) {
+  Lock lock(registry);
+  long bytes = megabytes * (1 << 20);
+  if (bytes > 0 && long(devices[device].used_bytes) + bytes > get("memory_mb") << 20) return false;
+  devices[device].used_bytes += bytes;
+  add("library_mb", megabytes);
+  return true;
+}
+
 template <class T, class V>
 static cudaError_t answer(T* place, V value) {
   if (place) *place = value;
@@ -438,6 +448,7 @@ cudaError_t cudaHostRegister(void* pointer, size_t bytes, unsigned) {
 
 cudaError_t cudaFree(void* pointer) {
   if (!pointer) return enter();
+  fake::add("frees");
   fake::drain_device();
   Lock lock(registry);
   auto freed = allocations.extract(static_cast<char*>(pointer));
@@ -451,7 +462,7 @@ cudaError_t cudaFree(void* pointer) {
 
 cudaError_t cudaMemGetInfo(size_t* free, size_t* total) {
   *total = fake::get("memory_mb") << 20;
-  *free = *total - devices[current].used_bytes;
+  *free = *total - std::min(*total, devices[current].used_bytes);
   return enter();
 }
 
