@@ -33,6 +33,7 @@ FAULTS = {
     "cut": FaultKind("was cut off"),
     "reset": FaultKind("had its connections reset"),
     "fail_communicator": FaultKind("had a communicator failure"),
+    "dead_link": FaultKind("had a dead link"),
     "slow": FaultKind("had a slow link"),
     "slow_compute": FaultKind("computed slowly"),
     "lossy": FaultKind("had a lossy link"),

@@ -3,6 +3,7 @@
 # No `from __future__ import annotations` here: strict_table reads the types of the fields.
 
 import fnmatch
+import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
@@ -55,6 +56,7 @@ class Chaos:
     cut: str | None = None
     reset: str | None = None
     fail_communicator: str | None = None
+    dead_link: str | None = None
     slow: str | None = None
     slow_compute: str | None = None
     lossy: str | None = None
@@ -67,7 +69,7 @@ class Chaos:
     resume_after_s: float | None = number(None, 0, above=True)
     """Send SIGCONT this many seconds after ``stop``. By default the target stays frozen."""
     for_s: float | None = number(None, 0, above=True)
-    """Duration of a temporary fault, in seconds."""
+    """Duration of a temporary fault, in seconds. Without it, ``dead_link`` lasts as long as the target's process."""
     factor: float | None = number(None, 1, above=True, most=1000)
     """With ``slow_compute``, how many times longer the computation takes."""
     times: int | None = number(None, 1)
@@ -85,6 +87,11 @@ class Chaos:
     def target(self) -> str:
         """The group, rank or process that gets the fault."""
         return getattr(self, self.action)
+
+
+def duration_s(entry: Chaos) -> float:
+    """Return how long the entry's fault lasts, if it is a temporary one."""
+    return entry.for_s or (math.inf if entry.action == "dead_link" else DEFAULT_FOR_S)
 
 
 def is_drawn(group: str) -> bool:

@@ -101,7 +101,7 @@ class Manager:
         self._attributes = attributes_of(self.state)
         faults.listen()
         self._runtime = Runtime(
-            backend,
+            faults.exposed(backend),
             settings,
             self.state,
             reduced_buffers=lambda: [buffer for part in self.attached for buffer in part.reduced_buffers()],

@@ -16,6 +16,7 @@ from torchft_plus.core.config.chaos import (
     DEFAULT_FOR_S,
     DEFAULT_JITTER,
     Chaos,
+    duration_s,
     is_drawn,
     selected,
 )
@@ -176,7 +177,7 @@ class ChaosSchedule:
             group,
             int(rank) if rank else None,
             self._step,
-            chaos.for_s or DEFAULT_FOR_S,
+            duration_s(chaos),
             entry.index,
             chaos.factor or DEFAULT_FACTOR,
         )

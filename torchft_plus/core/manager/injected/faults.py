@@ -22,9 +22,10 @@ from typing import Any
 import torch
 
 from lighthouse.common.events import ENVIRONMENT_VARIABLE
-from torchft_plus.core.communicators.base import Communicator
+from torchft_plus.core.communicators.base import Backend, Communicator
 from torchft_plus.core.communicators.gloo_sockets import break_connections, connections
 from torchft_plus.core.loggers import get_logger
+from torchft_plus.core.manager.injected.dead_link import BackendOverLink, Link
 from torchft_plus.core.manager.injected.hangs import Hang
 from torchft_plus.core.manager.job.observers import StepObserver
 from torchft_plus.core.manager.job.services import JobServices
@@ -58,6 +59,8 @@ class _Target:
 
 
 _target: list[_Target] = []
+_link = Link()
+"""It belongs to the process, so a dead link outlasts a Manager."""
 
 
 class Slowdown:
@@ -91,6 +94,11 @@ def listen() -> None:
     with contextlib.suppress(FileExistsError):
         os.mkfifo(pipe, 0o600)
     threading.Thread(target=_serve, args=(os.open(pipe, os.O_RDWR),), name="chaos", daemon=True).start()
+
+
+def exposed(backend: Backend) -> Backend:
+    """Return ``backend``, subject to ``dead_link`` if this process listens for faults."""
+    return BackendOverLink(backend, _link) if _target else backend
 
 
 def attach(job: JobServices) -> None:
@@ -249,6 +257,7 @@ _FAULTS: dict[str, Callable[[float], None]] = {
     "slow": _slow_down,
     "reset": lambda for_s: break_connections(),
     "fail_communicator": _fail_communicator,
+    "dead_link": _link.fail,
     "full_disk": _fill_disk,
     "corrupt": _corrupt,
     "clock": _jump_clock,

@@ -1,0 +1,79 @@
+"""``dead_link`` fails every communicator of its rank, for as long as it lasts."""
+
+import math
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch.distributed import HashStore
+
+from torchft_plus.core.communicators.base import CommunicatorSpec, carries_state
+from torchft_plus.core.communicators.gloo import GlooBackend
+from torchft_plus.core.config.chaos import Chaos
+from torchft_plus.core.launch.faults.chaos import ChaosSchedule
+from torchft_plus.core.manager.injected import faults
+from torchft_plus.core.manager.injected.dead_link import BackendOverLink, Link
+
+
+@pytest.fixture
+def connect():
+    """Return a function that builds one gloo communicator over these backends, and returns its members."""
+    built = []
+
+    def connect(*backends):
+        store = HashStore()
+        specs = [CommunicatorSpec(store, rank, len(backends), 1, 60_000) for rank in range(len(backends))]
+        with ThreadPoolExecutor() as pool:
+            members = list(pool.map(lambda backend, spec: backend.create(spec), backends, specs))
+        built.extend(members)
+        return members
+
+    yield connect
+    for member in built:
+        member.retire()
+
+
+def errors_of_allreduce(members):
+    operations = [member.allreduce(torch.ones(4)) for member in members]
+    for operation in operations:
+        has_ended = threading.Event()
+        operation.add_done_callback(has_ended.set)
+        assert has_ended.wait(60)
+    return [operation.error for operation in operations]
+
+
+def test_a_dead_link_fails_old_and_new_communicators_until_its_time_is_over(connect):
+    now_s = [100.0]
+    link = Link(lambda: now_s[0])
+    healthy = GlooBackend("127.0.0.1")
+    exposed = BackendOverLink(healthy, link)
+    old = connect(exposed, healthy)
+    assert carries_state(exposed) and errors_of_allreduce(old) == [None, None]
+
+    link.fail(10)
+    link.fail(1)  # A shorter fault does not end the longer one.
+    now_s[0] += 9
+    own, of_peer = errors_of_allreduce(old)
+    assert (str(own), own.peer_rank) == ("injected dead link", None) and of_peer is not None
+    # This member's peer takes no part, because gloo may fail its build already.
+    new = BackendOverLink(SimpleNamespace(create=lambda spec: connect(healthy, healthy)[0]), link)
+    assert str(errors_of_allreduce([new.create(old[0].spec)])[0]) == "injected dead link"
+    assert errors_of_allreduce(connect(exposed)) == [None], "a group that trains alone needs no link"
+
+    now_s[0] += 1
+    assert errors_of_allreduce(connect(exposed, healthy)) == [None, None]
+
+
+def test_a_run_without_injected_faults_keeps_its_backend(monkeypatch):
+    monkeypatch.setattr(faults, "_target", [])
+    backend = GlooBackend()
+    assert faults.exposed(backend) is backend
+
+
+@pytest.mark.parametrize(("for_s", "lasts_s"), [(None, math.inf), (7.0, 7.0)])
+def test_a_dead_link_ends_only_if_it_has_a_duration(for_s, lasts_s):
+    schedule = ChaosSchedule([Chaos(every_s=1, dead_link="replica_1.1", for_s=for_s)], 0.0)
+    (fault,) = schedule.tick(2.0, [])
+    assert (fault.target, fault.for_s) == ("replica_1.1", lasts_s)
