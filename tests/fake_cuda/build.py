@@ -61,9 +61,8 @@ def amd_bindings() -> Path:
 @functools.cache
 def fake_libraries() -> Path:
     """The fake runtime, and in a folder for each of ``NCCL_LACKS`` a fake NCCL. They need no CUDA build of torch."""
-    sources = [
-        HERE / "src" / name for name in ("fake.h", "costs.h", "order.h", "wire.h", "runtime.cpp", "nccl.cpp")
-    ]
+    names = ("fake.h", "costs.h", "links.h", "order.h", "wire.h", "runtime.cpp", "nccl.cpp")
+    sources = [HERE / "src" / name for name in names]
     return _cached(
         "fakes",
         [*NVIDIA, str(NCCL_LACKS), inspect.getsource(_compile_fakes), *map(Path.read_text, sources)],

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import ctypes
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager
+from pathlib import Path
 
 PRIMUS = {"GPU_MAX_HW_QUEUES": "2", "CUDA_DEVICE_MAX_CONNECTIONS": "1", "TORCH_NCCL_HIGH_PRIORITY": "1"}
 """What AMD's Primus exports by default (runner/helpers/envs/base_env.sh), as far as it concerns streams."""
+APPEARANCES = ("culprit", "neighbour", "everywhere", "build", "silence")
+"""How a lasting fault can show."""
+ALL_GPUS = range(8)
 
 
 class Fake:
@@ -33,6 +37,28 @@ class Fake:
             yield
         finally:
             self["hold"] = 0
+
+
+@contextmanager
+def broken_links(
+    folder: Path, shows: str, gpus: Iterable[int] = ALL_GPUS, peers: Iterable[int] = ALL_GPUS, pid: int = 0
+) -> Generator[None]:
+    """Within the block, the links from ``gpus`` to ``peers`` are broken. See "Faults that last" in README.md.
+
+    Args:
+        folder: the processes' ``FAKE_NCCL_FOLDER``.
+        shows: one of ``APPEARANCES``.
+        pid: the process with which the fault ends. By default it stays with the GPUs.
+    """
+    assert shows in APPEARANCES, shows
+    masks = [sum(1 << gpu for gpu in set(end)) for end in (gpus, peers)]
+    file = folder / "faults" / "-".join(map(str, [shows, *masks, pid]))
+    file.parent.mkdir(exist_ok=True)
+    file.touch(exist_ok=False)
+    try:
+        yield
+    finally:
+        file.unlink()
 
 
 def act_as_rocm() -> None:

@@ -17,7 +17,7 @@ import torch
 from torch.distributed import ReduceOp
 
 from fake_cuda.build import BLOCKING_RCCLS, NCCL_LACKS, Unavailable
-from fake_cuda.control import eventually
+from fake_cuda.control import broken_links, eventually
 from fake_cuda.members import Member, begin_build, build, outcome
 from torchft_plus.core.communicators.errors import CommunicatorError, CommunicatorTimeout
 from torchft_plus.core.communicators.nccl.api import DTYPES
@@ -571,3 +571,19 @@ def test_the_charge_for_a_build_ends_with_its_quorum(make: Make) -> None:
     assert not any(future.done() for future in builds)
     cancelled.set()
     assert all(isinstance(future.exception(20), CommunicatorError) for future in builds)
+
+
+@pytest.mark.parametrize(
+    ("shows", "told"),
+    [("culprit", [1]), ("neighbour", [2]), ("everywhere", [0, 1, 2]), ("build", [1]), ("silence", [])],
+)
+def test_a_broken_link_stops_every_member_and_only_some_get_an_error(
+    make: Make, tmp_path: Path, shows: str, told: list[int]
+) -> None:
+    build(members := make(3), timeout_ms=1000, build_timeout_ms=30_000)
+    with broken_links(tmp_path, shows, [members[1].device]):
+        operations = [one.communicator.allreduce(torch.ones(4)) for one in members]
+        errors = [outcome(one) for one in operations]
+    assert all(errors)
+    assert [rank for rank, error in enumerate(errors) if not isinstance(error, CommunicatorTimeout)] == told
+    build(members)

@@ -22,6 +22,7 @@
 
 #include "costs.h"
 #include "fake.h"
+#include "links.h"
 #include "order.h"
 #include "wire.h"
 
@@ -38,6 +39,7 @@ struct ncclComm {
   std::thread job;
   std::atomic<ncclResult_t> result{ncclSuccess}, proxy_result{ncclSuccess};
   std::atomic<bool> stop{false}, revoked{false}, aborted{false}, lost_peer{false};
+  std::atomic<bool> is_cut{false};  // A kernel has met a broken link. Its connection stays dead even if the link returns.
   std::atomic<int> callers{0}, launched{0}, begun{0}, ended{0};
   std::atomic<long> megabytes{0};  // Of the device's memory.
   double premultiplier = 1;
@@ -68,6 +70,12 @@ void fault_point(ncclComm* comm, const std::string& point, bool abortable) {
     return;
   }
   while (Clock::now() < end && !fake::get("end_hangs") && !(abortable && comm->stopped())) usleep(2000);
+}
+
+// Like the faults above, broken links spare torch's own communicators.
+std::optional<Outage> outage_of(ncclComm* comm) {
+  if (comm->blocking) return {};
+  return find_outage(comm->shared->ranks, comm->size, comm->rank);
 }
 
 struct Inside {
@@ -192,6 +200,12 @@ ncclResult_t meet(ncclComm* comm, const char* point) {
   // The bootstrap has no timeout (socketTryAccept in misc/socket.cc), so only an abort ends the wait for a dead peer.
   auto complete = [&] { return std::all_of(ranks, ranks + comm->size, [](auto& one) { return one.pid != 0; }); };
   if (!await(comm, [&] { return complete() || fake::get("fail_builds"); }) || !complete()) return ncclInternalError;
+  if (auto outage = outage_of(comm); outage && outage->fails_builds) {
+    if (outage->error) return outage->error;
+    // The others notice only when the culprit closes its sockets.
+    await(comm, [&] { return ranks[outage->culprit].freed || fake::get("fail_builds"); });
+    return ncclRemoteError;
+  }
   fake::add(comm->blocking ? "trainer_builds" : "builds");
   if (!comm->blocking && !pay(comm, Clock::now() + std::chrono::milliseconds(fake::get("build_ms")))) return ncclInternalError;
   if (!take_memory(comm, fake::get("communicator_mb"))) return ncclUnhandledCudaError;
@@ -284,8 +298,12 @@ void run(ncclComm* comm, Kernel kernel, int turn, std::optional<Launch> launch) 
   fault_point(comm, "kernel", true);
   fault_point(comm, "deaf_kernel", false);
   bool good = resident && await(comm, [&] {
+    auto outage = outage_of(comm);
+    comm->is_cut = comm->is_cut || outage;
+    if (outage && outage->error) comm->proxy_result = outage->error;
     if (comm->proxy_result && fake::get("errors_end_kernels")) return true;
     if (comm->revoked) return false;  // Its proxy has stopped, so nothing arrives.
+    if (comm->is_cut) return false;
     bool blocked[2][kMaxRanks] = {}, complete = !comm->proxy_result, moved = false;
     for (auto& one : kernel.transfers) {
       bool& behind = blocked[one.sends][one.peer];
