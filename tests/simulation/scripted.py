@@ -79,7 +79,7 @@ class Scripted(Simulation):
     def play(self, until_ms: int, done: Callable[[], object] = lambda: False) -> None:
         """Run without the final check that all groups train."""
         with self.running():
-            self.world.scheduler.run(until_ms, lambda: bool(done()))
+            self.advance(until_ms, lambda: bool(done()))
 
     def _read(self, writer: str, process: Process, kind: str, fields: Mapping[str, Any]) -> None:
         kind = f"lighthouse {kind}" if writer == "lighthouse" else kind

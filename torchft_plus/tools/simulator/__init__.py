@@ -7,12 +7,23 @@ The faults are partitions, delays and broken connections; deaths, pauses, hangs 
 Lighthouse; lost stores; wrong exit reports; orders during a stall; collectives that succeed at only some members;
 bad transfers and replays; and restarted groups that compute other gradients.
 Clocks drift by up to 1 % with outages up to the limit (L5), or by 20 % without such outages.
-``core/manager/survivor.py`` and its retained shard are not simulated. At the end, all groups must commit three steps
+``core/manager/survivor.py`` and its retained shard are not simulated.
+
+The profiles "nics" and "fabric" add lasting faults of the data network, while the management network stays healthy. Such
+a fault cuts off a rank, a group, a pair of groups, half of the groups or all. It shows as an error that names no peer, as a
+failed or hanging build, or as silence. It ends with the process, stays with the host, or passes. The launcher restarts a
+suspect once, and then moves it if a host is spare.
+
+Liveness is checked in every profile, from the end of the fault phase, while those lasting faults are still in force. If
+enough healthy groups can reach each other and one of them holds the newest state, they must commit within 15 times
+``timeout_ms`` of the last commit or change of the faults. If only the network prevents that, the run must save and end
+within that bound after the limit of rule L18. Then the lasting faults end too, and all groups must commit three steps
 together within 60 s.
 
 Assumptions and gaps:
 
-- The cluster restarts dead groups.
+- The cluster restarts dead groups, also after a run has given up.
+- A broken link stops every communicator that has both of its ends. A real ring may avoid it.
 - The store is never lost while the clock is behind an earlier start. That would reuse quorum ids.
 - A lost store with no reachable member may start a second run. A process that was replaced or falsely reported
   dead may extend an abandoned chain. Until such a process learns of this, it is checked against its own chain.

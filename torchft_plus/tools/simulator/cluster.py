@@ -9,11 +9,14 @@ from lighthouse.common.messages import Head, Process
 from torchft_plus.tools.simulator.content import State
 from torchft_plus.tools.simulator.doubles.collective import Collectives
 from torchft_plus.tools.simulator.doubles.donors import Directory
+from torchft_plus.tools.simulator.fabric import Fabric
 from torchft_plus.tools.simulator.network import Life, Network
 from torchft_plus.tools.simulator.oracle.hangs import HangOracle
+from torchft_plus.tools.simulator.oracle.liveness import LivenessOracle
 from torchft_plus.tools.simulator.oracle.quorums import QuorumOracle
 from torchft_plus.tools.simulator.oracle.sentinel import SentinelOracle
 from torchft_plus.tools.simulator.oracle.steps import StepOracle
+from torchft_plus.tools.simulator.oracle.suspects import SuspectOracle
 from torchft_plus.tools.simulator.world import World
 
 
@@ -23,15 +26,19 @@ class Cluster:
     def __init__(self, world: World) -> None:
         self.world = world
         self.network = Network(world)
-        self.collectives = Collectives(self.network)
+        self.fabric = Fabric(world)
+        self.collectives = Collectives(self.network, self.fabric)
         self.saw: Callable[[str, Life], None] = lambda moment, life: None
         """Called when a process reaches a protocol event that can trigger a targeted fault."""
         self.directory = Directory(self.network, lambda donor: self.saw("transfer", donor))
         self.quorums = QuorumOracle(self.network)
         self.steps = StepOracle(world, self.quorums.by_id)
         self.sentinels = SentinelOracle(world, self.quorums.groups)
+        self.liveness = LivenessOracle(self.network, self.fabric, self.quorums)
         self.readers: list[Callable[[str, Process, str, Mapping[str, Any]], None]] = [
-            HangOracle(world, self.quorums).read
+            HangOracle(world, self.quorums).read,
+            SuspectOracle(world, self.fabric, self.quorums).read,
+            self.liveness.read,
         ]
         """Each is called with the arguments of ``log``."""
         self.checkpoints: dict[str, tuple[Head, State]] = {}

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.tools.simulator.cluster import Cluster
+from torchft_plus.tools.simulator.fabric import LinkFault, Symptom
 from torchft_plus.tools.simulator.group import Processes
 from torchft_plus.tools.simulator.launcher import Launcher
 from torchft_plus.tools.simulator.lighthouse_host import Disk
@@ -145,6 +146,21 @@ PROFILES: dict[str, dict[str, int]] = {
         "lighthouse_crash": 2,
     },
     "waits": {"long_pause": 8, "pause_in_a_save": 2},
+    "nics": {"dead_nic": 1},
+    "fabric": {
+        "dead_nic": 6,
+        "broken_pair": 3,
+        "broken_half": 4,
+        "fabric_outage": 2,
+        "crash": 4,
+        "rank_death": 1,
+        "power_loss": 1,
+        "leave": 1,
+        "pause": 1,
+        "break": 1,
+        "communicator": 1,
+        "lighthouse_crash": 3,
+    },
     "all": {
         "crash_between_effects": 3,
         "lighthouse_between_effects": 1,
@@ -228,7 +244,7 @@ class Faults:
             return
 
     def end(self) -> None:
-        """End the fault phase and undo all temporary faults."""
+        """End the fault phase and undo all temporary faults. Those of the data network stay."""
         self._world.calm = True
         for undo in self._undo:
             undo()
@@ -375,6 +391,49 @@ class Faults:
         for trainer in self._one_of(group):
             if (communicator := trainer.runtime.communicators.current()) is not None:
                 communicator.abort("its connection was cut")
+
+    def _dead_nic(self, group: Processes) -> None:
+        """Cut one group off from the data network. If only such faults occur, two groups stay healthy to prove it."""
+        settings = self._world.settings
+        if (
+            not settings.only_dead_nics
+            or len(self._cluster.fabric.culprits | {group.host}) <= settings.groups - 2
+        ):
+            self._break_links([group], None)
+
+    def _broken_pair(self, group: Processes) -> None:
+        others = [other for other in self._launcher.groups.values() if other.host != group.host]
+        if others:
+            self._break_links([group], [self._world.random.choice(others)])
+
+    def _broken_half(self, group: Processes) -> None:
+        """Cut off a contiguous, an interleaved or a random half, which is dead or works only within itself."""
+        random = self._world.random
+        groups = [self._launcher.groups[name] for name in sorted(self._launcher.groups)]
+        size = len(groups) // 2
+        half = random.choice((groups[:size], groups[size:], groups[::2], random.sample(groups, size)))
+        rest = [other for other in groups if other not in half]
+        self._break_links(half, random.choice((rest, None)))
+
+    def _fabric_outage(self, group: Processes) -> None:
+        self._break_links(list(self._launcher.groups.values()), None)
+
+    def _break_links(self, culprits: list[Processes], peers: list[Processes] | None) -> None:
+        """Begin a fault that ends with its processes, stays with its hosts, or passes after a while."""
+        world, fabric = self._world, self._cluster.fabric
+        timeout_ms = world.settings.timeouts.timeout_ms
+        end = world.random.choice(("process", "host", "time"))
+        fault = LinkFault(
+            {group.host for group in culprits},
+            world.random.choice(list(Symptom)),
+            peers=None if peers is None else frozenset(group.host for group in peers),
+            rank=world.random.choice((None, world.random.randrange(world.settings.ranks))),
+            delay_ms=world.random.choice((0, world.between((0, timeout_ms // 2)))),
+            lives=frozenset(life for group in culprits for life in group.lives) if end == "process" else None,
+        )
+        fabric.add(fault)
+        if end == "time":
+            world.scheduler.after(world.between((20, 5 * timeout_ms)), fabric.remove, fault)
 
     def _forget(self, group: Processes) -> None:
         """Drop a connection silently: both sides keep sending, and nothing arrives."""

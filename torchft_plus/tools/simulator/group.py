@@ -37,9 +37,10 @@ class Processes:
         self.cluster, self.world, self.process = cluster, cluster.world, process
         self.host = f"host_{process.replica_id}"
         self.lives = [
-            Life(self.world, self.host, f"{process}.{rank}") for rank in range(self.world.settings.ranks)
+            Life(self.world, self.host, f"{process}.{rank}", rank)
+            for rank in range(self.world.settings.ranks)
         ]
-        self.view = GroupView(process, self.lives[0], self.world.now_ms)
+        self.view = GroupView(process, self.lives, self.world.now_ms)
         self.trainers: list[Trainer] = []
         self._on_end = on_end
         self.on_death: Callable[[Processes], None] = lambda group: None

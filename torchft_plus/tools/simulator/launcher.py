@@ -8,6 +8,7 @@ from lighthouse.common.messages import Process
 from torchft_plus.tools.simulator.cluster import Cluster
 from torchft_plus.tools.simulator.group import Group, Processes
 from torchft_plus.tools.simulator.lighthouse_host import Disk, Lighthouse, WallClock
+from torchft_plus.tools.simulator.repairs import Repairs
 from torchft_plus.tools.simulator.watchdog import Watchdog
 
 REPORT_EVERY_MS = 100
@@ -26,6 +27,7 @@ class Launcher:
         self.restarts_groups = True
         self.disk = Disk()
         self.clock = WallClock(cluster.world)
+        cluster.readers.append(Repairs(cluster, self.groups).read)
         self.start_lighthouse()
         self.watchdog = Watchdog(self._world, lambda: self.all) if self._world.settings.watchdog else None
         if self.watchdog is not None:

@@ -32,10 +32,12 @@ class Killed(BaseException):
 class Life:
     """One simulated operating system process on a host."""
 
-    def __init__(self, world: World, host: str, name: str) -> None:
+    def __init__(self, world: World, host: str, name: str, rank: int = 0) -> None:
         self.world = world
         self.host = host
         self.name = name
+        self.rank = rank
+        """Its rank within its group."""
         self.alive = True
         self.paused = False
         self.woken_ms = 0

@@ -23,7 +23,7 @@ FIRST_SEED_WITH_SPIKES = 100_000
 """Tests rely on what the seeds below this one do."""
 FIRST_SEED_WITH_CARRIERS = 200_000
 """From this seed on, the communicator may carry the state (rule M32)."""
-_ONLY_BY_NAME = ("successors", "waits")
+_ONLY_BY_NAME = ("successors", "waits", "nics", "fabric")
 """No seed chooses these profiles, so that known seeds keep theirs."""
 
 
@@ -81,7 +81,7 @@ def settings_of(seed: int, profile: str | None = None, **changes: Any) -> Settin
         changes["profile"] = profile
     settings = _fit(settings.but(**changes))
     may_spike = seed >= FIRST_SEED_WITH_SPIKES and not (
-        settings.only_deaths or settings.only_hangs or settings.only_pauses
+        settings.only_deaths or settings.only_hangs or settings.only_pauses or settings.only_dead_nics
     )
     if may_spike and (settings.batch.shards or seed % 3 == 0):
         settings = settings.but(spike_chance=changes.get("spike_chance", 0.02))
@@ -94,6 +94,8 @@ def _fit(settings: Settings) -> Settings:
         return _with_hangs(settings)
     if settings.profile == "waits":
         return _with_long_pauses(settings)
+    if settings.profile in ("nics", "fabric"):
+        return _with_lasting_faults(settings)
     if settings.profile == "shards":
         return _with_constant_batch(settings)
     if settings.profile == "successors" and settings.seed % 3 == 0:
@@ -212,6 +214,50 @@ def _with_long_pauses(settings: Settings) -> Settings:
         bad_transfer_chance=0.0,
         wrong_replay_chance=0.0,
     ).but(**kind)
+
+
+def _with_lasting_faults(settings: Settings) -> Settings:
+    """Keep the faults of the data network beyond the fault phase, in jobs that need some or all of their groups."""
+    random = Random(f"lasting faults {settings.seed}")
+    only_dead_nics = settings.profile == "nics"
+    groups = random.choice((3, 4, 4, 5, 6, 7) if only_dead_nics else (2, 3, 4, 4, 5, 6))
+    kind: dict[str, Any] = random.choice(
+        (
+            {},
+            {"min_replica_size": groups - 1},
+            {"min_replica_size": 2, "operations": 2},
+            {"window": 3, "compute_ms": (30, 100)},
+            {"batch": pb.BatchPolicy(shards=groups, top_up=True), "compute_ms": (50, 150)},
+            {"batch": pb.BatchPolicy(shards=groups, wait=True), "min_replica_size": groups},
+        )
+    )
+    settings = settings.but(
+        groups=groups,
+        expected_replicas=groups,
+        ranks=min(settings.ranks, 2 if groups > 4 else 3),
+        timeouts=replace(settings.timeouts, outage_limit_ms=20_000),
+        spare_hosts=random.choice((0, 1, groups)),
+        watchdog=random.random() < 0.5,
+        build_ahead=random.random() < 0.2,
+        state_transport=random.choice(("http", "auto", "communicator")),
+        lasting_ms=random.choice((1_000, 4_000, 8_000)),
+        chaos_ms=min(settings.chaos_ms, 5_000),
+        faults=random.choice((1, 2, 3) if only_dead_nics else (2, 4, 6)),
+        window=0,
+        compute_ms=(100, 300),
+    ).but(**kind)
+    if not only_dead_nics:
+        return settings
+    return settings.but(
+        only_dead_nics=True,
+        equal_start=True,
+        join_timeout_ms=2_000,
+        delay_ms=(0, 8),
+        slow_message_chance=0.0,
+        slow_reduction_chance=0.0,
+        bad_transfer_chance=0.0,
+        wrong_replay_chance=0.0,
+    )
 
 
 def _with_slow_joiners(settings: Settings) -> Settings:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import io
 import logging
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager, redirect_stderr
 from dataclasses import dataclass
 
@@ -20,6 +20,7 @@ CALM_STEPS = 3
 """Number of steps that all groups must commit together after the last fault."""
 CALM_MS = 60_000
 """The groups have this many milliseconds to commit those ``CALM_STEPS`` steps."""
+CHECKS_PER_TIMEOUT = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +35,7 @@ class Report:
     lost_gradients: int
     events: int
     calm_ms: int
-    """Time from the end of the fault phase until all groups had committed ``CALM_STEPS`` steps together."""
+    """Time from the end of the last fault until all groups had committed ``CALM_STEPS`` steps together."""
 
 
 class Simulation:
@@ -77,7 +78,10 @@ class Simulation:
             faults.plan()
             world.scheduler.run(chaos_ms)
             faults.end()
-            if not world.scheduler.run(chaos_ms + CALM_MS, lambda: steps.calm_steps >= CALM_STEPS):
+            if world.settings.lasting_ms:
+                self._outlast_link_faults()
+            calm_ms = world.now_ms
+            if not self.advance(calm_ms + CALM_MS, lambda: steps.calm_steps >= CALM_STEPS):
                 world.fail("liveness", f"no {CALM_STEPS} common steps within {CALM_MS} ms")
         return Report(
             seed=world.settings.seed,
@@ -87,8 +91,28 @@ class Simulation:
             total_losses=quorums.total_losses,
             lost_gradients=steps.lost_gradients,
             events=world.scheduler.events,
-            calm_ms=world.now_ms - chaos_ms,
+            calm_ms=world.now_ms - calm_ms,
         )
+
+    def advance(self, end_ms: int, done: Callable[[], bool] | None = None) -> bool:
+        """Like ``Scheduler.run``, with checks of liveness. These are not events, so they do not shift a seed."""
+        world = self.world
+        interval_ms = world.settings.timeouts.timeout_ms // CHECKS_PER_TIMEOUT
+        while world.now_ms < end_ms:
+            self.cluster.liveness.check()
+            if world.scheduler.run(min(end_ms, world.now_ms + interval_ms), done):
+                return True
+        return False
+
+    def _outlast_link_faults(self) -> None:
+        """Run until the groups have committed or given up despite the faults of the data network, then end those."""
+        world, fabric, liveness = self.world, self.cluster.fabric, self.cluster.liveness
+        self.advance(world.now_ms + world.settings.lasting_ms)
+        if not self.advance(world.now_ms + CALM_MS, lambda: liveness.has_settled):
+            world.fail("liveness", f"the run has neither committed nor ended within {CALM_MS} ms")
+        for fault in list(fabric.faults):
+            fabric.remove(fault)
+        self.cluster.steps.calm_steps = 0
 
     def stories(self) -> list[str]:
         """Return the recent decision logs of the latest processes' cores."""

@@ -101,6 +101,12 @@ class Settings:
     """If True, hangs and orders are the only faults, so exactly the hung groups must be reported and evicted."""
     only_pauses: bool = False
     """If True, pauses shorter than ``busy_timeout_ms`` are the only faults, so the newest state must survive (P14)."""
+    only_dead_nics: bool = False
+    """If True, lasting faults of single groups' links are the only faults, so no other group may suffer (rule L17)."""
+    spare_hosts: int = 0
+    """How often the launcher can move a group whose host is at fault."""
+    lasting_ms: int = 0
+    """For how long after the fault phase the faults of the data network stay, at least."""
     cut_link: bool = False
     """If True, the first two groups can never reach each other, even after the fault phase."""
     bad_transfer_chance: float = 0.0

@@ -14,6 +14,7 @@ from torchft_plus.core.communicators.base import CommunicatorSpec
 from torchft_plus.core.communicators.errors import CommunicatorError
 from torchft_plus.core.communicators.operation import PostedOperation
 from torchft_plus.tools.simulator.content import Gradient
+from torchft_plus.tools.simulator.fabric import Fabric, LinkFault, Symptom
 from torchft_plus.tools.simulator.network import Life, Network
 from torchft_plus.tools.simulator.threads import Event, sleep
 
@@ -81,7 +82,9 @@ class Seat:
 
     def wait_until(self, condition: Callable[[], bool]) -> None:
         """Block until ``condition`` holds and all members can be reached. Raises the error of the communicator."""
-        while self.error is None and (self.collective.is_hindered(self) or not condition()):
+        while self.error is None and (
+            self.collective.breaks() or self.collective.is_hindered(self) or not condition()
+        ):
             sleep(self.life, RETRY_MS)
         if self.error is not None:
             raise self.error
@@ -93,7 +96,9 @@ class Seat:
     def progress(self) -> int:
         """Return a counter that grows with every call while data for a slow operation is arriving."""
         self.slow = [operation for operation in self.slow if not operation.poll()]
-        self._progress += bool(self.slow) and not self.collective.is_hindered(self)
+        self._progress += bool(self.slow) and not (
+            self.collective.breaks() or self.collective.is_hindered(self)
+        )
         return self._progress
 
     def renew_deadline(self) -> None:
@@ -109,9 +114,12 @@ class Seat:
 class Collective:
     """All seats of one quorum and group rank."""
 
-    def __init__(self, network: Network) -> None:
+    def __init__(self, network: Network, fabric: Fabric) -> None:
         self._network = network
+        self._fabric = fabric
         self._world = network.world
+        self._is_broken = False
+        """True once a fault of the data network has stopped it. It stays stopped if that fault passes."""
         self.seats: dict[int, Seat] = {}
 
     def join(self, life: Life, spec: CommunicatorSpec) -> Seat:
@@ -141,13 +149,41 @@ class Collective:
                 culprit.life.after(world.between((0, 4)), operation.finish, error)
         for seat in self.seats.values():
             cut_off = silently or self._network.blocked(culprit.life.host, seat.life.host)
+            cut_off = cut_off or self._fabric.fault_between(culprit.life, [seat.life]) is not None
             if seat.error is None and not cut_off and world.chance(0.8):
                 peer_error = CommunicatorError(
                     "a peer broke the connection", culprit.spec.rank if world.chance(0.5) else None
                 )
                 seat.life.after(world.between((0, 40)), self.fail, seat, peer_error)
 
+    def breaks(self) -> bool:
+        """Use the links between the members. Return True if one is broken, whose symptom then follows."""
+        if not self._is_broken and (fault := self._fault()) is not None:
+            self._is_broken = True
+            self._world.hit(f"a lasting fault shows as {fault.symptom.value}")
+            for seat in self._noticing(fault):
+                error = CommunicatorError("remote process exited or there was a network error")
+                seat.life.after(fault.delay_ms, self.fail, seat, error, True)
+        return self._is_broken
+
+    def _fault(self) -> LinkFault | None:
+        return self._fabric.fault_among([seat.life for seat in self.seats.values()])
+
+    def _noticing(self, fault: LinkFault) -> list[Seat]:
+        """Return the seats that get an error."""
+        seats = [self.seats[rank] for rank in sorted(self.seats)]
+        culprits = [seat for seat in seats if fault.afflicts(seat.life)]
+        if fault.symptom in (Symptom.ERROR_AT_CULPRIT, Symptom.FAILED_BUILD):
+            return culprits
+        if fault.symptom is Symptom.ERROR_AT_NEIGHBOR:
+            return [seats[seats.index(culprit) - 1] for culprit in culprits]
+        return seats if fault.symptom is Symptom.ERROR_EVERYWHERE else []
+
     def _build(self, seat: Seat) -> None:
+        fault = self._fault()
+        stops_builds = fault is not None and fault.symptom in (Symptom.FAILED_BUILD, Symptom.HANGING_BUILD)
+        if stops_builds and self.breaks():
+            return
         if seat.error is None and self.is_hindered(seat):
             seat.life.after(RETRY_MS, self._build, seat)
         else:
@@ -155,7 +191,7 @@ class Collective:
 
     def _finish(self, seat: Seat, index: int) -> None:
         operation = seat.operations[index]
-        if operation.poll():
+        if operation.poll() or self.breaks():
             return
         if self.is_hindered(seat) and self._world.chance(0.8):
             seat.life.after(RETRY_MS, self._finish, seat, index)
@@ -204,14 +240,17 @@ class Collective:
 class Collectives:
     """All collectives of a run, keyed by the store prefix of their rendezvous."""
 
-    def __init__(self, network: Network) -> None:
+    def __init__(self, network: Network, fabric: Fabric) -> None:
         self._network = network
+        self._fabric = fabric
         self._by_prefix: dict[object, Collective] = {}
         self._seats: dict[Life, list[Seat]] = {}
 
     def join(self, life: Life, spec: CommunicatorSpec) -> Seat:
         """See ``Collective.join``."""
-        seat = self._by_prefix.setdefault(spec.store, Collective(self._network)).join(life, spec)
+        seat = self._by_prefix.setdefault(spec.store, Collective(self._network, self._fabric)).join(
+            life, spec
+        )
         self._seats.setdefault(life, []).append(seat)
         return seat
 

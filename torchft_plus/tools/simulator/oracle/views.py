@@ -35,7 +35,7 @@ class GroupView:
     """One incarnation of a replica group."""
 
     process: Process
-    leader: Life
+    lives: list[Life]
     started_ms: int
     core: StepCore | None = None
     ranks: dict[int, RankView] = field(default_factory=dict[int, RankView])
@@ -54,6 +54,11 @@ class GroupView:
     """True if the Lighthouse lost its store and started a second run without this group."""
     declared_dead: bool = False
     """True if the group's exit was reported while it was still running."""
+
+    @property
+    def leader(self) -> Life:
+        """The process of rank 0."""
+        return self.lives[0]
 
     @property
     def alive(self) -> bool:
