@@ -49,6 +49,12 @@ REHEARSAL_STAGE = Configured(
     "The rehearsal fails, and the job saves and stops.",
     Cost.PROCESS,
 )
+REHEARSAL_FAULT = Deadline(
+    30.0,
+    "The first effect of a rehearsal's dead link, while its group goes on training",
+    "The rehearsal ends without the stages of that fault.",
+    Cost.CALL,
+)
 REHEARSAL_STOCK_JOB = Configured(
     "3 x `busy_timeout_ms`",
     5400.0,

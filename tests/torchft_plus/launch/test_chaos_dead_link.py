@@ -64,6 +64,9 @@ def test_a_dead_link_fails_old_and_new_communicators_until_its_time_is_over(conn
 
     now_s[0] += 1
     assert errors_of_allreduce(connect(exposed, healthy)) == [None, None]
+    link.fail(math.inf)
+    link.restore()
+    assert errors_of_allreduce(connect(exposed, healthy)) == [None, None]
 
 
 def test_a_run_without_injected_faults_keeps_its_backend(monkeypatch):

@@ -3,36 +3,46 @@
 import os
 import re
 import sys
+import threading
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import forks
 import pytest
 
+from lighthouse.calls import LighthouseUnreachable
 from lighthouse.common import exit_status
 from lighthouse.common.reservations import warning_fields
+from lighthouse.common.security import Security
 from lighthouse.history.event import Event
+from lighthouse.pb.lighthouse_pb2 import StatusReply
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.config.run_file import NO_FILE
 from torchft_plus.core.launch.host.rank_environment import Place, rank_environment
 from torchft_plus.core.manager.core.proof_gate import RESERVATIONS
+from torchft_plus.core.manager.injected import faults
 from torchft_plus.core.manager.job.resuming.rehearsal_guard import RehearsalGuard
 from torchft_plus.core.process.verify_orders import REHEARSAL_VARIABLE
-from torchft_plus.tools.verify.rehearsal import one_job
+from torchft_plus.tools.verify.rehearsal import lighthouse_check, one_job
 from torchft_plus.tools.verify.rehearsal.measurements import Span
 from torchft_plus.tools.verify.rehearsal.report import StockTiming, conclude
 from torchft_plus.tools.verify.rehearsal.stages import Stage, Stages, StockWatch
 from torchft_plus.tools.verify.steps import Agreement
 
 GROUPS = A, B = "replica_0", "replica_1"
+C = "replica_2"
+LINK_SPANS = {Span.DEAD_LINK, Span.READMIT}
 
 
 class Script:
     """Plays the launcher and the ranks. A step takes a second."""
 
-    def __init__(self, groups=GROUPS):
-        self.stages, self.groups = Stages(groups, 5400), groups
+    def __init__(self, groups=GROUPS, lighthouse_obstacle=""):
+        self.stages = Stages(groups, 5400, 2, lambda: lighthouse_obstacle)
+        self.groups = groups
+        self.members = groups
         self.now_s, self.step, self.injected = 0.0, 0, []
         self.log("launcher", "spawn", replica_id=A)
 
@@ -41,16 +51,19 @@ class Script:
         self.stages.feed(Event(source, 0, self.now_s, kind, fields=fields), self.now_s)
         for fault in self.stages.tick(self.now_s, self.groups):
             self.injected.append((fault.action, fault.target))
-            event = Event(
-                "launcher", 0, self.now_s, "chaos", fields={"action": fault.action, "target": fault.target}
-            )
-            self.stages.feed(event, self.now_s)
+            fields = {"action": fault.action, "target": fault.target, "step": fault.step}
+            self.stages.feed(Event("launcher", 0, self.now_s, "chaos", fields=fields), self.now_s)
 
     def train(self, steps, *groups):
+        groups = groups or self.groups
+        if groups != self.members:
+            self.members = groups
+            for group in groups:
+                self.log(group, "quorum", members=list(groups))
         for _ in range(steps):
             self.step += 1
             self.now_s += 1
-            for group in groups or self.groups:
+            for group in groups:
                 self.log(group, "commit", step=self.step, contributed=True)
 
     def restart(self, *groups):
@@ -59,12 +72,12 @@ class Script:
         for group in groups:
             self.log(group, "start", 2)
 
-    def play(self, save_s=1.0, lost_steps=0):
+    def play(self, save_s=1.0, lost_steps=0, steps_without_victim=4):
         self.train(11)
         if len(self.groups) > 1:
             self.train(1)  # The victim's last commit arrives after its kill.
             self.restart(A)
-            self.train(4, B)
+            self.train(steps_without_victim, *self.groups[1:])
             self.train(3)
         self.train(1)
         self.log(A, "saving", step=self.step)
@@ -92,7 +105,7 @@ class Script:
 def test_a_healthy_job_passes_each_stage():
     script = Script().play()
     assert script.injected == [("kill", A), ("terminate", A), ("terminate", B)]
-    assert script.stages.finished and script.stages.passed == list(Stage)
+    assert script.stages.finished and script.stages.passed == list(Stage)[:4]
     assert script.stages.measurements.seconds == {
         Span.START: 1,
         Span.STEP: 1,
@@ -314,6 +327,106 @@ def test_neither_a_short_job_nor_an_interrupted_one_passes():
     assert [script.report(finished=finished)[0] for finished in (True, False)] == [5, 1]
 
 
+def with_a_dead_link():
+    script = Script((A, B, C)).play()
+    assert script.injected[-1] == ("dead_link", f"{B}.1")
+    script.train(2)  # These commits arrive after the order.
+    script.log(B, "fault", 3)
+    return script
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_a_group_with_a_dead_link_is_left_out_and_returns(is_restarted):
+    script = with_a_dead_link()
+    script.log("lighthouse", "suspect", replica_id=B)
+    assert Stage.LEAVE_OUT not in script.stages.passed
+    script.train(1, A, C)
+    assert script.injected[-1] == ("restore_link", f"{B}.1")
+    if is_restarted:
+        script.log("launcher", "killing", replica_id=B, cause="suspect")
+        script.log(B, "start")
+    script.train(5, A, C)
+    script.log(B, "catching_up")
+    script.train(2)
+    assert not script.stages.finished
+    script.train(1)
+    status, report = script.report()
+    assert status == 0 and report.count("  passed") == len(Stage) and "not rehearsed" not in report
+    seconds = script.stages.measurements.seconds
+    assert (seconds[Span.STALL], seconds[Span.DEAD_LINK], seconds[Span.READMIT]) == (3, 4, 6)
+
+
+@pytest.mark.parametrize(
+    ("source", "kind", "fields", "text"),
+    [
+        ("lighthouse", "suspect", {"replica_id": C}, "replica_2 was left out, although its link was not"),
+        (C, "catching_up", {}, "replica_2 was left behind"),
+        ("launcher", "killing", {"replica_id": C, "cause": "suspect"}, "replica_2 was killed"),
+        ("launcher", "killing", {"replica_id": B, "cause": "hung"}, "replica_1 was killed"),
+        ("launcher", "exit", {"replica_id": B, "first": True, "status": 1}, "replica_1 ended"),
+        (A, "fault", {"after_s": 5401}, "it has made no progress"),
+    ],
+)
+def test_a_dead_link_may_cost_nothing_but_the_place_of_its_group(source, kind, fields, text):
+    script = with_a_dead_link()
+    script.log(source, kind, **fields)
+    script.stages.end_with_job()
+    status, report = script.report()
+    assert status == 1 and f"Failed: {text}" in report and re.search(r"dead link is left out +FAILED", report)
+
+
+@pytest.mark.parametrize(
+    ("script", "steps_without_victim", "text"),
+    [
+        (partial(Script), 4, "with fewer than three groups"),
+        (partial(Script, (A, B, C)), 0, "the others took no step without the killed group"),
+        (partial(Script, (A, B, C), "it is too old"), 4, "it is too old."),
+    ],
+)
+def test_no_link_is_broken_if_the_job_could_not_train_on(script, steps_without_victim, text):
+    played = script().play(steps_without_victim=steps_without_victim)
+    status, report = played.report()
+    assert played.stages.finished and played.injected[-1][0] == "terminate"
+    assert status == 0 and f"A dead link was not rehearsed: {text}" in report
+
+
+def test_a_job_that_ends_during_the_dead_link_has_passed_the_other_stages():
+    script = with_a_dead_link()
+    script.train(1, A, C)
+    script.stages.end_with_job()
+    status, report = script.report(finished=True)
+    assert status == 0 and "The return after a dead link was not rehearsed: the job ended too" in report
+
+
+def test_a_rank_without_a_pipe_for_faults_does_not_fail_the_rehearsal(monkeypatch, tmp_path):
+    run = RunFile.load(NO_FILE, ['--launch.command=["true"]', "--launch.rehearse=true"])
+    place = Place(0, 0, "incarnation", 1, "127.0.0.1:1", tmp_path / "missing")
+    monkeypatch.setattr(os, "environ", rank_environment({}, run, place, 0))
+    monkeypatch.setattr(faults, "_target", [])
+    faults.listen()
+    assert faults._target, "a rehearsal's ranks try to listen"
+    script = Script((A, B, C)).play()
+    script.train(30)
+    assert not script.stages.finished
+    script.train(1)
+    status, report = script.report()
+    assert status == 0 and "not rehearsed: the fault has not reached replica_1.1" in report
+
+
+@pytest.mark.parametrize(
+    ("instance", "text"), [("", "a Lighthouse up to 0.6.0 runs no link tests"), ("1", "")]
+)
+def test_a_separate_lighthouse_is_asked_for_its_release_until_it_answers(monkeypatch, instance, text):
+    fetch = Mock(side_effect=[LighthouseUnreachable("not yet"), StatusReply(instance=instance)])
+    monkeypatch.setattr(lighthouse_check, "fetch_status", fetch)
+    monkeypatch.setattr(lighthouse_check, "_EVERY_S", 0)
+    check = lighthouse_check.LighthouseCheck("lighthouse.invalid:1", "job", Security())
+    for thread in threading.enumerate():
+        if thread.name == "lighthouse-check":
+            thread.join(60)
+    assert check.obstacle() == text
+
+
 def test_the_stock_job_numbers_the_ranks_of_all_groups():
     rank = {"WORLD_SIZE": "4", "LOCAL_WORLD_SIZE": "2", "RANK": "3", "REPLICA_ID": "replica_10"}
     found = one_job.variables(rank | {"TORCHFT_LIGHTHOUSE": "10.0.0.1:29510"}, 12, "7")
@@ -344,14 +457,14 @@ for step in manager.steps(100_000):
 @pytest.mark.parametrize(
     ("options", "status", "text"),
     [
-        (["--autosave=saves"], 0, "Passed:"),
-        pytest.param([], 1, "continued with step 1.", marks=pytest.mark.long),
+        (["--replicas=3", "--autosave=saves"], 0, "Passed:"),
+        pytest.param(["--replicas=2"], 1, "continued with step 1.", marks=pytest.mark.long),
     ],
 )
 def test_a_real_job_passes_only_if_it_resumes(options, status, text, tmp_path):
     (tmp_path / "train.py").write_text(LOOP)
     done = forks.run(
-        [sys.executable, forks.LAUNCHER, "verify", "--rehearse", "--replicas=2", *options, "train.py"],
+        [sys.executable, forks.LAUNCHER, "verify", "--rehearse", *options, "train.py"],
         cwd=tmp_path,
         env=os.environ | {"PYTHONPATH": str(Path(__file__).parents[3])},
         capture_output=True,
@@ -361,7 +474,7 @@ def test_a_real_job_passes_only_if_it_resumes(options, status, text, tmp_path):
     print(done.stdout, done.stderr)
     report = next(tmp_path.glob("outputs/*/rehearsal.txt")).read_text()
     assert done.returncode == status and text in report and report in done.stdout
-    spans = set(Span) if status == 0 else set(Span) - {Span.SAVE}
+    spans = set(Span) if status == 0 else set(Span) - {Span.SAVE} - LINK_SPANS
     assert all(span.value in report for span in spans) and re.search(r"\ntorch +2\.", report)
 
 

@@ -21,13 +21,16 @@ from torchft_plus.core.config.chaos import (
     selected,
 )
 
+RESTORE_LINK = "restore_link"
+"""The action that ends a ``dead_link`` before its time."""
+
 
 @dataclass(frozen=True, slots=True)
 class Injection:
     """One fault for ``replica_id``, which may be "lighthouse" or a worker. Without ``rank``, it applies to all ranks."""
 
     action: str
-    """A key of ``FAULTS``, or "resume"."""
+    """A key of ``FAULTS``, "resume" or ``RESTORE_LINK``."""
     replica_id: str
     rank: int | None = None
     step: int = 0
@@ -40,7 +43,7 @@ class Injection:
     @property
     def ends_target(self) -> bool:
         """Whether the fault terminates its target, which is then restarted even if it exits with status 0."""
-        return self.action != "resume" and FAULTS[self.action].effect == "ends"
+        return self.action in FAULTS and FAULTS[self.action].effect == "ends"
 
     @property
     def target(self) -> str:

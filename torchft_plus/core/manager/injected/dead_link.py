@@ -32,6 +32,11 @@ class Link:
         for communicator in communicators:
             communicator.abort(REASON)
 
+    def restore(self) -> None:
+        """End the fault. The communicators that it has failed do not recover."""
+        with self._lock:
+            self._dead_until_s = 0.0
+
     def add(self, communicator: Communicator) -> None:
         """Make a new communicator depend on this link."""
         with self._lock:

@@ -31,6 +31,7 @@ from torchft_plus.core.manager.job.observers import StepObserver
 from torchft_plus.core.manager.job.services import JobServices
 from torchft_plus.core.process import fault_orders
 from torchft_plus.core.process.patching import replaced
+from torchft_plus.core.process.verify_orders import REHEARSAL_VARIABLE
 from torchft_plus.core.state.donor import session
 from torchft_plus.core.state.model.memory import bytes_of, local_tensor
 from torchft_plus.core.state.model.registry import StateRegistry
@@ -91,9 +92,19 @@ def listen() -> None:
         return
     _target.append(_Target())
     pipe = fault_orders.pipe_of(Path(os.environ[ENVIRONMENT_VARIABLE]), fault_orders.rank_pid())
-    with contextlib.suppress(FileExistsError):
-        os.mkfifo(pipe, 0o600)
-    threading.Thread(target=_serve, args=(os.open(pipe, os.O_RDWR),), name="chaos", daemon=True).start()
+    try:
+        with contextlib.suppress(FileExistsError):
+            os.mkfifo(pipe, 0o600)
+        descriptor = os.open(pipe, os.O_RDWR)
+    except OSError as error:
+        # Some mounts have no named pipes. A rehearsal notices that, and its other stages need only signals.
+        if not os.environ.get(REHEARSAL_VARIABLE):
+            raise
+        logger.warning(
+            "no fault can be injected into this rank, because it has no pipe for orders: %s", error
+        )
+        return
+    threading.Thread(target=_serve, args=(descriptor,), name="chaos", daemon=True).start()
 
 
 def exposed(backend: Backend) -> Backend:
@@ -130,6 +141,10 @@ def _serve(pipe: int) -> None:
                 slowdown = Slowdown(float(for_s), float(factor[0]))
             elif action in ("hang", "hang_gil"):
                 slowdown = Hang(holds_gil=action == "hang_gil")
+            elif action == "dead_link":  # On this thread, so that the next order cannot overtake it.
+                _link.fail(float(for_s))
+            elif action == "restore_link":
+                _link.restore()
             else:
                 threading.Thread(
                     target=_FAULTS[action], args=(float(for_s),), name=action, daemon=True
@@ -257,7 +272,6 @@ _FAULTS: dict[str, Callable[[float], None]] = {
     "slow": _slow_down,
     "reset": lambda for_s: break_connections(),
     "fail_communicator": _fail_communicator,
-    "dead_link": _link.fail,
     "full_disk": _fill_disk,
     "corrupt": _corrupt,
     "clock": _jump_clock,

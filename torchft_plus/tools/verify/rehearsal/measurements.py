@@ -12,6 +12,7 @@ from lighthouse.common.state_ways import DOWNLOAD
 from lighthouse.history.event import Event
 from lighthouse.history.programs import Programs
 from lighthouse.history.step_unit import StepUnit
+from torchft_plus.core.launch.faults.chaos import RESTORE_LINK
 
 WARM_UP_STEPS = 2
 """So many first steps do not count for the usual step time."""
@@ -34,6 +35,8 @@ class Span(Enum):
     SAVE = "writing a checkpoint"
     STOP = "from SIGTERM to the last exit"
     RESUME = "from there to the next step"
+    DEAD_LINK = "the others' step after the dead link"
+    READMIT = "from the link's repair to the group's next step"
 
 
 def usual_step_s(times_s: list[float]) -> float | None:
@@ -151,8 +154,12 @@ class Measurements:
             # In a window, only the step that syncs waits for other groups.
             other_steps_s = (self.unit.steps(1) - 1) * (usual_step_s(self.steps_s) or 0.0)
             commit_s = commit_s or 0.0
-            self._note(Span.STALL, max(commit_s - other_steps_s, self.unit.step_s(commit_s)))
-        elif group in self._restarted and event.did_its_part:
+            span = Span.STALL if self._is_after("kill") else Span.DEAD_LINK
+            self._note(span, max(commit_s - other_steps_s, self.unit.step_s(commit_s)))
+        elif self._is_after(RESTORE_LINK):
+            if event.did_its_part and event.integer("step") > fault.integer("step"):
+                self.seconds.setdefault(Span.READMIT, event.time - fault.time)
+        elif self._is_after("kill") and group in self._restarted and event.did_its_part:
             self.seconds.setdefault(Span.RETURN, event.time - fault.time)
 
     def _on_transfer(self, event: Event) -> None:

@@ -17,7 +17,7 @@ from lighthouse.history.units import duration
 from torchft_plus.core.config import RunFile
 from torchft_plus.tools.render.slurm import WARNING_S
 from torchft_plus.tools.verify.rehearsal.measurements import Measurements, Memory, Span, usual_step_s
-from torchft_plus.tools.verify.rehearsal.stages import Stages
+from torchft_plus.tools.verify.rehearsal.stages import Stage, Stages
 from torchft_plus.tools.verify.steps import PLANNED, Agreement
 from torchft_plus.tools.verify.verdict import Outcome
 
@@ -64,7 +64,8 @@ def conclude(
         times.append((span.value, duration(measured.seconds[span]), limit + "  NEAR" * (span in near)))
     parts = (
         _table(_setting_rows(run, measured)),
-        _table([(stage.value, _state(stages, place)) for place, stage in enumerate(stages.planned)]),
+        _table([(stage.value, _state(stages, place)) for place, stage in enumerate(stages.planned)])
+        + _skipped_lines(stages),
         _comparison(steps),
         _table(times),
         _table(_cost_rows(measured, stock))
@@ -142,6 +143,11 @@ def _state(stages: Stages, place: int) -> str:
     if place < len(stages.passed):
         return "passed"
     return "FAILED" if stages.failure and place == len(stages.passed) else "not completed"
+
+
+def _skipped_lines(stages: Stages) -> list[str]:
+    what = "The return after a dead link" if Stage.LEAVE_OUT in stages.passed else "A dead link"
+    return [f"{what} was not rehearsed: {stages.skipped}."] if stages.skipped else []
 
 
 def _setting_rows(run: RunFile, measured: Measurements) -> list[tuple[str, ...]]:

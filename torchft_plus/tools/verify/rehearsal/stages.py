@@ -1,17 +1,19 @@
-"""Decides when a rehearsal kills and stops groups, and whether each stage has passed. Pure."""
+"""Decides when a rehearsal kills, stops and cuts off groups, and whether each stage has passed. Pure."""
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import Enum
 
 from lighthouse.common.event_schema import Refusal
 from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.event import Event
-from torchft_plus.core.launch.faults.chaos import Injection
+from torchft_plus.core.launch.faults.chaos import RESTORE_LINK, Injection
 from torchft_plus.core.manager.core.proof_gate import RESERVATIONS
 from torchft_plus.core.process.recorder_notes import COMPARED_STEPS
+from torchft_plus.tools.verify.rehearsal.link_trial import LinkTrial
 from torchft_plus.tools.verify.rehearsal.measurements import Measurements
 
 FIRST_STEPS = COMPARED_STEPS + 1
@@ -26,6 +28,12 @@ class Stage(Enum):
     RETURN = "a killed group returns"
     STOP = "all groups save and leave at SIGTERM"
     RESUME = "the job resumes without repeating a step"
+    LEAVE_OUT = "a group with a dead link is left out"
+    READMIT = "it returns when its link works again"
+
+
+LINK_STAGES = (Stage.LEAVE_OUT, Stage.READMIT)
+"""They come last, so that a job that is too short for them has passed all the others."""
 
 
 class StockWatch:
@@ -54,9 +62,16 @@ class Stages:
     Args:
         groups: the names of the groups. The first one is killed, because it usually writes the output.
         limit_s: how long a stage may go without progress.
+        ranks, lighthouse_obstacle: see ``LinkTrial``.
     """
 
-    def __init__(self, groups: Sequence[str], limit_s: float) -> None:
+    def __init__(
+        self,
+        groups: Sequence[str],
+        limit_s: float,
+        ranks: int = 1,
+        lighthouse_obstacle: Callable[[], str] = str,
+    ) -> None:
         self.finished = ""
         self.planned = [stage for stage in Stage if stage is not Stage.RETURN or len(groups) > 1]
         self.passed: list[Stage] = []
@@ -66,7 +81,10 @@ class Stages:
         """The reservation with which a returning group was admitted, if any."""
         self.refusal = ""
         """Why the job is not rehearsed at all, if so."""
+        self.skipped = ""
+        """Why the ``LINK_STAGES`` that had not passed were taken out of ``planned``, if they were."""
         self.measurements = Measurements()
+        self._link = LinkTrial(groups, ranks, lighthouse_obstacle)
         self._groups, self._limit_s = groups, limit_s
         self._progress_s: float | None = None
         """When the stage began, or when a group last completed one of the steps that it requires."""
@@ -82,6 +100,9 @@ class Stages:
         """The steps to which each group has contributed in this stage, since its last start."""
         self._stopped_step = 0
         """The last step that a process from before the stop has committed."""
+        self._last_step = 0
+        self._restored_step = 0
+        """The last step that was committed before the link was restored."""
 
     def feed(self, event: Event, now_s: float) -> None:
         """See ``Schedule``."""
@@ -91,6 +112,10 @@ class Stages:
             self.finished = "The rehearsal does not continue an earlier run."
         group = event.subject
         if self.finished or group not in self._groups:
+            return
+        self._link.feed(event)
+        is_victim = self._stage in LINK_STAGES and group == self._link.victim
+        if is_victim and _follows_dead_link(event):
             return
         if event.kind == "exit" and event.fields.get("first") and not event.fields.get("injected"):
             how = event.text("signal") or f"exit status {event.integer('status')}"
@@ -122,6 +147,8 @@ class Stages:
             self._fail(f"{group} was left behind; the Lighthouse's log says why")
         elif event.kind == "announce" and event.text("cause") == "failed_together":
             self._fail(event.text("text"))
+        elif event.kind == "suspect" and self._stage in LINK_STAGES:
+            self._fail(f"{group} was left out, although its link was not broken: {event.text('reason')}")
         elif event.kind == "replay_rejected":
             self._fail(f"the state of {group} was rejected when it returned: {event.text('reason')}")
         elif event.kind == "warning" and event.text("code") in {one.code for one in RESERVATIONS.values()}:
@@ -145,16 +172,27 @@ class Stages:
             )
         return []
 
+    def end_with_job(self) -> None:
+        """Call if the job has finished by itself. It has passed if only the ``LINK_STAGES`` were left."""
+        if not self.finished and self._stage in LINK_STAGES:
+            self._skip_link("the job ended too early")
+
     @property
     def _stage(self) -> Stage:
         return self.planned[len(self.passed)]
 
     def _lacks_steps(self, group: str) -> bool:
+        if self._stage is Stage.LEAVE_OUT:
+            return group != self._link.victim and not self._steps[group]
         return self._steps[group] < (FIRST_STEPS if self._stage is Stage.TRAIN else _LATER_STEPS)
 
     def _on_commit(self, event: Event, now_s: float) -> None:
         group, step = event.replica_id, event.integer("step")
         is_new = group not in self._doomed
+        self._last_step = max(self._last_step, step)
+        if self._stage is Stage.LEAVE_OUT and group == self._link.victim and self._link.was_missed(now_s):
+            self._skip_link(f"the fault has not reached {group}.{self._link.rank}; see that rank's log")
+            return
         if self._stage is Stage.STOP and is_new:
             self._advance(now_s)
             if step != self._stopped_step + 1:
@@ -173,9 +211,15 @@ class Stages:
             self._stopped_step = max(self._stopped_step, step)
         if is_new and event.fields.get("contributed"):
             self._settled.add(group)
-        if is_new and event.did_its_part and self._lacks_steps(group):
+        if is_new and self._counts(event) and self._lacks_steps(group):
             self._steps[group] += 1
             self._progress_s = now_s
+
+    def _counts(self, commit: Event) -> bool:
+        """Return whether the step shows what the stage is about. Commits from before a fault may arrive after it."""
+        if self._stage is Stage.LEAVE_OUT and commit.replica_id not in self._link.without_victim:
+            return False
+        return commit.did_its_part and commit.integer("step") > self._restored_step
 
     def _advance(self, now_s: float) -> list[Injection]:
         self.passed.append(self._stage)
@@ -186,12 +230,36 @@ class Stages:
             return []
         if self._stage is Stage.RESUME:
             return []
+        if self._stage is Stage.LEAVE_OUT:
+            return self._break_link(now_s)
+        if self._stage is Stage.READMIT:
+            self._restored_step = self._last_step
+            return [Injection(RESTORE_LINK, self._link.victim, self._link.rank, self._last_step)]
         action, victims = (
             ("kill", self._groups[:1]) if self._stage is Stage.RETURN else ("terminate", self._groups)
         )
         self._doomed = set(victims)
         return [Injection(action, group, step=self._stopped_step) for group in victims]
 
+    def _break_link(self, now_s: float) -> list[Injection]:
+        if obstacle := self._link.obstacle():
+            self._skip_link(obstacle)
+            return []
+        self._link.begin(now_s)
+        return [Injection("dead_link", self._link.victim, self._link.rank, self._last_step, math.inf)]
+
+    def _skip_link(self, reason: str) -> None:
+        self.skipped = reason
+        self.planned = list(self.passed)
+        self.finished = "The rehearsal is complete."
+
     def _fail(self, reason: str) -> None:
         self.failure = reason.rstrip(": .")
         self.finished = "The rehearsal has failed."
+
+
+def _follows_dead_link(event: Event) -> bool:
+    """Return whether this event is expected of the group with the dead link, which the launcher may restart as a repair."""
+    if event.kind == "killing":
+        return event.text("cause") == "suspect"
+    return event.kind in ("suspect", "announce", "lost", "catching_up")
