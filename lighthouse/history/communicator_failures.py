@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 
 from lighthouse.history.event import Event
-from lighthouse.history.faults import FAULTS
+from lighthouse.history.faults import FAULTS, DeadLinks
 from lighthouse.history.marks import KEPT
 from lighthouse.history.timeline import Failure, Moment
 
@@ -31,10 +31,12 @@ class CommunicatorFailures:
         """A member has departed from the current quorum, or the Lighthouse revoked it before any fault."""
         self._open: deque[Failure] = deque(maxlen=KEPT)
         """The failures after which no new quorum has committed yet."""
+        self._dead_links = DeadLinks()
 
     def add(self, event: Event, step: int) -> None:
         """Process one event. ``step`` is the run's last commit."""
         quorum_id = event.integer("quorum_id")
+        self._dead_links.add(event)
         if event.kind == "chaos" and event.text("action") == _INJECTED:
             what = f"{event.text('target')} {FAULTS[_INJECTED].participle}"
             self._begin(Failure(event.subject, what, step, event.time, injected=True))
@@ -57,7 +59,8 @@ class CommunicatorFailures:
         if (fault := self._fault) is not None:
             if self._members <= members and not self._has_other_cause and not self._open:
                 what = f"{fault.replica_id} reported a communicator failure"
-                self._begin(Failure(fault.replica_id, what, step, fault.time, injected=False))
+                is_injected = any(member in self._dead_links for member in members)
+                self._begin(Failure(fault.replica_id, what, step, fault.time, injected=is_injected))
             for failure in self._open:
                 failure.message = failure.message or fault.text("reason")
                 _mark(failure, "detected", fault)

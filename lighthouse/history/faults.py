@@ -51,6 +51,34 @@ def injected_kind(event: Event) -> FaultKind | None:
     return FAULTS.get(event.text("action")) if event.kind == "chaos" else None
 
 
+class DeadLinks:
+    """Follows the groups that have an injected ``dead_link``, so that its consequences count as injected too.
+
+    No event marks the end of its duration. It counts until the group is restarted, or commits in a later quorum.
+    """
+
+    def __init__(self) -> None:
+        self._quorum_id = 0
+        self._broken_in: dict[str, int] = {}
+        """The newest quorum at the time of each group's fault."""
+
+    def __contains__(self, group: str) -> bool:
+        return group in self._broken_in
+
+    def add(self, event: Event) -> None:
+        """Process one event."""
+        group = event.subject
+        quorum_id = event.integer("quorum_id")
+        if event.kind == "quorum":
+            self._quorum_id = max(self._quorum_id, quorum_id)
+        elif event.kind == "chaos" and event.text("action") == "dead_link":
+            self._broken_in[group] = self._quorum_id
+        elif group in self._broken_in:
+            has_recovered = event.kind == "commit" and quorum_id > self._broken_in[group]
+            if has_recovered or event.kind in ("spawn", "cleared"):
+                del self._broken_in[group]
+
+
 def is_crash_while_leaving(status: int, signal_name: str) -> bool:
     """Whether a rank that was asked to leave failed by itself, and did not just obey a signal or follow another rank."""
     if signal_name:
