@@ -14,14 +14,21 @@ from pathlib import Path
 
 import pytest
 import torch
-from torch.distributed import ReduceOp
+from torch.distributed import HashStore, ReduceOp
 
 from fake_cuda.build import BLOCKING_RCCLS, NCCL_LACKS, Unavailable
 from fake_cuda.control import broken_links, eventually
 from fake_cuda.members import Member, begin_build, build, outcome
+from torchft_plus.core.communicators.base import CommunicatorSpec
 from torchft_plus.core.communicators.errors import CommunicatorError, CommunicatorTimeout
+from torchft_plus.core.communicators.nccl import backend
 from torchft_plus.core.communicators.nccl.api import DTYPES
-from torchft_plus.core.communicators.nccl.backend import MAX_BLOCKED_BUILDS
+from torchft_plus.core.communicators.nccl.handle import hung_aborts
+from torchft_plus.core.communicators.nccl.leaks import (
+    MAX_BLOCKED_BUILDS,
+    MAX_HUNG_ABORTS,
+    may_restart_in_turn,
+)
 from torchft_plus.core.device.environment import WITHOUT_REVOKE
 
 Make = Callable[..., list[Member]]
@@ -220,6 +227,123 @@ def test_blocked_builds_restart_only_the_oldest_member_and_only_if_others_hold_t
         _abandon_build(members, "init", contributors=contributors)
     assert [len(one.fatal_messages) for one in members] == [int(contributors == 4), 0, 0]
     members[0].fatal_messages.clear()
+
+
+def test_blocked_link_tests_restart_no_group_until_they_exceed_their_own_bound(
+    make: Make, monkeypatch
+) -> None:
+    members = make(2, "rccl", grace_ms=50)
+    for _ in range(MAX_BLOCKED_BUILDS + 1):
+        _abandon_build(members, "init", contributors=4, ahead=True, is_test=True)
+    monkeypatch.setattr(backend, "may_restart_in_turn", lambda spec: True)
+    _abandon_build(members, "init", contributors=4)
+    assert not any(one.fatal_messages for one in members)
+    monkeypatch.setattr(backend, "MAX_BLOCKED_TESTS", MAX_BLOCKED_BUILDS)
+    build(members, contributors=4)
+    assert all("5 build(s) of link tests" in one.fatal_messages.pop() for one in members)
+
+
+def test_hung_aborts_restart_their_member_but_only_if_others_hold_the_state(make: Make) -> None:
+    build(members := make(4, "old", grace_ms=10, abort_timeout_ms=10))
+    leaking = members[2]
+    for count in range(1, MAX_HUNG_ABORTS + 2):
+        leaking.fake["free.hang_ms"] = FOR_EVER_MS
+        build(members, contributors=4)
+        eventually(lambda count=count: leaking.fake["free.reached"] == hung_aborts(leaking.settings) == count)
+    for _ in range(12):
+        build(members, contributors=3)
+    assert not any(one.fatal_messages for one in members)
+    eventually(lambda: build(members, contributors=4) and leaking.fatal_messages, 60)
+    assert "abort(s)" in leaking.fatal_messages.pop()
+    leaking.fake["end_hangs"] = 1
+    eventually(lambda: not leaking.settings.overdue_s)
+
+
+@pytest.mark.parametrize("size", range(2, 12))
+def test_restarts_in_turn_reach_every_member_and_leave_three_holders(size: int) -> None:
+    for holders in range(size + 1):
+        spec, reached = CommunicatorSpec(HashStore(), 0, size, 0, 1, contributors=holders), set()
+        for quorum_id in range(0, 80, 4):
+            specs = [dataclasses.replace(spec, rank=rank, quorum_id=quorum_id) for rank in range(size)]
+            restarting = {one.rank for one in specs if may_restart_in_turn(one)}
+            assert not restarting or holders - len(restarting) >= 3
+            reached |= restarting
+    assert len(reached) == (size if size >= 4 else 0)
+
+
+@pytest.mark.parametrize("nccl", ["new", "rccl"])
+def test_the_old_communicator_is_freed_first_only_if_memory_is_short(make: Make, nccl: str) -> None:
+    build(members := make(2, nccl))
+    fake = members[0].fake
+    fake["abort.hang_ms"] = FOR_EVER_MS
+    build(members)
+    assert fake["communicators"] == 2
+    fake["end_hangs"] = 1
+    eventually(lambda: fake["communicators"] == 1)
+    fake["memory_mb"] = fake["library_mb"] + 1
+    build(members)
+    assert fake["out_of_memory"] == 0
+
+
+def test_a_lack_of_memory_is_named_and_the_next_build_makes_room(make: Make, monkeypatch) -> None:
+    members = make(2, grace_ms=50)
+    fake = members[0].fake
+    fake["memory_mb"] = 15  # All of it is free, so it does not look short.
+    error = begin_build(members)[0].exception(20)
+    assert "GPU memory may be the cause: cpu:1 had 15 MB free" in str(error)
+    eventually(lambda: not fake["communicators"])
+    monkeypatch.setattr(torch.cuda, "empty_cache", lambda: fake.__setitem__("memory_mb", 17))
+    assert not any(future.exception(20) for future in begin_build(members))
+    assert "cpu:1 had 1 MB free" in str(outcome(members[0].communicator.allreduce(torch.ones(4))))
+
+
+def test_the_cache_is_not_emptied_while_a_kernel_waits_for_a_peer(make: Make, monkeypatch) -> None:
+    build(members := make(2))
+    emptied, memory = threading.Event(), members[0].settings.memory
+    monkeypatch.setattr(torch.cuda, "empty_cache", emptied.set)
+    members[0].settings.enter_thread()
+    members[0].fake["memory_mb"] = members[0].fake["library_mb"]
+    operation = members[0].spin()
+    memory.make_room(0.1, lambda: False)
+    assert not emptied.is_set()
+    assert not outcome(members[1].communicator.allreduce(torch.ones(4))) and not outcome(operation)
+    memory.make_room(20, lambda: False)
+    assert emptied.is_set()
+
+
+def test_a_build_does_not_depend_on_the_cache_being_emptied(make: Make, monkeypatch) -> None:
+    members, device_is_idle = make(2), threading.Event()
+    monkeypatch.setattr(torch.cuda, "empty_cache", device_is_idle.wait)
+    monkeypatch.setattr(members[0].settings.memory, "is_short", lambda: True)
+    try:
+        assert not any(future.exception(20) for future in begin_build(members, build_timeout_ms=3_000))
+        assert "nccl memory" in [one.name for one in threading.enumerate()]
+    finally:
+        device_is_idle.set()
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_a_link_test_leaves_other_communicators_alone_and_frees_itself(make: Make, is_running: bool) -> None:
+    members = make(3, grace_ms=50)
+    build(members, timeout_ms=FOR_EVER_MS)
+    quorum = [one.communicator for one in members]
+    for one in members:
+        if not is_running:
+            one.communicator.retire()
+        one.communicator = None
+    assert build(members[:2], timeout_ms=FOR_EVER_MS, ahead=True, is_test=True) == "init"
+    tests = [one.communicator for one in members[:2]]
+    for test in tests:
+        test.retire()
+    eventually(lambda: all(test.handle.gone.is_set() for test in tests))
+    assert [one.fake["communicators"] for one in members] == [1, 1, 1]
+    if is_running:
+        assert not any([*map(outcome, [one.allreduce(torch.ones(4)) for one in quorum])])
+    # A test that has only just ended is no parent either.
+    build(members[:2], ahead=True, is_test=True)
+    for communicator in quorum:
+        communicator.retire()
+    assert build(members[:2]) == "shrink"
 
 
 @pytest.mark.parametrize("nccl", ["new", "rccl"])

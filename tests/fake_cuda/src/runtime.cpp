@@ -623,6 +623,7 @@ SAME_IN_HIP(StreamIsCapturing)
 SAME_IN_HIP(EventRecord)
 SAME_IN_HIP(EventQuery)
 SAME_IN_HIP(GetErrorString)
+SAME_IN_HIP(MemGetInfo)
 
 // HIP has one priority below normal and one above (Stream::Priority in hip_internal.hpp).
 cudaError_t hipDeviceGetStreamPriorityRange(int* least, int* greatest) {

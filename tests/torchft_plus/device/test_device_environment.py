@@ -21,7 +21,7 @@ from torchft_plus.core.communicators.nccl.variables import (
     wanted_features,
 )
 from torchft_plus.core.config import ConfigError, RunFile
-from torchft_plus.core.device.environment import RCCL_DEFAULTS, TORCH_DEFAULTS, WITHOUT_REVOKE
+from torchft_plus.core.device.environment import RCCL_DEFAULTS, TORCH_DEFAULTS, WITHOUT_RAS, WITHOUT_REVOKE
 from torchft_plus.core.device.interfaces import describe_network, nearest_interface
 from torchft_plus.core.launch.host.rank_environment import Place, common_environment, rank_environment
 from torchft_plus.core.manager.settings import Settings, SettingsError
@@ -77,12 +77,17 @@ def test_too_few_gpus_are_refused_before_anything_starts(
 def test_defaults_do_not_override_the_users_variables(
     run: RunFile, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    given = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "3", "TORCH_NCCL_DUMP_ON_TIMEOUT": "1"}
+    given = {
+        "TORCH_NCCL_ASYNC_ERROR_HANDLING": "3",
+        "TORCH_NCCL_DUMP_ON_TIMEOUT": "1",
+        "NCCL_RAS_ENABLE": "1",
+    }
+    assert _of_second_group(run, {})["NCCL_RAS_ENABLE"] == "0"
     assert _of_second_group(run, given).items() >= (TORCH_DEFAULTS | given).items()
     assert prepare_environment(frozenset({"revoke"}), given) == {"TORCH_NCCL_ENABLE_MONITORING": "0"}
-    assert prepare_environment(frozenset(), {}) == TORCH_DEFAULTS | WITHOUT_REVOKE
+    assert prepare_environment(frozenset(), {}) == TORCH_DEFAULTS | WITHOUT_RAS | WITHOUT_REVOKE
     monkeypatch.setattr(torch.version, "hip", "7.2")
-    assert prepare_environment(frozenset(), {}) == TORCH_DEFAULTS | RCCL_DEFAULTS
+    assert prepare_environment(frozenset(), {}) == TORCH_DEFAULTS | WITHOUT_RAS | RCCL_DEFAULTS
     assert caplog.text.count("may fault a survivor") == 1
 
 

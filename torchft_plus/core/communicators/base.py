@@ -48,6 +48,10 @@ class CommunicatorSpec:
     """How many members hold the training state. 0 if unknown."""
     ahead: bool = False
     """True if the previous communicator stays in use during the build, which must then leave it alone."""
+    is_test: bool = False
+    """True for the communicator of a link test (rule M33). No quorum uses it, and no later one is derived from it."""
+    is_test: bool = False
+    """True for the throw-away communicator of a link test, which no quorum ever uses."""
 
 
 class Operation(Protocol):

@@ -18,6 +18,8 @@ TORCH_DEFAULTS = {
     # torch's monitor also kills a process whose watchdog stalls, which happens while the device waits for a dead peer.
     "TORCH_NCCL_ENABLE_MONITORING": "0",
 }
+WITHOUT_RAS = {"NCCL_RAS_ENABLE": "0"}
+"""The monitoring thread of NCCL and RCCL can crash a healthy process when one that it declared dead returns (NCCL's issue 2406)."""
 RCCL_DEFAULTS = {"RCCL_MSCCL_ENABLE": "0", "RCCL_MSCCLPP_ENABLE": "0"}
 """MSCCL kernels are not known to respond to an abort."""
 WITHOUT_REVOKE = {"NCCL_NVLS_ENABLE": "0", "NCCL_CUMEM_ENABLE": "1"}

@@ -9,7 +9,7 @@ from __future__ import annotations
 import ctypes
 import functools
 import os
-from ctypes import POINTER, byref, c_char_p, c_int, c_uint, c_void_p
+from ctypes import POINTER, byref, c_char_p, c_int, c_size_t, c_uint, c_void_p
 from typing import Any, Literal
 
 import torch
@@ -26,6 +26,7 @@ SIGNATURES: dict[str, tuple[Any, ...]] = {
     "EventRecord": (c_void_p, c_void_p),
     "EventSynchronize": (c_void_p,),
     "EventQuery": (c_void_p,),
+    "MemGetInfo": (POINTER(c_size_t), POINTER(c_size_t)),
     "GetErrorString": (c_int,),
 }
 """Function names without their prefix. They and the constants below match cuda_runtime_api.h and hip_runtime_api.h."""
@@ -119,6 +120,13 @@ class Runtime:
     def has_passed(self, event: int) -> bool:
         """Return True if the event has completed."""
         return self._call("EventQuery", event) != NOT_READY
+
+    def memory(self) -> tuple[int, int]:
+        """Return the free and the total bytes of this thread's device. This waits for no kernel."""
+        free = c_size_t()
+        total = c_size_t()
+        self._call("MemGetInfo", byref(free), byref(total))
+        return free.value, total.value
 
     def _call(self, name: str, *arguments: object) -> int:
         code: int = self._functions[name](*arguments)

@@ -2,7 +2,7 @@
 
 From the bottom up: ``api`` binds the library, ``handle`` enforces its rules for one handle, ``calls`` turns tensors into
 arguments, ``communicator`` runs and stops operations, ``plan`` and ``build`` create the next communicator, and ``backend``
-owns them all. See docs/gpus.md.
+owns them all. ``leaks`` says when calls that never return cost a restart. See docs/gpus.md.
 
 torch's own reconfigurable backend is only an alternative (``reconfigurable``): its API is experimental, and unavailable with
 RCCL before 2.30.7.
@@ -27,6 +27,7 @@ These failures can cost a process:
   the other group.
 - With RCCL from 2.27 and before 2.30.7, a peer dies during an init or a shrink. The call keeps a thread, a core and its GPU
   buffers until it returns. Each one beyond four restarts the oldest group, if at least four groups hold the state.
+- More than four aborts hang. The group restarts at one of the next quorums, if enough others hold the state.
 - With RCCL, a peer dies while a launch waits behind a ``synchronize`` of the whole device. Only an abort under the blocked
   call ends that deadlock. RCCL does not allow it, so this group may crash.
 - A kernel still runs after its abort. Training continues after 10 s, and after 30 minutes the process exits with status 75.

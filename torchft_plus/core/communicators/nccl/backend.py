@@ -19,10 +19,17 @@ from torchft_plus.core.communicators.base import Communicator, CommunicatorSpec
 from torchft_plus.core.communicators.deadline import Cancelled, DeadlineExceeded, call_within
 from torchft_plus.core.communicators.errors import CommunicatorError, CommunicatorTimeout
 from torchft_plus.core.communicators.local import LocalCommunicator
-from torchft_plus.core.communicators.nccl.api import Nccl
+from torchft_plus.core.communicators.nccl.api import Nccl, NcclError
 from torchft_plus.core.communicators.nccl.build import Build
 from torchft_plus.core.communicators.nccl.communicator import NcclCommunicator
-from torchft_plus.core.communicators.nccl.handle import free
+from torchft_plus.core.communicators.nccl.handle import free, hung_aborts
+from torchft_plus.core.communicators.nccl.leaks import (
+    MAX_BLOCKED_BUILDS,
+    MAX_BLOCKED_TESTS,
+    MAX_HUNG_ABORTS,
+    may_restart_as_oldest,
+    may_restart_in_turn,
+)
 from torchft_plus.core.communicators.nccl.settings import NcclSettings
 from torchft_plus.core.communicators.nccl.variables import (
     max_ctas,
@@ -31,17 +38,13 @@ from torchft_plus.core.communicators.nccl.variables import (
     stream_priority,
     wanted_features,
 )
-from torchft_plus.core.device.environment import TORCH_DEFAULTS, watchdog_floor_s
+from torchft_plus.core.device.environment import TORCH_DEFAULTS, WITHOUT_RAS, watchdog_floor_s
 from torchft_plus.core.device.runtime import DeviceError, is_rocm, runtime
 from torchft_plus.core.device.threads import note_training_thread
 from torchft_plus.core.loggers import get_logger
 
 logger = get_logger("core.communicators.nccl.backend", former="communicators.nccl.backend")
 
-MAX_BLOCKED_BUILDS = 4
-"""A build that stays blocked in RCCL keeps its GPU buffers and spins on a core. With more of them, a group restarts."""
-_CONTRIBUTORS_FOR_RESTART = 4
-"""The restarting group, the peer that died, and two that keep the training state."""
 stopped_at_exit: weakref.WeakSet[Any] = weakref.WeakSet()
 """The communicators that launch kernels, including those on torch's own backend. Each has ``retire`` and ``quiet``."""
 
@@ -76,7 +79,8 @@ def set_variables(features: frozenset[str]) -> None:
         text = " ".join(f"{variable}={value}" for variable, value in new.items())
         late = dist.is_initialized() and "nccl" in dist.get_backend_config()
         advice = ". init_process_group has already run, so export these variables at launch" if late else ""
-        level = logging.WARNING if new.keys() - TORCH_DEFAULTS.keys() else logging.INFO
+        routine = TORCH_DEFAULTS if late else TORCH_DEFAULTS | WITHOUT_RAS
+        level = logging.WARNING if new.keys() - routine.keys() else logging.INFO
         logger.log(level, "setting %s so that this process survives a peer's death%s", text, advice)
 
 
@@ -91,12 +95,17 @@ class NcclBackend:
         self._lock = threading.Lock()
         self._communicators: list[NcclCommunicator] = []
         self._blocked: list[Build] = []
+        self._blocked_tests: list[Build] = []
         self._watchdog_warned = False
 
     def create(self, spec: CommunicatorSpec) -> Communicator:
         """See ``Backend``. Unless ``spec.ahead``, the caller must have retired the previous communicator."""
+        if spec.is_test:
+            return self._build(spec, [])
         if spec.world_size > 1:
             self._check_watchdog(spec)
+            if not spec.ahead:
+                self._check_leaks(spec)
             # A communicator that is built ahead must leave the running one alone (rule M24).
             return self._build(spec, [] if spec.ahead else self._claim_old())
         self.release()
@@ -122,7 +131,8 @@ class NcclBackend:
 
     def _build(self, spec: CommunicatorSpec, old: list[NcclCommunicator]) -> NcclCommunicator:
         build, started_s = Build(spec, self._settings, old), time.monotonic()
-        subject = f"the {self.name} communicator of quorum {spec.quorum_id}"
+        purpose = "a link test" if spec.is_test else f"quorum {spec.quorum_id}"
+        subject = f"the {self.name} communicator of {purpose}"
         try:
             communicator = call_within(
                 build.timeout_ms + collectives.BUILD_MARGIN.ms,
@@ -135,7 +145,10 @@ class NcclBackend:
             if isinstance(error, DeviceError):
                 spec.end_process(self._settings.describe(error))
             build.abandon()
-            if build.in_library:
+            if build.in_library and spec.is_test:
+                with self._lock:
+                    self._blocked_tests.append(build)
+            elif build.in_library:
                 self._note_blocked(build, spec)
             if isinstance(error, Cancelled):
                 raise CommunicatorError(f"{subject} could not be built: the quorum was abandoned") from error
@@ -144,9 +157,14 @@ class NcclBackend:
                 if isinstance(error, CommunicatorTimeout | DeadlineExceeded)
                 else CommunicatorError
             )
-            raise kind(f"{subject} could not be built: {error}", getattr(error, "peer_rank", None)) from error
+            reason = self._settings.memory.explain(str(error)) if isinstance(error, NcclError) else error
+            raise kind(
+                f"{subject} could not be built: {reason}", getattr(error, "peer_rank", None)
+            ) from error
         with self._lock:
-            self._communicators.append(communicator)
+            # A link test's communicator frees itself, and must never become a parent.
+            if not spec.is_test:
+                self._communicators.append(communicator)
             stopped_at_exit.add(communicator)
         logger.info(
             "%s was built by %s in %.3f s", subject, communicator.plan.way, time.monotonic() - started_s
@@ -168,10 +186,27 @@ class NcclBackend:
             self._blocked = [*(blocked for blocked in self._blocked if blocked.in_library), build]
             count = len(self._blocked)
         message = f"{count} abandoned {self.name} build(s) are blocked in the library, each holding GPU memory and a CPU core"
-        if count > MAX_BLOCKED_BUILDS and spec.rank == 0 and spec.contributors >= _CONTRIBUTORS_FOR_RESTART:
+        if count > MAX_BLOCKED_BUILDS and may_restart_as_oldest(spec):
             spec.end_process(f"{message}; restarting this process to free them")
         else:
             logger.warning("%s until the call returns or this process exits; training continues", message)
+
+    def _check_leaks(self, spec: CommunicatorSpec) -> None:
+        """Restart this process if hung aborts or the blocked builds of link tests have piled up, and others hold the state."""
+        with self._lock:
+            self._blocked_tests = [build for build in self._blocked_tests if build.in_library]
+            tests = len(self._blocked_tests)
+        aborts = hung_aborts(self._settings)
+        if not (aborts or tests):
+            return
+        message = (
+            f"{aborts} abort(s) and {tests} build(s) of link tests have not returned from {self.name},"
+            " each holding GPU memory and a thread"
+        )
+        if (aborts > MAX_HUNG_ABORTS or tests > MAX_BLOCKED_TESTS) and may_restart_in_turn(spec):
+            spec.end_process(f"{message}; restarting this process to free them")
+        else:
+            logger.warning("%s; training continues", message)
 
     def _check_watchdog(self, spec: CommunicatorSpec) -> None:
         """Warn once if torch's watchdog would end this process before our timeout can stop a kernel that blocks the device."""

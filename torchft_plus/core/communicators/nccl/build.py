@@ -13,6 +13,7 @@ from contextlib import suppress
 from ctypes import byref, c_int
 from functools import partial
 
+from lighthouse.common.deadlines import collectives
 from torchft_plus.core.communicators.base import CommunicatorSpec
 from torchft_plus.core.communicators.errors import CommunicatorError, CommunicatorTimeout
 from torchft_plus.core.communicators.nccl.api import SHRINK_ABORT, Config, NcclError, UniqueId, release_id
@@ -86,6 +87,7 @@ class Build:
         for communicator in self._old:
             if not communicator.quiet.is_set():
                 free(self._settings, [communicator.handle], after_grace=False)
+        self._make_room()
         if plan.way == "shrink" and parent is not None:
             self._shrink(plan, parent)
         else:
@@ -93,6 +95,20 @@ class Build:
         self._until(self._new.poll, "the library did not connect all members")
         free(self._settings, [communicator.handle for communicator in self._old], after_grace=False)
         return NcclCommunicator(self._spec, self._settings, self._new, plan)
+
+    def _make_room(self) -> None:
+        """If GPU memory is short, free the old communicators now instead of after the build, and then torch's cache."""
+        if not self._settings.memory.is_short():
+            return
+        # The peers are waiting in the library, so most of the time limit must remain.
+        end_s = time.monotonic() + min(self.timeout_ms / 3000, collectives.FREE_MEMORY.s)
+        free(self._settings, self._unused, after_grace=False)
+        halfway_s = (time.monotonic() + end_s) / 2
+        self._until(
+            lambda: all(handle.gone.is_set() for handle in self._unused) or time.monotonic() > halfway_s,
+            "the previous communicator's memory was not freed",
+        )
+        self._settings.memory.make_room(end_s - time.monotonic(), self._spec.cancelled.is_set)
 
     def _call(self, handle: Handle, name: str, *arguments: object) -> None:
         """Make a call that builds. The flag is set first, so that either ``abandon`` sees it or the call is skipped."""

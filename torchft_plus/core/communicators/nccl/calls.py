@@ -28,6 +28,14 @@ class Call:
         """A key shared by calls that use the same connections. NCCL picks them by peer, or by size, dtype and reduction."""
         return self.name, *self.arguments[-1 if self.name in ("Send", "Recv") else len(self.tensors) :]
 
+    @property
+    def use(self) -> tuple[object, ...]:
+        """A key shared by calls that probably use the same buffers. Unlike ``route``, it has few values however sizes vary."""
+        if self.name in ("Send", "Recv"):
+            return self.route
+        # NCCL picks another algorithm for another order of magnitude.
+        return self.name, (self.tensors[0].nbytes.bit_length() - 1) // 4
+
 
 class Calls:
     """Builds the calls of one member. Tensors must be contiguous and on ``device``. Data that is not reduced is sent as bytes.

@@ -29,6 +29,7 @@ from torchft_plus.core.communicators.nccl.settings import NcclSettings
 from torchft_plus.core.communicators.operation import PostedOperation, ended
 from torchft_plus.core.communicators.posting_order import Place
 from torchft_plus.core.communicators.stopwatch import Standstill, Stopwatch, wait_awake
+from torchft_plus.core.device.memory import note_kernel_source
 from torchft_plus.core.device.runtime import DeviceError
 from torchft_plus.core.device.threads import become_helper
 from torchft_plus.core.loggers import get_logger
@@ -82,8 +83,12 @@ class NcclCommunicator(Communicator):
         self._posting: _Task | None = None
         self._running: deque[_Task] = deque()
         self._connected: set[tuple[object, ...]] = set()
+        self._uses: set[tuple[object, ...]] = set()
+        """The ``Call.use`` of each call so far."""
+        self._is_connecting = False
         self._completed = 0
         self._has_waited_for_kernels = False
+        note_kernel_source(self)
         for role in (self._launch, self._wait, self._watch):
             name = f"nccl {role.__name__[1:]} {spec.quorum_id}"
             threading.Thread(target=self._run, args=(role,), name=name, daemon=True).start()
@@ -189,6 +194,10 @@ class NcclCommunicator(Communicator):
             logger.exception("a thread of an NCCL communicator failed")
             self._fatal(f"a thread of this rank's NCCL communicator failed ({error!r})")
 
+    def _fail(self, error: NcclError) -> None:
+        # Only a first use allocates.
+        self.abort(self._settings.memory.explain(str(error)) if self._is_connecting else str(error))
+
     def _fatal(self, message: str) -> None:
         self.abort(message)
         self.spec.end_process(message)
@@ -204,7 +213,16 @@ class NcclCommunicator(Communicator):
                 self._changed.wait_for(lambda: self.error or self._may_post())
                 if self.error is not None:
                     return
-                task = self._posting = self._queued.popleft()
+                task = self._queued[0]
+                # A first use waits for this communicator's kernels, so none of them is running here.
+                uses = {call.use for call in task.calls if call.route not in self._connected}
+                self._is_connecting = bool(uses)
+                if uses <= self._uses:
+                    self._posting = self._queued.popleft()
+            if not uses <= self._uses:
+                self._uses |= uses
+                self._settings.memory.make_room(self.spec.timeout_ms / 3000, self._broken.is_set)
+                continue
             self._settings.runtime.follow(self._stream, task.events[0])
             self._post(task)
             task.events.append(self._settings.mark(self._stream))
@@ -237,8 +255,9 @@ class NcclCommunicator(Communicator):
             handle.call(post)
             handle.confirm(lambda: handle.revoked)
             self._connected.update(call.route for call in task.calls)
+            self._is_connecting = False
         except NcclError as error:
-            self.abort(str(error))
+            self._fail(error)
             if handle.aborting and handle.state is HandleState.IN_PROGRESS:
                 wait_awake(handle.gone.wait, self._settings.abort_timeout_ms / 1000)
 
@@ -281,7 +300,9 @@ class NcclCommunicator(Communicator):
             self._check_health(standstill)
         self._stop_kernels()
         self._wait_for_kernels()
-        if not wait_awake(self._claimed.wait, self.spec.timeout_ms / 1000) and self.claim():
+        # No build claims a link test's communicator, so it waits only for the peers' kernels to stop.
+        keep_ms = self._settings.grace_ms if self.spec.is_test else self.spec.timeout_ms
+        if not wait_awake(self._claimed.wait, keep_ms / 1000) and self.claim():
             free(self._settings, [self.handle], after_grace=False)
 
     def _check_health(self, standstill: Standstill) -> None:
@@ -292,7 +313,7 @@ class NcclCommunicator(Communicator):
         try:
             self.handle.poll()
         except NcclError as error:
-            self.abort(str(error))
+            self._fail(error)
         if standstill.look(max(oldest.queued_s, self.renewed_s), self.spec.timeout_ms / 1000):
             self._break(CommunicatorTimeout(f"an operation did not end within {self.spec.timeout_ms} ms"))
 
@@ -356,6 +377,9 @@ class NcclCommunicator(Communicator):
                 return
             stuck = any(task in started for task in self._in_library())
         self._fatal(f"a kernel on {self._settings.device} still runs {limit_ms} ms after its abort")
+
+    def _is_idle(self) -> bool:
+        return self.quiet.is_set() or not self._in_library()
 
     def _in_library(self) -> list[_Task]:
         with self._changed:

@@ -115,6 +115,7 @@ class Handle:
                 self._nccl.call("CommAbort", self.pointer)
         finally:
             self.gone.set()
+            self._settings.overdue_s.pop(self, None)
 
     def _try(self, function: Callable[[], None]) -> bool:
         with self._inside() as entered:
@@ -170,5 +171,16 @@ def free(settings: NcclSettings, handles: Sequence[Handle], *, after_grace: bool
         for handle in handles:
             handle.abort()
 
+    limit_ms = settings.grace_ms + settings.abort_timeout_ms
+    for handle in handles:
+        settings.overdue_s.setdefault(handle, time.monotonic() + limit_ms / 1000)
+        if handle.gone.is_set():
+            settings.overdue_s.pop(handle, None)
     if handles:
-        run_in_background(settings.grace_ms + settings.abort_timeout_ms, abort, "nccl abort")
+        run_in_background(limit_ms, abort, "nccl abort")
+
+
+def hung_aborts(settings: NcclSettings) -> int:
+    """Return how many communicators should have been freed by now, including those that wait behind a hung abort."""
+    now_s = time.monotonic()
+    return sum(overdue_s < now_s for overdue_s in settings.overdue_s.copy().values())

@@ -10,6 +10,7 @@ import torch
 
 from lighthouse.common.deadlines import collectives
 from torchft_plus.core.communicators.nccl.api import Nccl
+from torchft_plus.core.device.memory import LibraryMemory
 from torchft_plus.core.device.runtime import Priority, Runtime
 
 DEFAULT_MAX_CTAS = 8
@@ -38,6 +39,12 @@ class NcclSettings:
     """The process exits if a kernel outlives its abort by this time. Until then, it may just be held up by a paused rank."""
     unused_events: deque[int] = field(default_factory=deque[int])
     """Events for reuse. Destroying one needs the device context, which the thread that fails a communicator must not wait for."""
+    overdue_s: dict[object, float] = field(default_factory=dict[object, float])
+    """The handles that are being freed, each with the monotonic time from which its abort counts as hung."""
+    memory: LibraryMemory = field(init=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "memory", LibraryMemory(self.runtime, self.device))
 
     def enter_thread(self) -> None:
         """Bind the calling thread to the GPU. Every thread of a communicator calls this first."""

@@ -11,7 +11,7 @@ from pathlib import Path
 from lighthouse.common.text_files import read_bounded
 from torchft_plus.core.communicators.nccl.api import FEATURES, Nccl
 from torchft_plus.core.communicators.nccl.settings import DEFAULT_MAX_CTAS
-from torchft_plus.core.device.environment import RCCL_DEFAULTS, TORCH_DEFAULTS, WITHOUT_REVOKE
+from torchft_plus.core.device.environment import RCCL_DEFAULTS, TORCH_DEFAULTS, WITHOUT_RAS, WITHOUT_REVOKE
 from torchft_plus.core.device.runtime import Priority, is_rocm
 from torchft_plus.core.loggers import get_logger
 
@@ -126,7 +126,9 @@ def prepare_environment(features: frozenset[str], environment: MutableMapping[st
                 given[name],
                 max_ctas(environment),
             )
-    missing = {name: value for name, value in (TORCH_DEFAULTS | needed).items() if name not in given}
+    missing = {
+        name: value for name, value in (TORCH_DEFAULTS | WITHOUT_RAS | needed).items() if name not in given
+    }
     environment.update(missing)
     return missing
 

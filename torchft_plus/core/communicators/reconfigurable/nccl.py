@@ -24,7 +24,8 @@ from torchft_plus.core.communicators.nccl.backend import require_gpu, set_variab
 from torchft_plus.core.communicators.nccl.variables import max_ctas, queue_shortage, stream_priority
 from torchft_plus.core.communicators.reconfigurable.handles import connect, require_reconfigure
 from torchft_plus.core.communicators.reconfigurable.nccl_communicator import TorchNcclCommunicator
-from torchft_plus.core.device.runtime import Priority
+from torchft_plus.core.device.memory import LibraryMemory
+from torchft_plus.core.device.runtime import Priority, runtime
 from torchft_plus.core.device.threads import note_training_thread
 
 _NEVER = timedelta(days=7)
@@ -55,6 +56,7 @@ class TorchNcclBackend:
         self._device = torch.device("cuda", torch.cuda.current_device())
         self._priority: Priority = stream_priority(os.environ)
         self._shares_queues = queue_shortage(os.environ) is not None
+        self._memory = LibraryMemory(runtime(), self._device)
 
     def create(self, spec: CommunicatorSpec) -> Communicator:
         """See ``Backend``."""
@@ -75,10 +77,14 @@ class TorchNcclBackend:
     def _build(self, spec: CommunicatorSpec) -> TorchNcclCommunicator:
         def build() -> TorchNcclCommunicator:
             torch.cuda.set_device(self._device)
+            runtime().enter_thread(self._device.index)
+            self._memory.make_room(timeout_ms / 3000, spec.cancelled.is_set)
             backend = _unconnected(spec.store, spec.rank, spec.world_size)
             connect(backend, spec)
             group = as_process_group(backend, "CUSTOM", "cuda")
-            return TorchNcclCommunicator(spec, group, self._device, self._priority, self._shares_queues)
+            return TorchNcclCommunicator(
+                spec, group, self._device, self._priority, self._shares_queues, self._memory
+            )
 
         timeout_ms = (spec.build_timeout_ms or spec.timeout_ms) + collectives.BUILD_MARGIN.ms
         try:
@@ -88,6 +94,8 @@ class TorchNcclBackend:
             reason = (
                 "the quorum was abandoned" if isinstance(error, Cancelled) else str(error).partition("\n")[0]
             )
+            if not (late or isinstance(error, Cancelled | CommunicatorError)):
+                reason = self._memory.explain(reason, str(error))
             raise (CommunicatorTimeout if late else CommunicatorError)(
                 f"the {self._name} communicator of quorum {spec.quorum_id} could not be built: {reason}",
                 getattr(error, "peer_rank", None),

@@ -27,6 +27,7 @@ from torchft_plus.core.communicators.operation import PostedOperation, check_arg
 from torchft_plus.core.communicators.posting_order import Place
 from torchft_plus.core.communicators.stopwatch import Standstill, wait_awake
 from torchft_plus.core.communicators.works import OperationWork
+from torchft_plus.core.device.memory import LibraryMemory, note_kernel_source
 from torchft_plus.core.device.runtime import Priority, runtime
 from torchft_plus.core.device.threads import become_helper
 
@@ -55,6 +56,7 @@ class TorchNcclCommunicator(Communicator):
         device: torch.device,
         priority: Priority,
         shares_queues: bool,
+        memory: LibraryMemory,
     ) -> None:
         super().__init__(spec)
         self.shares_queues = shares_queues
@@ -70,6 +72,9 @@ class TorchNcclCommunicator(Communicator):
         self._posting = threading.Lock()
         self._broken = threading.Event()
         self._completed = 0
+        self._memory = memory
+        self._has_kernel = False
+        note_kernel_source(self)
         stopped_at_exit.add(self)
         for role in (self._work, self._watch):
             name = f"torch nccl {role.__name__[1:]} {spec.quorum_id}"
@@ -131,6 +136,9 @@ class TorchNcclCommunicator(Communicator):
             self._changed.notify()
         self._broken.set()
 
+    def _is_idle(self) -> bool:
+        return self.quiet.is_set() or not self._has_kernel
+
     def _fail_pending(self) -> None:
         with self._changed:
             tasks = list(self._tasks)
@@ -163,12 +171,16 @@ class TorchNcclCommunicator(Communicator):
             if self.error is not None:
                 return False
             task = self._tasks[0]
+        if not self._completed:  # The library connects now.
+            self._memory.make_room(self.spec.timeout_ms / 3000, self._broken.is_set)
+        self._has_kernel = True
         done = torch.cuda.Event(blocking=True)
         with torch.cuda.stream(self._stream):
             self._stream.wait_event(task.inputs_ready)
             self._post(task.call)
             done.record()
         done.synchronize()
+        self._has_kernel = False
         if (state := self._backend.get_error().name) != "SUCCESS":
             self.abort(f"torch's NCCL backend reports {state}")
         with self._changed:
@@ -186,7 +198,8 @@ class TorchNcclCommunicator(Communicator):
                 if self.error is None and (work := call(self._group)) is not None:
                     work.wait()  # This only makes the stream wait.
         except (RuntimeError, TypeError, ValueError) as error:
-            self.abort(str(error).partition("\n")[0])
+            reason = str(error).partition("\n")[0]
+            self.abort(reason if self._completed else self._memory.explain(reason, str(error)))
 
     # --- the watcher ---
 
@@ -204,6 +217,7 @@ class TorchNcclCommunicator(Communicator):
 
     def _revoke_and_free(self) -> None:
         torch.cuda.set_device(self._device)
+        runtime().enter_thread(self._device.index)
         # A call that waits for a dead peer to connect returns only after the revoke.
         if wait_awake(partial(self._posting.acquire, True), collectives.REVOKE.s):
             self._posting.release()
