@@ -168,6 +168,18 @@ class Finish:
 
 
 @dataclass(frozen=True, slots=True)
+class LinkTestInfo:
+    """What the Lighthouse needs to know about a group when quorums keep failing (rules L17, L18)."""
+
+    least_groups: int
+    """The group takes no step in a smaller quorum."""
+    give_up_ms: int
+    """How long quorums may keep failing before the run saves and ends."""
+    hosts: tuple[str, ...] = ()
+    """The machine of each group rank, for messages. A large group leaves out the last ones."""
+
+
+@dataclass(frozen=True, slots=True)
 class Hello:
     """First on every stream: the whole state of the member, including its last adopted quorum."""
 
@@ -183,6 +195,8 @@ class Hello:
     build_ahead_ms: int = 0
     """The time that the member may need to follow a ``Prepare``; 0 if it must not be sent one."""
     identity: Identity = field(default_factory=Identity)
+    link_tests: LinkTestInfo | None = None
+    """None if the member must not be sent a ``LinkTest`` or ``GiveUp``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,6 +223,8 @@ class Fault:
     quorum_id: int
     peer: str | None
     reason: str
+    in_communicator: bool = False
+    """A build or a reduction has failed or not ended. ``peer`` may then be only the neighbour that has noticed first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,7 +243,17 @@ class Prepared:
     failure: str = ""
 
 
-Up = Hello | QuorumRequest | Heartbeat | Fault | Probed | Prepared
+@dataclass(frozen=True, slots=True)
+class LinkTested:
+    """The answer to a ``LinkTest``, or to its end. ``failure`` is empty if all ranks of the group have passed."""
+
+    id: int
+    failure: str = ""
+    ranks: tuple[int, ...] = ()
+    """Up to ``MAX_NAMED_RANKS`` of the group ranks that have failed or not finished."""
+
+
+Up = Hello | QuorumRequest | Heartbeat | Fault | Probed | Prepared | LinkTested
 
 
 # --- down: from the Lighthouse to a member's leader ---------------------------------------------------------
@@ -287,4 +313,28 @@ class Prepare:
     members: tuple[Member, ...]
 
 
-Down = Revoke | QuorumFormed | Retired | Announce | Probe | Prepare
+@dataclass(frozen=True, slots=True)
+class LinkTest:
+    """Asks these groups to reduce a small tensor on every rank, over communicators of their own (rule L17)."""
+
+    id: int
+    members: tuple[Member, ...]
+    build_factor: int = 1
+    """Multiplies the limit for the build, up to the maximum of rule M28."""
+
+
+@dataclass(frozen=True, slots=True)
+class EndLinkTest:
+    """Tells a group to retire the communicators of a ``LinkTest``. Any earlier, a peer might still be using them."""
+
+    id: int
+
+
+@dataclass(frozen=True, slots=True)
+class GiveUp:
+    """Tells a group that no quorum works, so that the run saves and ends (rule L18)."""
+
+    reason: str
+
+
+Down = Revoke | QuorumFormed | Retired | Announce | Probe | Prepare | LinkTest | EndLinkTest | GiveUp

@@ -20,12 +20,17 @@ from lighthouse.common.messages import (
     MAX_NAMED_RANKS,
     Announce,
     Down,
+    EndLinkTest,
     Fault,
     Finish,
+    GiveUp,
     Head,
     Heartbeat,
     Hello,
     Identity,
+    LinkTest,
+    LinkTested,
+    LinkTestInfo,
     Member,
     Position,
     Prepare,
@@ -48,6 +53,7 @@ MAX_NAME_CHARS = 256
 MAX_TEXT_CHARS = 4096
 MAX_MEMBERS = 4096
 MAX_TRAITS = 32
+MAX_HOSTS = 1024
 MAX_NUMBER = 2**63 - 1
 MAX_GROUP_WORLD_SIZE = 1_000_000
 MAX_EVENT_BYTES = 256 * 1024
@@ -112,7 +118,7 @@ class Order:
     stop: bool
 
 
-SessionUp = Open | QuorumRequest | Heartbeat | Fault | Probed | Prepared | Pong | Events
+SessionUp = Open | QuorumRequest | Heartbeat | Fault | Probed | Prepared | LinkTested | Pong | Events
 SessionDown = Down | Ping | HeartbeatAnswer | Limits | Order
 
 # --- up -----------------------------------------------------------------------------------------------------
@@ -141,7 +147,10 @@ def encode_up(message: SessionUp) -> bytes:
             )
         case Fault():
             fault = pb.Fault(
-                quorum_id=message.quorum_id, peer=message.peer or "", reason=shorten(message.reason)
+                quorum_id=message.quorum_id,
+                peer=message.peer or "",
+                reason=shorten(message.reason),
+                in_communicator=message.in_communicator,
             )
             up = pb.SessionUp(fault=fault)
         case Probed(reached, unreached):
@@ -149,6 +158,9 @@ def encode_up(message: SessionUp) -> bytes:
             up = pb.SessionUp(probed=probed)
         case Prepared():
             up = pb.SessionUp(prepared=pb.Prepared(id=message.id, failure=shorten(message.failure)))
+        case LinkTested():
+            tested = pb.LinkTested(id=message.id, failure=shorten(message.failure), ranks=message.ranks)
+            up = pb.SessionUp(link_tested=tested)
         case Pong():
             up = pb.SessionUp(pong=pb.Pong())
         case Events():
@@ -169,7 +181,10 @@ def decode_up(data: bytes) -> SessionUp:
         case "fault":
             peer = name_in(up.fault.peer, "fault.peer") if up.fault.peer else None
             return Fault(
-                number_in(up.fault.quorum_id, "fault.quorum_id"), peer, _text(up.fault.reason, "fault.reason")
+                number_in(up.fault.quorum_id, "fault.quorum_id"),
+                peer,
+                _text(up.fault.reason, "fault.reason"),
+                up.fault.in_communicator,
             )
         case "probed":
             return Probed(
@@ -179,6 +194,12 @@ def decode_up(data: bytes) -> SessionUp:
         case "prepared":
             return Prepared(
                 number_in(up.prepared.id, "prepared.id"), _text(up.prepared.failure, "prepared.failure")
+            )
+        case "link_tested":
+            return LinkTested(
+                number_in(up.link_tested.id, "link_tested.id"),
+                _text(up.link_tested.failure, "link_tested.failure"),
+                tuple(up.link_tested.ranks[:MAX_NAMED_RANKS]),
             )
         case "pong":
             return Pong()
@@ -241,6 +262,14 @@ def encode_down(message: SessionDown) -> bytes:
             down = pb.SessionDown(
                 prepare=pb.Prepare(id=message.id, members=map(_member_out, message.members))
             )
+        case LinkTest():
+            members = map(_member_out, message.members)
+            test = pb.LinkTest(id=message.id, members=members, build_factor=message.build_factor)
+            down = pb.SessionDown(link_test=test)
+        case EndLinkTest():
+            down = pb.SessionDown(end_link_test=pb.EndLinkTest(id=message.id))
+        case GiveUp():
+            down = pb.SessionDown(give_up=pb.GiveUp(reason=shorten(message.reason)))
         case Order():
             down = pb.SessionDown(order=pb.Order(stop=message.stop))
         case Ping():
@@ -289,6 +318,16 @@ def decode_down(data: bytes) -> SessionDown:
                 number_in(down.prepare.id, "prepare.id", least=1),
                 _members_in(down.prepare.members, "prepare.members"),
             )
+        case "link_test":
+            return LinkTest(
+                number_in(down.link_test.id, "link_test.id", least=1),
+                _members_in(down.link_test.members, "link_test.members"),
+                number_in(down.link_test.build_factor, "link_test.build_factor", least=1),
+            )
+        case "end_link_test":
+            return EndLinkTest(number_in(down.end_link_test.id, "end_link_test.id", least=1))
+        case "give_up":
+            return GiveUp(_text(down.give_up.reason, "give_up.reason"))
         case "order":
             return Order(down.order.stop)
         case "ping":
@@ -438,7 +477,19 @@ def _hello_out(hello: Hello) -> pb.Hello:
         predecessor=hello.predecessor,
         build_ahead_ms=hello.build_ahead_ms,
         identity=_identity_out(hello.identity) if hello.identity.traits else None,
+        link_tests=_link_tests_out(hello.link_tests) if hello.link_tests is not None else None,
     )
+
+
+def _link_tests_out(info: LinkTestInfo) -> pb.LinkTestInfo:
+    hosts = (host[:MAX_NAME_CHARS] for host in info.hosts[:MAX_HOSTS])
+    return pb.LinkTestInfo(least_groups=info.least_groups, give_up_ms=info.give_up_ms, hosts=hosts)
+
+
+def _link_tests_in(info: pb.LinkTestInfo) -> LinkTestInfo:
+    field = "hello.link_tests"
+    hosts = tuple(host and name_in(host, f"{field}.hosts") for host in info.hosts[:MAX_HOSTS])
+    return LinkTestInfo(info.least_groups, number_in(info.give_up_ms, f"{field}.give_up_ms", least=1), hosts)
 
 
 def _identity_out(identity: Identity) -> pb.Identity:
@@ -501,6 +552,7 @@ def _open_in(message: pb.Open) -> Open:
             hello.predecessor and name_in(hello.predecessor, "hello.predecessor"),
             number_in(hello.build_ahead_ms, "hello.build_ahead_ms"),
             _identity_in(hello.identity),
+            _link_tests_in(hello.link_tests) if hello.HasField("link_tests") else None,
         ),
     )
 

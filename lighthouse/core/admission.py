@@ -160,6 +160,7 @@ class Admission:
         peer.adopted, peer.offered, peer.revoked, peer.request = hello.quorum, None, None, None
         peer.protocol, peer.timeout_ms, peer.probe_ms = hello.protocol, hello.timeout_ms, 0
         peer.build_ahead_ms = hello.build_ahead_ms
+        peer.link_tests = hello.link_tests
         peer.had_quorum |= bool(hello.quorum or hello.position.fenced_id)
         self._detector.on_position(peer, hello.position)
         if known is None:

@@ -19,6 +19,8 @@ class Blame:
         self._first_delay_ms = first_delay_ms
         self._faults: dict[tuple[int, str, str], str] = {}
         """The reason for each fault in the recent quorums, keyed by quorum id, reporter and suspected member."""
+        self._unnamed: dict[int, dict[str, str]] = {}
+        """By quorum id and reporter, the reason for each fault in the recent quorums that names no peer."""
         self._ended_id = 0
         self._fruitless: deque[frozenset[tuple[Process, bool]]] = deque(maxlen=2)
         """The members of the last quorums that committed nothing, and whether each held the state."""
@@ -35,11 +37,26 @@ class Blame:
         """Record that ``reporter`` could not work with ``peer`` under ``quorum_id``."""
         self._faults.setdefault((quorum_id, reporter, peer), reason)
 
+    def unnamed_fault(self, quorum_id: int, reporter: str, reason: str) -> None:
+        """Record a fault of ``quorum_id`` that names no peer."""
+        self._unnamed.setdefault(quorum_id, {}).setdefault(reporter, reason)
+
+    def _sole_reporter(self) -> str | None:
+        """Return the member that has reported all faults without a peer, if two quorums had such faults."""
+        reporters = {reporter for faults in self._unnamed.values() for reporter in faults}
+        return reporters.pop() if len(reporters) == 1 and len(self._unnamed) > 1 else None
+
+    def has_evidence(self, replica_id: str) -> bool:
+        """Return whether the recent faults single out ``replica_id``, or a link of it."""
+        return replica_id == self._sole_reporter() or any(replica_id in key[1:] for key in self._faults)
+
     def quorum_ended(self, quorum: Quorum, committed: bool) -> None:
         """Record whether ``quorum`` committed anything. Call once, when the next quorum is formed."""
         self._faults = {key: reason for key, reason in self._faults.items() if key[0] >= self._ended_id}
+        self._unnamed = {key: faults for key, faults in self._unnamed.items() if key >= self._ended_id}
         self._ended_id = quorum.id
         if committed:
+            self._unnamed.clear()
             self._fruitless.clear()
             self._holders_failed.clear()
             self._faults.clear()
@@ -88,8 +105,9 @@ class Blame:
         A fault shows that a link failed, but not at which end: an isolated group blames every peer. So choose the
         candidate that is on the most failed links. Those include links to groups that were evicted since the last
         commit: evicting them did not help, so the other end may be at fault. Ties go to a candidate that several
-        members blame, then to the one blamed most often, then to one that blames its accusers in turn, and then to the
-        last (candidates are ordered by oldest membership first).
+        members blame, then to the one blamed most often, then to one that blames its accusers in turn, then to one
+        that alone has reported faults without a peer, and then to the last (candidates are ordered by oldest
+        membership first).
         """
         names = {m.replica_id for m in members}
         faults = Counter(
@@ -99,10 +117,11 @@ class Blame:
         accusers = Counter(peer for _, peer in faults)
         mutual = Counter(peer for reporter, peer in faults if (peer, reporter) in faults)
         votes = Counter(peer for _, peer in faults.elements())
+        sole_reporter = self._sole_reporter()
 
         def suspicion(candidate: Process) -> tuple[int, ...]:
             name = candidate.replica_id
-            return links[name], accusers[name] > 1, votes[name], mutual[name]
+            return links[name], accusers[name] > 1, votes[name], mutual[name], name == sole_reporter
 
         return max(reversed(candidates), key=suspicion)
 
@@ -139,6 +158,8 @@ class Blame:
     def evidence(self, replica_id: str) -> str:
         """Describe the most frequent fault that ``replica_id`` reported or was named in."""
         reasons = {key[1:]: reason for key, reason in self._faults.items() if replica_id in key[1:]}
+        if not reasons and replica_id == self._sole_reporter():
+            return f"only {replica_id} reported faults: {self._unnamed[max(self._unnamed)][replica_id]}"
         if not reasons:
             return f"no reported fault involves {replica_id}"
         (reporter, peer), count = Counter(

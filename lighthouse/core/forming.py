@@ -7,10 +7,10 @@ import textwrap
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
+from typing import Protocol
 
 from lighthouse.common.messages import AWAY, FINISHED, Head, Position, Process, Quorum
 from lighthouse.core.base_choice import choose_base, choose_restart_base, holds, holds_after_reload
-from lighthouse.core.blame import Blame
 from lighthouse.core.clock import NEVER_MS
 from lighthouse.core.finishers import Finishers
 from lighthouse.core.ids import quorum_number
@@ -20,6 +20,12 @@ from lighthouse.core.roster import LEFT, MAX_REMEMBERED, Roster
 
 _MOST_NAMES_CHARS = 2000
 """Leaves room for the advice in an announcement."""
+
+
+class Exclusions(Protocol):
+    """Knows the groups that are kept out of quorums because of failures (rules L8, L17)."""
+
+    def is_out(self, replica_id: str, now_ms: int) -> bool: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +78,8 @@ class View:
     finishers: Finishers
     starts_anew: bool = False
     """The last quorum belongs to an earlier run (rule L16)."""
+    least_groups: int = 0
+    """A smaller quorum does not continue the run, even if ``min_replicas`` allows it."""
 
     @property
     def join_by_ms(self) -> int:
@@ -79,9 +87,9 @@ class View:
         return self.first_request_ms + self.config.join_timeout_ms
 
 
-def admissible(peer: Peer, blame: Blame, roster: Roster) -> bool:
-    """Return whether ``peer`` may be in a quorum now: it is not overdue (F26), away (M9) or evicted (L8)."""
-    return not peer.is_absent and not blame.is_out(peer.replica_id, roster.timer.now_ms)
+def admissible(peer: Peer, exclusions: Exclusions, roster: Roster) -> bool:
+    """Return whether ``peer`` may be in a quorum now: it is not overdue (F26), away (M9) or excluded."""
+    return not peer.is_absent and not exclusions.is_out(peer.replica_id, roster.timer.now_ms)
 
 
 def count_groups(peers: Iterable[Peer]) -> int:
@@ -89,20 +97,21 @@ def count_groups(peers: Iterable[Peer]) -> int:
     return len({peer.replica_id for peer in peers})
 
 
-def decide(view: View, roster: Roster, blame: Blame) -> Plan | Wait:
+def decide(view: View, roster: Roster, exclusions: Exclusions) -> Plan | Wait:
     """Return the plan for the next quorum, or the reason to wait."""
     asking = sorted((p for p in roster.peers.values() if roster.counts(p)), key=lambda p: _order(p, roster))
     if roster.q_last is None:
-        return _first(view, roster, [p for p in asking if admissible(p, blame, roster)])
+        return _first(view, roster, [p for p in asking if admissible(p, exclusions, roster)])
     # Newcomers are not awaited, because survivors never wait for a joiner (P4).
     awaited = [p for p in roster.members() if not (p.lost or p.overdue or roster.counts(p))]
     if awaited and roster.timer.now_ms < view.join_by_ms:
         return Wait(awaited_text(roster, awaited), view.join_by_ms, awaited)
     # A preempted member stays for a group that is away (F35). Once training has finished, no member needs to stay.
     done = any(p.phase == FINISHED for p in asking)
-    if asking and all(p.leaving or (done and p.is_absent and not roster.is_member(p)) for p in asking):
+    outside = {p for p in asking if not (admissible(p, exclusions, roster) or roster.is_member(p))}
+    if asking and all(p.leaving or (done and p in outside) for p in asking):
         return Wait("for a group to join: all groups have left", release_leavers=True)
-    plan = _next(view, roster.q_last, roster, blame, asking)
+    plan = _next(view, roster.q_last, roster, exclusions, asking)
     until_ms = view.first_request_ms + view.config.reconnect_grace_ms
     if (
         isinstance(plan, Plan)
@@ -151,9 +160,11 @@ def _first(view: View, roster: Roster, stayers: list[Peer]) -> Plan | Wait:
     return plan
 
 
-def _next(view: View, q_last: Quorum, roster: Roster, blame: Blame, asking: list[Peer]) -> Plan | Wait:
+def _next(
+    view: View, q_last: Quorum, roster: Roster, exclusions: Exclusions, asking: list[Peer]
+) -> Plan | Wait:
     evidence = [p for p in asking if roster.is_member(p)]
-    admitted = [p for p in asking if admissible(p, blame, roster)]
+    admitted = [p for p in asking if admissible(p, exclusions, roster)]
     stayers = [p for p in admitted if not p.leaving]
     if not evidence:
         return _total_loss(view, q_last, roster, stayers, None)
@@ -165,7 +176,7 @@ def _next(view: View, q_last: Quorum, roster: Roster, blame: Blame, asking: list
         stayers = [p for p in admitted if not p.leaving or holds(p.position, base.head)]
     if not holders:
         return _total_loss(view, q_last, roster, stayers, base.head)
-    least = view.config.min_replicas
+    least = max(view.config.min_replicas, view.least_groups)
     if (ready := count_groups(stayers)) < least:
         held = any(not p.leaving for p in holders)
         return Wait(f"for {least} replicas (min_replicas), {ready} ready", release_leavers=held)

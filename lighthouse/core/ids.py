@@ -7,6 +7,7 @@ COUNTER_BITS = 22
 """An id is ``epoch << COUNTER_BITS | counter``."""
 MAX_EPOCH = 2**41 - 1
 """Ids stay below 2^63."""
+_SIDE_IDS = 1 << (COUNTER_BITS - 2)
 _SLOWER_FROM = 1_900_000_000 * EPOCHS_PER_S
 
 
@@ -30,7 +31,12 @@ def quorum_number(quorum_id: int) -> int:
 
 def preparation_id(epoch: int, count: int) -> int:
     """Return the id of an epoch's preparation number ``count``. These count down, so that they differ from quorum ids."""
-    return ((epoch + 1) << COUNTER_BITS) - 1 - count % (1 << (COUNTER_BITS - 1))
+    return ((epoch + 1) << COUNTER_BITS) - 1 - count % _SIDE_IDS
+
+
+def link_test_id(epoch: int, count: int) -> int:
+    """Return the id of an epoch's link test number ``count``. These lie between the ids of quorums and of preparations."""
+    return preparation_id(epoch, count) - _SIDE_IDS
 
 
 class QuorumIds:

@@ -14,6 +14,7 @@ from lighthouse.common.messages import (
     Finish,
     Heartbeat,
     Hello,
+    LinkTested,
     Position,
     Prepared,
     Probed,
@@ -117,7 +118,7 @@ class Received:
 
     process: Process
     session: int
-    message: QuorumRequest | Heartbeat | Fault | Probed | Prepared
+    message: QuorumRequest | Heartbeat | Fault | Probed | Prepared | LinkTested
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,7 @@ from lighthouse.common.messages import (
     AWAY,
     Head,
     Hello,
+    LinkTestInfo,
     Member,
     Position,
     Process,
@@ -77,6 +78,8 @@ class Peer:
     predecessor: str = ""
     """The incarnation that it was started to replace (rule L11), or empty."""
     build_ahead_ms: int = 0
+    """See ``Hello``."""
+    link_tests: LinkTestInfo | None = None
     """See ``Hello``."""
     reached: frozenset[Process] = frozenset()
     """While it is evicted: the members that its last probe reached (rule L8)."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from lighthouse.common.messages import Member, Prepare, Prepared, Process
 from lighthouse.core import forming
-from lighthouse.core.blame import Blame
 from lighthouse.core.ids import preparation_id
 from lighthouse.core.interface import Emit
 from lighthouse.core.peer import Peer
@@ -19,8 +18,9 @@ from lighthouse.core.roster import Roster
 class Preparation:
     """The communicators that are being built for the groups that want to join."""
 
-    def __init__(self, roster: Roster, blame: Blame) -> None:
-        self._roster, self._blame = roster, blame
+    def __init__(self, roster: Roster, exclusions: forming.Exclusions) -> None:
+        self._roster = roster
+        self._exclusions = exclusions
         self._count = 0
         self._order: Prepare | None = None
         self._until_ms = 0
@@ -80,7 +80,7 @@ class Preparation:
         asking = [peer for peer in roster.peers.values() if roster.counts(peer)]
         if not members or any(map(roster.is_member, asking)):
             return []
-        newcomers = [peer for peer in asking if forming.admissible(peer, self._blame, roster)]
+        newcomers = [peer for peer in asking if forming.admissible(peer, self._exclusions, roster)]
         peers = members + sorted(newcomers, key=lambda peer: forming.natural(peer.replica_id))
         # A member that has not yet reconnected to a restarted Lighthouse is assumed to be like the others.
         return peers if all(peer.build_ahead_ms or peer.protocol is None for peer in peers) else []

@@ -1,4 +1,4 @@
-"""The quorum core of one job: a pure state machine from events and time to effects (rules L1-L16, R1-R4).
+"""The quorum core of one job: a pure state machine from events and time to effects (rules L1-L18, R1-R4).
 
 ``now_ms`` is the Lighthouse's running time (``RunningClock``), so a pause of the Lighthouse does not count as silence
 of its peers.
@@ -16,6 +16,7 @@ from lighthouse.common.messages import (
     Fault,
     Heartbeat,
     Hello,
+    LinkTested,
     Prepared,
     Probed,
     Process,
@@ -49,12 +50,15 @@ from lighthouse.core.interface import (
     Resumed,
     Store,
 )
+from lighthouse.core.link_faults import LinkFaults, least_groups
+from lighthouse.core.link_tests import LinkTests
 from lighthouse.core.peer import NOWHERE, Liveness, Peer, Pending
 from lighthouse.core.preparation import Preparation
 from lighthouse.core.reunion import Reunion
 from lighthouse.core.roster import LEFT, Roster
 from lighthouse.core.rounds import QuorumRound
 from lighthouse.core.runs import Runs
+from lighthouse.core.suspects import Suspects
 
 
 class QuorumCore:
@@ -81,7 +85,10 @@ class QuorumCore:
         self._runs = Runs(self._roster, self._decisions, self._stored_finished)
         self._admission = Admission(self._roster, self._detector, self._runs)
         self._blame = Blame(config.timeouts.heartbeat_timeout_ms)
-        self._preparation = Preparation(self._roster, self._blame)
+        self._link_tests = LinkTests(self._roster, self._ids)
+        self._suspects = Suspects(self._roster, self._blame, self._link_tests, self._decisions)
+        self._link_faults = LinkFaults(self._roster, self._link_tests, self._suspects, self._decisions)
+        self._preparation = Preparation(self._roster, self._suspects)
         self._reunion = Reunion(self._roster)
         self._finishers = Finishers(config.timeouts)
         self._round: QuorumRound | None = None
@@ -161,7 +168,7 @@ class QuorumCore:
         """Return a snapshot of the job for status displays and tools."""
         reason, awaited = (self._round.reason, self._round.awaited) if self._round else ("", ())
         waiting = forming.awaited_text(self._roster, awaited) if awaited else self._decisions.waiting
-        peers, decisions = _peer_views(self._roster, self._blame, now_ms), tuple(self.decision_log())
+        peers, decisions = _peer_views(self._roster, self._suspects, now_ms), tuple(self.decision_log())
         return JobView(
             self.epoch, self.q_last, reason, waiting, peers, decisions, self._runs.late_groups(now_ms)
         )
@@ -242,6 +249,9 @@ class QuorumCore:
             case Peer() as peer, Prepared() as prepared:
                 self._preparation.on_prepared(peer, prepared)
                 return True
+            case Peer() as peer, LinkTested() as tested:
+                self._link_tests.on_tested(peer, tested)
+                return True
             case Pending() as pending, Heartbeat():
                 pending.liveness = Liveness.PRESENT
             case Pending() as pending, QuorumRequest() as request:
@@ -283,6 +293,9 @@ class QuorumCore:
                 self._blame.fault(
                     fault.quorum_id, reporter, self._roster.name_of(named.process), fault.reason
                 )
+            elif fault.peer is None:
+                self._blame.unnamed_fault(fault.quorum_id, reporter, fault.reason)
+            self._link_faults.on_fault(peer, fault)
             about = f" with {fault.peer}" if fault.peer else ""
             self._fault = f"{reporter} reported a fault{about}: {fault.reason}"
         # The other end of a broken link may report after the next quorum has formed. It still counts for rule L8.
@@ -385,9 +398,13 @@ class QuorumCore:
         if self._reported is None:
             self._release_leavers(roster.ranks)
             readmission.probe_links(roster, self._blame)
+            self._link_faults.repeat_order()
+            self._suspects.conclude_retests()
             self._open_round()
             if self._round is not None:
                 self._form(self._round)
+            if self._round is None:
+                self._suspects.start_retests()
             rounds.inform(roster, self._round)
         roster.forget_lost(self._reported)
         for until_ms in self._blame.readmissions_ms():
@@ -445,7 +462,7 @@ class QuorumCore:
         if self._round is None:
             # A fence is urgent only outside a round. Within one, members were asked to fence at the step boundary.
             urgent = urgent or rounds.fenced_member(roster)
-            reason = urgent or rounds.wanted_change(roster, self._blame)
+            reason = urgent or rounds.wanted_change(roster, self._suspects)
             if reason is not None and urgent is None and self._preparation.delays_round(self.epoch):
                 return
             self._preparation.end()
@@ -460,7 +477,7 @@ class QuorumCore:
         self._round.now |= self._timer.poll(self._round.first_request_ms + self.config.boundary_grace_ms)
 
     def _form(self, round_: QuorumRound) -> None:
-        """Form the next quorum, or record what it waits for (rules L4, L5, L8, L12, L13, L15, R3)."""
+        """Form the next quorum, or record what it waits for (rules L4, L5, L8, L12, L13, L15, L17, L18, R3)."""
         if self._runs.waiting and not any(peer.leaving for peer in self._roster.members()):
             round_.awaited = set()
             self._decisions.wait(self._runs.waiting)
@@ -476,16 +493,14 @@ class QuorumCore:
             self._highest_step,
             self._finishers,
             self._runs.starts_anew,
+            # A quorum that takes no steps would wait for its suspects without a limit.
+            least_groups(self._roster, self._roster.peers.values()) if self._suspects else 0,
         )
-        plan = forming.decide(view, self._roster, self._blame)
-        stuck = isinstance(plan, Wait) and not (plan.awaited or plan.could_form)
-        if stuck and (evicted := self._blame.awaiting_probe(self._timer.now_ms)):
-            # Skip the probe: the evicted groups cannot stall any training, and they may hold the only state.
-            for replica_id in evicted:
-                self._blame.readmit(replica_id)
-            plan = forming.decide(view, self._roster, self._blame)
+        plan = self._plan(view)
         if isinstance(plan, Plan):
             plan = self._reunion.hold_back(plan)
+        if isinstance(plan, Plan):
+            plan = self._link_faults.review(plan)
         round_.awaited = set(plan.awaited) if isinstance(plan, Wait) else set()
         if isinstance(plan, Wait):
             round_.total_loss_since_ms = since_ms if plan.total_loss else NEVER_MS
@@ -499,6 +514,20 @@ class QuorumCore:
         elif (thinned := self._apply_blame(succession.without_replaced(plan, self._roster))) is not None:
             self._install(thinned, round_)
 
+    def _plan(self, view: View) -> Plan | Wait:
+        """Plan a quorum without the evicted groups and the suspects, unless none can form that way."""
+        plan = forming.decide(view, self._roster, self._suspects)
+        if _is_stuck(plan) and (evicted := self._blame.awaiting_probe(self._timer.now_ms)):
+            # Skip the probe: the evicted groups cannot stall any training, and they may hold the only state.
+            for replica_id in evicted:
+                self._blame.readmit(replica_id)
+            plan = forming.decide(view, self._roster, self._suspects)
+        if self._suspects and _is_stuck(plan):
+            is_training_over = any(peer.phase == FINISHED for peer in self._roster.members())
+            if not is_training_over:
+                plan = forming.decide(view, self._roster, self._blame)  # A search tests this plan first.
+        return plan
+
     def _apply_blame(self, plan: Plan) -> Plan | None:
         """Evict a member from the plan if rule L8 requires it. Return None to wait if no member can be spared."""
         if self.q_last is not None:
@@ -511,14 +540,19 @@ class QuorumCore:
         # A holder that was not in the last quorum counts as the newest member.
         candidates.sort(key=lambda process: self._seniority.get(process, math.inf))
         blamed = self._blame.most_blamed(members, candidates)
-        name, twice = blamed.replica_id, self._blame.failures(members, plan.holders) > 1
+        name = blamed.replica_id
+        twice = self._blame.failures(members, plan.holders) > 1
         what = f"the same members failed {'twice' if twice else 'again'} to commit a step together"
         why = self._blame.evidence(name)
-        if len(plan.members) <= self.config.min_replicas:
+        can_be_spared = len(plan.members) > least_groups(self._roster, plan.members)
+        # To evict a holder on a guess would cost a healthy group its state, and leave the fault where it is.
+        is_guess = blamed in plan.holders and not self._blame.has_evidence(name)
+        if is_guess or not can_be_spared:
             if not twice:
                 return plan
             delay_ms = self._blame.leave_out(EVERYBODY, self._timer.now_ms)
-            text = f"{what} and min_replicas allows no eviction; retrying in {delay_ms} ms; {why}"
+            obstacle = "no fault singles out a group" if can_be_spared else "min_replicas allows no eviction"
+            text = f"{what} and {obstacle}; retrying in {delay_ms} ms" + ("" if is_guess else f"; {why}")
             self._decisions.announce(text, cause="failed_together")
             return None
         delay_ms = self._blame.leave_out(name, self._timer.now_ms)
@@ -533,6 +567,7 @@ class QuorumCore:
         self._roster.set_last(quorum)
         self._seniority = {process: self._seniority.get(process, quorum.id) for process in self._roster.ranks}
         self._highest_step = quorum.base.step
+        self._link_faults.on_quorum()
         self._reported, self._round, self._fault = None, None, None
         self._decisions.wait("")
 
@@ -617,9 +652,14 @@ class QuorumCore:
         return taken
 
 
-def _peer_views(roster: Roster, blame: Blame, now_ms: int) -> tuple[PeerView, ...]:
+def _is_stuck(plan: Plan | Wait) -> bool:
+    """Return True if no quorum forms, and no missing request or short delay explains that."""
+    return isinstance(plan, Wait) and not (plan.awaited or plan.could_form)
+
+
+def _peer_views(roster: Roster, exclusions: forming.Exclusions, now_ms: int) -> tuple[PeerView, ...]:
     """Return a view of every known process, including pending incarnations and standbys."""
-    peers = [_peer_view(peer, roster, blame, now_ms) for peer in roster.peers.values()]
+    peers = [_peer_view(peer, roster, exclusions, now_ms) for peer in roster.peers.values()]
     waiting = [
         PeerView(p.process, True, p.request is not None, state, p.hello.position, p.hello.address, 0)
         for state, processes in (("pending", roster.pending), ("standby", roster.standbys))
@@ -628,12 +668,12 @@ def _peer_views(roster: Roster, blame: Blame, now_ms: int) -> tuple[PeerView, ..
     return (*peers, *waiting)
 
 
-def _peer_view(peer: Peer, roster: Roster, blame: Blame, now_ms: int) -> PeerView:
+def _peer_view(peer: Peer, roster: Roster, exclusions: forming.Exclusions, now_ms: int) -> PeerView:
     if peer.lost:
         state = "lost"
     elif peer.overdue:
         state = "overdue"
-    elif blame.is_out(peer.replica_id, now_ms):
+    elif exclusions.is_out(peer.replica_id, now_ms):
         state = "excluded"
     elif roster.successors.get(peer.replica_id) is peer:
         state = "successor"

@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 
 from lighthouse.common.messages import AWAY, BUSY, QuorumFormed, Revoke
 from lighthouse.core import forming
-from lighthouse.core.blame import Blame
 from lighthouse.core.clock import NEVER_MS
 from lighthouse.core.peer import Peer
 from lighthouse.core.roster import LEFT, Roster
@@ -51,12 +50,12 @@ def fenced_member(roster: Roster) -> str | None:
     return None
 
 
-def wanted_change(roster: Roster, blame: Blame) -> str | None:
+def wanted_change(roster: Roster, exclusions: forming.Exclusions) -> str | None:
     """Describe a request to join or leave, or return None. Assumes that no member has fenced for another reason."""
     for peer in filter(roster.counts, roster.peers.values()):
         if peer.leaving:
             return f"{peer.replica_id} wants to leave"
-        if forming.admissible(peer, blame, roster) and _has_member_protocol(peer, roster):
+        if forming.admissible(peer, exclusions, roster) and _has_member_protocol(peer, roster):
             return f"{peer.replica_id} wants to join"
     return None
 

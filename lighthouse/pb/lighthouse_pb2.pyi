@@ -121,7 +121,7 @@ class Identity(_message.Message):
     def __init__(self, traits: _Optional[_Mapping[str, str]] = ..., launch: _Optional[str] = ..., attempt: _Optional[int] = ..., is_named: bool = ..., command: _Optional[str] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("position", "address", "group_world_size", "quorum", "protocol", "timeout_ms", "predecessor", "build_ahead_ms", "identity")
+    __slots__ = ("position", "address", "group_world_size", "quorum", "protocol", "timeout_ms", "predecessor", "build_ahead_ms", "identity", "link_tests")
     POSITION_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     GROUP_WORLD_SIZE_FIELD_NUMBER: _ClassVar[int]
@@ -131,6 +131,7 @@ class Hello(_message.Message):
     PREDECESSOR_FIELD_NUMBER: _ClassVar[int]
     BUILD_AHEAD_MS_FIELD_NUMBER: _ClassVar[int]
     IDENTITY_FIELD_NUMBER: _ClassVar[int]
+    LINK_TESTS_FIELD_NUMBER: _ClassVar[int]
     position: Position
     address: str
     group_world_size: int
@@ -140,7 +141,18 @@ class Hello(_message.Message):
     predecessor: str
     build_ahead_ms: int
     identity: Identity
-    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., address: _Optional[str] = ..., group_world_size: _Optional[int] = ..., quorum: _Optional[_Union[Quorum, _Mapping]] = ..., protocol: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., predecessor: _Optional[str] = ..., build_ahead_ms: _Optional[int] = ..., identity: _Optional[_Union[Identity, _Mapping]] = ...) -> None: ...
+    link_tests: LinkTestInfo
+    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., address: _Optional[str] = ..., group_world_size: _Optional[int] = ..., quorum: _Optional[_Union[Quorum, _Mapping]] = ..., protocol: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., predecessor: _Optional[str] = ..., build_ahead_ms: _Optional[int] = ..., identity: _Optional[_Union[Identity, _Mapping]] = ..., link_tests: _Optional[_Union[LinkTestInfo, _Mapping]] = ...) -> None: ...
+
+class LinkTestInfo(_message.Message):
+    __slots__ = ("least_groups", "give_up_ms", "hosts")
+    LEAST_GROUPS_FIELD_NUMBER: _ClassVar[int]
+    GIVE_UP_MS_FIELD_NUMBER: _ClassVar[int]
+    HOSTS_FIELD_NUMBER: _ClassVar[int]
+    least_groups: int
+    give_up_ms: int
+    hosts: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, least_groups: _Optional[int] = ..., give_up_ms: _Optional[int] = ..., hosts: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class QuorumRequest(_message.Message):
     __slots__ = ("position", "leaving")
@@ -159,14 +171,16 @@ class Heartbeat(_message.Message):
     def __init__(self, progress: _Optional[_Union[Progress, _Mapping]] = ..., quiet: bool = ...) -> None: ...
 
 class Fault(_message.Message):
-    __slots__ = ("quorum_id", "peer", "reason")
+    __slots__ = ("quorum_id", "peer", "reason", "in_communicator")
     QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
     PEER_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
+    IN_COMMUNICATOR_FIELD_NUMBER: _ClassVar[int]
     quorum_id: int
     peer: str
     reason: str
-    def __init__(self, quorum_id: _Optional[int] = ..., peer: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
+    in_communicator: bool
+    def __init__(self, quorum_id: _Optional[int] = ..., peer: _Optional[str] = ..., reason: _Optional[str] = ..., in_communicator: bool = ...) -> None: ...
 
 class Open(_message.Message):
     __slots__ = ("job_id", "process", "session", "hello")
@@ -212,8 +226,18 @@ class Prepared(_message.Message):
     failure: str
     def __init__(self, id: _Optional[int] = ..., failure: _Optional[str] = ...) -> None: ...
 
+class LinkTested(_message.Message):
+    __slots__ = ("id", "failure", "ranks")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    FAILURE_FIELD_NUMBER: _ClassVar[int]
+    RANKS_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    failure: str
+    ranks: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, id: _Optional[int] = ..., failure: _Optional[str] = ..., ranks: _Optional[_Iterable[int]] = ...) -> None: ...
+
 class SessionUp(_message.Message):
-    __slots__ = ("open", "quorum_request", "heartbeat", "fault", "pong", "events", "probed", "prepared")
+    __slots__ = ("open", "quorum_request", "heartbeat", "fault", "pong", "events", "probed", "prepared", "link_tested")
     OPEN_FIELD_NUMBER: _ClassVar[int]
     QUORUM_REQUEST_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
@@ -222,6 +246,7 @@ class SessionUp(_message.Message):
     EVENTS_FIELD_NUMBER: _ClassVar[int]
     PROBED_FIELD_NUMBER: _ClassVar[int]
     PREPARED_FIELD_NUMBER: _ClassVar[int]
+    LINK_TESTED_FIELD_NUMBER: _ClassVar[int]
     open: Open
     quorum_request: QuorumRequest
     heartbeat: Heartbeat
@@ -230,7 +255,8 @@ class SessionUp(_message.Message):
     events: Events
     probed: Probed
     prepared: Prepared
-    def __init__(self, open: _Optional[_Union[Open, _Mapping]] = ..., quorum_request: _Optional[_Union[QuorumRequest, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., fault: _Optional[_Union[Fault, _Mapping]] = ..., pong: _Optional[_Union[Pong, _Mapping]] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., probed: _Optional[_Union[Probed, _Mapping]] = ..., prepared: _Optional[_Union[Prepared, _Mapping]] = ...) -> None: ...
+    link_tested: LinkTested
+    def __init__(self, open: _Optional[_Union[Open, _Mapping]] = ..., quorum_request: _Optional[_Union[QuorumRequest, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., fault: _Optional[_Union[Fault, _Mapping]] = ..., pong: _Optional[_Union[Pong, _Mapping]] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., probed: _Optional[_Union[Probed, _Mapping]] = ..., prepared: _Optional[_Union[Prepared, _Mapping]] = ..., link_tested: _Optional[_Union[LinkTested, _Mapping]] = ...) -> None: ...
 
 class Revoke(_message.Message):
     __slots__ = ("quorum_id", "now", "reason")
@@ -306,8 +332,30 @@ class Prepare(_message.Message):
     members: _containers.RepeatedCompositeFieldContainer[Member]
     def __init__(self, id: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ...) -> None: ...
 
+class LinkTest(_message.Message):
+    __slots__ = ("id", "members", "build_factor")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    BUILD_FACTOR_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    members: _containers.RepeatedCompositeFieldContainer[Member]
+    build_factor: int
+    def __init__(self, id: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., build_factor: _Optional[int] = ...) -> None: ...
+
+class EndLinkTest(_message.Message):
+    __slots__ = ("id",)
+    ID_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    def __init__(self, id: _Optional[int] = ...) -> None: ...
+
+class GiveUp(_message.Message):
+    __slots__ = ("reason",)
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    reason: str
+    def __init__(self, reason: _Optional[str] = ...) -> None: ...
+
 class SessionDown(_message.Message):
-    __slots__ = ("revoke", "quorum_formed", "retired", "announce", "ping", "heartbeat", "limits", "order", "probe", "prepare")
+    __slots__ = ("revoke", "quorum_formed", "retired", "announce", "ping", "heartbeat", "limits", "order", "probe", "prepare", "link_test", "end_link_test", "give_up")
     REVOKE_FIELD_NUMBER: _ClassVar[int]
     QUORUM_FORMED_FIELD_NUMBER: _ClassVar[int]
     RETIRED_FIELD_NUMBER: _ClassVar[int]
@@ -318,6 +366,9 @@ class SessionDown(_message.Message):
     ORDER_FIELD_NUMBER: _ClassVar[int]
     PROBE_FIELD_NUMBER: _ClassVar[int]
     PREPARE_FIELD_NUMBER: _ClassVar[int]
+    LINK_TEST_FIELD_NUMBER: _ClassVar[int]
+    END_LINK_TEST_FIELD_NUMBER: _ClassVar[int]
+    GIVE_UP_FIELD_NUMBER: _ClassVar[int]
     revoke: Revoke
     quorum_formed: QuorumFormed
     retired: Retired
@@ -328,7 +379,10 @@ class SessionDown(_message.Message):
     order: Order
     probe: Probe
     prepare: Prepare
-    def __init__(self, revoke: _Optional[_Union[Revoke, _Mapping]] = ..., quorum_formed: _Optional[_Union[QuorumFormed, _Mapping]] = ..., retired: _Optional[_Union[Retired, _Mapping]] = ..., announce: _Optional[_Union[Announce, _Mapping]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ..., order: _Optional[_Union[Order, _Mapping]] = ..., probe: _Optional[_Union[Probe, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ...) -> None: ...
+    link_test: LinkTest
+    end_link_test: EndLinkTest
+    give_up: GiveUp
+    def __init__(self, revoke: _Optional[_Union[Revoke, _Mapping]] = ..., quorum_formed: _Optional[_Union[QuorumFormed, _Mapping]] = ..., retired: _Optional[_Union[Retired, _Mapping]] = ..., announce: _Optional[_Union[Announce, _Mapping]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ..., order: _Optional[_Union[Order, _Mapping]] = ..., probe: _Optional[_Union[Probe, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., link_test: _Optional[_Union[LinkTest, _Mapping]] = ..., end_link_test: _Optional[_Union[EndLinkTest, _Mapping]] = ..., give_up: _Optional[_Union[GiveUp, _Mapping]] = ...) -> None: ...
 
 class StatusRequest(_message.Message):
     __slots__ = ("job_id",)
@@ -347,7 +401,7 @@ class StatusReply(_message.Message):
     def __init__(self, jobs: _Optional[_Iterable[_Union[JobStatus, _Mapping]]] = ..., http_port: _Optional[int] = ..., instance: _Optional[str] = ...) -> None: ...
 
 class JobStatus(_message.Message):
-    __slots__ = ("job_id", "epoch", "quorum", "round", "waiting", "peers", "story", "readers", "late")
+    __slots__ = ("job_id", "epoch", "quorum", "round", "waiting", "peers", "story", "readers", "late", "suspects")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     QUORUM_FIELD_NUMBER: _ClassVar[int]
@@ -357,6 +411,7 @@ class JobStatus(_message.Message):
     STORY_FIELD_NUMBER: _ClassVar[int]
     READERS_FIELD_NUMBER: _ClassVar[int]
     LATE_FIELD_NUMBER: _ClassVar[int]
+    SUSPECTS_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     epoch: int
     quorum: Quorum
@@ -366,7 +421,18 @@ class JobStatus(_message.Message):
     story: _containers.RepeatedScalarFieldContainer[str]
     readers: _containers.RepeatedCompositeFieldContainer[ReaderStatus]
     late: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, job_id: _Optional[str] = ..., epoch: _Optional[int] = ..., quorum: _Optional[_Union[Quorum, _Mapping]] = ..., round: _Optional[str] = ..., waiting: _Optional[str] = ..., peers: _Optional[_Iterable[_Union[PeerStatus, _Mapping]]] = ..., story: _Optional[_Iterable[str]] = ..., readers: _Optional[_Iterable[_Union[ReaderStatus, _Mapping]]] = ..., late: _Optional[_Iterable[str]] = ...) -> None: ...
+    suspects: _containers.RepeatedCompositeFieldContainer[SuspectStatus]
+    def __init__(self, job_id: _Optional[str] = ..., epoch: _Optional[int] = ..., quorum: _Optional[_Union[Quorum, _Mapping]] = ..., round: _Optional[str] = ..., waiting: _Optional[str] = ..., peers: _Optional[_Iterable[_Union[PeerStatus, _Mapping]]] = ..., story: _Optional[_Iterable[str]] = ..., readers: _Optional[_Iterable[_Union[ReaderStatus, _Mapping]]] = ..., late: _Optional[_Iterable[str]] = ..., suspects: _Optional[_Iterable[_Union[SuspectStatus, _Mapping]]] = ...) -> None: ...
+
+class SuspectStatus(_message.Message):
+    __slots__ = ("replica_id", "text", "event")
+    REPLICA_ID_FIELD_NUMBER: _ClassVar[int]
+    TEXT_FIELD_NUMBER: _ClassVar[int]
+    EVENT_FIELD_NUMBER: _ClassVar[int]
+    replica_id: str
+    text: str
+    event: str
+    def __init__(self, replica_id: _Optional[str] = ..., text: _Optional[str] = ..., event: _Optional[str] = ...) -> None: ...
 
 class PeerStatus(_message.Message):
     __slots__ = ("process", "connected", "asked", "state", "position", "address", "silent_ms")

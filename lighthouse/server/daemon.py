@@ -22,7 +22,16 @@ from lighthouse.common import wire
 from lighthouse.common.addresses import is_name, join_address, parse_address, route_to
 from lighthouse.common.deadlines import service
 from lighthouse.common.events import EventLog
-from lighthouse.common.messages import Fault, Heartbeat, Prepared, Probed, Process, QuorumRequest, Retired
+from lighthouse.common.messages import (
+    Fault,
+    Heartbeat,
+    LinkTested,
+    Prepared,
+    Probed,
+    Process,
+    QuorumRequest,
+    Retired,
+)
 from lighthouse.common.security import TOKEN_VARIABLE, Security
 from lighthouse.common.spool import Spool
 from lighthouse.common.strangers import descriptor_limit
@@ -51,7 +60,7 @@ from lighthouse.server.job import Job, Session
 from lighthouse.server.legacy import LegacyTrainers
 from lighthouse.server.orders import give_order
 from lighthouse.server.shared_storage import SharedStorage
-from lighthouse.server.status import job_status, silent_groups
+from lighthouse.server.status import job_status, silent_groups, suspect_statuses
 from lighthouse.server.storage import MemoryStorage, Storage, StorageError
 from lighthouse.server.traces import Traces
 from lighthouse.server.turns import Step, Turns, call_here, call_on
@@ -602,7 +611,7 @@ class LighthouseDaemon:
                     self._handle(job, Received(process, number, heartbeat))
                     if not heartbeat.quiet:
                         self._turns.add(partial(job.answer, session))
-                case (QuorumRequest() | Fault() | Probed() | Prepared()) as message:
+                case (QuorumRequest() | Fault() | Probed() | Prepared() | LinkTested()) as message:
                     self._handle(job, Received(process, number, message))
                 case wire.Pong():
                     self._handle(job, Ponged(process, number))
@@ -628,6 +637,7 @@ class LighthouseDaemon:
         ]
         for job in jobs:
             job.readers.extend(self._weights.readers(job.job_id))
+            job.suspects.extend(suspect_statuses(self._jobs[job.job_id].history.run.record.absences.suspects))
         reply = pb.StatusReply(jobs=jobs, http_port=self.http_port, instance=self._instance)
         return reply.SerializeToString()
 

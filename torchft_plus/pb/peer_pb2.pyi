@@ -556,7 +556,7 @@ class Attempt(_message.Message):
     def __init__(self, quorum_id: _Optional[int] = ..., step: _Optional[int] = ..., round: _Optional[int] = ...) -> None: ...
 
 class RankFrame(_message.Message):
-    __slots__ = ("hello", "ready", "posted", "done", "configured", "boundary", "fetch_failed", "leave_wanted", "heartbeat", "bye", "poll", "waiting", "busy", "rendezvous", "events", "recovery", "moving", "finished", "carrier")
+    __slots__ = ("hello", "ready", "posted", "done", "configured", "boundary", "fetch_failed", "leave_wanted", "heartbeat", "bye", "poll", "waiting", "busy", "rendezvous", "events", "recovery", "moving", "finished", "carrier", "tested", "test_value")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     READY_FIELD_NUMBER: _ClassVar[int]
     POSTED_FIELD_NUMBER: _ClassVar[int]
@@ -576,6 +576,8 @@ class RankFrame(_message.Message):
     MOVING_FIELD_NUMBER: _ClassVar[int]
     FINISHED_FIELD_NUMBER: _ClassVar[int]
     CARRIER_FIELD_NUMBER: _ClassVar[int]
+    TESTED_FIELD_NUMBER: _ClassVar[int]
+    TEST_VALUE_FIELD_NUMBER: _ClassVar[int]
     hello: RankHello
     ready: RankReady
     posted: RankPosted
@@ -595,7 +597,9 @@ class RankFrame(_message.Message):
     moving: RankMoving
     finished: RankFinished
     carrier: CarrierOffer
-    def __init__(self, hello: _Optional[_Union[RankHello, _Mapping]] = ..., ready: _Optional[_Union[RankReady, _Mapping]] = ..., posted: _Optional[_Union[RankPosted, _Mapping]] = ..., done: _Optional[_Union[RankDone, _Mapping]] = ..., configured: _Optional[_Union[RankConfigured, _Mapping]] = ..., boundary: _Optional[_Union[RankBoundary, _Mapping]] = ..., fetch_failed: _Optional[_Union[RankFetchFailed, _Mapping]] = ..., leave_wanted: _Optional[_Union[RankLeaveWanted, _Mapping]] = ..., heartbeat: _Optional[_Union[RankHeartbeat, _Mapping]] = ..., bye: _Optional[_Union[RankBye, _Mapping]] = ..., poll: _Optional[_Union[RankPoll, _Mapping]] = ..., waiting: _Optional[_Union[RankWaiting, _Mapping]] = ..., busy: _Optional[_Union[RankBusy, _Mapping]] = ..., rendezvous: _Optional[_Union[RendezvousValue, _Mapping]] = ..., events: _Optional[_Union[RankEvents, _Mapping]] = ..., recovery: _Optional[_Union[RankRecovery, _Mapping]] = ..., moving: _Optional[_Union[RankMoving, _Mapping]] = ..., finished: _Optional[_Union[RankFinished, _Mapping]] = ..., carrier: _Optional[_Union[CarrierOffer, _Mapping]] = ...) -> None: ...
+    tested: RankTested
+    test_value: RendezvousValue
+    def __init__(self, hello: _Optional[_Union[RankHello, _Mapping]] = ..., ready: _Optional[_Union[RankReady, _Mapping]] = ..., posted: _Optional[_Union[RankPosted, _Mapping]] = ..., done: _Optional[_Union[RankDone, _Mapping]] = ..., configured: _Optional[_Union[RankConfigured, _Mapping]] = ..., boundary: _Optional[_Union[RankBoundary, _Mapping]] = ..., fetch_failed: _Optional[_Union[RankFetchFailed, _Mapping]] = ..., leave_wanted: _Optional[_Union[RankLeaveWanted, _Mapping]] = ..., heartbeat: _Optional[_Union[RankHeartbeat, _Mapping]] = ..., bye: _Optional[_Union[RankBye, _Mapping]] = ..., poll: _Optional[_Union[RankPoll, _Mapping]] = ..., waiting: _Optional[_Union[RankWaiting, _Mapping]] = ..., busy: _Optional[_Union[RankBusy, _Mapping]] = ..., rendezvous: _Optional[_Union[RendezvousValue, _Mapping]] = ..., events: _Optional[_Union[RankEvents, _Mapping]] = ..., recovery: _Optional[_Union[RankRecovery, _Mapping]] = ..., moving: _Optional[_Union[RankMoving, _Mapping]] = ..., finished: _Optional[_Union[RankFinished, _Mapping]] = ..., carrier: _Optional[_Union[CarrierOffer, _Mapping]] = ..., tested: _Optional[_Union[RankTested, _Mapping]] = ..., test_value: _Optional[_Union[RendezvousValue, _Mapping]] = ...) -> None: ...
 
 class RankEvents(_message.Message):
     __slots__ = ("lines",)
@@ -616,18 +620,20 @@ class RankHello(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., replica_id: _Optional[str] = ..., group_rank: _Optional[int] = ..., group_world_size: _Optional[int] = ...) -> None: ...
 
 class RankReady(_message.Message):
-    __slots__ = ("initial_digest", "layout_digest", "state_address", "windowed", "batch")
+    __slots__ = ("initial_digest", "layout_digest", "state_address", "windowed", "batch", "host")
     INITIAL_DIGEST_FIELD_NUMBER: _ClassVar[int]
     LAYOUT_DIGEST_FIELD_NUMBER: _ClassVar[int]
     STATE_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     WINDOWED_FIELD_NUMBER: _ClassVar[int]
     BATCH_FIELD_NUMBER: _ClassVar[int]
+    HOST_FIELD_NUMBER: _ClassVar[int]
     initial_digest: str
     layout_digest: str
     state_address: str
     windowed: bool
     batch: BatchPolicy
-    def __init__(self, initial_digest: _Optional[str] = ..., layout_digest: _Optional[str] = ..., state_address: _Optional[str] = ..., windowed: bool = ..., batch: _Optional[_Union[BatchPolicy, _Mapping]] = ...) -> None: ...
+    host: str
+    def __init__(self, initial_digest: _Optional[str] = ..., layout_digest: _Optional[str] = ..., state_address: _Optional[str] = ..., windowed: bool = ..., batch: _Optional[_Union[BatchPolicy, _Mapping]] = ..., host: _Optional[str] = ...) -> None: ...
 
 class RankPosted(_message.Message):
     __slots__ = ("attempt", "stale", "finite", "weight", "scalars", "positions", "abstains", "replaced", "reposts", "evidence", "digest_slices", "warns", "reader_states", "shards", "fingerprint", "state", "state_names", "own_us", "inner_steps", "compute_us", "opened", "loop_phase", "norm", "history", "proof", "proof_names", "shard_norms")
@@ -743,6 +749,14 @@ class RankConfigured(_message.Message):
     peer_rank: int
     def __init__(self, quorum_id: _Optional[int] = ..., failure: _Optional[str] = ..., peer_rank: _Optional[int] = ...) -> None: ...
 
+class RankTested(_message.Message):
+    __slots__ = ("id", "failure")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    FAILURE_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    failure: str
+    def __init__(self, id: _Optional[int] = ..., failure: _Optional[str] = ...) -> None: ...
+
 class RankBoundary(_message.Message):
     __slots__ = ("fetched", "epoch", "step", "patient", "visit", "whole", "fetch_ended")
     FETCHED_FIELD_NUMBER: _ClassVar[int]
@@ -840,7 +854,7 @@ class RankFinished(_message.Message):
     def __init__(self) -> None: ...
 
 class Command(_message.Message):
-    __slots__ = ("configure", "abort", "retry", "commit", "join", "boundary", "pin", "left", "fatal", "heartbeat", "donors", "poll", "timeout", "rendezvous", "save", "check", "renew", "rank_finished", "overdue", "take_over", "prepare", "dismiss")
+    __slots__ = ("configure", "abort", "retry", "commit", "join", "boundary", "pin", "left", "fatal", "heartbeat", "donors", "poll", "timeout", "rendezvous", "save", "check", "renew", "rank_finished", "overdue", "take_over", "prepare", "dismiss", "link_test", "end_link_test", "test_value")
     CONFIGURE_FIELD_NUMBER: _ClassVar[int]
     ABORT_FIELD_NUMBER: _ClassVar[int]
     RETRY_FIELD_NUMBER: _ClassVar[int]
@@ -863,6 +877,9 @@ class Command(_message.Message):
     TAKE_OVER_FIELD_NUMBER: _ClassVar[int]
     PREPARE_FIELD_NUMBER: _ClassVar[int]
     DISMISS_FIELD_NUMBER: _ClassVar[int]
+    LINK_TEST_FIELD_NUMBER: _ClassVar[int]
+    END_LINK_TEST_FIELD_NUMBER: _ClassVar[int]
+    TEST_VALUE_FIELD_NUMBER: _ClassVar[int]
     configure: ConfigureCommand
     abort: AbortCommand
     retry: RetryCommand
@@ -885,7 +902,10 @@ class Command(_message.Message):
     take_over: TakeOverCommand
     prepare: ConfigureCommand
     dismiss: DismissCommand
-    def __init__(self, configure: _Optional[_Union[ConfigureCommand, _Mapping]] = ..., abort: _Optional[_Union[AbortCommand, _Mapping]] = ..., retry: _Optional[_Union[RetryCommand, _Mapping]] = ..., commit: _Optional[_Union[CommitCommand, _Mapping]] = ..., join: _Optional[_Union[JoinCommand, _Mapping]] = ..., boundary: _Optional[_Union[BoundaryCommand, _Mapping]] = ..., pin: _Optional[_Union[PinCommand, _Mapping]] = ..., left: _Optional[_Union[LeftCommand, _Mapping]] = ..., fatal: _Optional[_Union[FatalCommand, _Mapping]] = ..., heartbeat: _Optional[_Union[RankHeartbeat, _Mapping]] = ..., donors: _Optional[_Union[DonorsCommand, _Mapping]] = ..., poll: _Optional[_Union[PollCommand, _Mapping]] = ..., timeout: _Optional[_Union[TimeoutCommand, _Mapping]] = ..., rendezvous: _Optional[_Union[RendezvousValue, _Mapping]] = ..., save: _Optional[_Union[SaveCommand, _Mapping]] = ..., check: _Optional[_Union[CheckCommand, _Mapping]] = ..., renew: _Optional[_Union[RenewCommand, _Mapping]] = ..., rank_finished: _Optional[_Union[RankFinishedCommand, _Mapping]] = ..., overdue: _Optional[_Union[OverdueCommand, _Mapping]] = ..., take_over: _Optional[_Union[TakeOverCommand, _Mapping]] = ..., prepare: _Optional[_Union[ConfigureCommand, _Mapping]] = ..., dismiss: _Optional[_Union[DismissCommand, _Mapping]] = ...) -> None: ...
+    link_test: ConfigureCommand
+    end_link_test: EndLinkTestCommand
+    test_value: RendezvousValue
+    def __init__(self, configure: _Optional[_Union[ConfigureCommand, _Mapping]] = ..., abort: _Optional[_Union[AbortCommand, _Mapping]] = ..., retry: _Optional[_Union[RetryCommand, _Mapping]] = ..., commit: _Optional[_Union[CommitCommand, _Mapping]] = ..., join: _Optional[_Union[JoinCommand, _Mapping]] = ..., boundary: _Optional[_Union[BoundaryCommand, _Mapping]] = ..., pin: _Optional[_Union[PinCommand, _Mapping]] = ..., left: _Optional[_Union[LeftCommand, _Mapping]] = ..., fatal: _Optional[_Union[FatalCommand, _Mapping]] = ..., heartbeat: _Optional[_Union[RankHeartbeat, _Mapping]] = ..., donors: _Optional[_Union[DonorsCommand, _Mapping]] = ..., poll: _Optional[_Union[PollCommand, _Mapping]] = ..., timeout: _Optional[_Union[TimeoutCommand, _Mapping]] = ..., rendezvous: _Optional[_Union[RendezvousValue, _Mapping]] = ..., save: _Optional[_Union[SaveCommand, _Mapping]] = ..., check: _Optional[_Union[CheckCommand, _Mapping]] = ..., renew: _Optional[_Union[RenewCommand, _Mapping]] = ..., rank_finished: _Optional[_Union[RankFinishedCommand, _Mapping]] = ..., overdue: _Optional[_Union[OverdueCommand, _Mapping]] = ..., take_over: _Optional[_Union[TakeOverCommand, _Mapping]] = ..., prepare: _Optional[_Union[ConfigureCommand, _Mapping]] = ..., dismiss: _Optional[_Union[DismissCommand, _Mapping]] = ..., link_test: _Optional[_Union[ConfigureCommand, _Mapping]] = ..., end_link_test: _Optional[_Union[EndLinkTestCommand, _Mapping]] = ..., test_value: _Optional[_Union[RendezvousValue, _Mapping]] = ...) -> None: ...
 
 class DismissCommand(_message.Message):
     __slots__ = ("reason",)
@@ -898,6 +918,12 @@ class TakeOverCommand(_message.Message):
     def __init__(self) -> None: ...
 
 class SaveCommand(_message.Message):
+    __slots__ = ("failure",)
+    FAILURE_FIELD_NUMBER: _ClassVar[int]
+    failure: str
+    def __init__(self, failure: _Optional[str] = ...) -> None: ...
+
+class EndLinkTestCommand(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 

@@ -94,6 +94,30 @@ REDUCTION = Configured(
 VOTES = Configured(
     "`timeout_ms` / 4", 15, "The other groups' votes", "A new quorum decides the step.", Cost.NOTHING
 )
+LINK_TEST_FLOOR = Deadline(
+    2.0, "A link test, however short `timeout_ms` is", "The test has failed.", Cost.MEMBERSHIP
+)
+LINK_TEST = Configured(
+    "max(`timeout_ms` / 4, 2 s)",
+    15,
+    "The data of a link test to move, once its communicator is built",
+    "The test has failed.",
+    Cost.MEMBERSHIP,
+)
+SLOW_LINK_TEST = Configured(
+    "max(`timeout_ms` / 12, 2 s), or four times the slowest test that has passed",
+    5,
+    "A link test in the first search, once another has passed",
+    "The test has failed. A group that is left out gets the full time 5 s later.",
+    Cost.MEMBERSHIP,
+)
+GIVE_UP = Configured(
+    "`busy_timeout_ms`, at most `outage_limit_ms`",
+    1800,
+    "A quorum that works, while quorums or link tests keep failing",
+    "The run saves, and ends so that the scheduler can try again.",
+    Cost.STATE,
+)
 BOUNDARY = Deadline(
     0.2, "Members to finish a step before a quorum change", "They repeat its reduction.", Cost.NOTHING
 )

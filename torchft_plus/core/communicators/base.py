@@ -50,8 +50,6 @@ class CommunicatorSpec:
     """True if the previous communicator stays in use during the build, which must then leave it alone."""
     is_test: bool = False
     """True for the communicator of a link test (rule M33). No quorum uses it, and no later one is derived from it."""
-    is_test: bool = False
-    """True for the throw-away communicator of a link test, which no quorum ever uses."""
 
 
 class Operation(Protocol):

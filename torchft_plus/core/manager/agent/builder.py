@@ -23,6 +23,7 @@ from torchft_plus.core.communicators.base import Backend, Communicator, Communic
 from torchft_plus.core.communicators.errors import CommunicatorError
 from torchft_plus.core.communicators.rendezvous import MeshRendezvous
 from torchft_plus.core.loggers import get_logger
+from torchft_plus.core.manager.agent.link_tester import LinkTester
 from torchft_plus.core.manager.agent.system import SYSTEM, System
 from torchft_plus.core.manager.settings import SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
@@ -102,6 +103,7 @@ class CommunicatorBuilder:
         self._prepared: Communicator | None = None
         """The communicator that was built ahead of its quorum (rule M24)."""
         self._preparation_cancelled = threading.Event()
+        self.link_tester = LinkTester(backend, self._spec, self._delete_keys, timeouts, report, system)
 
     def configure(self, command: pb.ConfigureCommand) -> None:
         """Build the communicator of a quorum in the background; the communicator before it is retired."""
@@ -183,7 +185,8 @@ class CommunicatorBuilder:
             self._fenced = self._wanted
             self._cancelled.set()
             communicator, self._communicator = self._communicator, None
-            threads, prepared = self._threads, self._take_prepared()
+            prepared = self._take_prepared()
+        threads = [*self._threads, *self.link_tester.close()]
         for retiring in filter(None, (communicator, prepared)):
             retiring.retire()
         for thread in threads:
@@ -304,12 +307,15 @@ class CommunicatorBuilder:
             old = [command for under, command in self._hosted if under < quorum_id]
             self._hosted = [(under, command) for under, command in self._hosted if under >= quorum_id]
         for command in old:
-            with contextlib.suppress(RuntimeError):  # The leader is ending.
-                store = self._spec(command, self._closed).store
-                if not hasattr(store, "list_keys"):  # torch 2.9. The keys last as long as the leader.
-                    return
-                for key in store.list_keys():
-                    store.delete_key(key)
+            self._delete_keys(command)
+
+    def _delete_keys(self, command: pb.ConfigureCommand) -> None:
+        with contextlib.suppress(RuntimeError):  # The leader is ending.
+            store = self._spec(command, self._closed).store
+            if not hasattr(store, "list_keys"):  # torch 2.9. The keys last as long as the leader.
+                return
+            for key in store.list_keys():
+                store.delete_key(key)
 
     def _spec(self, command: pb.ConfigureCommand, cancelled: threading.Event) -> CommunicatorSpec:
         address, _, secret = command.store_address.partition("/")

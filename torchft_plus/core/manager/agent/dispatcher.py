@@ -49,10 +49,20 @@ class Dispatcher:
             self._mailbox.wake()
         elif body == "rendezvous":
             self._communicators.received(command.rendezvous)
+        elif body == "link_test":
+            self._communicators.link_tester.start(command.link_test)
+        elif body == "end_link_test":
+            self._communicators.link_tester.end()
+        elif body == "test_value":
+            self._communicators.link_tester.received(command.test_value)
         elif body == "renew":
             if (communicator := self._communicators.current()) is not None:
                 communicator.renew_deadline()
         elif body == "save":
+            if (
+                not self._mailbox.save_is_wanted
+            ):  # No scheduler may repeat a run that an operator has stopped.
+                self._mailbox.failure = command.save.failure
             self._mailbox.save_is_wanted = True
         elif body == "overdue":
             self._on_overdue(command.overdue)

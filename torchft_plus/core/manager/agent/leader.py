@@ -7,6 +7,7 @@ import multiprocessing
 import os
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import xxhash
@@ -19,10 +20,13 @@ from lighthouse.common.events import EventLog
 from lighthouse.common.messages import (
     STANDBY,
     Down,
+    EndLinkTest,
     Fault,
+    GiveUp,
     Head,
     Hello,
     Identity,
+    LinkTest,
     Position,
     Prepare,
     Probe,
@@ -47,7 +51,8 @@ from torchft_plus.core.manager.agent.dispatcher import Dispatcher
 from torchft_plus.core.manager.agent.event_messages import log_event
 from torchft_plus.core.manager.agent.event_relay import EventRelay
 from torchft_plus.core.manager.agent.group_link import LeaderHub
-from torchft_plus.core.manager.agent.mesh import Mesh, MeshError, PeerService, can_reach
+from torchft_plus.core.manager.agent.group_link_test import GroupLinkTest
+from torchft_plus.core.manager.agent.mesh import Mesh, MeshError, OnFrame, OnLost, PeerService, can_reach
 from torchft_plus.core.manager.agent.preparation import Preparation
 from torchft_plus.core.manager.agent.system import SYSTEM, System
 from torchft_plus.core.manager.core.effects import (
@@ -120,6 +125,7 @@ class LeaderAgent(Agent):
         self._client: LighthouseClient | None = None
         self._mesh: Mesh | None = None
         self._preparation: Preparation | None = None
+        self._link_test: GroupLinkTest | None = None
         self._alarm = Alarm(self._tick)
         self._tasks: list[asyncio.Task[None]] = []
         self._closing = False
@@ -252,6 +258,8 @@ class LeaderAgent(Agent):
         if self._mesh is not None:
             self._mesh.close()
         self._end_preparation()
+        if self._link_test is not None:
+            self._link_test.end()
         self._service.close()
         # After any other end, the ranks are meant to see the leader as lost, and to exit (rule M7).
         if self._stop is not None and self._stop.is_set() and self.failure is None and self._graceful:
@@ -319,6 +327,7 @@ class LeaderAgent(Agent):
             tree=self.tree,
             batch=readies[0].batch,
             state_addresses=tuple(ready.state_address for ready in readies),
+            hosts=tuple(ready.host for ready in readies),
         )
         self.core = StepCore(group, self._timeouts.current, head, self._disk_head if self.has_state else None)
         self.core.progress = self._progress()
@@ -434,6 +443,13 @@ class LeaderAgent(Agent):
             self._spawn(self._probe(message))
         elif isinstance(message, Prepare):
             self._prepare(core, message)
+        elif isinstance(message, LinkTest):
+            self._test_link(core, message)
+        elif isinstance(message, EndLinkTest):
+            if self._link_test is not None and self._link_test.id == message.id:
+                self._link_test.end()
+        elif isinstance(message, GiveUp):
+            self._give_up(core, message.reason)
         elif isinstance(message, Order):
             self._events.emit("ordered", order="stop" if message.stop else "drain")
             if message.stop:
@@ -471,6 +487,36 @@ class LeaderAgent(Agent):
         answer = Probed(tuple(p for p in reached if reached[p]), tuple(p for p in reached if not reached[p]))
         self._send_up(answer)
 
+    def _test_link(self, core: StepCore, order: LinkTest) -> None:
+        """Start a link test in place of any earlier one (rule M33)."""
+        if self._link_test is not None:
+            if self._link_test.id == order.id:
+                self._link_test.repeat_answer()
+                return
+            self._link_test.end()
+        tested = Quorum(order.id, order.members, Head())
+        if (rank := tested.rank_of(self.process)) is None:
+            return
+        test = GroupLinkTest(
+            partial(self._new_mesh, tested, Topology(len(order.members), rank, self.tree)),
+            self._settings.group_world_size,
+            self._send_command,
+            self._send_up,
+        )
+        self._link_test = test
+        connect = partial(
+            test.mesh.connect, self._service, self._hello(core, order.id), self._mesh_timeout_ms()
+        )
+        self._spawn(test.run(connect, core.test_build_ms(order.build_factor), self._timeouts.current))
+
+    def _give_up(self, core: StepCore, reason: str) -> None:
+        """Save and leave, because no quorum works (rule L18)."""
+        logger.error("the run saves and ends, because %s", reason)
+        self._events.emit("gave_up", reason=reason)
+        save = pb.Command(save=pb.SaveCommand(failure=reason))
+        self._send_commands([save] * self._settings.group_world_size)
+        self._carry_out(core.leave_wanted(idle=False))
+
     def _prepare(self, core: StepCore, order: Prepare) -> None:
         """Start to build the next quorum's communicators (rule M24)."""
         if self._preparation is not None and self._preparation.id == order.id:
@@ -479,7 +525,8 @@ class LeaderAgent(Agent):
         self._end_preparation()
         expected = Quorum(order.id, order.members, Head())
         if (rank := expected.rank_of(self.process)) is not None:
-            mesh = self._new_mesh(expected, Topology(len(order.members), rank, self.tree))
+            topology = Topology(len(order.members), rank, self.tree)
+            mesh = self._new_mesh(expected, topology, self._on_peer_frame, self._on_peer_lost)
             self._preparation = Preparation(mesh, self._settings.group_world_size, self._send_up)
             self._spawn(self._build_ahead(core, self._preparation))
 
@@ -538,6 +585,9 @@ class LeaderAgent(Agent):
         elif body == "configured" and (preparation := self._preparing(frame.configured.quorum_id)):
             # The core is not told, because a failure ends only the preparation (rule M24).
             preparation.rank_built(rank, frame.configured)
+        elif body in ("tested", "test_value"):
+            if self._link_test is not None:
+                self._link_test.on_report(rank, frame)
         elif body == "leave_wanted":
             if self.core is None:
                 self._closing = True
@@ -595,10 +645,13 @@ class LeaderAgent(Agent):
 
     def _hand_down(self, replica_rank: int, value: pb.RendezvousValue) -> None:
         value.replica_rank = replica_rank
-        if value.group_rank == 0:
-            self._dispatcher.deliver(pb.Command(rendezvous=value))
-        elif value.group_rank < self._settings.group_world_size:
-            self._hub.send(value.group_rank, pb.Command(rendezvous=value))
+        self._send_command(value.group_rank, pb.Command(rendezvous=value))
+
+    def _send_command(self, rank: int, command: pb.Command) -> None:
+        if rank == 0:
+            self._dispatcher.deliver(command)
+        elif rank < self._settings.group_world_size:
+            self._hub.send(rank, command)
 
     def _on_peer_lost(self, quorum_id: int, rank: int, reason: str) -> None:
         if preparation := self._preparing(quorum_id):
@@ -669,15 +722,13 @@ class LeaderAgent(Agent):
             self._mesh.close()
         prepared_id = self._preparation.id_for(effect.quorum) if self._preparation else 0
         self._end_preparation()
-        self._mesh = self._new_mesh(effect.quorum, effect.topology)
+        self._mesh = self._new_mesh(effect.quorum, effect.topology, self._on_peer_frame, self._on_peer_lost)
         self._spawn(self._build_mesh(self._mesh, prepared_id))
 
-    def _new_mesh(self, quorum: Quorum, topology: Topology) -> Mesh:
+    def _new_mesh(self, quorum: Quorum, topology: Topology, on_frame: OnFrame, on_lost: OnLost) -> Mesh:
         relay = Relay(topology, self._timeouts.current.vote_ms)
         silence_limit_ms, security = self._timeouts.current.heartbeat_timeout_ms, self._settings.security
-        return Mesh(
-            quorum, relay, self._on_peer_frame, self._on_peer_lost, silence_limit_ms, security, self._system
-        )
+        return Mesh(quorum, relay, on_frame, on_lost, silence_limit_ms, security, self._system)
 
     def _hello(self, core: StepCore, quorum_id: int, prepared_id: int = 0) -> pb.PeerHello:
         layout = xxhash.xxh3_64(

@@ -30,6 +30,9 @@ from torchft_plus.core.manager.core.relay import Deliver, Relay, RelayEffect, Wr
 from torchft_plus.core.manager.settings import SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
 
+OnFrame = Callable[[int, int, pb.PeerFrame], None]
+OnLost = Callable[[int, int, str], None]
+
 
 class MeshError(RuntimeError):
     """The mesh of a quorum could not be built.
@@ -154,8 +157,8 @@ class Mesh:
         self,
         quorum: Quorum,
         relay: Relay,
-        on_frame: Callable[[int, int, pb.PeerFrame], None],
-        on_lost: Callable[[int, int, str], None],
+        on_frame: OnFrame,
+        on_lost: OnLost,
         silence_limit_ms: int | None = None,
         security: Security | None = None,
         system: System = SYSTEM,

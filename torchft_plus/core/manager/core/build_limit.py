@@ -17,10 +17,10 @@ class BuildLimit:
         self.grown_ms = 0
         """Twice the longest limit that is known to have expired in this run, or 0. It never decreases."""
 
-    def ms(self, timeouts: Timeouts) -> int:
-        """Return the limit for the next build."""
+    def ms(self, timeouts: Timeouts, factor: int = 1) -> int:
+        """Return the limit for the next build, multiplied by ``factor`` up to the maximum."""
         first_ms = max(self._group.build_timeout_ms or 0, timeouts.configure_ms)
-        return max(first_ms, min(self.grown_ms, MOST_GROWTH * first_ms))
+        return min(factor * max(first_ms, self.grown_ms), MOST_GROWTH * first_ms)
 
     def raise_to(self, grown_ms: int) -> None:
         """Adopt another leader's ``grown_ms``."""

@@ -56,6 +56,13 @@ class GroupInfo:
     """As in ``PeerHello``. Unless ``state_interfaces`` says otherwise, the last IP address is that of the rank's host."""
     stop_grace_ms: int = round(1000 * STOP_GRACE.default_s)
     """How long the group can count on after it was asked to leave."""
+    hosts: tuple[str, ...] = ()
+    """The name of each rank's machine."""
+
+    @property
+    def least_groups(self) -> int:
+        """The size of the smallest quorum in which this group takes steps."""
+        return max(self.min_replica_size, self.batch.shards if self.batch.wait else 0)
 
     def siblings_of(self, rank: int) -> list[str]:
         """Return the state servers of the ranks on the host of ``rank``, beginning with its own."""

@@ -107,8 +107,7 @@ class Membership:
     def adopt(self, quorum: Quorum, rank: int) -> None:
         """Act under ``quorum`` from now on, as replica ``rank``."""
         self._set_quorum(quorum, rank)
-        batch = self.group.batch
-        enough = quorum.groups >= max(self.group.min_replica_size, batch.shards if batch.wait else 0)
+        enough = quorum.groups >= self.group.least_groups
         self.standing = Standing.CONFIGURING if enough else Standing.TOO_FEW
         self.requested = False
         self._watch.new_quorum()
@@ -201,7 +200,11 @@ class Membership:
         """Handle a rank's report that its communicator is built, could not be built, or has since failed."""
         if report.failure:
             what = "could not build" if rank in self.unconfigured else "has lost"
-            self.fail(f"rank {rank} {what} its communicator: {report.failure}", report.peer_rank)
+            self.fail(
+                f"rank {rank} {what} its communicator: {report.failure}",
+                report.peer_rank,
+                in_communicator=True,
+            )
             return
         self.unconfigured.discard(rank)
         if not self.unconfigured:
@@ -301,11 +304,11 @@ class Membership:
         if self.requested:
             self.request()
 
-    def fail(self, reason: str, peer_rank: int | None = None) -> None:
-        """Report a failure of the quorum, and fence. The fault blames ``peer_rank`` if that is a member's rank."""
+    def fail(self, reason: str, peer_rank: int | None = None, in_communicator: bool = False) -> None:
+        """Report a failure of the quorum as a ``Fault``, and fence. It blames ``peer_rank`` if that is a member's rank."""
         peer = self.names[peer_rank] if peer_rank is not None and 0 <= peer_rank < len(self.names) else None
         self._out.emit("fault", quorum_id=self.quorum.id, peer=peer, reason=reason)
-        self._out.add(SendUp(Fault(self.quorum.id, peer, reason)))
+        self._out.add(SendUp(Fault(self.quorum.id, peer, reason, in_communicator)))
         self.fence(reason)
 
     def fence(self, reason: str, quorum_id: int | None = None) -> None:

@@ -22,6 +22,7 @@ from lighthouse.common.messages import (
     Fault,
     Head,
     Hello,
+    LinkTestInfo,
     Position,
     Progress,
     Quorum,
@@ -150,12 +151,14 @@ class StepCore:
     def greet(self) -> list[Up]:
         """The first messages on every new stream. They hold the whole state, so nothing depends on earlier ones."""
         group = self.group
+        give_up_ms = max(group.busy_timeout_ms, self.timeouts.timeout_ms)
         hello = Hello(
             self.position(),
             group.address,
             group.group_world_size,
             self.adopted,
             predecessor=group.predecessor,
+            link_tests=LinkTestInfo(group.least_groups, give_up_ms, group.hosts),
         )
         request = QuorumRequest(hello.position, self._attendance.leaving)
         return [hello, request] if self._member.requested else [hello]
@@ -167,6 +170,10 @@ class StepCore:
     def is_configuring(self) -> bool:
         """True while the mesh or the communicators of the quorum in force are being built."""
         return self._member.standing is Standing.CONFIGURING
+
+    def test_build_ms(self, factor: int) -> int:
+        """Return the limit for the build of a link test with this ``LinkTest.build_factor``."""
+        return self._build_limit.ms(self.timeouts, factor)
 
     def decision_log(self) -> list[str]:
         """Return the most recent decisions, one line each."""
@@ -401,7 +408,9 @@ class StepCore:
         if not self._voting.is_current(report.attempt):
             return []
         if report.failure:
-            self._member.fail(f"reduction on rank {rank}: {report.failure}", report.peer_rank)
+            self._member.fail(
+                f"reduction on rank {rank}: {report.failure}", report.peer_rank, in_communicator=True
+            )
         else:
             self._voting.attempt.done.add(rank)
         return self._advance(now_ms)
@@ -593,7 +602,8 @@ class StepCore:
             # Moving data restarts the deadline, so only the cap on that extension can have expired (rule M18).
             if attempt.moved_ms is not None and now_ms - attempt.moved_ms < self.timeouts.vote_ms:
                 reason += ", although data was still moving: raise busy_timeout_ms to allow a longer transfer"
-            member.fail(reason, late)
+            # A member that has posted and does not vote still waits for its reduction.
+            member.fail(reason, late, in_communicator=late is None or attempt.phase is Phase.VOTED)
         if self.ended is None and _is_due(self._look_ms, now_ms):
             self._look_ms = now_ms + LOOK_MS
             self._leave_if_late(now_ms)
@@ -636,7 +646,8 @@ class StepCore:
             self._build_limit.expire(self.timeouts)
         member.fail(
             f"ranks {sorted(member.unconfigured)} did not build their communicators within {limit_ms} ms"
-            f" (build_timeout_ms); the next attempt may take {self._build_ms()} ms"
+            f" (build_timeout_ms); the next attempt may take {self._build_ms()} ms",
+            in_communicator=bool(member.hellos),
         )
 
     def heartbeat(self, training: Progress, now_ms: int) -> list[Effect]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable
 
 import xxhash
@@ -104,4 +105,5 @@ def _ready_report(job: JobServices, runtime: Runtime) -> pb.RankReady:
         state_address=",".join(runtime.server.addresses),
         windowed=job.status.windowed,
         batch=batch,
+        host=socket.gethostname(),
     )

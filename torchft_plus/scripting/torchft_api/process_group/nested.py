@@ -205,6 +205,8 @@ class _FailingBackend:
         self._inner.release()
 
     def create(self, spec: CommunicatorSpec) -> Communicator:
+        if spec.is_test:  # The script means its errors for its own operations.
+            return self._inner.create(spec)
         return cast(Communicator, _FailingCommunicator(self._inner.create(spec), self._take_error))
 
 

@@ -1,0 +1,263 @@
+"""Decides when failed quorums call for a search, and when the run gives up (rules L17, L18)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+
+from lighthouse.common.deadlines import ranks as deadlines
+from lighthouse.common.messages import Fault, GiveUp, Head, Process
+from lighthouse.core.decision_log import DecisionLog
+from lighthouse.core.forming import Plan, Wait, count_groups
+from lighthouse.core.link_search import Finding
+from lighthouse.core.link_tests import LinkTests
+from lighthouse.core.peer import Peer
+from lighthouse.core.roster import Roster
+from lighthouse.core.search_run import SearchRun
+from lighthouse.core.suspects import Suspect, Suspects, first_names
+
+_LEAST_FAILURES = 3
+"""The run gives up only after this many failures, however long ago the first one was."""
+_SOUND_TIMEOUTS = 8
+"""A repeated reduction and its build fail within this many timeouts. A quorum that has lasted longer was sound."""
+
+
+@dataclass(slots=True)
+class _Failure:
+    """The faults that members have reported in the last quorum."""
+
+    reason: str
+    is_late: bool
+    """The quorum had been sound for a long time, as in a DiLoCo window."""
+    reporters: set[Process] = field(default_factory=set[Process])
+    """The members whose communicator has failed."""
+
+
+@dataclass(slots=True)
+class _Standstill:
+    """The failures since the last commit that no death explains."""
+
+    base: Head
+    since_ms: int
+    reason: str
+    failures: int = 0
+    failed_ms: int = 0
+    """When the last of them was counted."""
+    searches: int = 0
+    next_search_ms: int = 0
+    owes_search: bool = False
+    doubted: frozenset[Process] = frozenset()
+
+    def count_failure(self, now_ms: int) -> None:
+        self.failures += 1
+        self.failed_ms = now_ms
+
+
+def least_groups(roster: Roster, peers: Iterable[Peer]) -> int:
+    """Return the size of the smallest quorum in which the Lighthouse and all ``peers`` allow a step."""
+    wanted = (peer.link_tests.least_groups for peer in peers if peer.link_tests is not None)
+    return max([roster.config.min_replicas, *wanted])
+
+
+class LinkFaults:
+    """Reviews each planned quorum. Its memory does not survive a restart of the Lighthouse, which then searches again."""
+
+    def __init__(self, roster: Roster, tests: LinkTests, suspects: Suspects, decisions: DecisionLog) -> None:
+        self._roster = roster
+        self._tests = tests
+        self._suspects = suspects
+        self._decisions = decisions
+        self._formed_ms = roster.timer.now_ms
+        self._failure: _Failure | None = None
+        """None once a plan has been reviewed after it."""
+        self._is_reviewed = False
+        self._standstill: _Standstill | None = None
+        self._search: SearchRun | None = None
+        self._give_up: GiveUp | None = None
+        self._told: dict[Process, int] = {}
+        """The session on which each process got that order."""
+
+    def on_quorum(self) -> None:
+        """Note that a quorum has formed."""
+        self._end_search()
+        self._formed_ms = self._roster.timer.now_ms
+        self._failure = None
+        self._is_reviewed = False
+        if self._standstill is not None:
+            self._standstill.owes_search = False
+
+    def on_fault(self, reporter: Peer, fault: Fault) -> None:
+        """Record a member's fault in the last quorum."""
+        if self._is_reviewed:
+            return
+        if self._failure is None:
+            age_ms = self._roster.timer.now_ms - self._formed_ms
+            is_late = age_ms > _SOUND_TIMEOUTS * self._roster.config.timeouts.timeout_ms
+            self._failure = _Failure(f"{reporter.replica_id} reported: {fault.reason}", is_late)
+        if fault.in_communicator:
+            self._failure.reporters.add(reporter.process)
+
+    def review(self, plan: Plan) -> Plan | Wait:
+        """Return the plan without the groups that fail their link tests, or what to wait for."""
+        if any(peer.link_tests is None for peer in plan.members):
+            self._end_search()
+            return plan
+        if self._is_ending(plan):
+            return Wait("for the groups to save and leave")
+        if self._search is not None and not set(self._search.peers) <= set(plan.members):
+            self._end_search()
+        self._count_failure(plan)
+        if self._search is None and self._gives_up(plan):
+            return Wait("for the groups to save and leave")
+        if self._search is None and not self._needs_search(plan):
+            return plan
+        return self._advance_search(plan)
+
+    # --- rule L17 ---
+
+    def _count_failure(self, plan: Plan) -> None:
+        failure = self._failure
+        self._failure = None
+        self._is_reviewed = True
+        if self._standstill is not None and self._standstill.base != plan.base:
+            self._standstill = None
+        if failure is None or not self._has_all_members(plan):
+            return
+        if failure.is_late:
+            self._standstill = None
+        standstill = self._standstill_at(plan)
+        standstill.count_failure(self._roster.timer.now_ms)
+        standstill.reason = failure.reason
+        standstill.owes_search = bool(failure.reporters)
+        standstill.doubted = frozenset(failure.reporters)
+
+    def _standstill_at(self, plan: Plan) -> _Standstill:
+        if self._standstill is None:
+            self._standstill = _Standstill(plan.base, self._roster.timer.now_ms, "")
+        return self._standstill
+
+    def _has_all_members(self, plan: Plan) -> bool:
+        """Return False if a member of the last quorum is missing, which explains its failure."""
+        return self._roster.ranks.keys() <= {peer.process for peer in plan.members}
+
+    def _needs_search(self, plan: Plan) -> bool:
+        if len(plan.members) == 1:
+            self._suspects.clear(plan.members[0])  # A group on its own needs no link.
+            return False
+        owes_search = self._standstill is not None and self._standstill.owes_search
+        return self._has_suspect(plan) or (owes_search and self._has_all_members(plan))
+
+    def _has_suspect(self, plan: Plan) -> bool:
+        """A plan has suspects only if no quorum can form without them."""
+        return any(peer.replica_id in self._suspects for peer in plan.members)
+
+    def _advance_search(self, plan: Plan) -> Plan | Wait:
+        standstill = self._standstill_at(plan)
+        if self._search is None:
+            if not self._roster.timer.poll(standstill.next_search_ms):
+                return self._wait_for_links(plan)
+            self._search = self._begin_search(plan, standstill)
+        if (finding := self._search.advance()) is None:
+            return self._wait_for_links(plan)
+        self._conclude(self._search, finding)
+        self._end_search()
+        standstill.owes_search = False
+        members = tuple(
+            peer
+            for peer in plan.members
+            if peer.replica_id not in self._suspects and peer.process not in self._roster.gone
+        )
+        holders = plan.holders & {peer.process for peer in members}
+        is_enough = len(members) == len(plan.members) or count_groups(members) >= self._least(plan)
+        if holders and is_enough:
+            return replace(plan, members=members, holders=holders)
+        timeouts = self._roster.config.timeouts
+        standstill.count_failure(self._roster.timer.now_ms)
+        delay_ms = min(timeouts.heartbeat_timeout_ms * standstill.searches, timeouts.timeout_ms)
+        standstill.next_search_ms = self._roster.timer.now_ms + delay_ms
+        self._roster.timer.poll(standstill.next_search_ms)
+        return self._wait_for_links(plan)
+
+    def _least(self, plan: Plan) -> int:
+        return least_groups(self._roster, plan.members)
+
+    def _wait_for_links(self, plan: Plan) -> Wait:
+        if self._has_suspect(plan):
+            return Wait(f"for {self._least(plan)} groups that pass their link tests together")
+        return Wait("for link tests to show which groups work together")
+
+    def _begin_search(self, plan: Plan, standstill: _Standstill) -> SearchRun:
+        self._suspects.cancel_retests()
+        attempt = max(standstill.searches, int(self._has_suspect(plan)))
+        standstill.searches += 1
+        least_wait_ms = max(self._roster.config.timeouts.heartbeat_timeout_ms, deadlines.LINK_TEST_FLOOR.ms)
+        self._decisions.log(f"testing the links between {len(plan.members)} groups")
+        return SearchRun(self._tests, plan.members, plan.holders, standstill.doubted, attempt, least_wait_ms)
+
+    def _end_search(self) -> None:
+        if self._search is not None:
+            self._search.close()
+            self._search = None
+
+    def _conclude(self, run: SearchRun, finding: Finding) -> None:
+        peers = run.peers
+        for index in finding.kept:
+            self._suspects.clear(peers[index])
+        names = first_names([peers[index].replica_id for index in sorted(finding.left_out)])
+        outcome = f"without {names}, {len(finding.kept)} of" if names else "all"
+        text = f"{run.rounds} round{'s' * (run.rounds > 1)} of link tests: {outcome} {len(peers)} groups pass"
+        if finding.is_holder_cut_off:
+            holder = peers[finding.kept[0]].replica_id
+            text += (
+                f". Only {holder} has the state, and it fails with groups that work with each other:"
+                " check its network, or stop the run so that it saves, and start it again"
+            )
+        (self._decisions.announce if names else self._decisions.log)(text)
+        failed = run.failed_tests()
+        found = []
+        for index, evidence in sorted(finding.left_out.items()):
+            peer = peers[index]
+            if self._roster.successors.get(peer.replica_id) is peer:
+                self._roster.retire(peer.process, "this successor has failed its link tests")
+                continue
+            partners = tuple(peers[partner].replica_id for partner in evidence.partners)
+            suspect = Suspect(peer.process, partners, evidence.is_proven, evidence.fails_only_with_all)
+            found.append((peer, suspect, failed[peer]))
+        self._suspects.add(found)
+
+    # --- rule L18 ---
+
+    def _gives_up(self, plan: Plan) -> bool:
+        """Tell all groups to save and end if the failures have lasted too long. Return whether it has done so."""
+        standstill = self._standstill
+        if standstill is None or standstill.failures < _LEAST_FAILURES:
+            return False
+        limit_ms = max(peer.link_tests.give_up_ms for peer in plan.members if peer.link_tests is not None)
+        limit_ms = min(limit_ms, self._roster.config.timeouts.outage_limit_ms)
+        if standstill.failed_ms - standstill.since_ms < limit_ms:
+            return False
+        evidence = self._suspects.reasons()[:1] or [standstill.reason]
+        reason = (
+            f"no quorum has been able to commit step {standstill.base.step + 1} for {limit_ms / 1000:g} s"
+            f" (busy_timeout_ms): {evidence[0]}"
+        )
+        self._decisions.log(f"the run saves and ends, because {reason}", "gave_up", {"reason": reason})
+        self._give_up = GiveUp(reason)
+        self._told = {peer.process: -1 for peer in self._roster.peers.values() if peer.link_tests is not None}
+        self._standstill = None
+        self._suspects.forget_all()
+        self.repeat_order()
+        return True
+
+    def repeat_order(self) -> None:
+        """Send the order to give up to each process that lacks it, once per session. Later processes try anew."""
+        for process, session in list(self._told.items()):
+            peer = self._roster.peer(process)
+            if process in self._roster.gone:
+                del self._told[process]
+            elif self._give_up is not None and peer and peer.connected and peer.session != session:
+                self._told[process] = peer.session
+                self._roster.send(peer, self._give_up)
+
+    def _is_ending(self, plan: Plan) -> bool:
+        return any(peer.process in self._told for peer in plan.members)

@@ -1,0 +1,95 @@
+"""Plays one search of ``link_search`` with the groups of a planned quorum, round by round (rule L17)."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from lighthouse.common.deadlines import ranks as deadlines
+from lighthouse.common.messages import Process
+from lighthouse.core.link_search import Finding, Groups, Results, search
+from lighthouse.core.link_tests import MOST_BUILD_FACTOR, Experiment, LinkTests
+from lighthouse.core.peer import Peer
+
+
+class SearchRun:
+    """One search.
+
+    Args:
+        tests: Sends the tests.
+        peers: The planned members, in order.
+        holders: Those that hold the state.
+        doubted: See ``search``.
+        attempt: The number of earlier searches for this failure. Later ones are thorough, and end no slow test early.
+        least_wait_ms: The first search gives each test at least this long.
+    """
+
+    def __init__(
+        self,
+        tests: LinkTests,
+        peers: Sequence[Peer],
+        holders: Collection[Process],
+        doubted: Collection[Process],
+        attempt: int,
+        least_wait_ms: int,
+    ) -> None:
+        self.peers = tuple(peers)
+        self.rounds = 0
+        self._tests = tests
+        self._is_first = attempt == 0
+        self._least_wait_ms = least_wait_ms
+        self._search = search(
+            len(peers), self._indices(holders), self._indices(doubted), not self._is_first, attempt
+        )
+        self._all: list[Experiment] = []
+        self._round: dict[Groups, Experiment] = {}
+        self._slowest_pass_ms: int | None = None
+        self._build_factor = 1
+
+    def _indices(self, processes: Collection[Process]) -> set[int]:
+        return {index for index, peer in enumerate(self.peers) if peer.process in processes}
+
+    def advance(self) -> Finding | None:
+        """Start the next round if the running one has ended. Return the result once there is one."""
+        self._follow_round()
+        if any(test.is_running for test in self._round.values()):
+            return None
+        results: Results = {groups: test.has_passed for groups, test in self._round.items()}
+        try:
+            planned = self._search.send(results) if self.rounds else next(self._search)
+        except StopIteration as end:
+            return end.value
+        if self.rounds and self._slowest_pass_ms is None:
+            self._build_factor *= 2  # Perhaps every build is slower than its limit (rule M28).
+        self.rounds += 1
+        self._round = {groups: self._start(groups) for groups in planned}
+        self._all += self._round.values()
+        self._follow_round()
+        return None
+
+    def _start(self, groups: Groups) -> Experiment:
+        # A larger set takes longer to build, and no other test shows how much longer.
+        build_factor = self._build_factor if len(groups) == 2 else MOST_BUILD_FACTOR
+        return self._tests.start([self.peers[index] for index in groups], build_factor)
+
+    def _follow_round(self) -> None:
+        for test in self._round.values():
+            if test.has_passed and test.ended_ms is not None:
+                self._slowest_pass_ms = max(self._slowest_pass_ms or 0, test.ended_ms - test.began_ms)
+        limit_ms = None
+        if self._is_first and self._slowest_pass_ms is not None:
+            limit_ms = max(self._least_wait_ms, deadlines.SLOWEST_GROUP * self._slowest_pass_ms)
+        for test in self._round.values():
+            self._tests.follow(test, limit_ms)
+
+    def failed_tests(self) -> dict[Peer, list[Experiment]]:
+        """Return the tests that each group has failed."""
+        failed: dict[Peer, list[Experiment]] = {peer: [] for peer in self.peers}
+        for test in self._all:
+            for peer in () if test.has_passed else test.peers:
+                failed[peer].append(test)
+        return failed
+
+    def close(self) -> None:
+        """End the running tests."""
+        for test in self._all:
+            self._tests.forget(test)
