@@ -205,7 +205,8 @@ def _chaos_parser() -> Parser:
 
 def _kinds(text: str, run_file: RunFile) -> list[str]:
     def obstacle(name: str) -> str:
-        if name in OF_LIGHTHOUSE and run_file.fault_tolerance.lighthouse:
+        # A separate Lighthouse may be too old for link tests.
+        if name in (*OF_LIGHTHOUSE, "dead_link") and run_file.fault_tolerance.lighthouse:
             return "a Lighthouse that the launcher starts"
         if KINDS[name].hangs and name not in OF_LIGHTHOUSE and not hang_limits(run_file).evicted_ms:
             return "launch.evicted_timeout_s above 0"

@@ -55,6 +55,7 @@ KINDS = {
     "cut": Kind("cut", None, "quorum"),
     "reset": Kind("reset", None, "quorum"),
     "fail_communicator": Kind("fail_communicator", False, "quorum"),
+    "dead_link": Kind("dead_link", None, "suspect", least_groups=3),
     "slow": Kind("slow", None),
     "slow_compute": Kind("slow_compute", False),
     "lossy": Kind("lossy", None),
@@ -66,7 +67,7 @@ KINDS = {
     "flip": Kind("flip", False, "divergence", least_groups=3),
 }
 OF_LIGHTHOUSE = ("kill_lighthouse", "freeze_lighthouse")
-_OF_ONE_RANK = ("kill_rank", "kill_host", "hang", "hang_gil", "freeze", "nan", "spike", "flip")
+_OF_ONE_RANK = ("kill_rank", "kill_host", "hang", "hang_gil", "freeze", "dead_link", "nan", "spike", "flip")
 
 
 @dataclass(slots=True)
@@ -132,6 +133,8 @@ class ChaosPlan:
             trial.back.discard(event.subject)
             trial.seen.add("restart")
             trial.wrong += [f"{event.subject} was restarted"] * is_other
+        elif event.kind == "suspect" and is_other and trial.kind == "dead_link":
+            trial.wrong.append(f"{event.subject} was left out")
         elif event.kind == "refused" and is_other:
             trial.wrong.append(f"{event.subject} lost step {event.integer('step')}")
         elif (
@@ -172,6 +175,7 @@ class ChaosPlan:
             "stop",
             "hold_gil",
             "cut",
+            "dead_link",
             "slow",
             "slow_compute",
             "lossy",
