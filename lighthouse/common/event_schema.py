@@ -317,6 +317,7 @@ LAUNCHER_EVENTS: Mapping[str, Fields] = {
     "scale": {"groups": list, "reason": str},
     "answer": {"id": str, "refused": bool, "text": str, "order": str | None},
     "slow": {"replica_id": str, "factor": _NUMBER, "action": str, "reason": str},
+    "suspect": LIGHTHOUSE_EVENTS["suspect"],
     "repair": {"replica_id": str, "action": str, "reason": str},
     "stacks": _STACKS,
     "host_stacks": {"id": str, "host": str, "stacks": list, "flight_recorder": str},

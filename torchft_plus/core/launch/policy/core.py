@@ -10,6 +10,8 @@ through these levels as their budgets run out, and each escalation is logged wit
 
 A crash or a hang may be due to a passing outage, so for some minutes it neither ends the run nor has its group given up.
 
+A group that fails the Lighthouse's link tests is repaired outside these levels, by ``repairs``.
+
 Injected faults do not count against the budgets. Once training is over, nothing is restarted, because a restarted group
 might find no peer to fetch the state from. The scripts then have ``launch.finish_timeout_s`` to end.
 
@@ -53,6 +55,7 @@ from torchft_plus.core.launch.policy.incarnation import Arrival, Departure, Supe
 from torchft_plus.core.launch.policy.interface import (
     BlockHosts,
     Busy,
+    Cleared,
     Drained,
     DrainWanted,
     Emit,
@@ -88,12 +91,14 @@ from torchft_plus.core.launch.policy.interface import (
     StartStandby,
     StopRequested,
     SuccessorExited,
+    Suspected,
     Terminate,
     TookOver,
     Unwound,
 )
 from torchft_plus.core.launch.policy.migrations import Migrations
 from torchft_plus.core.launch.policy.placement import HostDemand, Placement
+from torchft_plus.core.launch.policy.repairs import Repairs
 from torchft_plus.core.launch.policy.scaling import choose, keeps_training, names_of
 from torchft_plus.core.launch.policy.snapshot import Snapshot, restore_fields, save_fields
 
@@ -160,6 +165,7 @@ class RestartPolicy:
         """Empty unless the run is being stopped. A run that ends because training is over has no such reason."""
         self._effects: list[PolicyEffect] = []
         self._migrations = Migrations(self._placement, limits, lambda effect: self._effects.append(effect))
+        self._repairs = Repairs(self._placement, self._ranks, lambda effect: self._effects.append(effect))
 
     def handle(self, event: PolicyEvent, now_ms: int) -> list[PolicyEffect]:
         """Handle an event, and return the effects in order."""
@@ -201,6 +207,7 @@ class RestartPolicy:
             case HostUp(host):
                 self._placement.hosts[host].state = HostState.UP
                 self._place_waiting()
+                self._move_suspects()
             case HostLost(host, injected):
                 self._host_lost(self._placement.hosts[host], injected)
             case HostAdded(host):
@@ -211,6 +218,10 @@ class RestartPolicy:
                 self._scale(event)
             case Slow():
                 self._slow(self.groups[event.replica_id], event)
+            case Suspected():
+                self._suspected(self.groups[event.replica_id], event)
+            case Cleared(replica_id):
+                self._cleared(self.groups[replica_id])
             case Prepare(replica_id, starts):
                 self._prepare(self.groups[replica_id], starts)
             case Renew(replica_id):
@@ -240,7 +251,7 @@ class RestartPolicy:
     def is_calm(self) -> bool:
         """Return True if no group is recovering, so that starting a standby or zygote would slow none down."""
         return not self._ending and all(
-            group.phase in ENDED or group.trains for group in self.groups.values()
+            group.phase in ENDED or group.trains or group.is_left_out for group in self.groups.values()
         )
 
     def may_renew(self, replica_id: str, now_ms: int) -> bool:
@@ -266,11 +277,15 @@ class RestartPolicy:
     def host_demand(self, now_ms: int, replace_lost: bool = False) -> HostDemand:
         """Return what the backend should add or may take back. A run that was never scaled keeps its hosts.
 
-        With ``replace_lost``, the lost hosts that groups are waiting for count as missing.
+        With ``replace_lost``, the lost hosts that groups are waiting for count as missing. The spares that suspects are
+        waiting for always do.
         """
-        if not self.is_scaled or self._ending:
+        if self._ending:
             return HostDemand(0, ())
-        return self._placement.demand(now_ms, replace_lost)
+        for_repairs = self._repairs.wanted_hosts()
+        if not self.is_scaled:
+            return HostDemand(self._placement.lacking(for_repairs, now_ms), ())
+        return self._placement.demand(now_ms, replace_lost, for_repairs)
 
     @property
     def is_ending(self) -> bool:
@@ -643,6 +658,36 @@ class RestartPolicy:
             return "reported", f"{why}, and the others would not be faster without it"
         return ("reported", event.obstacle) if event.obstacle else ("evicted", "")
 
+    # --- groups that fail the link tests --------------------------------------------------------------------
+
+    def _suspected(self, group: SupervisedGroup, event: Suspected) -> None:
+        # A group that is at its end needs no link any more, and may be writing the job's output.
+        if self._ending or group.phase is not Phase.RUNNING or group.incarnation.finishing:
+            return
+        if self._repairs.judge(group, event, self._now_ms):
+            self._kill_suspect(group)
+
+    def _cleared(self, group: SupervisedGroup) -> None:
+        if group.phase is Phase.RUNNING:
+            group.incarnation.clear()
+
+    def _move_suspects(self) -> None:
+        if not self._ending:
+            for group in self._repairs.use_spares(self._now_ms):
+                self._kill_suspect(group)
+
+    def _kill_suspect(self, group: SupervisedGroup) -> None:
+        """It has no step to finish, and no state that is worth saving."""
+        fields = {"replica_id": group.replica_id, "cause": "suspect", "reason": "it fails the link tests"}
+        self._effects.append(Emit("killing", fields))
+        self._kill(group)
+
+    def _restart_suspect(self, group: SupervisedGroup) -> None:
+        if moves := self._repairs.finish(group, self._now_ms):
+            self._kill_standby(group)
+            self._effects += moves
+        self._enter(group, Phase.WAITING, 0)
+
     # --- one rank -------------------------------------------------------------------------------------------
 
     def _may_replace_rank(self, group: SupervisedGroup, event: RankExited) -> bool:
@@ -801,6 +846,8 @@ class RestartPolicy:
             self._effects += self._placement.move_slow(group, self._now_ms)
             group.incarnation.stay(Departure.SLOW)
             self._enter(group, Phase.WAITING, 0)
+        elif group.incarnation.departs(Departure.REPAIR):
+            self._restart_suspect(group)
         else:
             self._escalate(group)
 

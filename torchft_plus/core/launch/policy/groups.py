@@ -70,6 +70,11 @@ class SupervisedGroup:
     """Whether it has moved because it was slow. It does so only once, since its data may be the cause."""
     slow_note: str = ""
     """What was last reported about its slowness."""
+    restarted_for_link: bool = False
+    moved_for_link: bool = False
+    """Which repairs it has had because it failed the link tests."""
+    repairs_renewed_ms: int = 0
+    """From when a new fault gets both repairs again, if the group has trained since."""
     successor_hosts: list[Host] = field(default_factory=list[Host])
     """Empty unless a successor is running."""
     successor_until_ms: int | None = None
@@ -107,9 +112,15 @@ class SupervisedGroup:
         return tuple(host.name for host in self.hosts)
 
     @property
+    def is_left_out(self) -> bool:
+        """Whether it runs, but fails the link tests, while other groups hold the newest state."""
+        suspicion = self.incarnation.suspicion
+        return self.phase is Phase.RUNNING and suspicion is not None and suspicion.is_dispensable
+
+    @property
     def trains(self) -> bool:
-        """Whether the current incarnation is running and has contributed to a new step."""
-        return self.phase is Phase.RUNNING and self.incarnation.progressed
+        """Whether the current incarnation is running, has contributed to a new step, and is not left out."""
+        return self.phase is Phase.RUNNING and self.incarnation.progressed and not self.is_left_out
 
     def count_fault(self, fault: Fault) -> None:
         """Count a failure that its program has caused."""

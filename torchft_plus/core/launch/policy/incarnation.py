@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict, dataclass
 from enum import Enum, Flag, auto
 
 from torchft_plus.core.launch.policy.snapshot import Snapshot
@@ -54,6 +55,8 @@ class Departure(Flag):
     """It has left with the newest state, so its exit shows that this was saved if it could be."""
     NOT_REPRODUCIBLE = auto()
     """Such a group contributes one step before it exits with status 80, so no budget would ever stop the restarts."""
+    REPAIR = auto()
+    """It was killed because it fails the link tests, which counts against no budget."""
 
 
 class Succession(Flag):
@@ -65,6 +68,18 @@ class Succession(Flag):
     """An operator's drain waits for the successor."""
 
 
+@dataclass(frozen=True, slots=True)
+class Suspicion:
+    """What follows from an incarnation's last link test, which it has failed."""
+
+    ranks: tuple[int, ...]
+    """The ranks on which the test has failed, if they are known."""
+    is_dispensable: bool
+    """Whether other groups hold the newest state."""
+    needs_host: bool
+    """Whether it moves as soon as there are spares."""
+
+
 _STORED_DEPARTURES = {
     "drained": Departure.DRAINED,
     "removed": Departure.REMOVED,
@@ -72,6 +87,7 @@ _STORED_DEPARTURES = {
     "saves": Departure.SAVES,
     "is_last_holder": Departure.LAST_HOLDER,
     "not_reproducible": Departure.NOT_REPRODUCIBLE,
+    "repair": Departure.REPAIR,
 }
 _STORED_SUCCESSIONS = {"had_successor": Succession.USED, "drain_wanted": Succession.FOR_DRAIN}
 
@@ -85,6 +101,9 @@ class SupervisedIncarnation:
         self._completion = Completion.OPEN
         self._departure = Departure(0)
         self._succession = Succession(0)
+        self._suspicion: Suspicion | None = None
+        self.repair_note = ""
+        """The reason for the last decision on its repair."""
         self.steps_since_stop = 0
         """A group that obeys a stop commits at most the step that is running and one more."""
         self.busy_until_ms = 0
@@ -117,6 +136,23 @@ class SupervisedIncarnation:
     def contributed(self) -> None:
         """It has contributed to a new step."""
         self._arrival = Arrival.TRAINING
+        self.clear()
+
+    # --- link tests ---
+
+    @property
+    def suspicion(self) -> Suspicion | None:
+        """None unless the Lighthouse keeps it out of the quorums until it passes a link test."""
+        return self._suspicion
+
+    def suspect(self, suspicion: Suspicion) -> None:
+        """It has failed a link test."""
+        self._suspicion = suspicion
+
+    def clear(self) -> None:
+        """It is no longer a suspect."""
+        self._suspicion = None
+        self.repair_note = ""
 
     # --- the end of training ---
 
@@ -213,6 +249,8 @@ class SupervisedIncarnation:
             "held": self._completion is Completion.FAILED_AFTERWARDS,
             **{name: reason in self._departure for name, reason in _STORED_DEPARTURES.items()},
             **{name: fact in self._succession for name, fact in _STORED_SUCCESSIONS.items()},
+            "suspicion": self._suspicion and asdict(self._suspicion),
+            "repair_note": self.repair_note,
             "steps_since_stop": self.steps_since_stop,
             "busy_until_ms": self.busy_until_ms + offset_ms,
         }
@@ -239,6 +277,11 @@ class SupervisedIncarnation:
             incarnation.depart(_STORED_DEPARTURES[name])
         for name in holds & _STORED_SUCCESSIONS.keys():
             incarnation._succession |= _STORED_SUCCESSIONS[name]
+        if fields := saved.get("suspicion"):
+            incarnation.suspect(
+                Suspicion(tuple(fields["ranks"]), fields["is_dispensable"], fields["needs_host"])
+            )
+        incarnation.repair_note = saved.get("repair_note", "")
         incarnation.steps_since_stop = saved.get("steps_since_stop", 0)
         incarnation.busy_until_ms = saved.get("busy_until_ms", offset_ms) - offset_ms
         incarnation.ended_ranks = ended_ranks

@@ -190,6 +190,25 @@ class Slow:
 
 
 @dataclass(frozen=True, slots=True)
+class Suspected:
+    """A group's current incarnation has failed a link test. The fields are those of the Lighthouse's event ``suspect``."""
+
+    replica_id: str
+    ranks: tuple[int, ...]
+    failures: int
+    proven: bool
+    alone: bool
+    others_hold_state: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Cleared:
+    """A group's current incarnation has passed a link test, and may rejoin."""
+
+    replica_id: str
+
+
+@dataclass(frozen=True, slots=True)
 class Prepare:
     """Kill a group's standby. With ``starts``, start a new one, even if the run file asks for none."""
 
@@ -275,6 +294,8 @@ PolicyEvent = (
     | HostReleased
     | Scale
     | Slow
+    | Suspected
+    | Cleared
     | StopRequested
 )
 

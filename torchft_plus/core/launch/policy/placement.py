@@ -102,9 +102,10 @@ class Placement:
         """Forget a spare."""
         self._spares.remove(self.hosts.pop(name))
 
-    def demand(self, now_ms: int, replace_lost: bool) -> HostDemand:
-        """Return what the backend should add, or may take back."""
-        needed, wanted = self._needed(), self._options.spare_hosts
+    def demand(self, now_ms: int, replace_lost: bool, for_repairs: int) -> HostDemand:
+        """Return what the backend should add, or may take back. Suspects wait for ``for_repairs`` spares."""
+        needed = self._needed() + for_repairs
+        wanted = self._options.spare_hosts
         if replace_lost:
             waiting = (group for group in self.groups.values() if group.phase in WAITS)
             needed += sum(host.state is HostState.LOST for group in waiting for host in group.hosts)
@@ -116,6 +117,10 @@ class Placement:
             max(0, needed - len(usable), -beyond),
             tuple(entry for entry in surplus if entry[0] and entry[1] > 0),
         )
+
+    def lacking(self, count: int, now_ms: int) -> int:
+        """Return how many hosts must be added so that ``count`` spares are usable."""
+        return max(0, count - len(self._usable(now_ms)))
 
     def shortage(self, added: Collection[SupervisedGroup], now_ms: int) -> int:
         """Return how many hosts the ``added`` groups would lack. If none, lift exclusions as far as they need that."""
@@ -151,9 +156,9 @@ class Placement:
         """Make a spare of a host that a group or its successor has left."""
         self._spares.add(host, free_from_ms)
 
-    def has_spare(self, now_ms: int) -> bool:
-        """Return whether one host could be replaced."""
-        return self._spares.count_free(now_ms) > 0
+    def has_spare(self, now_ms: int, count: int = 1) -> bool:
+        """Return whether ``count`` hosts could be replaced."""
+        return self._spares.count_free(now_ms) >= count
 
     def has_room(self, now_ms: int) -> bool:
         """Return whether the free spares suffice for a whole group."""
@@ -183,6 +188,18 @@ class Placement:
             *self._recheck(old),
             Say(f"{group.replica_id} moves to {', '.join(group.host_names)}."),
         ]
+
+    def move_faulty(self, group: SupervisedGroup, faulty: list[Host], now_ms: int) -> list[PolicyEffect]:
+        """Replace the hosts that fail the link tests with spares, if there still are enough, and exclude them for a time."""
+        if not self.has_spare(now_ms, len(faulty)):
+            return []
+        effects: list[PolicyEffect] = []
+        for old in faulty:
+            effects.append(self._exchange(group, old, "has a network fault"))
+            for_s = self._spares.exclude(old, now_ms) / 1000
+            text = f"{old.name} is excluded for {for_s:g} s, and the group moves to {group.suspect.name}"
+            effects.append(Say(f"{group.replica_id} has a network fault: {text}."))
+        return [*effects, *self._recheck(faulty)]
 
     def group_on(self, host: Host) -> SupervisedGroup | None:
         """Return the group that runs on ``host``, or None for a spare."""
