@@ -9,6 +9,7 @@ from lighthouse.history.faults import injected_kind
 from lighthouse.history.phases import Phases
 from lighthouse.history.stalls import Stalls
 from lighthouse.history.step_unit import StepUnit
+from lighthouse.history.suspects import Suspects
 from lighthouse.history.timeline import Failure, Timeline
 
 KEPT = 1_000
@@ -31,6 +32,7 @@ class Absences:
         self.healed: deque[Failure] = deque(maxlen=KEPT)
         """Recovered failures, oldest first. The trace exporter consumes them."""
         self.stalls = Stalls()
+        self.suspects = Suspects()
         self.longest_gap_s: float | None = None
         self.unit = unit
         self._step = self._quorum_id = 0
@@ -96,6 +98,7 @@ class Absences:
         """Process one event."""
         group = event.subject
         self._phases.add(event)
+        self.suspects.add(event)
         self._has_launcher |= event.replica_id == "launcher"
         if event.kind == "in_sync":
             self._in_sync.add(group)
@@ -130,6 +133,8 @@ class Absences:
         """Track operator orders. Return True if the event is an ordered exit, which is not a failure."""
         if event.kind == "ordered":
             self._orders[group] = event.text("order")
+        elif event.kind == "gave_up" and group != "lighthouse":
+            self._orders[group] = "stop"
         elif event.kind in ("spawn", "start"):
             self._orders.pop(group, None)
             self._leaving.discard(group)
@@ -164,6 +169,10 @@ class Absences:
             self._ending.add(group)
         elif (injected := injected_kind(event)) and injected.effect != "passes":
             self._fail(event, f"{event.text('target')} {injected.participle}", runs_on=False)
+        elif kind == "suspect" and self.suspects.concerns_group(event) and group not in self._ending:
+            self._suspect(event, group)
+        elif kind == "killing" and event.text("cause") == "suspect":
+            pass  # A repair is part of the absence.
         elif kind == "killing" or (kind == "exit" and event.fields.get("first")):
             self._exit(event, group)
         elif kind == "host" and group != event.replica_id and group not in self._ending:
@@ -188,13 +197,29 @@ class Absences:
         if kind in ("start", "busy", "catching_up"):
             self._committed_at.pop(group, None)
 
+    def _suspect(self, event: Event, group: str) -> None:
+        """Start a failure at the first failed test. Further tests, and those after a repair, only add to it."""
+        suspect = self.suspects.current[group]
+        what = f"{group} was left out ({suspect.cause})"
+        timeline = self._open(group)
+        # An eviction or a missed quorum may have been logged first.
+        is_vague = (
+            timeline is not None and timeline.runs_on and not (timeline.busy or timeline.has("program up"))
+        )
+        if timeline is None or not (timeline.is_suspect or is_vague):
+            self._fail(event, what, runs_on=True)
+        timeline = self._timelines[group]
+        timeline.is_suspect = True
+        timeline.failure.what = what
+        timeline.failure.evidence = suspect.evidence
+
     def _exit(self, event: Event, group: str) -> None:
         """Attach an exit to the incarnation's open failure, replacing a less specific cause, or start a new failure."""
         how = event.text("signal") or f"exit status {event.integer('status')}"
         what, timeline = f"{group}.{event.integer('rank')} died ({how})", self._open(group)
         if event.kind == "killing":
             what = f"{group} {'hung and ' * (event.text('cause') == 'hung')}was killed by the launcher"
-        if timeline is None or timeline.has("restarted") or timeline.busy:
+        if timeline is None or timeline.has("restarted") or timeline.busy or timeline.is_suspect:
             self._fail(event, what, runs_on=False)
         elif timeline.runs_on:
             timeline.failure.what = what
@@ -204,7 +229,7 @@ class Absences:
         """Without a launcher, the ranks' own events stand in for ``exit``. The first rank to fail is the cause."""
         status, timeline = event.integer("status"), self._open(group)
         what = f"{group}.{event.group_rank} failed" + (f" (exit status {status})" if status else "")
-        if timeline is None or timeline.has("program up") or timeline.busy:
+        if timeline is None or timeline.has("program up") or timeline.busy or timeline.is_suspect:
             self._fail(event, what, runs_on=True)
         if not (failure := self._timelines[group].failure).message:
             failure.what, failure.message = what, event.text("reason")
@@ -230,7 +255,7 @@ class Absences:
     def _lose_host(self, event: Event, group: str) -> None:
         """Record a lost host. It replaces the less specific cause if the Lighthouse has already evicted the group."""
         what, timeline = f"{group} lost its host {event.text('host')}", self._open(group)
-        if timeline is None or timeline.busy:
+        if timeline is None or timeline.busy or timeline.is_suspect:
             self._fail(event, what, runs_on=False)
         elif timeline.runs_on:
             timeline.failure.what = what
@@ -247,8 +272,9 @@ class Absences:
         group = event.subject
         if (before := self._open(group)) is not None:
             before.failure.failed_again = True
+        is_injected = event.kind == "chaos" or (runs_on and group in self.suspects.injected)
         failure = Failure(
-            group, what, self._step, event.time, event.kind == "chaos", normal_step_s=self.stalls.normal_s
+            group, what, self._step, event.time, is_injected, normal_step_s=self.stalls.normal_s
         )
         self._timelines[group] = Timeline(failure, self.unit, runs_on, busy=is_planned)
         self._committed_at.pop(group, None)

@@ -10,6 +10,7 @@ from enum import Enum
 from lighthouse.history.event import Event
 from lighthouse.history.faults import injected_kind
 from lighthouse.history.pulse import Pulse
+from lighthouse.history.suspects import LINK_TESTS
 
 
 class Activity(Enum):
@@ -30,11 +31,13 @@ class Activity(Enum):
     """The group sends no heartbeats, but has not been evicted. Appears only in a Lighthouse's report."""
     STUCK = "stuck"
     """The group's own ranks make no progress, but it has not been evicted. Appears only in a report."""
+    SUSPECT = "suspect"
+    """The group has failed a link test, and waits for the next one."""
     LOST = "lost"
     LEFT = "left"
 
 
-CONNECTED = (Activity.JOINING, Activity.CATCHING_UP, Activity.TRAINING, Activity.BUSY)
+CONNECTED = (Activity.JOINING, Activity.CATCHING_UP, Activity.TRAINING, Activity.BUSY, Activity.SUSPECT)
 """The states in which a group is connected to the Lighthouse."""
 
 
@@ -125,7 +128,9 @@ class RunProgress:
 
     def apply(self, event: Event) -> None:
         """Process one event."""
-        if event.replica_id == "launcher":
+        if event.kind in LINK_TESTS:
+            self._tested(event)
+        elif event.replica_id == "launcher":
             self._apply_launcher(event)
         elif event.kind in ("quorum", "formed") and event.integer("quorum_id") > self.quorum_id:
             self.quorum_id = event.integer("quorum_id")
@@ -216,6 +221,17 @@ class RunProgress:
             replica.state, replica.exited = Activity.LEFT, True
         elif replica.state in CONNECTED:
             replica.state = Activity.LOST
+
+    def _tested(self, event: Event) -> None:
+        """Take a link test's result, unless the launcher has already reported a more specific state."""
+        replica = self.replicas.get(event.subject)
+        if replica is None or event.text("incarnation") != replica.logged_incarnation:
+            return
+        if event.kind == "cleared":
+            if replica.state is Activity.SUSPECT:
+                replica.state = Activity.JOINING
+        elif replica.state in (*CONNECTED, Activity.LOST) and not replica.exited:
+            replica.state = Activity.SUSPECT
 
     def _commit(self, replica: ReplicaProgress, event: Event) -> None:
         replica.committed = replica.incarnation in ("", replica.logged_incarnation)

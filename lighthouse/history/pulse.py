@@ -108,5 +108,6 @@ class Pulse:
 
     def of_lighthouse(self, event: Event) -> None:
         """Process an event of the Lighthouse about this incarnation."""
-        if event.kind in ("lost", "connected", "resumed"):
+        # A suspect is in no quorum either, but it answers the link tests, and only waits.
+        if event.kind in ("lost", "connected", "resumed", "suspect"):
             self.is_evicted = event.kind == "lost"

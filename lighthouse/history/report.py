@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import statistics
+from collections import Counter
 from collections.abc import Container, Sequence
 from dataclasses import asdict, replace
 from typing import Any
@@ -60,6 +61,7 @@ def report_of(
         for name, replica in history.progress.included.items()
     }
     slow = charts.slow()
+    suspects = history.record.absences.suspects
     tokens = charts.recent[-1].tokens / max(1, charts.recent[-1].members) if charts.recent else 0.0
     communicator_failures = list(history.record.communicator_failures.recent)
     report: dict[str, Any] = {
@@ -85,7 +87,8 @@ def report_of(
             for name in sorted(replicas, key=natural)
         ],
         "workers": _workers(history, readers),
-        "hosts": _hosts(charts),
+        "hosts": _hosts(charts, suspects.host_faults),
+        "suspects": [asdict(one) | {"text": one.text} for one in suspects.current.values()],
         "failure_count": summary.failure_count,
         "failures": [_failure(recent) for recent in summary.failures[-LAST_FAILURES:]],
         "communicator_failure_count": summary.communicator_failure_count,
@@ -223,9 +226,10 @@ def _failure(failure: Failure) -> dict[str, Any]:
     return asdict(failure) | {"healed": failure.healed, "moments": moments}
 
 
-def _hosts(charts: Charts) -> list[dict[str, Any]]:
+def _hosts(charts: Charts, network_faults: Counter[str]) -> list[dict[str, Any]]:
     """Return the hosts, sorted by failures and then by delay, worst first."""
-    failures, delays_s = charts.host_failures, charts.host_delays_s
+    failures = charts.host_failures + network_faults
+    delays_s = charts.host_delays_s
     names = sorted({*failures, *delays_s}, key=lambda name: (-failures[name], -delays_s.get(name, 0.0)))
     return [
         {"host": name, "failures": failures[name], "delay_s": round(delays_s.get(name, 0.0), 3)}

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from lighthouse.common.state_ways import COMMUNICATOR, describe_way
 from lighthouse.history.event import Event
 from lighthouse.history.step_unit import StepUnit
+from lighthouse.history.suspects import LINK_TESTS, repair_text
 from lighthouse.history.units import transfer
 
 HEALED = "joiner's first commit"
@@ -20,6 +21,7 @@ _LABELS = {
     "restarted": "group restarted",
     "woken": "group resumed",
     "program up": "trainer started",
+    "cleared": "group passed a link test",
     "in a quorum": "group rejoined the quorum",
     "state fetched": "state received from peers",
     "in sync": "group caught up",
@@ -72,6 +74,10 @@ class Failure:
     """Median time between two commits of the survivors before the failure."""
     message: str = ""
     """The exception or last line of output of the rank that failed, if there is one."""
+    evidence: str = ""
+    """If the group was left out because it failed the link tests, what those have shown."""
+    repairs: list[str] = field(default_factory=list[str])
+    """What the launcher has done about that."""
 
     def after(self, name: str) -> float | None:
         """Return the seconds from the failure to the named moment, or None if it has not occurred."""
@@ -99,6 +105,8 @@ class Timeline:
         self.runs_on = runs_on
         self.comes_first = True
         """False if the other groups had already continued when the absence was logged."""
+        self.is_suspect = False
+        """Whether the group is absent because it has failed the link tests."""
         self.healed_step: int | None = None
         self.unaffected_step = failure.step
         """The group has contributed to every step up to this one, with no sign that the failure has reached it."""
@@ -111,7 +119,10 @@ class Timeline:
     def add(self, event: Event) -> None:
         """Process one event."""
         victim = self.failure.replica_id
-        if event.replica_id == "launcher":
+        if event.kind in (*LINK_TESTS, "repair", "moved"):
+            if event.subject == victim and self.is_suspect:
+                self._of_suspect(event)
+        elif event.replica_id == "launcher":
             if event.subject == victim:
                 self._of_launcher(event)
         elif event.replica_id != victim:
@@ -129,6 +140,15 @@ class Timeline:
     def has(self, name: str) -> bool:
         """Return whether the named moment has occurred."""
         return self.failure.after(name) is not None
+
+    def _of_suspect(self, event: Event) -> None:
+        if event.kind in LINK_TESTS:
+            self._mark("detected" if event.kind == "suspect" else "cleared", event)
+            return
+        moved = f"it has moved from {event.text('left')} to {event.text('host')}"
+        text = repair_text(event) if event.kind == "repair" else moved
+        if text not in self.failure.repairs:
+            self.failure.repairs.append(text)
 
     def _of_launcher(self, event: Event) -> None:
         if event.kind == "killing":

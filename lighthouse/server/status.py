@@ -5,6 +5,8 @@ from __future__ import annotations
 from lighthouse.common import wire
 from lighthouse.core.ids import quorum_number
 from lighthouse.core.interface import JobView, PeerView
+from lighthouse.history.event import line_of
+from lighthouse.history.suspects import Suspects
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.torchft.interface import JOB_ID as TORCHFT_JOB
 
@@ -36,6 +38,16 @@ def _peer_status(peer: PeerView) -> pb.PeerStatus:
         address=peer.address,
         silent_ms=peer.silent_ms,
     )
+
+
+def suspect_statuses(suspects: Suspects) -> list[pb.SuspectStatus]:
+    """Convert the groups that fail the link tests to protobuf."""
+    return [
+        pb.SuspectStatus(
+            replica_id=name, text=suspect.text, event=line_of(suspects.last_tests[name]).decode()
+        )
+        for name, suspect in suspects.current.items()
+    ]
 
 
 def silent_groups(view: JobView, limit_ms: int) -> set[str]:
@@ -79,6 +91,7 @@ def _describe_job(job: pb.JobStatus) -> list[str]:
         lines.append(
             f"  {_STATES.get(peer.state, peer.state):9} {place}: {progress}, last seen {peer.silent_ms} ms ago{asked}"
         )
+    lines += [f"  {'suspect':9} {suspect.text}" for suspect in job.suspects]
     for reader in job.readers:
         version = (
             f"step {reader.head.step}, {reader.age_ms / 1000:.1f} s old, {reader.steps_behind} steps behind"

@@ -296,6 +296,23 @@ def test_the_timeline_marks_versions_migrations_and_spikes_and_shows_their_text_
         assert page.locator("#marks img").count() == 0 and not wrong
 
 
+def test_a_suspect_is_shown_with_its_host_its_evidence_and_its_repair_as_text(browser: Any) -> None:
+    names, markup = ["a", "b"], "<img src=x onerror=alert(1)>"
+    found = {"incarnation": "a", "ranks": [1], "hosts": ["gpu7"], "proven": True, "reason": markup}
+    tests = [
+        event("lighthouse", 4, "suspect", replica_id="b", **found),
+        event("launcher", 5, "repair", replica_id="b", action="none", reason=markup),
+    ]
+    with served(history_of(begin(names, 99), step(names, 1, 3), tests)) as (link, _):
+        page, wrong = visit(browser, link)
+        page.wait_for_selector("#failures details")
+        text = page.locator("#failures details").inner_text()
+        assert "b was left out (a network fault at rank 1 on gpu7)" in text
+        assert f"Evidence: {markup}" in text and f"leaves it waiting, since {markup}" in text
+        assert page.locator("#groups .state.bad").all_inner_texts() == ["suspect"]
+        assert page.locator("img").count() == 0 and not wrong
+
+
 def test_a_thousand_groups_render_quickly_and_markup_in_names_is_escaped(browser: Any) -> None:
     names = ["<img src=x onerror=alert(1)>", *(f"replica_{index}" for index in range(1, 1_024))]
     death = [

@@ -123,8 +123,9 @@ function failureDetails(failure, index) {
   const attributes = { "data-key": `${failure.replica_id} ${failure.time}`, ...(index < 2 && { open: "" }) };
   const table = element("table", {}, ...tableParts(["After", "Event", "Duration"], rows));
   const message = failure.message ? element("p", { class: "faint" }, `Last message: ${failure.message}`) : null;
+  const notes = [...(failure.evidence ? [`Evidence: ${failure.evidence}`] : []), ...(failure.repairs ?? []).map((text) => `Repair: ${text}`)];
   const timeline = rows.length ? table : element("p", { class: "faint" }, "No events since the failure.");
-  return element("details", attributes, element("summary", {}, title), message, timeline);
+  return element("details", attributes, element("summary", {}, title), message, ...notes.map((text) => element("p", {}, text)), timeline);
 }
 
 function drawStacks({ stacks = [] }) {

@@ -35,7 +35,7 @@ Print a run's summary and verdict, and write its dashboard as a self-contained H
 The run may be in progress, over, or without its launcher. A run folder has the whole history. A Lighthouse
 knows only what has happened since it started."""
 _TONES = {"training": "green", "left": "dim"} | dict.fromkeys(
-    ("restarting", "lost", "silent", "stuck", "frozen"), "red"
+    ("restarting", "lost", "silent", "stuck", "frozen", "suspect"), "red"
 )
 
 

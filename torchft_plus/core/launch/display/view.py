@@ -25,6 +25,7 @@ from lighthouse.history.slowdown import Slowdown
 from lighthouse.history.stack_text import REQUESTED, stacks_message
 from lighthouse.history.step_unit import StepUnit
 from lighthouse.history.stragglers import slow_message
+from lighthouse.history.suspects import Suspects
 from lighthouse.history.units import duration, first_few, percent, transfer
 from torchft_plus.core.launch.display.echo import Echo
 from torchft_plus.core.launch.display.launcher_page import LauncherPage
@@ -44,6 +45,7 @@ _STARTS = {
 }
 _STYLES = {
     Activity.LOST: "red",
+    Activity.SUSPECT: "red",
     Activity.FROZEN: "magenta",
     Activity.RESTARTING: "red",
     Activity.LEFT: "dim",
@@ -66,7 +68,7 @@ def message_of(event: Event, unit: StepUnit = _SINGLE_STEPS, is_new: bool = Fals
             return f"injected: {event.text('action')} {event.text('target')}{at}"
         case "exit":
             return _exit_message(event)
-        case "killing":
+        case "killing" if event.text("cause") != "suspect":  # The event "repair" has said why.
             return f"{event.subject} is killed: {event.text('reason')}"
         case "took_over":
             return f"{who} takes over the job's output from {event.text('previous')}"
@@ -213,6 +215,7 @@ class View:
         self._announced_at = 0.0
         self._skipped_step = 0
         self._slowdown, self._programs = Slowdown(), Programs()
+        self._suspects = Suspects()
         self._done_step: int | None = None
         """The step at which a script has finished, until a later step is committed."""
         self._live = (
@@ -266,6 +269,7 @@ class View:
         self._refusals.add(event)
         text = self._figures.add(event, self._unit) or text
         text = self._slowdown.add(event) or self._programs.add(event) or text
+        text = self._suspects.add(event) or text
         if event.kind == "batches_skipped":
             if (step := event.integer("step")) > self._skipped_step + 1 or not self._skipped_step:
                 text = f"from step {step} on, the batches of absent groups are skipped"
@@ -340,6 +344,8 @@ class View:
             return "waiting for other groups" if replica.pulse.waits else ""
         if replica.state is Activity.LEFT:
             return f"{'finished' if replica.done else 'left'} at step {self._unit.steps(replica.step)}"
+        if replica.state is Activity.SUSPECT and (suspect := self._suspects.current.get(replica.replica_id)):
+            return f"left out because of {suspect.cause}"
         return replica.state.value
 
     def _print(self, moment: float, text: str, style: str = "") -> None:

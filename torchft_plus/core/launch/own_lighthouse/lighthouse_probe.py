@@ -1,4 +1,4 @@
-"""Asks the Lighthouse, on a separate thread, whether it still answers and whose heartbeats it gets."""
+"""Asks the Lighthouse, on a separate thread, whether it still answers, whose heartbeats it gets, and whom it suspects."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from collections.abc import Callable
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_status
 from lighthouse.common.security import Security
 from lighthouse.common.timeouts import Timeouts
+from lighthouse.history.event import Event, parse_event
 
 _EVERY_S = 1.0
 _SHORTEST_PATIENCE_S = 5.0
@@ -46,6 +47,9 @@ class LighthouseProbe:
         """Whether the calls ask for the job's members."""
         self._heard: tuple[float, frozenset[str]] = (float("-inf"), frozenset())
         """When the members were last asked for, and the incarnations whose heartbeats were arriving."""
+        self._suspects: frozenset[str] = frozenset()
+        """The newest event ``suspect`` of each suspect in the last answer, as a line of the log."""
+        self._taken_suspects: frozenset[str] = frozenset()
         self._failed_s: tuple[float, float] | None = None
         """When the first and the last of the calls began that have gone unanswered in a row."""
         self._closing = threading.Event()
@@ -55,6 +59,14 @@ class LighthouseProbe:
         """Return whether an answer newer than ``since_s`` shows that the incarnation sends no heartbeats."""
         asked_s, heard = self._heard
         return asked_s >= since_s and incarnation not in heard
+
+    def take_failed_tests(self) -> list[Event]:
+        """Return the new events ``suspect``. They come with the members, which are asked for since a suspect is quiet."""
+        lines = self._suspects
+        new = lines - self._taken_suspects
+        self._taken_suspects = lines
+        events = (parse_event("lighthouse", 0, line.encode()) for line in sorted(new))
+        return [event for event in events if event is not None]
 
     @property
     def is_unanswered(self) -> bool:
@@ -97,3 +109,4 @@ class LighthouseProbe:
                 peer.process.incarnation for peer in peers if peer.silent_ms <= self._heartbeat_timeout_ms
             )
             self._heard = (began_s, frozenset(heard))
+            self._suspects = frozenset(suspect.event for job in reply.jobs for suspect in job.suspects)
