@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, cast
 
 from lighthouse.common.events import EventLog
-from lighthouse.common.messages import Down, Head
+from lighthouse.common.messages import Down, GiveUp, Head
 from lighthouse.common.wire import Order
 from torchft_plus.core.manager.agent.agent import Agent, RankAgent
 from torchft_plus.core.manager.agent.dispatcher import Dispatcher
@@ -100,6 +100,9 @@ class _WatchedLeader(LeaderAgent):
             self.cluster.world.hit("a group is drained")
             if self.group.drained_at is None:
                 self.group.drained_at, self.group.drained_as_joiner = self.core.head, not self.core.in_sync
+        elif isinstance(message, GiveUp) and not self.group.gave_up:
+            self.group.gave_up = True
+            self.cluster.liveness.gives_up(self.group)
         super()._on_lighthouse(message)
 
     def _on_report(self, rank: int, frame: pb.RankFrame) -> None:

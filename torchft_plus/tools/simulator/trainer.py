@@ -10,7 +10,7 @@ from torchft_plus.core.manager.agent.leader import LeaderAgent
 from torchft_plus.core.manager.core.proof import THOROUGH_REPEATS
 from torchft_plus.core.manager.core.spikes import WARM_UP_STEPS
 from torchft_plus.core.manager.runtime import Runtime
-from torchft_plus.core.manager.training.outcome import Left, StepOutcome
+from torchft_plus.core.manager.training.outcome import StepOutcome, left_after
 from torchft_plus.core.semi_sync.schedule import Schedule
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.tools.simulator.cluster import Cluster
@@ -76,6 +76,7 @@ class Trainer:
             initial_digest=self._replica.content,
             state_address=runtime.server.addresses[0],
             windowed=windowed,
+            host=self._life.host,
             batch=self._core.batch,
         )
         if await_order is None:
@@ -92,6 +93,13 @@ class Trainer:
                 sleep(self._life, busy_ms)
                 use_storage(self._life)
                 self._loop.busy("")
+
+    def save_after_giving_up(self) -> None:
+        """Write the last committed step, if this group holds it (rule L18)."""
+        core = self._core
+        if self._life.rank == 0 and core.head.step and not (core.catching_up or core.unverified):
+            self._saved(core.head, self._replica.snapshot())
+            self._cluster.liveness.saved(core.head)
 
     def _step(self) -> None:
         runtime, script = self.runtime, Script(self._life, self.runtime.recorded)
@@ -197,7 +205,7 @@ class Trainer:
         self.view.took_every_step &= not core.catching_up
         if core.leaving and self._loop.try_to_leave(self._settings.timeouts.shutdown_ms):
             self._cluster.steps.leaves(self.view, self._life.now_ms - since_ms)
-            raise Left
+            raise left_after(self.runtime.mailbox)
         fetched = healing.wait_at_boundary(self._world.between((0, 40))) if core.catching_up else None
         if fetched is not None:
             self._cluster.sentinels.fetched(self.view, cast(Fetched, fetched))

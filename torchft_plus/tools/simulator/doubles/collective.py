@@ -57,7 +57,7 @@ class Seat:
         operation = Operation(gradient, label, tensor)
         if self.carries and self.error is None:
             self.life.world.fail("M32", f"{self.life.name} posts a reduction within a transfer of state")
-        if self.spec.ahead and not self.operations:
+        if self.spec.ahead and not (self.operations or self.spec.is_test):
             self.life.world.hit("a communicator that was built ahead is used")
         if self.error is not None:
             operation.finish(self.error)
@@ -269,6 +269,8 @@ class Backend:
         self._collectives, self._life = collectives, life
 
     def create(self, spec: CommunicatorSpec) -> Seat:
+        if spec.is_test:
+            self._life.world.hit("a link test")
         seat = self._collectives.join(self._life, spec)
         if not seat.built.wait((spec.build_timeout_ms or spec.timeout_ms) / 1000):
             seat.abort("not built in time")

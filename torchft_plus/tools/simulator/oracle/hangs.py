@@ -41,7 +41,9 @@ class HangOracle:
     def _left(self, group: GroupView) -> None:
         """Check that a drained holder of the newest state has committed a step since the order, or was left out."""
         core = group.core
-        if core is None or core.adopted is None or group.drained_at != core.head or group.preempted:
+        if core is None or core.adopted is None or group.drained_at != core.head:
+            return
+        if group.preempted or group.gave_up:
             return
         newest = core.in_sync and core.head.step >= self._quorums.lineage.last_step
         if newest and not group.drained_as_joiner and core.fenced_id <= core.adopted.id:

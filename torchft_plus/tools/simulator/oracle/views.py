@@ -50,6 +50,8 @@ class GroupView:
     drained_as_joiner: bool = False
     """The group did not hold the state when that order arrived. It then leaves, even if the state arrives meanwhile."""
     preempted: bool = False
+    gave_up: bool = False
+    """True once the Lighthouse has told it to save and leave (rule L18)."""
     stranded: bool = False
     """True if the Lighthouse lost its store and started a second run without this group."""
     declared_dead: bool = False
