@@ -51,6 +51,14 @@ def close_board_links():
                 ending.close()
 
 
+@pytest.fixture(autouse=True)
+def keep_exit_status():
+    """A Manager whose run was given up would make pytest's own process fail."""
+    yield
+    if process_end := sys.modules.get("torchft_plus.core.manager.end.process_end"):
+        process_end.fail_at_exit(None)
+
+
 @pytest.fixture
 def own_state_folder(tmp_path_factory, monkeypatch):
     """Keep the results of ``verify`` and of rehearsals out of the user's home folder."""

@@ -238,7 +238,9 @@ class Board:
         elif report.waits_for and report.head is not None:
             training = _training(view, report.head)
             names = dict.fromkeys((meeting.writer, *report.members, *meeting.reports))
-            if not self._run_continues(report.head, training):
+            if report.head.digest == LEAVING and self._is_overtaken(report.head, now_ms):
+                verdict = BoardAnswer.RELIEVED
+            elif not self._run_continues(report.head, training):
                 paused = self._paused(now_ms)
                 if report.waits_for == WRITER_BARRIER and view is not None:
                     # Training must not wait for a group that the quorum has lost. A pause of all groups loses none.
@@ -377,6 +379,24 @@ class Board:
         """Whether others have taken further steps, so that the asking group merely leaves early."""
         return any(step > head.step for step in training.values())
 
+    def _is_overtaken(self, head: Head, now_ms: int) -> bool:
+        """Whether groups have left with a later state of the same run, and have saved it or can still do so."""
+        for other, meeting in self._meetings.items():
+            if other is None or other.digest != LEAVING:
+                continue
+            # After a total loss, the later steps of an earlier quorum are no longer the run's.
+            if other.step <= head.step or other.quorum_id < head.quorum_id:
+                continue
+            able = (name for name, report in meeting.reports.items() if not report.failed)
+            if meeting.written or any(self._attends(meeting, name, now_ms) for name in able):
+                return True
+        return False
+
+    def _attends(self, meeting: _Meeting, name: str, now_ms: int) -> bool:
+        connection = self._connections.get(name)
+        is_here = connection is not None and connection.report is meeting.reports.get(name)
+        return is_here and self._is_heard(name, now_ms)
+
     def _is_heard(self, name: str, now_ms: int) -> bool:
         connection = self._connections.get(name)
         return connection is not None and now_ms - connection.heard_ms < self._silence_ms
@@ -391,9 +411,7 @@ class Board:
 
     def _is_present(self, meeting: _Meeting, name: str, alive: set[str], now_ms: int) -> bool:
         """Whether a group that holds the state is alive, or has been absent too briefly to tell."""
-        connection, report = self._connections.get(name), meeting.reports.get(name)
-        attends = connection is not None and connection.report is report and self._is_heard(name, now_ms)
-        if attends or name in alive:
+        if self._attends(meeting, name, now_ms) or name in alive:
             meeting.absent_since_ms.pop(name, None)
             return True
         since_ms = meeting.absent_since_ms.setdefault(name, now_ms)

@@ -67,6 +67,20 @@ def test_a_group_that_has_left_waits_until_the_writer_leaves_or_takes_a_step():
     assert groups.barrier("b").verdict is BoardAnswer.RELIEVED
 
 
+@pytest.mark.parametrize(
+    ("newer", "is_relieved"),
+    [("waits", True), ("has written", True), ("has died", False), ("has failed", False), ("is lost", False)],
+)
+def test_a_group_that_has_left_with_an_older_state_saves_only_if_no_newer_one_can(newer, is_relieved):
+    groups = Groups(replace(HEAD, digest=LEAVING))
+    head = Head(HEAD.step + 5, HEAD.quorum_id + (-1 if newer == "is lost" else 1), LEAVING)
+    marks = {"has written": {"written": SAVE}, "has failed": {"failed": SAVE}}.get(newer, {})
+    groups.ask("b", head=head, writer="b", reached=SAVE, **marks)
+    if newer in ("has written", "has died"):
+        groups.board.closed("b")
+    assert groups.save("a").verdict is (BoardAnswer.RELIEVED if is_relieved else BoardAnswer.WRITE)
+
+
 def test_groups_that_have_left_replace_a_hung_writer_only_among_themselves():
     groups = Groups(replace(HEAD, digest=LEAVING))
     groups.training("a")

@@ -25,6 +25,7 @@ from torchft_plus.core.manager.training.outcome import (
     ManagerError,
     StepOutcome,
     StepPlan,
+    left_after,
 )
 from torchft_plus.core.manager.training.pace import Pace
 from torchft_plus.core.manager.training.publishing import Publishing
@@ -159,7 +160,7 @@ class Stepper:
         self._pace.step_begins(time.monotonic())
         if self._loop.core.leaving and self._loop.try_to_leave(self._runtime.timeouts.current.shutdown_ms):
             self.compare_last_state()
-            raise Left(self._runtime.mailbox.save_is_wanted)
+            raise left_after(self._runtime.mailbox)
 
     def _start_training(self) -> bool:
         """Return whether the state was replaced."""

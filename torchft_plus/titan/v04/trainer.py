@@ -17,6 +17,7 @@ from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 
 from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.core.manager.manager import Manager
+from torchft_plus.core.manager.training.outcome import Left
 from torchft_plus.core.process.patching import replaced
 from torchft_plus.titan.adapters import StockLoaders
 from torchft_plus.titan.config import TitanConfig
@@ -146,11 +147,11 @@ class FaultTolerantTrainer(Trainer):
         return self.ft_session.manager
 
     def train(self) -> None:
-        """Train. Return normally if the group leaves with status 0, because only then does 0.5 close the trainer."""
+        """Train. Return normally if the group leaves, because only then does 0.5 close the trainer."""
         try:
             super().train()
         except SystemExit as end:
-            if end.code != 0:
+            if end.code != 0 and not isinstance(end, Left):
                 raise
 
     def train_step(self, data_iterator: Iterator[Any]) -> None:

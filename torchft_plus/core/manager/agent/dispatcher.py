@@ -59,9 +59,8 @@ class Dispatcher:
             if (communicator := self._communicators.current()) is not None:
                 communicator.renew_deadline()
         elif body == "save":
-            if (
-                not self._mailbox.save_is_wanted
-            ):  # No scheduler may repeat a run that an operator has stopped.
+            # No scheduler may repeat a run that an operator has stopped.
+            if not self._mailbox.save_is_wanted:
                 self._mailbox.failure = command.save.failure
             self._mailbox.save_is_wanted = True
         elif body == "overdue":

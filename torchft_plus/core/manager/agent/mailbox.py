@@ -21,7 +21,9 @@ class Mailbox:
 
     def __init__(self, system: System = SYSTEM) -> None:
         self.save_is_wanted = False
-        """True if an operator is stopping the run. Set before the command to leave arrives."""
+        """True if the run is being stopped. Set before the command to leave arrives."""
+        self.failure = ""
+        """Why the run is stopped, if the Lighthouse has given up on it (rule L18). Set with ``save_is_wanted``."""
         self.is_relieved = False
         """True if the group has left, and the run's newest state does not depend on it."""
         self.was_asked_and_left = False

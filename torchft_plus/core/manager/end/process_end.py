@@ -64,6 +64,8 @@ _used = threading.Event()
 _ended = threading.Event()
 _sigterm: list[Callable[[int, FrameType | None], Any]] = []
 """The handler that was installed here."""
+_last_acts: list[Callable[[], int]] = []
+"""The argument of ``fail_at_exit``, if any."""
 
 
 def end_with_process(ending: Ending) -> None:
@@ -71,6 +73,14 @@ def end_with_process(ending: Ending) -> None:
     _used.set()
     _living.add(ending)
     gloo_workers.await_idle_at_exit()
+
+
+def fail_at_exit(last_act: Callable[[], int] | None) -> None:
+    """Exit with the status that ``last_act`` returns, after the script's threads and its later exit handlers.
+
+    An unhandled exception takes precedence. None withdraws the request.
+    """
+    _last_acts[:] = [] if last_act is None else [last_act]
 
 
 def handle_sigterm(handler: Callable[[int, FrameType | None], Any]) -> None:
@@ -140,14 +150,18 @@ def _end_later(error: BaseException) -> None:
 
 
 def _end_at_once() -> None:
-    """After an unhandled exception, exit immediately: all that is left is to unwind threads and free memory."""
+    """After a failure, exit immediately: all that is left is to unwind threads and free memory."""
     _ended.set()
     error = unhandled_exception()
     if isinstance(error, SettingsError) or (error is not None and _used.is_set()):
         _exit(error)
+    for last_act in _last_acts:
+        status = last_act()
+        _prepare_exit()
+        os._exit(status)
 
 
-def _exit(error: BaseException) -> NoReturn:
+def _prepare_exit() -> None:
     for child in multiprocessing.active_children():
         if child.daemon:  # as multiprocessing would
             child.terminate()
@@ -156,6 +170,10 @@ def _exit(error: BaseException) -> NoReturn:
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(OSError, ValueError, AttributeError):
             stream.flush()
+
+
+def _exit(error: BaseException) -> NoReturn:
+    _prepare_exit()
     if isinstance(error, KeyboardInterrupt):  # as Python does, so that a shell sees the signal
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         os.kill(os.getpid(), signal.SIGINT)
@@ -166,6 +184,7 @@ def _forked() -> None:
     """Reset this module in a forked child, such as a data loader worker, so that it leaves the parent's run alone."""
     _living.clear()
     _used.clear()
+    _last_acts.clear()
     with contextlib.suppress(ValueError):  # the fork was not on the main thread
         release_sigterm()
 

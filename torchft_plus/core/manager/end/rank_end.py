@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lighthouse.common.messages import Finish
 from torchft_plus.core.device.usage import peak_usage
-from torchft_plus.core.manager.end import finish_report, process_end
+from torchft_plus.core.manager.end import finish_report, given_up, process_end
 from torchft_plus.core.manager.job.services import JobServices
 from torchft_plus.core.manager.runtime import Runtime
 from torchft_plus.core.manager.stepper import Stepper
@@ -19,6 +19,7 @@ class RankEnd:
         self._status = job.status
         self._runtime = runtime
         self._loop = runtime.loop
+        process_end.fail_at_exit(None)  # A script that tries again by itself may yet succeed.
 
     def shutdown(self, wait: bool) -> None:
         """See ``Manager.shutdown``."""
@@ -31,6 +32,7 @@ class RankEnd:
         self._status.is_shut = True
         self._runtime.agent.shutting_down = True
         self._log_end()
+        self._fail_if_given_up()
         finish = None if self._job.is_unwinding or unsaved is not None else self._final_state()
         timeout_ms = self._runtime.timeouts.current.shutdown_ms if wait else 0
         self._job.get(Stepper).compare_last_state()
@@ -50,6 +52,8 @@ class RankEnd:
             self._job.checkpoints.complete(hold=False)
         self._status.is_shut = True
         self._log_end(reason, at_exit=True)
+        if reason is None:
+            self._fail_if_given_up()
         finish = self._final_state() if reason is None and self._job.script_writes_output else None
         if process_end.is_refusal(process_end.unhandled_exception()):
             # The other ranks are about to raise the same. They must not exit first with "a rank was lost".
@@ -60,6 +64,11 @@ class RankEnd:
         self._close(wait=False)
         if finish is not None:
             finish_report.send(self._runtime.settings, finish)
+
+    def _fail_if_given_up(self) -> None:
+        # A group that has not left has taken its last step all the same.
+        if self._runtime.mailbox.failure and self._loop.core.ended:
+            given_up.fail_at_exit(self._runtime)
 
     def _final_state(self) -> Finish | None:
         """Return what to report if the script succeeds. None if this group was made to leave, or lacks the state."""

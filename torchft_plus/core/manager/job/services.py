@@ -320,7 +320,7 @@ class JobServices:
 
     @property
     def is_ordered_to_stop(self) -> bool:
-        """Whether the Lighthouse has ordered all groups to leave, for an operator or a preemption notice."""
+        """Whether the Lighthouse has ordered all groups to leave, for an operator, a notice or a lasting failure."""
         return self._runtime.mailbox.save_is_wanted
 
     # --- for the Manager ---
@@ -355,7 +355,9 @@ class JobServices:
         if not all(self.exchange(holds_state)):
             return False
         self.role.is_leaving = True
-        if not self.from_leader(self._meetings.meet_leavers):
+        mailbox = self._runtime.mailbox
+        may_be_behind = bool(mailbox.failure) and mailbox.is_relieved
+        if not self.from_leader(lambda: self._meetings.meet_leavers(may_be_behind)):
             self.role.holds_state = False
             return False
         if self.settings.group_rank == 0:

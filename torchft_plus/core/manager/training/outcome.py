@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
+from lighthouse.common import exit_status
 from lighthouse.common.messages import Head
 from torchft_plus.compat.old_names import with_old_names
 from torchft_plus.pb import peer_pb2 as pb
@@ -100,12 +101,30 @@ class UnsupportedLoopError(RegistrationError):
 
 
 class Left(SystemExit):
-    """Raised on the training thread when this group has left gracefully. Exits the process with status 0."""
+    """Raised on the training thread when this group has left gracefully.
+
+    It exits the process with status 0, or with 75 if the run ends because no usable quorum exists.
+    """
 
     def __init__(self, save: bool = False) -> None:
         super().__init__(0)
         self.save = save
         """True if the run is being stopped or no other group stays, so that the state must be saved."""
+
+
+class _Orders(Protocol):
+    """What the leader has told this rank. ``Mailbox`` describes the fields."""
+
+    save_is_wanted: bool
+    failure: str
+
+
+def left_after(mailbox: _Orders) -> Left:
+    """Return the exception for a group that has left, given what its leader has said about the cause."""
+    left = Left(mailbox.save_is_wanted)
+    if mailbox.failure:
+        left.code = exit_status.TRY_AGAIN
+    return left
 
 
 class Ended(SystemExit):

@@ -35,7 +35,14 @@ from torchft_plus.core.manager.core.rank_core import (
 from torchft_plus.core.manager.training.carrier import Carrier
 from torchft_plus.core.manager.training.exact_step import ExactStep
 from torchft_plus.core.manager.training.fetcher import Fetcher, Route
-from torchft_plus.core.manager.training.outcome import Ended, Left, ManagerError, Speed, StepOutcome
+from torchft_plus.core.manager.training.outcome import (
+    Ended,
+    Left,
+    ManagerError,
+    Speed,
+    StepOutcome,
+    left_after,
+)
 from torchft_plus.core.manager.training.retrier import Retrier
 from torchft_plus.core.manager.training.spike_support import NormHistory
 from torchft_plus.core.manager.training.step_meter import StepMeter
@@ -562,7 +569,7 @@ class StepLoop:
                 else None,
             )
         elif body == "left":
-            raise Left(self._mailbox.save_is_wanted)
+            raise left_after(self._mailbox)
         elif body == "fatal":
             _end(command.fatal)
         return None

@@ -13,9 +13,7 @@ from torchft_plus.core.manager.job.group.rendezvous import Rendezvous
 from torchft_plus.core.manager.job.services import JobServices, RunsJob, job_of
 from torchft_plus.core.manager.runtime import Runtime
 from torchft_plus.core.manager.training.generators import GlobalGenerators
-from torchft_plus.core.manager.training.outcome import (
-    Left,
-)
+from torchft_plus.core.manager.training.outcome import Left, left_after
 from torchft_plus.pb import peer_pb2 as pb
 
 logger = get_logger("core.manager.job.exits.exits", former="manager.manager")
@@ -95,7 +93,7 @@ class Exits:
         self._runtime.agent.report(pb.RankFrame(leave_wanted=pb.RankLeaveWanted()))
         if not self._status.started and not self._status.is_shut:
             self._loop.core.end()
-            raise Left(self._runtime.mailbox.save_is_wanted)
+            raise left_after(self._runtime.mailbox)
 
     def _is_asked_to_leave(self) -> bool:
         return self._was_signalled or self._loop.core.leaving or self._job.is_ordered_to_stop
@@ -104,7 +102,7 @@ class Exits:
         has_left = self._loop.core.leaving and self._loop.core.ended
         if has_left or self._loop.poll(pb.RankPoll(to_leave=True), self._runtime.stall_limit_ms):
             self._loop.core.end()
-            raise Left(self._runtime.mailbox.save_is_wanted)
+            raise left_after(self._runtime.mailbox)
 
 
 def evaluations_of(manager: RunsJob) -> Evaluations:

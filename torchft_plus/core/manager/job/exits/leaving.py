@@ -22,7 +22,7 @@ class _Duty(Enum):
 
 
 class Leaving:
-    """The same for every cause: an operator's stop, a signal or a notice. All ranks of a group make the same calls.
+    """The same for every cause: a stop, a signal, a notice or a lasting failure. All ranks of a group make the same calls.
 
     Args:
         job, runtime: the Manager's.
@@ -39,6 +39,9 @@ class Leaving:
             self._duty = _Duty.NONE
             if self._is_among_last():
                 self._duty = _Duty.TO_SAVE
+        if self._runtime.mailbox.failure:
+            # A group that was left out may hold an older state, which must replace no newer one.
+            left.save = False
         left.save |= self._duty is not _Duty.NONE
 
     def save(self, within_step: bool) -> None:

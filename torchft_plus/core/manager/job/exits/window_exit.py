@@ -13,7 +13,7 @@ from lighthouse.common.deadlines import storage as deadlines
 from torchft_plus.core.manager.agent.leader import LeaderAgent
 from torchft_plus.core.manager.job.group.rendezvous import Rendezvous
 from torchft_plus.core.manager.runtime import Runtime
-from torchft_plus.core.manager.training.outcome import Left
+from torchft_plus.core.manager.training.outcome import left_after
 
 _ATTEMPTS = 4
 
@@ -37,7 +37,7 @@ class WindowExit:
         if self._try_to_meet():
             runtime.sentinel.before_update()  # This logs the digest of the last sync.
             runtime.loop.core.end()
-            raise Left(runtime.mailbox.save_is_wanted)
+            raise left_after(runtime.mailbox)
 
     def has_left(self) -> None:
         """Keep slower ranks from waiting for this one, which may have learned at the sync that the group has left."""

@@ -24,6 +24,10 @@ class Rendezvous(GroupExchange):
     def try_to_meet(self, seconds: float) -> bool:
         """Wait until all ranks are in this call at once, and return True on all. Otherwise return False after ``seconds``."""
         _finish_kernels()
+        return self.meet_on_host(seconds)
+
+    def meet_on_host(self, seconds: float) -> bool:
+        """Like ``try_to_meet``, but without waiting for this rank's GPU."""
         ranks = self._runtime.settings.group_world_size
         if ranks == 1:
             return True

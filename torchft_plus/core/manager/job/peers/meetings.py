@@ -266,15 +266,22 @@ class Meetings:
                 ),
             )
 
-    def meet_leavers(self) -> bool:
+    def meet_leavers(self, may_be_behind: bool = False) -> bool:
         """After leaving the run, return whether no group trains on. If so, one that has left is the writer afterwards.
 
         The writer keeps its role if it leaves too. One that hangs or stays loses it only among those that have left.
+        A group that ``may_be_behind`` first gives those with a newer state the time to report.
         """
         role = self._role
         role.is_leaving, role.term = True, 0
         self._calls, self._marks, self._barriers = Counter(), {}, 1
-        answer = self._ask_until(BARRIER, time.monotonic() + deadlines.OTHER_LEAVERS.s)
+        end_s = time.monotonic() + deadlines.OTHER_LEAVERS.s
+        answer = self._ask_until(BARRIER, end_s)
+        while may_be_behind and time.monotonic() < end_s:
+            if answer is None or answer.verdict is not BoardAnswer.CONTINUE:
+                break
+            time.sleep(_LONGEST_POLL_S / 10)
+            answer = self._ask_until(BARRIER, end_s)
         # The writer has not left in time, or nobody can tell, so this group takes the role (rule M10).
         if answer is None or (answer.verdict is BoardAnswer.WAIT and role.writer in answer.awaited):
             role.writer, role.term = self._settings.replica_id, role.term + 1
