@@ -32,6 +32,8 @@ JOB = Job.parse(LINE)
         (138, SIGTERM, False, False, Next.END),
         (138, 0, True, False, Next.CHAIN),
         (138, SIGUSR1, False, True, Next.REQUEUE),
+        (75, 0, False, False, Next.RETRY),
+        (75, SIGTERM, False, False, Next.END),
     ],
 )
 def test_what_follows_a_launch(status, job_signal, has_lost_nodes, is_preempted, expected):
@@ -90,6 +92,18 @@ def test_a_requeued_job_names_the_autosave_that_an_earlier_launch_has_left(tmp_p
         Launches(options, ["run.toml"]).train(name, print)
     named = [f"--fault_tolerance.autosave={tmp_path}/7-1/autosave" in words for words in calls]
     assert named == [False, False, True, True]
+
+
+@pytest.mark.parametrize(("status", "retries"), [(75, decisions.MAX_RETRIES), (1, 0)])
+def test_a_job_without_a_usable_quorum_is_requeued_but_not_for_ever(status, retries, tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "environ", {"TORCHFT_PLUS_CHAIN": "7"})
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    monkeypatch.setattr(Launches, "call", lambda *_, **__: status)
+    folders = [tmp_path / f"nodes-7-{restarts}.aaaa" for restarts in range(decisions.MAX_RETRIES + 1)]
+    for nodes in folders:
+        nodes.mkdir()
+        one_job.main([f"--folder={tmp_path}", "--max-jobs=1", f"--nodes-folder={nodes}", "--name=7", "--"])
+    assert [nodes for nodes in folders if (nodes / "retry").exists()] == folders[:retries]
 
 
 @pytest.mark.parametrize("text", ["~/$A/${A}x", "/a$$A/`id`/$(id)/'*\"", "--image=~/a", "--image=$A/b", "~"])

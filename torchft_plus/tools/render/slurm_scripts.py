@@ -59,6 +59,8 @@ read -r status next 2>/dev/null <"$files/result" || { echo "torchft-plus: the la
 [ -n "${ended:-}" ] && exit "$status"  # SLURM has cancelled or requeued the job.
 if ((status == 1 || status > 128)) && [[ $(squeue -h -j "$job" -t RUNNING -O PreemptTime) = *[0-9]* ]]; then
     scontrol requeue "$job"  # The run has stopped within the grace time of a preemption.
+elif [ -e "$files/retry" ]; then
+    scontrol requeue "$job"  # The groups could form no usable quorum.
 elif [ -n "$next" ]; then
     env $next sbatch --export=ALL --job-name="$title" --dependency=afterany:"$job" "$0" && exit 0
 fi

@@ -9,12 +9,16 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 
+from lighthouse.common.exit_status import TRY_AGAIN
+
 OUT_OF_TIME = 128 + signal.SIGUSR1
 TERMINATED = 128 + signal.SIGTERM
 MAX_WAITS = 5
 """A run gives up when this many jobs in a row have reached their time limit while they waited for nodes."""
 MAX_DEATHS = 5
 """A job gives up when its launcher has been killed this often within ``_DEATHS_EVERY_S``."""
+MAX_RETRIES = 5
+"""How often the jobs of one chain are requeued because no usable quorum existed."""
 SUCCESSION_VARIABLE = "TORCHFT_PLUS_SUCCESSION"
 """Gives the ranks ``Start.succession``, so that they can take a checkpoint folder from an earlier job of their chain."""
 _DEATHS_EVERY_S = 600
@@ -90,16 +94,20 @@ class Next(Enum):
     REQUEST_NODES = auto()
     REQUEUE = auto()
     CHAIN = auto()
+    RETRY = auto()
+    """Like ``REQUEUE``, but at most ``MAX_RETRIES`` times."""
 
 
 def after_launch(status: int, job_signal: int, has_lost_nodes: bool, is_preempted: bool) -> Next:
     """Decide by the launcher's exit status. The signal and ``is_preempted`` are those of the batch job."""
-    if status not in (_NOT_FINISHED, OUT_OF_TIME, TERMINATED):
+    if status not in (_NOT_FINISHED, TRY_AGAIN, OUT_OF_TIME, TERMINATED):
         return Next.END
     if job_signal == signal.SIGTERM:  # SLURM has cancelled or requeued the job.
         return Next.END
     if job_signal and is_preempted:  # Some sites announce a preemption with the signal of the time limit.
         return Next.REQUEUE
+    if status == TRY_AGAIN:
+        return Next.RETRY
     if status == OUT_OF_TIME:
         return Next.CHAIN
     return Next.REQUEST_NODES if has_lost_nodes else Next.END

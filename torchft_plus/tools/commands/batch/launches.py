@@ -128,6 +128,22 @@ class Launches:
             return {}
         return {"TORCHFT_PLUS_LINK": str(self._link + 1), "TORCHFT_PLUS_BEGAN": began}
 
+    def take_retry(self) -> bool:
+        """Count a launch that found no usable quorum, and return whether the job is to be requeued."""
+        record = self.folder / f"retries-{self._chain}"
+        try:
+            with record.open("a") as file:
+                file.write(f"{self._used[-1].name}\n")
+            count = len(record.read_text().split())
+        except OSError as error:
+            say(f"the job is not requeued, because its retries cannot be counted: {error}.")
+            return False
+        if count > decisions.MAX_RETRIES:
+            say(f"{count} launches have found no usable quorum, so the job is not requeued again.")
+            return False
+        say(f"no usable quorum existed, so the job is requeued (retry {count} of {decisions.MAX_RETRIES}).")
+        return True
+
     def _autosave(self, name: str) -> Path | None:
         """Return the folder that replaces the default one, which each run folder has for itself."""
         if not self._options.share_autosave:

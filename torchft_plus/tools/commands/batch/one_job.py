@@ -2,7 +2,7 @@
 
 In the folder of ``core/launch/backends/slurm_nodes.py``, the script appends the names of its signals to ``signals``, and
 SIGTERM when it exits. This program writes ``result``: the exit status, followed by the variables of the next job if there
-is to be one.
+is to be one. Before that it creates ``retry`` if the job is to be requeued.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import time
 from pathlib import Path
 
 from lighthouse.common import ownership
+from lighthouse.common.exit_status import TRY_AGAIN
 from torchft_plus.core.launch.backends.slurm_nodes import FOLDER_VARIABLE
 from torchft_plus.tools.commands.batch import decisions
 from torchft_plus.tools.commands.batch.decisions import Start
@@ -78,6 +79,8 @@ def main(words: list[str]) -> None:
 
     status = launches.check([sys.executable], _HERE) or launches.train(options.name, watch, _HERE)
     variables = launches.next_link() if status == decisions.OUT_OF_TIME else {}
+    if status == TRY_AGAIN and launches.signal != signal.SIGTERM and launches.take_retry():
+        ownership.write_own(nodes / "retry", "")
     settings = " ".join(f"{name}={value}" for name, value in variables.items())
     ownership.write_own(nodes / "result", f"{status} {settings}\n")
 

@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from lighthouse.common.command_line import BAD_USE, FAILED, GOOD
+from lighthouse.common.exit_status import TRY_AGAIN
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.launch.backends.slurm_commands import STEP_OPTIONS, without_job
 from torchft_plus.core.launch.run_paths import for_launcher
@@ -46,7 +47,7 @@ class _BatchJob:
         job = self._hosts.find()
         if job is not None and (status := self._verdict(job)) is not None:
             self._hosts.release()  # The batch job was requeued after its launcher had ended.
-            if status < 128:
+            if status < 128 and status != TRY_AGAIN:
                 return status
             job = None
         if job is None and (status := self._launches.check([sys.executable])):
@@ -74,6 +75,9 @@ class _BatchJob:
                 case Next.REQUEST_NODES:
                     say("the groups' nodes have been taken away, and are requested again.")
                 case Next.REQUEUE:
+                    self._hosts.insist("scontrol", "requeue", self._options.job)
+                    return status
+                case Next.RETRY if self._launches.take_retry():
                     self._hosts.insist("scontrol", "requeue", self._options.job)
                     return status
                 case Next.CHAIN if variables := self._launches.next_link():
