@@ -4,21 +4,24 @@ from __future__ import annotations
 
 import itertools
 import shutil
-from collections.abc import Sequence
+import threading
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import pytest
 import torch
 from torch.distributed import HashStore
 
-from fake_cuda.build import RCCL_VERSIONS, fake_libraries
+from fake_cuda.build import RCCL_VERSIONS, Unavailable, fake_libraries
 from fake_cuda.control import Fake, eventually
 from torchft_plus.core.communicators.base import CommunicatorSpec, Operation
 from torchft_plus.core.communicators.errors import CommunicatorError
 from torchft_plus.core.communicators.nccl.api import Nccl
 from torchft_plus.core.communicators.nccl.backend import NcclBackend
 from torchft_plus.core.communicators.nccl.settings import NcclSettings
+from torchft_plus.core.device.environment import WITHOUT_REVOKE
 from torchft_plus.core.device.runtime import Runtime
 
 _numbers = itertools.count(1)
@@ -60,6 +63,41 @@ class Member:
         return operation
 
 
+Make = Callable[..., list[Member]]
+
+
+def checked_members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Make]:
+    """The body of a fixture that makes members. None of them may break a library rule or leak."""
+    monkeypatch.setenv("FAKE_NCCL_FOLDER", str(tmp_path))
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    made: list[Member] = []
+    before = set(threading.enumerate())
+
+    def make(count: int, nccl: str = "new", **patience: int) -> list[Member]:
+        for name, value in WITHOUT_REVOKE.items() if nccl == "old" else ():
+            monkeypatch.setenv(name, value)
+        try:
+            for _ in range(count):
+                made.append(Member(tmp_path, len(made) + 1, nccl, **{"grace_ms": 700} | patience))
+        except Unavailable as error:
+            pytest.skip(str(error))
+        return made[-count:]
+
+    yield make
+    for member in made:
+        member.fake["end_hangs"] = member.fake["fail_builds"] = 1
+        if member.communicator is not None:
+            member.communicator.retire()
+        member.backend.release()
+    eventually(
+        lambda: not [one for one in set(threading.enumerate()) - before if one.name.startswith("nccl")]
+    )
+    for member in made:
+        assert (member.fatal_messages, member.fake["violations"], member.fake["communicators"]) == ([], 0, 0)
+        assert member.fake["contexts"] == 1 << member.device, "stray context"
+        assert member.fake["event_queries"] == member.fake["spinning_waits"] == 0, "events were polled"
+
+
 def begin_build(members: Sequence[Member | None], **options: Any) -> list[Future[None]]:
     """Start building a communicator. None stands for a member that never arrives."""
     store, pool = HashStore(), ThreadPoolExecutor(len(members))
@@ -76,11 +114,16 @@ def build(members: Sequence[Member], **options: Any) -> str:
     """Build their next communicator, check it with a sum, and return how it was built."""
     for future in begin_build(members, **options):
         future.result(60)
+    check_sum(members)
+    return members[0].communicator.plan.way
+
+
+def check_sum(members: Sequence[Member]) -> None:
+    """Assert that their communicator works."""
     tensors = [torch.full((4,), 2.0**rank) for rank in range(len(members))]
     operations = [one.communicator.allreduce(tensor) for one, tensor in zip(members, tensors, strict=True)]
     assert not any(map(outcome, operations))
     assert all(tensor.eq(2 ** len(members) - 1).all() for tensor in tensors)
-    return members[0].communicator.plan.way
 
 
 def outcome(operation: Operation, timeout_s: float = 20) -> CommunicatorError | None:

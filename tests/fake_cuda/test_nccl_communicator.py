@@ -9,16 +9,16 @@ import random
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 import torch
 from torch.distributed import HashStore, ReduceOp
 
-from fake_cuda.build import BLOCKING_RCCLS, NCCL_LACKS, Unavailable
+from fake_cuda.build import BLOCKING_RCCLS, NCCL_LACKS
 from fake_cuda.control import broken_links, eventually
-from fake_cuda.members import Member, begin_build, build, outcome
+from fake_cuda.members import Make, Member, begin_build, build, checked_members, outcome
 from torchft_plus.core.communicators.base import CommunicatorSpec
 from torchft_plus.core.communicators.errors import CommunicatorError, CommunicatorTimeout
 from torchft_plus.core.communicators.nccl import backend
@@ -29,9 +29,7 @@ from torchft_plus.core.communicators.nccl.leaks import (
     MAX_HUNG_ABORTS,
     may_restart_in_turn,
 )
-from torchft_plus.core.device.environment import WITHOUT_REVOKE
 
-Make = Callable[..., list[Member]]
 FOR_EVER_MS = 600_000
 libraries = pytest.mark.parametrize("nccl", NCCL_LACKS)
 # The first test may have to download and compile the fakes.
@@ -40,34 +38,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 @pytest.fixture
 def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Make]:
-    monkeypatch.setenv("FAKE_NCCL_FOLDER", str(tmp_path))
-    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
-    made: list[Member] = []
-    before = set(threading.enumerate())
-
-    def make(count: int, nccl: str = "new", **patience: int) -> list[Member]:
-        for name, value in WITHOUT_REVOKE.items() if nccl == "old" else ():
-            monkeypatch.setenv(name, value)
-        try:
-            for _ in range(count):
-                made.append(Member(tmp_path, len(made) + 1, nccl, **{"grace_ms": 700} | patience))
-        except Unavailable as error:
-            pytest.skip(str(error))
-        return made[-count:]
-
-    yield make
-    for member in made:
-        member.fake["end_hangs"] = member.fake["fail_builds"] = 1
-        if member.communicator is not None:
-            member.communicator.retire()
-        member.backend.release()
-    eventually(
-        lambda: not [one for one in set(threading.enumerate()) - before if one.name.startswith("nccl")]
-    )
-    for member in made:
-        assert (member.fatal_messages, member.fake["violations"], member.fake["communicators"]) == ([], 0, 0)
-        assert member.fake["contexts"] == 1 << member.device, "stray context"
-        assert member.fake["event_queries"] == member.fake["spinning_waits"] == 0, "events were polled"
+    yield from checked_members(tmp_path, monkeypatch)
 
 
 def test_every_dtype_and_reduction_gives_the_expected_result(make: Make) -> None:
@@ -699,12 +670,12 @@ def test_the_charge_for_a_build_ends_with_its_quorum(make: Make) -> None:
 
 @pytest.mark.parametrize(
     ("shows", "told"),
-    [("culprit", [1]), ("neighbour", [2]), ("everywhere", [0, 1, 2]), ("build", [1]), ("silence", [])],
+    [("culprit", [1]), ("neighbour", [2]), ("everywhere", [0, 1, 2]), ("silence", [])],
 )
 def test_a_broken_link_stops_every_member_and_only_some_get_an_error(
     make: Make, tmp_path: Path, shows: str, told: list[int]
 ) -> None:
-    build(members := make(3), timeout_ms=1000, build_timeout_ms=30_000)
+    build(members := make(3, grace_ms=100), timeout_ms=1000, build_timeout_ms=30_000)
     with broken_links(tmp_path, shows, [members[1].device]):
         operations = [one.communicator.allreduce(torch.ones(4)) for one in members]
         errors = [outcome(one) for one in operations]

@@ -299,7 +299,7 @@ void run(ncclComm* comm, Kernel kernel, int turn, std::optional<Launch> launch) 
   fault_point(comm, "deaf_kernel", false);
   bool good = resident && await(comm, [&] {
     auto outage = outage_of(comm);
-    comm->is_cut = comm->is_cut || outage;
+    if (outage && !comm->is_cut.exchange(true)) fake::add("communicators_cut");
     if (outage && outage->error) comm->proxy_result = outage->error;
     if (comm->proxy_result && fake::get("errors_end_kernels")) return true;
     if (comm->revoked) return false;  // Its proxy has stopped, so nothing arrives.
