@@ -66,6 +66,9 @@ def search(
         if not (pairs := clusters.next_pairs()):
             break
         clusters.record((yield pairs))
+    # In a partition, a group that has met only the other side looks like one with a dead NIC.
+    while pairs := clusters.pairs_outside(clusters.best(holders, doubted)):
+        clusters.record((yield pairs))
     best = clusters.best(holders, doubted)
     left_out = {group: clusters.evidence(group, best) for group in set(range(count)) - set(best)}
     left_out |= yield from _ends_of_broken_links(clusters.failed_within(best))
@@ -151,6 +154,18 @@ class _Clusters:
                 pairs.append(tuple(sorted(pair)))
             idle += members
         return pairs
+
+    def pairs_outside(self, best: Groups) -> list[Groups]:
+        """Pair each group that would be proven faulty with another one outside ``best``, unless it has met one."""
+        outside = set(range(len(self._cluster_of))) - set(best)
+        unmet = {
+            group
+            for group in outside
+            if self.evidence(group, best).is_proven and outside.isdisjoint(self._failed_with[group])
+        }
+        order = [*sorted(unmet), *sorted(outside - unmet)]
+        pairs = zip(order[::2], order[1::2], strict=False)
+        return [(min(pair), max(pair)) for pair in pairs if pair[0] in unmet]
 
     def evidence(self, group: int, best: Groups) -> Evidence:
         """Return what speaks against a group outside ``best``."""
