@@ -60,6 +60,8 @@ from lighthouse.core.rounds import QuorumRound
 from lighthouse.core.runs import Runs
 from lighthouse.core.suspects import Suspects
 
+_TO_RETRY = "to retry: these groups repeatedly failed to commit a step together"
+
 
 class QuorumCore:
     """Makes the quorum decisions for one job.
@@ -483,7 +485,7 @@ class QuorumCore:
             self._decisions.wait(self._runs.waiting)
             return
         if self._blame.is_out(EVERYBODY, self._timer.now_ms):
-            self._decisions.wait("to retry: these groups repeatedly failed to commit a step together")
+            self._decisions.wait(_TO_RETRY)
             return
         since_ms = min(round_.total_loss_since_ms, self._timer.now_ms)
         view = View(
@@ -554,6 +556,7 @@ class QuorumCore:
             obstacle = "no fault singles out a group" if can_be_spared else "min_replicas allows no eviction"
             text = f"{what} and {obstacle}; retrying in {delay_ms} ms" + ("" if is_guess else f"; {why}")
             self._decisions.announce(text, cause="failed_together")
+            self._decisions.wait(_TO_RETRY)
             return None
         delay_ms = self._blame.leave_out(name, self._timer.now_ms)
         evicted = self._roster.peers[name]

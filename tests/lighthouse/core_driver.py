@@ -12,6 +12,8 @@ from lighthouse.common.messages import (
     Head,
     Heartbeat,
     Hello,
+    LinkTest,
+    LinkTested,
     Position,
     Probe,
     Probed,
@@ -70,6 +72,9 @@ class Driver:
         self.cut: set[frozenset[str]] = set()
         """Pairs of replica_ids whose probes fail. Probes are answered at once."""
         self.probes = 0
+        self.link_test: Callable[[str, list[str]], str | None] = lambda name, members: ""
+        """Returns a group's immediate answer to a test with these members: its failure, or None for no answer."""
+        self.link_tests: dict[int, LinkTest] = {}
         self.quorums: list[Quorum] = []
         self.log: list[Emit] = []
         self._ended: set[tuple[Process, int]] = set()
@@ -220,6 +225,9 @@ class Driver:
                         self._sent(effect.message.quorum)
                     if isinstance(effect.message, Probe):
                         answers.append(Received(*stream, self._probe(effect.process, effect.message)))
+                    elif isinstance(effect.message, LinkTest):
+                        tested = self._test_link(effect.process, effect.message)
+                        answers += [Received(*stream, tested)] if tested else []
                     else:
                         self.inbox[effect.process].append(effect.message)
                 case SendPing():
@@ -236,6 +244,11 @@ class Driver:
         members = [member.process for member in probe.members]
         unreached = tuple(one for one in members if {who.replica_id, one.replica_id} in self.cut)
         return Probed(tuple(one for one in members if one not in unreached), unreached)
+
+    def _test_link(self, who: Process, test: LinkTest) -> LinkTested | None:
+        self.link_tests[test.id] = test
+        failure = self.link_test(name_of(who), [name_of(member.process) for member in test.members])
+        return None if failure is None else LinkTested(test.id, failure, (1,) if failure else ())
 
     def _sent(self, quorum: Quorum) -> None:
         assert self.record is not None, "stored before anyone is told (L1)"

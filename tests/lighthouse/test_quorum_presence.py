@@ -359,6 +359,7 @@ def test_a_trainer_of_an_earlier_protocol_is_not_asked_to_probe() -> None:
     driver = Driver(expected_replicas=2)
     driver.hellos["a"] = driver.hellos["b"] = {"protocol": 2}
     driver.form("a b")
+    driver.fault("a", "b")
     driver.ask_fenced("a b a b b")
     assert driver.members == "a"
     driver.wait(5_100, beats="a b")
@@ -483,7 +484,7 @@ def test_a_fault_older_than_the_previous_quorum_is_ignored() -> None:
     for _ in range(2):
         driver.fault("a")
         driver.ask_fenced("a b c")
-    assert driver.members == "a b", "nobody was named, so that the last is evicted"
+    assert driver.members == "b c" and driver.logged("only a reported faults: broken")
 
 
 def test_a_commit_between_faults_clears_the_blame() -> None:

@@ -9,10 +9,15 @@ from hypothesis import strategies as st
 from lighthouse.common import wire
 from lighthouse.common.messages import (
     Announce,
+    EndLinkTest,
     Fault,
+    GiveUp,
     Head,
     Heartbeat,
     Hello,
+    LinkTest,
+    LinkTested,
+    LinkTestInfo,
     Member,
     Position,
     Probe,
@@ -96,6 +101,19 @@ def test_a_probe_and_its_answer_round_trip() -> None:
     probe, answer = Probe((Member(one, "h:1", False), Member(other, "h:2", False))), Probed((one,), (other,))
     assert wire.decode_down(wire.encode_down(probe)) == probe
     assert wire.decode_up(wire.encode_up(answer)) == answer
+
+
+def test_the_messages_of_link_tests_round_trip() -> None:
+    process = Process("a", "1")
+    for order in (LinkTest(7, (Member(process, "h:1", False),), 4), EndLinkTest(7), GiveUp("no link")):
+        assert wire.decode_down(wire.encode_down(order)) == order
+    hello = Hello(Position(0, Head(digest="ab")), "h:1", 2, link_tests=LinkTestInfo(3, 900, ("n1", "")))
+    for message in (
+        wire.Open("job", process, 1, hello),
+        LinkTested(7, "broken", (1,)),
+        Fault(3, None, "broken", in_communicator=True),
+    ):
+        assert wire.decode_up(wire.encode_up(message)) == message
 
 
 def opening() -> pb.SessionUp:
