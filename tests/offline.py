@@ -5,6 +5,7 @@ connection from Python. With root, the process also enters a network namespace w
 blocks native code and other programs.
 """
 
+import contextlib
 import ctypes
 import ipaddress
 import os
@@ -79,6 +80,18 @@ def variables_to_pass_on():
 
 def has_own_namespace():
     return _machine_namespace is not None
+
+
+@contextlib.contextmanager
+def slow_loopback(bytes_per_s):
+    """Limit the rate of this process's own loopback. At full speed, a failure hardly ever finds a message in transit."""
+    assert has_own_namespace(), "the machine's loopback is not ours to limit"
+    limit = ["tbf", "rate", f"{8 * bytes_per_s}bit", "burst", "128kb", "latency", "50ms"]
+    subprocess.run(["tc", "qdisc", "add", "dev", "lo", "root", *limit], check=True, timeout=60)
+    try:
+        yield
+    finally:
+        subprocess.run(["tc", "qdisc", "delete", "dev", "lo", "root"], check=True, timeout=60)
 
 
 def _try_new_namespace():

@@ -36,6 +36,18 @@ LAST_RESULTS = Deadline(
     "The step is reduced again in a new quorum.",
     Cost.NOTHING,
 )
+GLOO_OWN_TIMEOUT = Deadline(
+    5,
+    "gloo's own timeout to end an aborted operation, if it is due that soon",
+    "If it is due later, we wake gloo's thread at once.",
+    Cost.NOTHING,
+)
+GLOO_ABORT = Deadline(
+    5,
+    "gloo to end the operations of an aborted communicator, in addition to `timeout_ms`",
+    "They fail, and gloo keeps their threads and tensors.",
+    Cost.NOTHING,
+)
 LAUNCH = Deadline(
     2,
     "NCCL to launch our collective before the script's next one",

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import gc
 import operator
 import os
 import queue
@@ -8,18 +9,24 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
+import offline
 import pytest
 import torch
 from rank_processes import Rank, run_ranks, start_ranks, wait_ended
 from torch._C._distributed_c10d import HashStore, Store
 from torch.distributed import ReduceOp
+from torch.multiprocessing.reductions import StorageWeakRef
 
-from torchft_plus.core.communicators import gloo
+from lighthouse.common.deadlines import collectives
+from torchft_plus.core.communicators import backends, gloo, gloo_waits
 from torchft_plus.core.communicators.base import CommunicatorSpec
 from torchft_plus.core.communicators.errors import CommunicatorError, CommunicatorTimeout
 from torchft_plus.core.communicators.gloo import GlooBackend
-from torchft_plus.core.communicators.rendezvous import MeshRendezvous
+from torchft_plus.core.communicators.rendezvous import MeshRendezvous, StoreRendezvous
 
 
 def _sums(rank: Rank) -> list[float]:
@@ -206,13 +213,18 @@ def test_hundred_rebuilds_leave_no_threads_and_no_descriptors() -> None:
         assert late[1] <= early[1] + 1
 
 
-def _threads_as_ranks(size: int, timeout_ms: int = 60_000) -> list[gloo.GlooCommunicator]:
+def _threads_as_ranks(
+    size: int, timeout_ms: int = 60_000, backend: str = "gloo", managed: bool = False
+) -> list[gloo.GlooCommunicator]:
     store = HashStore()
     communicators: list[gloo.GlooCommunicator | None] = [None] * size
 
     def build(rank: int) -> None:
-        spec = CommunicatorSpec(store, rank, size, 7, timeout_ms, build_timeout_ms=20_000)
-        communicators[rank] = GlooBackend().create(spec)  # type: ignore[assignment]
+        rendezvous = StoreRendezvous(store, rank) if managed else None
+        spec = CommunicatorSpec(
+            store, rank, size, 7, timeout_ms, build_timeout_ms=20_000, rendezvous=rendezvous
+        )
+        communicators[rank] = backends.backend(backend).create(spec)  # type: ignore[assignment]
 
     threads = [threading.Thread(target=build, args=(rank,)) for rank in range(size)]
     for thread in threads:
@@ -239,6 +251,157 @@ def test_abort_affects_only_its_own_communicator_even_in_one_process() -> None:
         communicator.retire()
         communicator.retire()
         communicator.abort("again")
+
+
+_BUCKET_ELEMENTS = 8 << 20
+"""A quarter of it exceeds a socket's buffer, from which the kernel still sends after a shutdown."""
+
+
+@pytest.fixture
+def slow_link() -> Iterator[None]:
+    if not offline.has_own_namespace():
+        pytest.skip("network namespaces need root and iproute2")
+    with offline.slow_loopback(4_000_000):
+        yield
+
+
+def _wait_until(condition: Callable[[], object]) -> None:
+    """Return after 15 s at the latest. The caller checks the outcome."""
+    deadline = time.monotonic() + 15
+    while not condition() and time.monotonic() < deadline:
+        time.sleep(0.002)
+
+
+def _await_transit(communicator: gloo.GlooCommunicator) -> None:
+    _wait_until(lambda: communicator.progress() > 200_000)
+
+
+def _transfer(kind: str, communicator: gloo.GlooCommunicator, bucket: torch.Tensor) -> str:
+    """Move a bucket between two ranks, and return how that has ended."""
+    peer = 1 - communicator.spec.rank
+    first, second = bucket.chunk(2)
+    try:
+        if kind == "exchange":
+            communicator._exchange([(first, peer)], [(second, peer)])
+            return "succeeded"
+        if kind == "script":
+            communicator.process_group().alltoall_base(first, second, [], []).wait()
+            return "succeeded"
+    except RuntimeError:
+        return "failed"
+    if kind == "allreduce":
+        operation = communicator.allreduce(bucket)
+    elif kind == "all_to_all":
+        operation = communicator.all_to_all(first, second)
+    else:
+        operation = communicator.all_gather(first, second.chunk(2)[0])
+    _wait_until(operation.poll)
+    if not operation.poll():
+        return "never ended"
+    return "succeeded" if operation.error is None else "failed"
+
+
+def _abort_in_transit(kind: str, backend: str) -> tuple[list[str], list[StorageWeakRef]]:
+    """Rank 0 aborts, which looks like its death to rank 1. Return the outcomes and the buckets."""
+    communicators = _threads_as_ranks(2, backend=backend, managed=True)
+    buckets = [torch.zeros(_BUCKET_ELEMENTS) for _ in communicators]
+    with ThreadPoolExecutor(2) as pool:
+        outcomes = pool.map(_transfer, [kind] * 2, communicators, buckets)
+        _await_transit(communicators[0])
+        communicators[0].abort("for the test")
+    for communicator in communicators:
+        communicator.retire()
+    return list(outcomes), [StorageWeakRef(bucket.untyped_storage()) for bucket in buckets]
+
+
+def _leaks_of_an_abort(rank: Rank, kind: str, backend: str) -> tuple[list[str], dict[str, int]]:
+    gc.freeze()  # Makes the collections below quick.
+    descriptors, threads = _held()
+    outcomes, buckets = _abort_in_transit(kind, backend)
+
+    def leaks() -> dict[str, int]:
+        gc.collect()
+        return {
+            "descriptors": _held()[0] - descriptors,
+            "threads": _held()[1] - threads,
+            "buckets": sum(not bucket.expired() for bucket in buckets),
+        }
+
+    _wait_until(lambda: not any(leaks().values()))
+    return outcomes, leaks()
+
+
+@pytest.mark.parametrize(
+    ("kind", "backend"),
+    [
+        ("allreduce", "gloo"),
+        ("all_to_all", "gloo"),
+        ("all_gather", "gloo"),
+        ("exchange", "gloo"),
+        ("script", "gloo"),
+        ("all_to_all", "torch_gloo"),
+    ],
+)
+def test_an_abort_in_the_middle_of_a_message_frees_everything(
+    slow_link: None, kind: str, backend: str
+) -> None:
+    [(outcomes, leaks)] = run_ranks(_leaks_of_an_abort, 1, kind, backend)
+    assert outcomes == ["failed", "failed"]
+    assert leaks == {"descriptors": 0, "threads": 0, "buckets": 0}
+
+
+def test_waking_forgotten_waits_spares_other_communicators(slow_link: None) -> None:
+    bystanders = _threads_as_ranks(2, managed=True)
+    tensors = [torch.ones(3), torch.ones(3)]
+    waiting = bystanders[0].allreduce(tensors[0])
+    assert _abort_in_transit("all_to_all", "gloo")[0] == ["failed", "failed"]
+    wait_ended([waiting, bystanders[1].allreduce(tensors[1])])
+    assert waiting.error is None
+    assert tensors[0].tolist() == [2.0] * 3
+    for communicator in bystanders:
+        communicator.retire()
+
+
+def test_a_failed_exchange_returns_only_when_gloo_has_stopped_receiving(
+    slow_link: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    communicators = _threads_as_ranks(2, managed=True)
+    resources = communicators[0]._group
+    with monkeypatch.context() as patch, ThreadPoolExecutor(2) as pool:
+        # Data keeps arriving, as it does from the kernel's buffer after a shutdown.
+        patch.setattr(resources.sockets, "shut_down", lambda: None)
+        outcomes = pool.map(_transfer, ["exchange"] * 2, communicators, torch.zeros(2, _BUCKET_ELEMENTS))
+        _await_transit(communicators[0])
+        communicators[0].abort("for the test")
+        try:
+            assert next(outcomes) == "failed"
+            with pytest.raises(RuntimeError, match="pair closure"):
+                resources.group.recv([torch.zeros(1)], 1, 0)
+        finally:
+            patch.undo()
+            resources.sockets.shut_down()
+    for communicator in communicators:
+        communicator.retire()
+
+
+def _abort_without_gloos_symbols(rank: Rank) -> tuple[bool, str]:
+    def missing() -> None:
+        raise AttributeError("undefined symbol")
+
+    gloo_waits._library = missing
+    collectives.GLOO_ABORT = replace(collectives.GLOO_ABORT, s=0)
+    communicators = _threads_as_ranks(2, timeout_ms=200, managed=True)
+    for communicator in communicators:
+        communicator.renewed_s = time.monotonic() + 3_600
+    operations = [one.all_to_all(*torch.zeros(2, _BUCKET_ELEMENTS)) for one in communicators]
+    _await_transit(communicators[0])
+    communicators[0].abort("for the test")
+    _wait_until(operations[0].poll)
+    return operations[0].poll(), str(operations[0].error)
+
+
+def test_an_aborted_operation_ends_even_if_gloos_thread_cannot_be_woken(slow_link: None) -> None:
+    assert run_ranks(_abort_without_gloos_symbols, 1) == [(True, "for the test")]
 
 
 def test_a_communicator_without_found_connections_still_ends_its_operations(

@@ -3,7 +3,8 @@
 This module adds what gloo (torch 2.13) lacks:
 
 - Abort. gloo's ``abort`` and ``shutdown`` do nothing, so we shut down the group's connections (``gloo_sockets``). Pending
-  operations then fail within milliseconds, on the peers too.
+  operations then fail within milliseconds, on the peers too. gloo forgets those whose message is in transit, so we wake
+  them (``gloo_waits``).
 - Failure propagation. A killed peer fails only the operations of its ring neighbours, so a communicator aborts itself at
   its first failure, and when one of its connections breaks.
 - Non-blocking waits. ``Work.wait`` cannot be interrupted, so results arrive through the future's callback.
@@ -41,6 +42,7 @@ from torchft_plus.core.communicators.deadline import (
 from torchft_plus.core.communicators.dispatch import as_process_group
 from torchft_plus.core.communicators.errors import CommunicatorError, CommunicatorTimeout
 from torchft_plus.core.communicators.gloo_sockets import Endpoint, GroupSockets, find_sockets, parse_listener
+from torchft_plus.core.communicators.gloo_waits import ForgottenWaits, Unsupported, close_connections
 from torchft_plus.core.communicators.local import LocalCommunicator
 from torchft_plus.core.communicators.operation import PostedOperation, check_arguments, check_exchange, ended
 from torchft_plus.core.communicators.posting_order import Place
@@ -72,6 +74,10 @@ class _GlooResources:
         self.dispatch: Any = None
         self.sockets = sockets
         self.spec = spec
+        self.pending: set[PostedOperation] = set()
+        """The collectives that gloo has not ended."""
+        self.exchanges: set[PostedOperation] = set()
+        """One operation for each thread that waits for the messages of an ``_exchange``."""
         self.disconnected = threading.Event()
         self.destroyed = threading.Event()
         self._retired = False
@@ -95,12 +101,40 @@ class _GlooResources:
                 self.spec.timeout_ms, self._destroy, f"retire gloo communicator {self.spec.quorum_id}"
             )
 
+    def end_operations(self) -> list[PostedOperation]:
+        """Disconnect, and make gloo end all operations. Return those that it has not ended in time. Watcher thread."""
+        self.disconnect()
+        # We do not see the operations that a script starts through ``dispatch``.
+        if not self._unfinished() and self.dispatch is None:
+            return []
+        close_connections(self.group)
+        try:
+            waits = ForgottenWaits(self.group)
+        except Unsupported as error:
+            logger.debug("cannot wake gloo's threads: %s", error)
+            waits = None
+        # A thread that wakes at its own timeout goes on with the queued operations, and writes to their tensors.
+        limit_s = self.spec.timeout_ms / 1000 + collectives.GLOO_ABORT.s
+        # Looks are counted instead of time, so that a pause of the whole process does not use up the limit.
+        for look in range(round(limit_s / _MAX_POLL_S)):
+            if waits is not None:
+                waits.end()
+            if look > 0 and not self._unfinished():  # The first look wakes no thread.
+                break
+            time.sleep(_MAX_POLL_S)
+        return self._unfinished()
+
+    def _unfinished(self) -> list[PostedOperation]:
+        return [
+            operation for operation in self.pending.copy() | self.exchanges.copy() if not operation.poll()
+        ]
+
     def _destroy(self) -> None:
         """Block until gloo's operations have ended: about 10 ms after ``disconnect``, otherwise up to their timeout."""
-        self.dispatch = None
-        self.group = None
         if self.watcher is not None:
             self.watcher.join()
+        self.dispatch = None
+        self.group = None
         self.sockets.close()
         with _live_groups_lock:
             _live_groups.discard(self)
@@ -144,7 +178,7 @@ class GlooCommunicator(Communicator):
     def __init__(self, group: _GlooResources) -> None:
         super().__init__(group.spec)
         self._group = group
-        self._pending: set[PostedOperation] = set()
+        self._pending = group.pending
         self._completed = 0
         self._last_progress = 0
         self._moved_s = time.monotonic()
@@ -195,25 +229,39 @@ class GlooCommunicator(Communicator):
     ) -> None:
         """See ``StateLink``. Raises CommunicatorError.
 
-        gloo never wakes the wait for a message of which only a part has arrived, so another thread waits.
+        gloo's wait cannot be interrupted on every system, so another thread waits.
         """
         works: deque[Any] = deque()
         limit = collectives.EXCHANGE
+        resources = self._group
 
         def wait_for_all() -> None:
-            while works:
-                works.popleft().wait(timedelta(seconds=limit.s))
+            waiting = PostedOperation()
+            resources.exchanges.add(waiting)
+            try:
+                # After a disconnection the watcher may have left, and would not end this wait.
+                while works and not resources.disconnected.is_set():
+                    works.popleft().wait(timedelta(seconds=limit.s))
+                if works:
+                    raise Cancelled("the communicator is retired")
+            finally:
+                resources.exchanges.discard(waiting)
 
+        group = resources.group
+        if self.error is not None or group is None:
+            raise self.error or CommunicatorError("the communicator is retired")
         try:
-            if self.error is None and (group := self._group.group) is not None:
-                works.extend(group.recv([tensor], rank, _EXCHANGE_TAG) for tensor, rank in receives)
-                works.extend(group.send([tensor], rank, _EXCHANGE_TAG) for tensor, rank in sends)
-                call_within(limit.ms, wait_for_all, "gloo exchange", cancelled=self._group.disconnected)
-                return
+            works.extend(group.recv([tensor], rank, _EXCHANGE_TAG) for tensor, rank in receives)
+            works.extend(group.send([tensor], rank, _EXCHANGE_TAG) for tensor, rank in sends)
+            call_within(limit.ms, wait_for_all, "gloo exchange", cancelled=resources.disconnected)
+            return
         except RuntimeError as failure:
-            self._break(CommunicatorError(_brief(failure), self._group.sockets.broken_peer()))
+            if self.error is None:
+                self._break(CommunicatorError(_brief(failure), resources.sockets.broken_peer()))
+            close_connections(group)  # The caller may reuse its tensors.
         finally:
             works.clear()
+            del group  # The error's traceback must not keep it alive.
         raise self.error or CommunicatorError("the communicator is retired")
 
     def progress(self) -> int:
@@ -293,7 +341,7 @@ class GlooCommunicator(Communicator):
 def _watch(
     communicator_reference: weakref.ref[GlooCommunicator], group: _GlooResources, keeps_deadline: bool
 ) -> None:
-    """Fail the communicator when a connection breaks or an operation stalls. An abort closes them, which ends this thread."""
+    """Fail the communicator when a connection breaks or an operation stalls, and see to it that its operations end."""
     look_ms = min(_MAX_LOOK_MS, max(1, group.spec.timeout_ms // _DEADLINE_CHECKS))
     standstill = Standstill(look_ms / 1000)
     while not group.sockets.wait_broken(look_ms if keeps_deadline else None):
@@ -307,6 +355,17 @@ def _watch(
         peer = group.sockets.broken_peer()
         closer = "a replica" if peer is None else f"replica rank {peer}"
         communicator._break(CommunicatorError(f"{closer} has closed its connection", peer))  # pyright: ignore[reportPrivateUsage]
+    error = None if communicator is None else communicator.error
+    del communicator
+    if stuck := group.end_operations():
+        logger.warning(
+            "gloo has not ended %d aborted operations of quorum %d; it keeps their threads and tensors",
+            len(stuck),
+            group.spec.quorum_id,
+        )
+    for operation in stuck:
+        # gloo's connections are closed and its threads will not wake, so nothing writes to the tensors.
+        operation.finish(error or CommunicatorError("the communicator is retired"))
 
 
 def _brief(error: Exception) -> str:

@@ -291,6 +291,13 @@ GUESSES = (
         marks="frames",
     ),
     Entry(
+        "After an abort, gloo's threads that wait for a message in transit are found through `/proc`, and woken"
+        " through a C++ function of gloo's. The layout of its buffers is measured on one of our own.",
+        if_wrong="If a symbol is missing or the layout is unknown, no thread is woken. The operation then fails after"
+        " `timeout_ms`, and its threads, sockets and tensors are not freed.",
+        files="core/communicators/gloo_waits.py",
+    ),
+    Entry(
         "The check of this table takes an attribute of instances to exist if the code of their class uses its"
         " name.",
         if_wrong="A name that has kept its spelling but changed its meaning passes. One that has moved out of the class is"
