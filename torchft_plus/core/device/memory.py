@@ -15,7 +15,7 @@ from typing import Protocol
 
 import torch
 
-from lighthouse.common.deadlines import collectives
+from lighthouse.common.deadlines import collectives, ranks
 from torchft_plus.core.device.runtime import Runtime
 from torchft_plus.core.loggers import get_logger
 
@@ -39,6 +39,11 @@ _sources: weakref.WeakSet[KernelSource] = weakref.WeakSet()
 _sources_lock = threading.Lock()
 _emptying = threading.Lock()
 """Held while torch empties its cache. That may never end, so at most one thread does it."""
+
+
+def first_use_limit_s(timeout_ms: int, is_test: bool) -> float:
+    """Return how long a communicator with this timeout may make room, so that the Manager's shorter limits do not pass."""
+    return min(timeout_ms / 8000, ranks.LINK_TEST_FLOOR.s / 4) if is_test else timeout_ms / 8000
 
 
 def note_kernel_source(source: KernelSource) -> None:

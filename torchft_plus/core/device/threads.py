@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 import torch
 
-from torchft_plus.core.device.runtime import runtime
+from torchft_plus.core.device.runtime import Priority, runtime
 
 _T = TypeVar("_T")
 _R = TypeVar("_R")
@@ -80,11 +80,13 @@ def training_stream() -> AbstractContextManager[Any]:
     return torch.cuda.stream(_training[0]) if _training else nullcontext()
 
 
-def side_stream(device: torch.device, purpose: str) -> torch.cuda.Stream:
+def side_stream(device: torch.device, purpose: str, priority: Priority = "normal") -> torch.cuda.Stream:
     """Return this process's private stream for ``purpose`` on a GPU. It is not part of torch's stream pool."""
     if (key := (device, purpose)) not in _side_streams:
         with torch.cuda.device(device):
-            _side_streams.setdefault(key, torch.cuda.ExternalStream(runtime().create_stream(), device))
+            _side_streams.setdefault(
+                key, torch.cuda.ExternalStream(runtime().create_stream(priority), device)
+            )
     return _side_streams[key]
 
 

@@ -29,7 +29,7 @@ from torchft_plus.core.communicators.nccl.settings import NcclSettings
 from torchft_plus.core.communicators.operation import PostedOperation, ended
 from torchft_plus.core.communicators.posting_order import Place
 from torchft_plus.core.communicators.stopwatch import Standstill, Stopwatch, wait_awake
-from torchft_plus.core.device.memory import note_kernel_source
+from torchft_plus.core.device.memory import first_use_limit_s, note_kernel_source
 from torchft_plus.core.device.runtime import DeviceError
 from torchft_plus.core.device.threads import become_helper
 from torchft_plus.core.loggers import get_logger
@@ -221,7 +221,9 @@ class NcclCommunicator(Communicator):
                     self._posting = self._queued.popleft()
             if not uses <= self._uses:
                 self._uses |= uses
-                self._settings.memory.make_room(self.spec.timeout_ms / 3000, self._broken.is_set)
+                self._settings.memory.make_room(
+                    first_use_limit_s(self.spec.timeout_ms, self.spec.is_test), self._broken.is_set
+                )
                 continue
             self._settings.runtime.follow(self._stream, task.events[0])
             self._post(task)

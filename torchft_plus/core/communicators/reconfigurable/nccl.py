@@ -96,8 +96,9 @@ class TorchNcclBackend:
             )
             if not (late or isinstance(error, Cancelled | CommunicatorError)):
                 reason = self._memory.explain(reason, str(error))
+            purpose = "a link test" if spec.is_test else f"quorum {spec.quorum_id}"
             raise (CommunicatorTimeout if late else CommunicatorError)(
-                f"the {self._name} communicator of quorum {spec.quorum_id} could not be built: {reason}",
+                f"the {self._name} communicator of {purpose} could not be built: {reason}",
                 getattr(error, "peer_rank", None),
             ) from error
 

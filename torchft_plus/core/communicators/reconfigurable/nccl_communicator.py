@@ -27,7 +27,7 @@ from torchft_plus.core.communicators.operation import PostedOperation, check_arg
 from torchft_plus.core.communicators.posting_order import Place
 from torchft_plus.core.communicators.stopwatch import Standstill, wait_awake
 from torchft_plus.core.communicators.works import OperationWork
-from torchft_plus.core.device.memory import LibraryMemory, note_kernel_source
+from torchft_plus.core.device.memory import LibraryMemory, first_use_limit_s, note_kernel_source
 from torchft_plus.core.device.runtime import Priority, runtime
 from torchft_plus.core.device.threads import become_helper
 
@@ -172,7 +172,9 @@ class TorchNcclCommunicator(Communicator):
                 return False
             task = self._tasks[0]
         if not self._completed:  # The library connects now.
-            self._memory.make_room(self.spec.timeout_ms / 3000, self._broken.is_set)
+            self._memory.make_room(
+                first_use_limit_s(self.spec.timeout_ms, self.spec.is_test), self._broken.is_set
+            )
         self._has_kernel = True
         done = torch.cuda.Event(blocking=True)
         with torch.cuda.stream(self._stream):
