@@ -230,7 +230,9 @@ def _of_the_end(summary: Summary, record: RunRecord) -> Iterator[Reservation]:
     last = record.last_commit
     if last is not None and (absent := record.absences.absent) and not record.output.is_seed:
         code = Code.GROUP_ABSENT if _had_whole_batch(last, record) else Code.ENDED_SHORT
-        yield Reservation(code, f"it ended without {', '.join(absent)}")
+        suspects = record.absences.suspects.current
+        names = (f"{name} ({suspects[name].cause})" if name in suspects else name for name in absent)
+        yield Reservation(code, f"it ended without {', '.join(names)}")
     for reason in sorted(set(record.kept_out.values())):
         if kept_out := sorted(
             name for name in _names(summary.abandoned) if record.kept_out.get(name) == reason

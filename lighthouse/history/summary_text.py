@@ -146,6 +146,7 @@ def _failure_lines(number: int, failure: Failure, unit: StepUnit, is_over: bool)
     by = ", injected" if failure.injected else ""
     lines = [f"Failure {number}: {failure.what} after {unit.name(failure.step)}{by}."]
     lines += [f"  last message: {failure.message}"] if failure.message else []
+    lines += _suspect_lines(failure, "  ")
     for moment in sorted(failure.moments, key=lambda m: m.after_s):
         note = f"  ({moment.detail})" if moment.detail else ""
         lines.append(f"  +{moment.after_s:8.3f} s  {moment.label}{note}")
@@ -162,6 +163,11 @@ def _failure_lines(number: int, failure: Failure, unit: StepUnit, is_over: bool)
     return lines
 
 
+def _suspect_lines(failure: Failure, indent: str) -> list[str]:
+    evidence = [f"evidence: {failure.evidence}"] if failure.evidence else []
+    return [indent + text for text in (*evidence, *failure.repairs)]
+
+
 def _failure_table(failures: Sequence[Failure], count: int, unit: StepUnit) -> list[str]:
     """Return one line per failure, with times in seconds since the failure. summary.json has the full timelines."""
     last = f", the last {_ROWS}" if count > _ROWS else ""
@@ -172,6 +178,7 @@ def _failure_table(failures: Sequence[Failure], count: int, unit: StepUnit) -> l
         lines.append(
             f"  {cells[0]:8}  {cells[1]:5}  {cells[2]:6}  {failure.what} after {unit.name(failure.step)}"
         )
+        lines += _suspect_lines(failure, "    ")
     gaps = [failure.gap_s for failure in failures if failure.gap_s is not None]
     normal = [failure.normal_step_s for failure in failures if failure.normal_step_s is not None]
     if gaps and normal:

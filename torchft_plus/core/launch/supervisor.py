@@ -28,6 +28,7 @@ from lighthouse.common.security import Security
 from lighthouse.history.event import Event
 from lighthouse.history.run import RunHistory
 from lighthouse.history.summary import Summary
+from lighthouse.history.suspects import LINK_TESTS, failing_ranks
 from lighthouse.tools import ADDRESS_FILE
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.backends.choice import make_fleet
@@ -51,6 +52,7 @@ from torchft_plus.core.launch.policy.incarnation import Departure
 from torchft_plus.core.launch.policy.interface import (
     BlockHosts,
     Busy,
+    Cleared,
     Drained,
     DrainWanted,
     Emit,
@@ -74,6 +76,7 @@ from torchft_plus.core.launch.policy.interface import (
     StartStandby,
     StartSuccessor,
     StopRequested,
+    Suspected,
     Terminate,
 )
 from torchft_plus.core.launch.run_state import RunState, least_groups
@@ -474,7 +477,9 @@ class Supervisor:
         # Agents and the launcher log preemption notices. Neither is a replica.
         if event.kind == "notice" and replica is None and self._end is None:
             self._decide(Notice(event.text("host"), round(1000 * event.number("seconds"))), now_s)
-        if event.replica_id == "launcher":
+        if event.kind in LINK_TESTS:
+            self._take_link_test(event, now_s)
+        elif event.replica_id == "launcher":
             self._reporter.forward(event)
         elif event.replica_id == "lighthouse" and self._keeper is not None:
             self._keeper.feed(event)
@@ -490,6 +495,24 @@ class Supervisor:
                 self._decide(LastHolder(event.replica_id), now_s)
             elif event.kind == "busy":
                 self._decide(Busy(event.replica_id, begins=bool(event.text("activity"))), now_s)
+
+    def _take_link_test(self, event: Event, now_s: float) -> None:
+        """Pass on the result of a link test, if it concerns a group's current incarnation."""
+        incarnation = self._incarnations.current.get(event.subject)
+        if incarnation is None or incarnation.id != event.text("incarnation") or self._end is not None:
+            return
+        if event.kind == "cleared":
+            self._decide(Cleared(event.subject), now_s)
+            return
+        suspected = Suspected(
+            event.subject,
+            ranks=failing_ranks(event),
+            failures=event.integer("failures"),
+            proven=bool(event.fields.get("proven")),
+            alone=bool(event.fields.get("alone")),
+            others_hold_state=bool(event.fields.get("others_hold_state")),
+        )
+        self._decide(suspected, now_s)
 
     def _choose_version(self, replica_id: str, overlaps: bool) -> tuple[int, bool]:
         """Without ``launch.copy_code``, every incarnation has version 0."""
@@ -623,6 +646,8 @@ class Supervisor:
 
     def _watch_lighthouse(self, now_s: float) -> None:
         if self._keeper is None:
+            for event in self._probe.take_failed_tests():  # The log of a separate Lighthouse is out of reach.
+                self._log.emit("suspect", **event.fields)
             return
         if (status := self._keeper.poll(now_s)) is not None:
             self._log.emit("exit", replica_id="lighthouse", status=max(status, 0), signal=signal_name(status))
