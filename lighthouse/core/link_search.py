@@ -58,6 +58,9 @@ def search(
         is_thorough: Whether to test the chosen set as a whole.
         attempt: The number of earlier searches for this failure. Each tries other pairs.
     """
+    # One failure may be a passing one. Two groups have no other pair to test, so theirs gets a second try.
+    if count == 2 and (yield from _passes((0, 1))):
+        return Finding((0, 1), {})
     clusters = _Clusters(count, attempt)
     for round_ in range(2 * count.bit_length() + 2):
         is_hopeless = not clusters.has_any_passed and round_ >= max(3, count.bit_length())

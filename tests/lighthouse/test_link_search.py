@@ -114,6 +114,11 @@ def test_a_failure_that_does_not_repeat_leaves_nobody_out():
         assert not finding.left_out
 
 
+def test_two_groups_stay_together_if_only_their_first_test_fails():
+    results = iter([False, True])
+    assert play(2, lambda test: next(results))[0].kept == (0, 1)
+
+
 def test_a_fault_of_all_large_sets_keeps_the_longest_prefix_that_passes():
     finding, _ = play(16, lambda test: len(test) <= 9, is_thorough=True)
     assert finding.kept == tuple(range(9))
