@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from scripted import Scripted
+
 from lighthouse.common.messages import Head, Member, Process, Quorum, QuorumRequest, Vote
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.manager.core.control_blocks import from_head
@@ -184,3 +186,19 @@ def test_a_retired_group_has_no_deadline() -> None:
     assert core.deadline_ms() is not None
     core.retired("it was replaced", left=False)
     assert core.deadline_ms() is None
+
+
+def test_a_joiner_with_a_long_record_is_not_held_when_another_replay_has_failed() -> None:
+    """Its ranks wanted a step in which to replay ahead, while its leader waited for them to be ready."""
+    run = Scripted(2, compute_ms=(100, 100), transfer_ms=(1_500, 1_500))
+    run.world.calm = True
+
+    def learn_of_a_failed_replay() -> None:
+        run.group(1).view.core._replica.exact_recovery = True
+
+    run.once(0, "commit", lambda: run.group(1).end("killed"), step=2)
+    run.once(1, "commit", learn_of_a_failed_replay, step=12)
+    run.play(10_000, lambda: run.cluster.quorums.lineage.last_step >= 25)
+    assert not run.events("commit", 1)[2].fields["contributed"]
+    assert run.cluster.quorums.lineage.last_step == 25
+    assert run.events("commit", 1)[-1].fields["contributed"]

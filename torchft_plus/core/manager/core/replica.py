@@ -175,7 +175,10 @@ class Replica:
         then, because each step would restart its fetch. So do all ranks once a replay has failed in this run, and
         before a first step that all groups take together.
         """
-        all_wait = self.exact_recovery or self.was_rejected or starts_together
+        # A replay may have failed elsewhere during this fetch. Ranks with a long record then need steps to shorten it.
+        has_record = self.base is not None and self.head.step > self.base.step + 1
+        replays_ahead = has_record and all(report.fetch_ended for report in self.at_boundary.values())
+        all_wait = (self.exact_recovery and not replays_ahead) or self.was_rejected or starts_together
         return self.sync is not Sync.NEEDS_BASE and any(
             all_wait or report.whole or (report.patient and not awaited)
             for report in self.at_boundary.values()
