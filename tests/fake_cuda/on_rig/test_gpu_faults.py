@@ -103,6 +103,8 @@ def test_survivors_recover_from_each_fault_in_each_phase(
     )
     point = "abort" if phase == "abort" and not layout.revokes else PHASES[phase]
     planted = {f"{point}.{FAULTS[fault][0]}": FAULTS[fault][1]}
+    if phase == "first use":
+        planted["connect.skip"] = 1  # The two groups' link test comes before the next quorum.
     first_quorum = cluster.events(survivors[0], "commit")[-1]["quorum_id"]
 
     cluster.order(layout.victims, planted)

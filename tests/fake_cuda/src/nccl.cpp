@@ -56,6 +56,7 @@ using fake::Clock;
 // Where a test may plant a fault, which happens once. torch's own communicators are blocking, and are spared.
 void fault_point(ncclComm* comm, const std::string& point, bool abortable) {
   if (comm->blocking) return;
+  if (fake::get(point + ".skip")) return fake::add(point + ".skip", -1);
   fake::add(point + ".reached");
   auto planted = [&](const char* kind) {
     long value = fake::exchange(point + kind, 0);
@@ -432,8 +433,7 @@ ncclResult_t ncclGroupEnd() {
       if (!comm->blocking) fake::exchange("priority", priority);
       auto launch = count_launch(comm, kernel);
       fake::launch(kernel.stream, [=, turn = comm->launched++] { run(comm, kernel, turn, launch); });
-      if (!comm->blocking && fake::get("launch.skip")) fake::add("launch.skip", -1);
-      else fault_point(comm, "launch", true);
+      fault_point(comm, "launch", true);
       return ncclSuccess;
     }, point_to_point);
   }
