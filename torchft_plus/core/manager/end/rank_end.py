@@ -5,6 +5,7 @@ from __future__ import annotations
 from lighthouse.common.messages import Finish
 from torchft_plus.core.device.usage import peak_usage
 from torchft_plus.core.manager.end import finish_report, given_up, process_end
+from torchft_plus.core.manager.job.exits.exits import Exits
 from torchft_plus.core.manager.job.services import JobServices
 from torchft_plus.core.manager.runtime import Runtime
 from torchft_plus.core.manager.stepper import Stepper
@@ -68,7 +69,7 @@ class RankEnd:
     def _fail_if_given_up(self) -> None:
         # A group that has not left has taken its last step all the same.
         if self._runtime.mailbox.failure and self._loop.core.ended:
-            given_up.fail_at_exit(self._runtime)
+            given_up.fail_at_exit(self._runtime.mailbox.failure, self._job.get(Exits).ranks_at_exit)
 
     def _final_state(self) -> Finish | None:
         """Return what to report if the script succeeds. None if this group was made to leave, or lacks the state."""

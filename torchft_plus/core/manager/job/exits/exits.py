@@ -43,6 +43,11 @@ class Exits:
             job, Rendezvous(runtime, "evaluation"), self._is_asked_to_leave, self._raise_if_told
         )
 
+    @property
+    def ranks_at_exit(self) -> Rendezvous | None:
+        """See ``Leaving``."""
+        return self._leaving.ranks_at_exit
+
     def note(self, left: Left) -> None:
         """Find out whether this group must save, if ``leave`` can follow only later."""
         self._leaving.has_left(left)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from enum import Enum, auto
 
 from torchft_plus.core.loggers import get_logger
+from torchft_plus.core.manager.job.group.rendezvous import Rendezvous
 from torchft_plus.core.manager.job.services import JobServices
 from torchft_plus.core.manager.runtime import Runtime
 from torchft_plus.core.manager.training.outcome import Left, ManagerError
@@ -32,6 +33,8 @@ class Leaving:
         self._job = job
         self._runtime = runtime
         self._duty = _Duty.UNKNOWN
+        self.ranks_at_exit: Rendezvous | None = None
+        """Where the ranks meet before they exit with an error, if they may have to save and have no launcher."""
 
     def has_left(self, left: Left) -> None:
         """Find out whether the run's state depends on the groups that leave. If so, set ``left.save``."""
@@ -60,6 +63,9 @@ class Leaving:
             return False
         if runtime.mailbox.is_relieved and not runtime.mailbox.save_is_wanted:
             return False
+        if runtime.mailbox.failure and not runtime.settings.has_watchdog:
+            self.ranks_at_exit = Rendezvous(runtime, "exit")
+            self.ranks_at_exit.connect_until_exit()  # No rank ends before the exchange below.
         core = runtime.loop.core
         try:
             return job.meet_leavers(runtime.state.holds_state and not (core.catching_up or core.unverified))

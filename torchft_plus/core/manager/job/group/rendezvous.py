@@ -5,7 +5,9 @@ from __future__ import annotations
 import time
 
 import torch
+import torch.distributed as dist
 
+from lighthouse.common.deadlines import ranks as deadlines
 from torchft_plus.core.manager.job.group.exchange import GroupExchange
 
 _POLL_S = 0.01
@@ -15,19 +17,35 @@ class Rendezvous(GroupExchange):
     """Unlike with an exchange, the ranks need not make the same calls."""
 
     _meetings = 0
+    _torch_store: dist.Store | None = None
 
     def connect(self) -> None:
         """Connect while the store is certainly there. A client that comes after its end would wait for it. Idempotent."""
         if self._runtime.settings.group_world_size > 1:
             self._connect()
 
+    def connect_until_exit(self) -> None:
+        """Like ``connect``, and keep torch's store, which rank 0 may serve, from ending with ``destroy_process_group``."""
+        self.connect()
+        if (world := dist.group.WORLD) is not None:
+            self._torch_store = world.get_group_store()
+
     def try_to_meet(self, seconds: float) -> bool:
         """Wait until all ranks are in this call at once, and return True on all. Otherwise return False after ``seconds``."""
         _finish_kernels()
-        return self.meet_on_host(seconds)
+        return self._meet(seconds)
 
-    def meet_on_host(self, seconds: float) -> bool:
-        """Like ``try_to_meet``, but without waiting for this rank's GPU."""
+    def meet_to_exit(self) -> None:
+        """Wait for all ranks, but not for a GPU. Rank 0 returns last, because the store may end with its process."""
+        limit_s = self.limit_ms / 1000
+        if not self._meet(limit_s):
+            return
+        if self._runtime.settings.group_rank == 0:
+            self._meet(deadlines.COMPONENT_ENDS.s)
+        else:
+            self.excuse()
+
+    def _meet(self, seconds: float) -> bool:
         ranks = self._runtime.settings.group_world_size
         if ranks == 1:
             return True
