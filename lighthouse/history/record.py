@@ -27,6 +27,7 @@ from lighthouse.history.workers import WorkerRecords
 
 _KEPT_STACKS = 5
 _NAMED_SPIKES = 10
+_ORDERS_TO_LEAVE = ("ordered", "gave_up", "stopping")
 _INCIDENTS = {
     "skip": "skipped: {reason}",
     "nonfinite": "{group} had non-finite gradients and dropped its batch",
@@ -346,7 +347,7 @@ class RunRecord:
         group, kind, status = event.subject, event.kind, event.integer("status")
         if kind in ("spawn", "start"):
             self._asked_to_leave.discard(group)
-        elif kind in ("ordered", "stopping") or (kind == "chaos" and event.text("action") == "terminate"):
+        elif kind in _ORDERS_TO_LEAVE or (kind == "chaos" and event.text("action") == "terminate"):
             self._asked_to_leave.add(group)
         elif group in self._asked_to_leave and kind == ("exit" if self.has_launcher else "crashed"):
             signal, message = event.text("signal"), event.text("last_line") or event.text("reason")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lighthouse.common import exit_status
 from lighthouse.common.event_schema import FORMAT
 from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.charts import Charts
@@ -36,6 +37,8 @@ class RunHistory:
         """The number of groups that a loader waits for in every step, or 0."""
         self.min_replica_size = 0
         """The largest that a trainer has reported. A script may set its own."""
+        self.gave_up = ""
+        """Why the Lighthouse has given up on the run (rule L18), or an empty string."""
         self._was_alone = False
         """Whether the run has been scaled to one group, which has no other to compare its digests with."""
         self._hosts: dict[str, None] = {}
@@ -73,6 +76,7 @@ class RunHistory:
             self.needed_groups = max(self.needed_groups, event.integer("needed_groups"))
         elif event.kind == "plan":
             self._planned_steps = event.integer("steps_wanted")
+        self._follow_giving_up(event)
         self.record.add(event)
         self.progress.apply(event)
         self.charts.add(event)
@@ -115,6 +119,8 @@ class RunHistory:
             return None
         failed = [replica for replica in progress.replicas.values() if replica.failed]
         status = next((replica.status for replica in failed if replica.status in BY_TRAINER), 0)
+        if self.gave_up and not (status or progress.stopped):
+            return End(False, self.gave_up, exit_status.TRY_AGAIN)
         reasons = ["an operator stopped the run"] if progress.stopped else []
         reasons += [f"{', '.join(replica.replica_id for replica in failed)} failed"] if failed else []
         return End(False, "; ".join(reasons) or "all groups have left", status)
@@ -141,6 +147,13 @@ class RunHistory:
             else:
                 summary.set_reservations(Reservation(Code.UNKNOWN, text) for text in summary.reservations)
         return summary
+
+    def _follow_giving_up(self, event: Event) -> None:
+        if event.kind == "gave_up":
+            # The first reason is the one that the launcher has acted on.
+            self.gave_up = self.gave_up or event.text("reason")
+        elif event.kind == "quorum" and not self.record.has_launcher:
+            self.gave_up = ""  # A scheduler has started the groups again.
 
     def _of_launcher(self, event: Event) -> None:
         if event.kind == "run":

@@ -36,6 +36,7 @@ class ExitCode(IntEnum):
     NOT_FINITE = 6
     OUT_OF_DATA = 7
     NOT_SAVED = 8
+    TRY_AGAIN = exit_status.TRY_AGAIN
 
 
 BY_TRAINER = {
@@ -53,7 +54,7 @@ class End:
     finished: bool
     reason: str
     status: int = 0
-    """The ``exit_status`` of the trainer that ended the run, if one did."""
+    """The ``exit_status`` of the trainer that ended the run, if one did. ``TRY_AGAIN`` if no usable quorum existed."""
     abandoned: str = ""
     """The groups that were given up in a run that finished, separated by commas."""
     lost_output: str = ""
@@ -166,7 +167,7 @@ def summarise(
     summary = Summary(
         exit_code=0,
         finished=end.finished,
-        reason=record.fatal_messages.get(end.status, end.reason) if end.status else end.reason,
+        reason=_reason_of(end, record),
         abandoned=end.abandoned,
         lost_output=end.lost_output,
         lost_folder="" if end.finished else record.lost_folder,
@@ -212,6 +213,13 @@ def summarise(
     summary.set_reservations([*recorded(record, is_over=True), *_of_the_end(summary, record)])
     summary.exit_code = 128 + signal if signal else _exit_code(summary, end, record)
     return summary
+
+
+def _reason_of(end: End, record: RunRecord) -> str:
+    # A single group may have ended with ``TRY_AGAIN`` earlier, for a reason of its own.
+    if end.status in (0, exit_status.TRY_AGAIN):
+        return end.reason
+    return record.fatal_messages.get(end.status, end.reason)
 
 
 def _with_cause(stall: Stall, stragglers: Stragglers) -> Stall:
@@ -267,6 +275,8 @@ def _were_only_kept_out(abandoned: str, record: RunRecord) -> bool:
 
 
 def _exit_code(summary: Summary, end: End, record: RunRecord) -> int:
+    if end.status == exit_status.TRY_AGAIN:
+        return ExitCode.TRY_AGAIN
     if end.status:
         return BY_TRAINER.get(end.status, ExitCode.NOT_FINISHED)
     if end.lost_output:

@@ -279,6 +279,7 @@ def _verdict_line(summary: Summary) -> str:
         ExitCode.DIVERGED: "the replicas differ, and no majority identifies the correct state",
         ExitCode.NOT_FINITE: "all groups had non-finite gradients",
         ExitCode.OUT_OF_DATA: "the data ran out before the last step",
+        ExitCode.TRY_AGAIN: "the groups could form no usable quorum, so start the run again when the fault has passed",
         ExitCode.NOT_SAVED: f"the output may be missing, because {summary.lost_output}"
         if summary.lost_output
         else "the last checkpoint was not written",

@@ -102,6 +102,9 @@ class Actions:
     def sleep(self):
         time.sleep(self._fault.seconds)
 
+    def await_dead_link(self):
+        wait_until(lambda: launcher_events(self._probe.folder, "chaos"))
+
     def await_restart(self):
         wait_until(lambda: any(row["restarted"] for row in self._probe.rows("members")))
 

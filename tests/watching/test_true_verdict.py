@@ -241,6 +241,25 @@ def stopped(launcher):
     ]
 
 
+def test_a_run_that_was_given_up_without_a_launcher_says_why_and_what_is_saved():
+    reason = "no usable quorum for 600 s: b.1 on node7 failed with a"
+    given_up = [
+        *start(False),
+        *steps(1, 9),
+        *(event(name, 9.1, "gave_up", reason=reason) for name in ("lighthouse", *AB)),
+        *(event(name, 9.2, "left") for name in AB),
+        event("a", 9.25, "saved", step=9, commit=9, resumable=True),
+        *(event(name, 9.3, "end", step=9, done=False) for name in AB),
+    ]
+    report = report_of(history_of(given_up))
+    assert (report["state"], report["exit_code"], report["failure_count"]) == ("ended", 75, 0)
+    assert reason in report["summary"][0]
+    assert report["summary"][-2] == "The checkpoint of step 9 is on disk, so no step is lost."
+
+    again = [event("a", 20, "start"), event("a", 21, "quorum"), event("a", 22, "end", step=9, done=False)]
+    assert report_of(history_of(given_up, again))["exit_code"] == 1
+
+
 def test_a_stopped_run_without_a_launcher_has_ended():
     report = report_of(history_of(stopped(False)), now_s=BEGAN + 999)
     assert (report["state"], report["exit_code"], report["failure_count"]) == ("ended", 1, 0)

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from enum import Enum
 
+from lighthouse.common import exit_status
 from lighthouse.history.output import Claim, writer_failed
 from lighthouse.history.progress import Activity, ReplicaProgress
 from lighthouse.history.run import RunHistory
@@ -71,6 +72,11 @@ class JobEnd:
     def writer(self) -> str:
         """The group that writes the job's output, if that is known."""
         return self._history.record.output.writer
+
+    @property
+    def reason_without_quorum(self) -> str:
+        """The reason with which the launcher stops a run that the Lighthouse has given up (rule L18)."""
+        return f"The run ends: {self._history.gave_up}."
 
     def poll(self, current: Mapping[str, Incarnation]) -> list[Finishing]:
         """Return the changes since the last call. Completions come last, since they stop the groups that are not at their end."""
@@ -161,6 +167,8 @@ class JobEnd:
     def judge(self, end: End) -> End:
         """Return how the job has ended, given how its processes have according to the restart policy."""
         progress = self._history.progress
+        if end.reason == self.reason_without_quorum and not (end.finished or end.status):
+            return replace(end, status=exit_status.TRY_AGAIN)
         if self._is_stock_job or not end.finished:
             return end
         if (output := self._history.record.output).is_seed:

@@ -477,6 +477,8 @@ class Supervisor:
         # Agents and the launcher log preemption notices. Neither is a replica.
         if event.kind == "notice" and replica is None and self._end is None:
             self._decide(Notice(event.text("host"), round(1000 * event.number("seconds"))), now_s)
+        if event.kind == "gave_up" and self._end is None:
+            self._end_without_quorum(now_s)
         if event.kind in LINK_TESTS:
             self._take_link_test(event, now_s)
         elif event.replica_id == "launcher":
@@ -529,6 +531,14 @@ class Supervisor:
             self._decide(Drained(incarnation.replica_id), now_s)
         elif not self._state.policy.groups[incarnation.replica_id].incarnation.departs(Departure.SAVES):
             self._stop_once("An operator has stopped the run.", now_s)
+
+    def _end_without_quorum(self, now_s: float) -> None:
+        """Stop the run, because the Lighthouse has told all groups to save and leave (rule L18)."""
+        if self._state.policy.is_ending:
+            return  # A script that is writing the output must keep its time.
+        for incarnation in self._incarnations.current.values():
+            incarnation.made_to_leave = True
+        self._stop_once(self._job_end.reason_without_quorum, now_s)
 
     def _stop_once(self, reason: str, now_s: float) -> None:
         if not (self._state.policy.is_stopping or self._signals.first):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lighthouse.common import exit_status
 from lighthouse.history.faults import is_crash_while_leaving
 from lighthouse.history.pulse import Pulse
 from torchft_plus.core.launch.cluster.exit_cause import cause_of, is_own_error
@@ -94,11 +95,14 @@ class ExitWatch:
             return  # Another rank's exit has already promoted the standby.
         description = describe_exit(exit_.status, cause)
         fault = self._fault_of(incarnation, exit_, description)
+        status = self._announced_status(incarnation, exit_) or exit_.status
+        # The rank has left as told. A failure would get the others killed, which may still be saving.
+        has_obeyed = status == exit_status.TRY_AGAIN and bool(history.gave_up) and not incarnation.errors
         exited = RankExited(
             incarnation.replica_id,
             exit_.rank,
-            status=self._announced_status(incarnation, exit_) or exit_.status,
-            finished=self._job_end.is_done(incarnation) and fault is None,
+            status=0 if has_obeyed else status,
+            finished=self._job_end.is_done(incarnation) and fault is None and not has_obeyed,
             injected=incarnation.injected,
             alone=alone,
             is_behind=history.progress.replicas[incarnation.replica_id].step < history.record.step,
@@ -114,7 +118,7 @@ class ExitWatch:
         status, host = exit_.status, incarnation.hosts[exit_.rank // launch.ranks_per_host]
         is_failure = (
             is_crash_while_leaving(max(status, 0), signal_name(status))
-            if incarnation.stop_requested
+            if incarnation.stop_requested or self._state.history.gave_up
             else status != 0
         )
         is_cause = is_failure and not incarnation.failed
