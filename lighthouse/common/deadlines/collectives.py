@@ -66,6 +66,12 @@ KERNELS_STOP = Deadline(
     "Training continues without waiting for them.",
     Cost.NOTHING,
 )
+FREE_MEMORY = Deadline(
+    10,
+    "An old communicator or torch's cache to be freed, if GPU memory is short",
+    "The new communicator tries with the memory that is free.",
+    Cost.NOTHING,
+)
 STUCK_KERNEL = Deadline(
     1800,
     "A kernel that still runs after its abort",

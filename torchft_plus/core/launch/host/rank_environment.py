@@ -12,7 +12,13 @@ from torchft_plus.core.communicators import backends
 from torchft_plus.core.config import TITAN, RunFile
 from torchft_plus.core.config.chaos import SIGNALS
 from torchft_plus.core.config.options import FAULT_STEP_VARIABLE, STOP_GRACE_VARIABLE
-from torchft_plus.core.device.environment import ON_ONE_MACHINE, RCCL_DEFAULTS, TORCH_DEFAULTS, slice_devices
+from torchft_plus.core.device.environment import (
+    ON_ONE_MACHINE,
+    RCCL_DEFAULTS,
+    TORCH_DEFAULTS,
+    WITHOUT_RAS,
+    slice_devices,
+)
 from torchft_plus.core.process import fault_orders, recorder_notes, succession, version
 from torchft_plus.core.process.launch_id import launch_of
 from torchft_plus.core.process.scaling import STARTING_GROUPS_VARIABLE
@@ -94,7 +100,7 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
         "RES_OPTIONS": "timeout:1 attempts:2",
     }
     if run.uses_gpus:
-        defaults |= TORCH_DEFAULTS | RCCL_DEFAULTS
+        defaults |= TORCH_DEFAULTS | WITHOUT_RAS | RCCL_DEFAULTS
         if run.launch.is_local and run.launch.most_replicas > 1:
             defaults |= ON_ONE_MACHINE
     if any(entry.action not in SIGNALS for entry in run.chaos):
