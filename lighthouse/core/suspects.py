@@ -98,9 +98,12 @@ class Suspects:
 
     def conclude_retests(self) -> None:
         """Record the results of the retests that have ended."""
-        for suspect in list(self._suspects.values()):
+        for name, suspect in list(self._suspects.items()):
+            peer = self._roster.peers.get(name)
             if suspect.retest is not None:
                 self._follow(suspect, suspect.retest)
+            if peer is not None and peer.connected and peer.link_tests is None:
+                self.clear(peer)  # It was restarted with an earlier release, which cannot be tested.
 
     def start_retests(self) -> None:
         """Begin the retests that are due. Call only while a quorum is in force."""
@@ -116,10 +119,7 @@ class Suspects:
             peer = self._roster.peers.get(name)
             if peer is None or suspect.retest is not None or not self._is_due(peer, suspect):
                 continue
-            if peer.link_tests is None:  # It was restarted with an earlier release.
-                self.clear(peer)
-                self._roster.timer.poll(self._roster.timer.now_ms + 1)  # The next tick opens its round.
-            elif partners := _partners(suspect, members, busy):
+            if partners := _partners(suspect, members, busy):
                 busy.update(partners)
                 # The limit grows, in case the build is only slow (rule M28).
                 build_factor = max(suspect.failures, 1) ** 2 if len(partners) == 1 else MOST_BUILD_FACTOR

@@ -124,6 +124,16 @@ def test_a_restarted_suspect_is_tested_at_once_before_it_joins(stays_with_host):
     assert [suspect["failures"] for suspect in events(driver, "suspect")] == [1] * (1 + stays_with_host)
 
 
+def test_a_suspect_that_restarts_with_an_earlier_release_joins_untested():
+    driver = four()
+    driver.link_test = dead("c")
+    fail(driver)
+    driver.exit_seen("c")
+    driver.link_tests.clear()
+    driver.form("c3")
+    assert driver.round == "c wants to join" and not driver.link_tests
+
+
 def test_a_suspect_with_the_only_state_continues_alone():
     driver = four()
     driver.link_test = dead("c")
