@@ -390,6 +390,15 @@ def test_no_link_is_broken_if_the_job_could_not_train_on(script, steps_without_v
     assert status == 0 and f"A dead link was not rehearsed: {text}" in report
 
 
+def test_a_group_may_be_left_out_and_restarted_within_one_long_step():
+    script = Script((A, B, C)).play()
+    for group in (A, C):
+        script.log(group, "quorum", members=[A, C])
+    script.log(B, "start", 100)
+    script.train(4, B, A, C)
+    assert script.stages.passed == list(Stage)
+
+
 def test_a_job_that_ends_during_the_dead_link_has_passed_the_other_stages():
     script = with_a_dead_link()
     script.train(1, A, C)

@@ -39,6 +39,7 @@ class LinkTrial:
             self._members[event.replica_id] = event.texts("members")
             if self.victim not in event.texts("members"):
                 self.without_victim.add(event.replica_id)
+                self._broken_s = None
         elif event.kind == "commit" and event.group_rank == 0:
             members = self._members.get(event.replica_id, self._groups)
             self._trains_without_one |= len(members) < len(self._groups)
