@@ -42,6 +42,9 @@ GLOO_OWN_TIMEOUT = Deadline(
     "If it is due later, we wake gloo's thread at once.",
     Cost.NOTHING,
 )
+GLOO_CLOSE = Deadline(
+    0.001, "A message that nobody sends, after an abort", "gloo closes its connections.", Cost.NOTHING
+)
 GLOO_ABORT = Deadline(
     5,
     "gloo to end the operations of an aborted communicator, in addition to `timeout_ms`",

@@ -272,8 +272,10 @@ def _wait_until(condition: Callable[[], object]) -> None:
         time.sleep(0.002)
 
 
-def _await_transit(communicator: gloo.GlooCommunicator) -> None:
-    _wait_until(lambda: communicator.progress() > 200_000)
+def _await_transit(communicator: gloo.GlooCommunicator, kind: str = "") -> None:
+    # An allreduce receives two segments of 1 MiB into one buffer, and gloo forgets only the wait for the last.
+    moved_bytes = 3_000_000 if kind == "allreduce" else 200_000
+    _wait_until(lambda: communicator.progress() > moved_bytes)
 
 
 def _transfer(kind: str, communicator: gloo.GlooCommunicator, bucket: torch.Tensor) -> str:
@@ -290,7 +292,7 @@ def _transfer(kind: str, communicator: gloo.GlooCommunicator, bucket: torch.Tens
     except RuntimeError:
         return "failed"
     if kind == "allreduce":
-        operation = communicator.allreduce(bucket)
+        operation = communicator.allreduce(bucket[: 1 << 20])
     elif kind == "all_to_all":
         operation = communicator.all_to_all(first, second)
     else:
@@ -307,7 +309,7 @@ def _abort_in_transit(kind: str, backend: str) -> tuple[list[str], list[StorageW
     buckets = [torch.zeros(_BUCKET_ELEMENTS) for _ in communicators]
     with ThreadPoolExecutor(2) as pool:
         outcomes = pool.map(_transfer, [kind] * 2, communicators, buckets)
-        _await_transit(communicators[0])
+        _await_transit(communicators[0], kind)
         communicators[0].abort("for the test")
     for communicator in communicators:
         communicator.retire()
@@ -384,7 +386,7 @@ def test_a_failed_exchange_returns_only_when_gloo_has_stopped_receiving(
         communicator.retire()
 
 
-def _abort_without_gloos_symbols(rank: Rank) -> tuple[bool, str]:
+def _abort_without_gloos_symbols(rank: Rank) -> tuple[list[bool], str]:
     def missing() -> None:
         raise AttributeError("undefined symbol")
 
@@ -396,12 +398,12 @@ def _abort_without_gloos_symbols(rank: Rank) -> tuple[bool, str]:
     operations = [one.all_to_all(*torch.zeros(2, _BUCKET_ELEMENTS)) for one in communicators]
     _await_transit(communicators[0])
     communicators[0].abort("for the test")
-    _wait_until(operations[0].poll)
-    return operations[0].poll(), str(operations[0].error)
+    wait_ended(operations, 15)
+    return [operation.error is not None for operation in operations], str(operations[0].error)
 
 
 def test_an_aborted_operation_ends_even_if_gloos_thread_cannot_be_woken(slow_link: None) -> None:
-    assert run_ranks(_abort_without_gloos_symbols, 1) == [(True, "for the test")]
+    assert run_ranks(_abort_without_gloos_symbols, 1) == [([True, True], "for the test")]
 
 
 def test_a_communicator_without_found_connections_still_ends_its_operations(

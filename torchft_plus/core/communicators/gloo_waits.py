@@ -46,7 +46,7 @@ def close_connections(group: Any) -> None:
     """
     # gloo closes them when any wait times out.
     with contextlib.suppress(RuntimeError):
-        group.recv_anysource([torch.empty(1)], _UNUSED_TAG).wait(timedelta(milliseconds=1))
+        group.recv_anysource([torch.empty(1)], _UNUSED_TAG).wait(timedelta(seconds=collectives.GLOO_CLOSE.s))
 
 
 class ForgottenWaits:

@@ -296,6 +296,10 @@ GUESSES = (
         if_wrong="If a symbol is missing or the layout is unknown, no thread is woken. The operation then fails after"
         " `timeout_ms`, and its threads, sockets and tensors are not freed.",
         files="core/communicators/gloo_waits.py",
+        marks="_ZTVN4gloo9transport3tcp13UnboundBufferE _ZTVN4gloo9transport3tcp7ContextE"
+        " _ZN4gloo9transport3tcp13UnboundBuffer15signalExceptionENSt15__exception_ptr13exception_ptrE"
+        " _ZTISt13runtime_error _ZNSt13runtime_errorC1EPKc _ZNSt13runtime_errorD1Ev"
+        " _ZNSt15__exception_ptr13exception_ptrC1EPv _ZNSt15__exception_ptr13exception_ptrD1Ev",
     ),
     Entry(
         "The check of this table takes an attribute of instances to exist if the code of their class uses its"
