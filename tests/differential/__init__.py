@@ -21,6 +21,10 @@ because our random numbers differ from the stock job's. These are the checks:
 - ``restarts``, ``recovery``: Only the fault restarts a group, or a pause of 150 s in that group alone. The group contributes
   again, unless it has lost ``hidden_state``.
 
+With ``fault=dead_link``, one rank's links stay broken until its process ends: in the fake NCCL, or on CPUs by ``[[chaos]]``.
+The Lighthouse and the console must
+name that rank, and no other group may be left out or download the state.
+
 TorchTitan's groups use DDP, FSDP2, or tensor, pipeline, expert or context parallelism, as the stock job does.
 
 With the trait ``windows``, a DiLoCo or LocalSGD job is stopped and resumed twice, and then loses all groups. Each saved model

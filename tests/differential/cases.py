@@ -9,6 +9,7 @@ from differential.traits import parse
 _TITAN_IN_CI = {
     "titan-fsdp2-rccl-kill": "ranks=2 parallel=fsdp2 precision=bf16 accumulate=2 device=cuda rocm=True fault=kill",
     "titan-fsdp2-rccl-donor-kill": "groups=3 ranks=2 parallel=fsdp2 device=cuda rocm=True carries_state=True fault=kill",
+    "titan-fsdp2-rccl-dead-link": "groups=3 ranks=2 parallel=fsdp2 device=cuda rocm=True fault=dead_link",
     "titan-tensor-rccl-kill": "ranks=2 parallel=tensor device=cuda rocm=True validates=True fault=kill",
     "titan-pipeline-kill": "ranks=2 parallel=pipeline hook=attribute validates=True fault=kill",
     "titan-context-kill": "ranks=2 parallel=context validates=True carries_state=True fault=kill",
@@ -21,7 +22,7 @@ _TITAN_IN_CI = {
 _OTHERS_IN_CI = {
     "plain-two-survivors": (
         "groups=3 accumulate=2 reader=one_buffer sets_epoch=True holds_scheduler=True spelling=helper"
-        " hook=unfreeze fault=kill"
+        " hook=unfreeze fault=dead_link"
     ),
     "plain-wait-kill": (
         "ranks=2 lora=True workers=1 data=stream buffers=True sets_epoch=True spelling=helper batch=wait"

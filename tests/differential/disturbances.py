@@ -4,9 +4,15 @@ Each takes the ``Launch`` and the case. Its durations are what it models. Everyt
 """
 
 import contextlib
+import dataclasses
+import itertools
 import os
 import signal
+import socket
+import time
 from pathlib import Path
+
+from fake_cuda.control import broken_links
 
 from differential.jobs import SAVE_EVERY, STEPS, STOP_IN_TIME, STOP_WITHOUT_TIME, VALIDATED
 from differential.jobs.outer_loop import LAST_SAVE_BEFORE_LOSS
@@ -14,6 +20,8 @@ from lighthouse import cli
 
 _FIRST_STEP = 5
 """The script's hook has run by then, and the product has seen enough steps to learn their time."""
+DEAD_LINK_AFTER = _FIRST_STEP - 1
+"""The step after which ``[[chaos]]`` breaks a link of a job on CPUs."""
 _LAST_STEPS = 12
 """A recovery needs five steps even if they are slow. With only this many left, none may be spent quickly."""
 _LONGEST_SET_UP_S = 60
@@ -219,6 +227,59 @@ def hang(launch, case):
     starts = _starts(launch, victim.group)
     _slow_down(launch, lambda: _starts(launch, victim.group) > starts, pause_s=6.0, longest_s=20.0)
     _until_whole(launch, case)
+
+
+def dead_link(launch, case):
+    """The last rank of group 1 reaches no other group for as long as it lives."""
+    break_link = _break_fake_link if case.device == "cuda" else _await_injected_link
+    launch.until(lambda: launch.step >= DEAD_LINK_AFTER - 1)
+    sound_at = time.time()
+    starts = _starts(launch, group=1)
+    with break_link(launch, case) as victim:
+        # The other groups finish this step and one more, and then wait for the restart.
+        launch.until(
+            lambda: _starts(launch, victim.group) > starts, hold=lambda one: one.step > victim.step + 1
+        )
+        _until_admitted(launch, victim.group)
+        _until_whole(launch, case)
+    _check_only_culprit_was_struck(launch, case, victim, sound_at)
+
+
+def _check_only_culprit_was_struck(launch, case, victim, sound_at):
+    """It alone was left out and named, with its rank and host. No other group has restarted or downloaded the state."""
+    culprit = f"replica_{victim.group}"
+    healthy = [f"replica_{group}" for group in range(case.groups) if group != victim.group]
+    quorums = [one["members"] for one in launch.events("lighthouse", "formed") if one["time"] > sound_at]
+    assert sorted(quorums[0]) == healthy and all(set(healthy) <= set(one) for one in quorums), quorums
+    suspects = launch.events("lighthouse", "suspect")
+    assert {one["replica_id"] for one in suspects} == {culprit}, suspects
+    for suspect in suspects:
+        assert (suspect["ranks"], suspect["hosts"]) == ([victim.rank], [socket.gethostname()]), suspect
+        assert suspect["proven"] and f"rank {victim.rank}" in suspect["reason"], suspect
+    assert suspects[0]["reason"] in (launch.folder / "console.txt").read_text()
+    for name, rank, kind in itertools.product(healthy, range(case.ranks), ("start", "fetch_started")):
+        events = launch.events(f"{name}.{rank}", kind)
+        assert not [one for one in events if one["time"] > sound_at], events
+
+
+@contextlib.contextmanager
+def _break_fake_link(launch, case):
+    """Only a healthy neighbour gets an error."""
+    victim = _catch(launch, group=1, rank=case.ranks - 1)
+    with broken_links(launch.nccl_folder, "neighbour", pid=victim.pid):
+        launch.release(victim)
+        yield victim
+
+
+@contextlib.contextmanager
+def _await_injected_link(launch, case):
+    """The run file has the fault. Yield the victim's last report, as of the step that the fault has struck."""
+    log = launch.folder / f"run/logs/replica_1.{case.ranks - 1}.log"
+    launch.until(
+        lambda: log.exists() and "injected: dead_link" in log.read_text(errors="replace"),
+        hold=lambda one: one.step > DEAD_LINK_AFTER,
+    )
+    yield dataclasses.replace(_ranks(launch)[1, case.ranks - 1], step=DEAD_LINK_AFTER + 1)
 
 
 def stop(launch, case):

@@ -144,7 +144,7 @@ class Player:
                 command, environment, console, preload, interpreter=interpreter, cwd=cwd or home
             )
 
-        return contextlib.closing(Launch(folder, start))
+        return contextlib.closing(Launch(folder, start, nccl_folder=self._tools))
 
     def _shards(self, case):
         """Return a folder with two files of samples for each rank."""
@@ -242,7 +242,11 @@ def _launcher(case, folder, script):
         keys["fault_tolerance.state_transport"] = "communicator"
     if case.audits:
         keys |= {"fault_tolerance.audit_every": 2, "fault_tolerance.reader_state_every": 2}
-    (folder / "run.toml").write_text("".join(f"{key} = {json.dumps(one)}\n" for key, one in keys.items()))
+    text = "".join(f"{key} = {json.dumps(one)}\n" for key, one in keys.items())
+    if case.has(fault="dead_link", device="cpu"):
+        target = f"replica_1.{case.ranks - 1}"
+        text += f'[[chaos]]\nat_step = {disturbances.DEAD_LINK_AFTER}\ndead_link = "{target}"\n'
+    (folder / "run.toml").write_text(text)
     return [forks.LAUNCHER, "run", str(folder / "run.toml")]
 
 

@@ -57,7 +57,8 @@ class Case:
         *("none", "none", "slow_close", *PAUSES, "late_rank", "very_late_rank"),
         of_stock_job=False,
     )
-    fault: str = _trait("none", *RESTARTS_ONE, *RESTARTS_ALL, of_stock_job=False)
+    fault: str = _trait("none", *RESTARTS_ONE, *RESTARTS_ALL, "dead_link", of_stock_job=False)
+    """No seed draws "dead_link"."""
     asks_to_resume: bool = _trait(True, False, of_stock_job=False)
     """Whether the script loads its newest checkpoint. If not, a restarted group has no optimizer state to receive into."""
     paused: str = _trait("everything", "each_group", "one_rank", of_stock_job=False)
@@ -188,6 +189,7 @@ _FIELDS = {one.name: one for one in dataclasses.fields(Case)}
 VALUES = {name: one.metadata["values"] for name, one in _FIELDS.items()}
 _NOT_DRAWN = ("windows", "from_stock_checkpoint", "near_the_end", "rounds_attention", "variant")
 DRAWN = {name: values for name, values in VALUES.items() if name not in _NOT_DRAWN}
+DRAWN["fault"] = tuple(one for one in VALUES["fault"] if one != "dead_link")
 
 _LAYOUT = ("ranks", "groups", "device", "rocm")
 _NO_GROUP_IS_LEFT_OUT = {
@@ -299,6 +301,11 @@ _NEEDS = [
         {"front_end": ("titan", *TRAINERS, *LIGHTNINGS), "fault": ("none", "kill"), "asks_to_resume": True},
     ),
     ({"near_the_end": True}, {"front_end": "titan", "fault": "kill"}),
+    # With two groups, no experiment can tell which end is at fault.
+    ({"fault": "dead_link"}, {"groups": 3, "batch": "constant"}),
+    ({"fault": "dead_link", "device": "cuda"}, {"front_end": "titan"}),
+    # On CPUs the run file injects it, at a step that a condition would have passed.
+    ({"fault": "dead_link", "device": "cpu"}, {"condition": "none"}),
     ({"rounds_attention": True}, {"front_end": "titan", "device": "cuda", "precision": "float32"}),
 ]
 _NEEDS_OF = {name: [row for row in _NEEDS if name in row[0] | row[1]] for name in VALUES}

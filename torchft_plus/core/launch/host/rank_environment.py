@@ -103,7 +103,7 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
         defaults |= TORCH_DEFAULTS | WITHOUT_RAS | RCCL_DEFAULTS
         if run.launch.is_local and run.launch.most_replicas > 1:
             defaults |= ON_ONE_MACHINE
-    if any(entry.action not in SIGNALS for entry in run.chaos):
+    if run.launch.rehearse or any(entry.action not in SIGNALS for entry in run.chaos):
         defaults[fault_orders.VARIABLE] = "1"
     sizes = {
         "WORLD_SIZE": str(run.launch.ranks_per_replica),
