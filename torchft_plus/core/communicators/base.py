@@ -198,6 +198,11 @@ def carries_state(backend: Backend) -> bool:
     return getattr(backend, "carries_state", False)
 
 
+def device_of(communicator: Any) -> torch.device:
+    """Return the device whose tensors a communicator of several members takes."""
+    return communicator._device
+
+
 class StateLink:
     """The ``state.transport.link.Link`` over a communicator whose backend ``carries_state``.
 
@@ -206,5 +211,5 @@ class StateLink:
     """
 
     def __init__(self, communicator: Any) -> None:
-        self.device: torch.device = communicator._device
+        self.device = device_of(communicator)
         self.exchange = communicator._exchange

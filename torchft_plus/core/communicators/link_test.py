@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from torchft_plus.core.communicators.base import Communicator, Operation
+from torchft_plus.core.communicators.base import Communicator, Operation, device_of
 from torchft_plus.core.communicators.errors import CommunicatorError
 from torchft_plus.core.device.runtime import is_rocm, runtime
 from torchft_plus.core.device.threads import side_stream
@@ -26,7 +26,7 @@ def reduce_ones(communicator: Communicator, wait: Callable[[Operation], None]) -
     Raises:
         RuntimeError: A ``CommunicatorError`` if the operation fails or its result is wrong; others from the device.
     """
-    device: torch.device = getattr(communicator, "_device", torch.device("cpu"))
+    device = device_of(communicator)
     with _own_stream(device):
         tensor = torch.ones(_ELEMENTS, dtype=torch.float32, device=device)
         operation = communicator.allreduce(tensor)

@@ -37,6 +37,8 @@ class Operation(PostedOperation):
 class Seat:
     """Test double for ``Communicator``."""
 
+    _device = torch.device("cpu")
+
     def __init__(self, collective: Collective, life: Life, spec: CommunicatorSpec) -> None:
         self.collective, self.life, self.spec = collective, life, spec
         self.error: CommunicatorError | None = None

@@ -17,7 +17,7 @@ class Rendezvous(GroupExchange):
     """Unlike with an exchange, the ranks need not make the same calls."""
 
     _meetings = 0
-    _torch_store: dist.Store | None = None
+    kept_store: dist.Store | None = None
 
     def connect(self) -> None:
         """Connect while the store is certainly there. A client that comes after its end would wait for it. Idempotent."""
@@ -28,7 +28,7 @@ class Rendezvous(GroupExchange):
         """Like ``connect``, and keep torch's store, which rank 0 may serve, from ending with ``destroy_process_group``."""
         self.connect()
         if (world := dist.group.WORLD) is not None:
-            self._torch_store = world.get_group_store()
+            self.kept_store = world.get_group_store()
 
     def try_to_meet(self, seconds: float) -> bool:
         """Wait until all ranks are in this call at once, and return True on all. Otherwise return False after ``seconds``."""
