@@ -18,6 +18,7 @@ from lighthouse.core.suspects import Suspect, Suspects, first_names
 
 _LEAST_FAILURES = 3
 """The run gives up only after this many failures, however long ago the first one was."""
+_MOST_REASONS = 3
 _SOUND_TIMEOUTS = 8
 """A repeated reduction and its build fail within this many timeouts. A quorum that has lasted longer was sound."""
 
@@ -236,10 +237,10 @@ class LinkFaults:
         limit_ms = min(limit_ms, self._roster.config.timeouts.outage_limit_ms)
         if standstill.failed_ms - standstill.since_ms < limit_ms:
             return False
-        evidence = self._suspects.reasons()[:1] or [standstill.reason]
+        evidence = self._suspects.reasons()[:_MOST_REASONS] or [standstill.reason]
         reason = (
             f"no quorum has been able to commit step {standstill.base.step + 1} for {limit_ms / 1000:g} s"
-            f" (busy_timeout_ms): {evidence[0]}"
+            f" (busy_timeout_ms): {'; '.join(evidence)}"
         )
         self._decisions.log(f"the run saves and ends, because {reason}", "gave_up", {"reason": reason})
         self._give_up = GiveUp(reason)
