@@ -87,7 +87,16 @@ def test_a_run_of_the_mission_must_pass_as_a_test_of_ci(rows, complains):
 @pytest.mark.slow
 def test_ci_selects_every_run_of_the_mission():
     mission = budget.read_mission()
-    assert mission.keys() >= {"rccl", "tensor", "pipeline", "diloco", "slurm", "kubernetes", "monarch"}
+    assert mission.keys() >= {
+        "rccl",
+        "dead_link",
+        "tensor",
+        "pipeline",
+        "diloco",
+        "slurm",
+        "kubernetes",
+        "monarch",
+    }
     files = {test.partition("::")[0] for test in mission.values()}
     command = [
         sys.executable,

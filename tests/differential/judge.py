@@ -111,7 +111,7 @@ def restarts(case, stock, ours):
     """Only a fault may cost a group its processes, or a pause of minutes while another group could train."""
     starts = sum((one.step, one.rank) == (0, 0) for launch in ours.launches for one in launch.reports)
     count = starts - case.groups * len(ours.launches)
-    by_fault = {"kill": 1, "hang": 1, "kills": case.groups, "total_loss": case.groups}
+    by_fault = {"kill": 1, "hang": 1, "dead_link": 1, "kills": case.groups, "total_loss": case.groups}
     expected = by_fault.get(case.fault, 0) + case.has(moment="recovery")
     expected += case.has(carries_state=True, groups=3)  # A donor is killed too.
     if case.windows != "none":

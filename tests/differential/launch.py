@@ -35,8 +35,10 @@ class Report:
 class Launch:
     """``start(address)`` returns the process, whose ranks report to that address."""
 
-    def __init__(self, folder, start):
+    def __init__(self, folder, start, nccl_folder=None):
         self.folder = folder
+        self.nccl_folder = nccl_folder
+        """Where the ranks of the fake NCCL meet. Other launches use it too."""
         self.reports = []
         self._waiting = []
         """The reports that have been neither answered nor returned by ``catch``."""
@@ -89,7 +91,7 @@ class Launch:
         self._socket.sendto(str(seconds).encode(), report.address + b"gil")
 
     def events(self, process, kind):
-        """Return events of the product. They pace the disturbances, and no result is judged by them."""
+        """Return events of the product. They pace the disturbances and show who was blamed, but ``judge.py`` ignores them."""
         file = self.folder / f"run/events/{process}.jsonl"
         found = []
         for line in file.read_text().splitlines() if file.exists() else ():
