@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from itertools import combinations
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -145,3 +146,20 @@ def test_the_only_holder_continues_even_if_it_is_at_fault():
     finding, _ = play(5, without([0]), holders={0})
     assert finding.kept == (0,) and finding.is_holder_cut_off
     assert not any(evidence.is_proven for evidence in finding.left_out.values())
+
+
+def test_the_manual_gives_the_most_rounds_of_five_random_placements():
+    def rounds(count, fault, seed):
+        size = {"One dead NIC": 1, "Two dead NICs": 2, "One broken link": 2}.get(fault, count // 2)
+        hit = set(Random(seed).sample(range(count), size))
+        if fault == "One broken link":
+            return play(count, lambda test: not hit <= set(test), is_thorough=True)[1]
+        if fault == "Two halves that cannot reach each other":
+            return play(count, lambda test: len({group in hit for group in test}) == 1)[1]
+        return play(count, lambda test: hit.isdisjoint(test))[1]
+
+    page = (Path(__file__).parents[2] / "docs/restarts.md").read_text()
+    faults = ["One dead NIC", "Two dead NICs", "Half of the NICs", "Two halves that cannot reach each other"]
+    for fault in [*faults, "One broken link"]:
+        most = [max(rounds(count, fault, seed) for seed in range(5)) for count in (16, 128, 1024)]
+        assert f"| {fault} | {most[0]} | {most[1]} | {most[2]} |" in page
