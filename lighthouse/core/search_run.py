@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from functools import partial
 
 from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.messages import Process
@@ -37,9 +38,10 @@ class SearchRun:
         self._tests = tests
         self._is_first = attempt == 0
         self._least_wait_ms = least_wait_ms
-        self._search = search(
-            len(peers), self._indices(holders), self._indices(doubted), not self._is_first, attempt
+        self._new_search = partial(
+            search, len(peers), self._indices(holders), self._indices(doubted), not self._is_first, attempt
         )
+        self._search = self._new_search()
         self._all: list[Experiment] = []
         self._round: dict[Groups, Experiment] = {}
         self._slowest_pass_ms: int | None = None
@@ -54,8 +56,12 @@ class SearchRun:
         if any(test.is_running for test in self._round.values()):
             return None
         results: Results = {groups: test.has_passed for groups, test in self._round.items()}
+        if self._were_limits_too_short():
+            self.close()
+            self._all = []
+            self._search = self._new_search()
         try:
-            planned = self._search.send(results) if self.rounds else next(self._search)
+            planned = self._search.send(results) if self._all else next(self._search)
         except StopIteration as end:
             return end.value
         if self.rounds and self._slowest_pass_ms is None:
@@ -65,6 +71,14 @@ class SearchRun:
         self._all += self._round.values()
         self._follow_round()
         return None
+
+    def _were_limits_too_short(self) -> bool:
+        """Return True if this round has the first pass, which took longer than earlier tests were given."""
+        earlier = [test for test in self._all if test not in self._round.values()]
+        if self._slowest_pass_ms is None or any(test.has_passed for test in earlier):
+            return False
+        spans_ms = [test.ended_ms - test.began_ms for test in earlier if test.ended_ms is not None]
+        return bool(spans_ms) and self._slowest_pass_ms > max(self._least_wait_ms, min(spans_ms))
 
     def _start(self, groups: Groups) -> Experiment:
         # A larger set takes longer to build, and no other test shows how much longer.

@@ -44,7 +44,7 @@ class Broken(Scripted):
             first.setdefault(one.fields["step"], (one.at_ms, {index_of(member.name) for member in members}))
         return [commit for commit in first.values() if commit[0] > FAULT_MS]
 
-    def play_steps(self, count: int, limit_ms: int = 10 * MINUTE_MS) -> None:
+    def play_steps(self, count: int, limit_ms: int = 6 * MINUTE_MS) -> None:
         """Run until ``count`` steps are committed after the fault."""
         lineage = self.cluster.quorums.lineage
         self.play(limit_ms, lambda: lineage.last_step >= FAULT_MS // STEP_MS + count)
@@ -93,7 +93,7 @@ def test_the_evidence_names_the_rank_whose_nic_is_dead() -> None:
     run = Broken(4, ranks=2, only_dead_nics=True)
     run.cut([2], rank=1)
     run.play_steps(1)
-    assert list(run.events("lighthouse suspect", 2)[0].fields["ranks"]) == [1]
+    assert run.suspects() == run.suspects(ranks=[1], hosts=["host_replica_2"]) == {2}
 
 
 @pytest.mark.parametrize("culprits", [{0, 1}, {2, 7}])
@@ -172,6 +172,18 @@ def test_an_outage_that_lasts_ends_the_run_with_a_save() -> None:
     assert not run.commits()
     assert run.cluster.checkpoints["shared"][0].step == run.cluster.quorums.lineage.last_step == 2
     assert [group.view.gave_up for group in run.launcher.all] == [True] * 3
+
+
+def test_builds_that_have_become_slow_make_no_suspect() -> None:
+    run = Broken(3, min_replica_size=3)
+
+    def slow_down() -> None:
+        run.world.settings = run.world.settings.but(build_ms=(20_000, 20_000))
+        run.trainer(0).runtime.communicators.current().abort("its connection was cut")
+
+    run.at(FAULT_MS, slow_down)
+    run.play_steps(1)
+    assert not run.suspects()
 
 
 @pytest.mark.parametrize("ranks", [1, 2])

@@ -53,6 +53,8 @@ class Membership:
         self.fenced_id = 0
         self.first_configured_id = 0
         """The first quorum that the ranks were told of. An earlier one may have ended before its mesh connected."""
+        self.has_built = False
+        """True once this group has built communicators with another one, so that builds can fit their limit."""
         self.requested = False
         """A quorum request is outstanding."""
         self.end_reason: str | None = None
@@ -209,6 +211,7 @@ class Membership:
         self.unconfigured.discard(rank)
         if not self.unconfigured:
             self.standing, self.configuring_since_ms = Standing.READY, None
+            self.has_built |= len(self.names) > 1
 
     # --- the way of a joiner's state (rule M32) ---
 
