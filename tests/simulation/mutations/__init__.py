@@ -1,6 +1,15 @@
 """Planted bugs, each of which removes one rule from the code. The simulator must detect all of them."""
 
-from mutations import in_carriers, in_hangs, in_lighthouse, in_pauses, in_shards, in_shell, in_step_core
+from mutations import (
+    in_carriers,
+    in_hangs,
+    in_lighthouse,
+    in_link_tests,
+    in_pauses,
+    in_shards,
+    in_shell,
+    in_step_core,
+)
 from mutations.registry import MUTATIONS, Mutation
 
 __all__ = [
@@ -9,6 +18,7 @@ __all__ = [
     "in_carriers",
     "in_hangs",
     "in_lighthouse",
+    "in_link_tests",
     "in_pauses",
     "in_shards",
     "in_shell",

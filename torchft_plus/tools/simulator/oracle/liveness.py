@@ -68,6 +68,10 @@ class LivenessOracle:
         still_ms = world.now_ms - self._commit_ms
         if world.settings.only_dead_nics and still_ms < 0.9 * self.give_up_ms:
             world.fail("L18", f"{group.process} gives up only {still_ms} ms after the last commit")
+        able_ms = world.now_ms - max(self._outlook_ms, self._fabric.changed_ms)
+        is_needless = self.outlook is Outlook.CAN_COMMIT and able_ms > self.bound_ms / 2
+        if world.settings.only_dead_nics and is_needless:
+            world.fail("L18", f"{group.process} gives up, although {self.outlook.value}")
         if self._holds_state(group) and group.core is not None and group.core.head.step > self._saved.step:
             self._unsaved = group.core.head
 
