@@ -141,7 +141,12 @@ class _Clusters:
         """Pair each cluster with a larger one if possible. If all these tests pass, they join every cluster only once."""
         pairs: list[Groups] = []
         idle: list[int] = []
-        for cluster in sorted(self._members, key=lambda cluster: -len(self._members[cluster])):
+
+        def precedence(cluster: int) -> tuple[int, int]:
+            """Of an odd number, the last is not tested, so that must not always be the same."""
+            return -len(self._members[cluster]), len(self._failed_with[cluster])
+
+        for cluster in sorted(self._members, key=precedence):
             members = sorted(self._members[cluster], key=lambda group: len(self._failed_with[group]))
             apart = self._apart_from(cluster)
             untested = (

@@ -105,6 +105,15 @@ def test_two_culprits_are_both_found(culprits: set[int]) -> None:
     assert run.suspects() == run.suspects(proven=True, alone=False) == culprits
 
 
+def test_the_odd_group_is_tested_although_all_pairs_fail_at_first() -> None:
+    run = Broken(5)
+    run.cut(range(4), Symptom.ERROR_EVERYWHERE)
+    run.play_steps(1)
+    partners = [one.fields["partners"] for one in run.events("lighthouse suspect")]
+    assert len(partners) >= 4
+    assert all(partners)
+
+
 def test_the_retests_of_a_suspect_do_not_stall_the_others() -> None:
     run = Broken(4, only_dead_nics=True)
     run.cut([1], Symptom.SILENCE)

@@ -16,9 +16,9 @@ suspect once, and then moves it if a host is spare.
 
 Liveness is checked in every profile, from the end of the fault phase, while those lasting faults are still in force. If
 enough healthy groups can reach each other and one of them holds the newest state, they must commit within 15 times
-``timeout_ms`` of the last commit or change of the faults. If only the network prevents that, the run must save and end
-within that bound after the limit of rule L18. Then the lasting faults end too, and all groups must commit three steps
-together within 60 s.
+``timeout_ms`` plus 10 s of the last commit or change of the faults. If only the network prevents that, the run must save
+and end within that bound after the limit of rule L18. Then the lasting faults end too, and all groups must commit
+three steps together within 60 s.
 
 Assumptions and gaps:
 

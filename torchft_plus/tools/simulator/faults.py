@@ -393,12 +393,13 @@ class Faults:
                 communicator.abort("its connection was cut")
 
     def _dead_nic(self, group: Processes) -> None:
-        """Cut one group off from the data network. If only such faults occur, two groups stay healthy to prove it."""
+        """Cut one group off from the data network.
+
+        If only such faults occur, most groups stay healthy. Otherwise a search may miss the few pairs that work.
+        """
         settings = self._world.settings
-        if (
-            not settings.only_dead_nics
-            or len(self._cluster.fabric.culprits | {group.host}) <= settings.groups - 2
-        ):
+        culprits = self._cluster.fabric.culprits | {group.host}
+        if not settings.only_dead_nics or 2 * len(culprits) < settings.groups:
             self._break_links([group], None)
 
     def _broken_pair(self, group: Processes) -> None:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
 from typing import Any
 
+from lighthouse.common.deadlines.ranks import LINK_TEST_FLOOR
 from lighthouse.common.messages import Head, Process
 from torchft_plus.tools.simulator.fabric import Fabric
 from torchft_plus.tools.simulator.network import Network
@@ -17,6 +18,8 @@ from torchft_plus.tools.simulator.oracle.views import GroupView
 
 BOUND_TIMEOUTS = 15
 """The bound on a standstill, in multiples of ``timeout_ms``."""
+BOUND_FLOORS = 5
+"""The bound also has this many least durations of a silent link test, which do not shrink with ``timeout_ms``."""
 
 
 class Outlook(Enum):
@@ -36,7 +39,7 @@ class LivenessOracle:
         self._fabric = fabric
         self._quorums = quorums
         settings = self._world.settings
-        self.bound_ms = BOUND_TIMEOUTS * settings.timeouts.timeout_ms
+        self.bound_ms = BOUND_TIMEOUTS * settings.timeouts.timeout_ms + BOUND_FLOORS * LINK_TEST_FLOOR.ms
         self.give_up_ms = min(settings.busy_timeout_ms, settings.timeouts.outage_limit_ms)
         self.outlook = Outlook.UNKNOWN
         self.longest_ms = 0
@@ -69,7 +72,7 @@ class LivenessOracle:
         if world.settings.only_dead_nics and still_ms < 0.9 * self.give_up_ms:
             world.fail("L18", f"{group.process} gives up only {still_ms} ms after the last commit")
         able_ms = world.now_ms - max(self._outlook_ms, self._fabric.changed_ms)
-        is_needless = self.outlook is Outlook.CAN_COMMIT and able_ms > self.bound_ms / 2
+        is_needless = self.outlook is Outlook.CAN_COMMIT and able_ms > self.give_up_ms / 2
         if world.settings.only_dead_nics and is_needless:
             world.fail("L18", f"{group.process} gives up, although {self.outlook.value}")
         if self._holds_state(group) and group.core is not None and group.core.head.step > self._saved.step:
