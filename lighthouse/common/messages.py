@@ -225,6 +225,8 @@ class Fault:
     reason: str
     in_communicator: bool = False
     """A build or a reduction has failed or not ended. ``peer`` may then be only the neighbour that has noticed first."""
+    may_be_slow: bool = False
+    """A build has run out of time, the group has never finished one with others, and the limit can still grow."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -151,6 +151,7 @@ def encode_up(message: SessionUp) -> bytes:
                 peer=message.peer or "",
                 reason=shorten(message.reason),
                 in_communicator=message.in_communicator,
+                may_be_slow=message.may_be_slow,
             )
             up = pb.SessionUp(fault=fault)
         case Probed(reached, unreached):
@@ -185,6 +186,7 @@ def decode_up(data: bytes) -> SessionUp:
                 peer,
                 _text(up.fault.reason, "fault.reason"),
                 up.fault.in_communicator,
+                up.fault.may_be_slow,
             )
         case "probed":
             return Probed(

@@ -32,6 +32,8 @@ class _Failure:
     """The quorum had been sound for a long time, as in a DiLoCo window."""
     reporters: set[Process] = field(default_factory=set[Process])
     """The members whose communicator has failed."""
+    may_be_slow: bool = True
+    """All of them have said so; see ``Fault``."""
 
 
 @dataclass(slots=True)
@@ -47,6 +49,7 @@ class _Standstill:
     searches: int = 0
     next_search_ms: int = 0
     owes_search: bool = False
+    may_be_slow: bool = False
     doubted: frozenset[Process] = frozenset()
 
     def count_failure(self, now_ms: int) -> None:
@@ -97,6 +100,7 @@ class LinkFaults:
             self._failure = _Failure(f"{reporter.replica_id} reported: {fault.reason}", is_late)
         if fault.in_communicator:
             self._failure.reporters.add(reporter.process)
+            self._failure.may_be_slow &= fault.may_be_slow
 
     def review(self, plan: Plan) -> Plan | Wait:
         """Return the plan without the groups that fail their link tests, or what to wait for."""
@@ -129,7 +133,10 @@ class LinkFaults:
         standstill = self._standstill_at(plan)
         standstill.count_failure(self._roster.timer.now_ms)
         standstill.reason = failure.reason
-        standstill.owes_search = bool(failure.reporters)
+        standstill.may_be_slow = failure.may_be_slow
+        # If every build is slow, link tests expire too. One round with several pairs shows whether that is so.
+        is_worth_a_round = not standstill.searches and len(plan.members) >= 4
+        standstill.owes_search = bool(failure.reporters) and (is_worth_a_round or not failure.may_be_slow)
         standstill.doubted = frozenset(failure.reporters)
 
     def _standstill_at(self, plan: Plan) -> _Standstill:
@@ -158,7 +165,12 @@ class LinkFaults:
             if not self._roster.timer.poll(standstill.next_search_ms):
                 return self._wait_for_links(plan)
             self._search = self._begin_search(plan, standstill)
-        if (finding := self._search.advance()) is None:
+        finding = self._search.advance()
+        if standstill.may_be_slow and self._search.has_only_failed and not self._has_suspect(plan):
+            self._end_search()
+            standstill.owes_search = False
+            return plan
+        if finding is None:
             return self._wait_for_links(plan)
         self._conclude(self._search, finding)
         self._end_search()

@@ -47,6 +47,11 @@ class SearchRun:
         self._slowest_pass_ms: int | None = None
         self._build_factor = 1
 
+    @property
+    def has_only_failed(self) -> bool:
+        """True if a whole round has ended, and no test has passed."""
+        return self.rounds > 1 and self._slowest_pass_ms is None
+
     def _indices(self, processes: Collection[Process]) -> set[int]:
         return {index for index, peer in enumerate(self.peers) if peer.process in processes}
 

@@ -171,16 +171,18 @@ class Heartbeat(_message.Message):
     def __init__(self, progress: _Optional[_Union[Progress, _Mapping]] = ..., quiet: bool = ...) -> None: ...
 
 class Fault(_message.Message):
-    __slots__ = ("quorum_id", "peer", "reason", "in_communicator")
+    __slots__ = ("quorum_id", "peer", "reason", "in_communicator", "may_be_slow")
     QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
     PEER_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     IN_COMMUNICATOR_FIELD_NUMBER: _ClassVar[int]
+    MAY_BE_SLOW_FIELD_NUMBER: _ClassVar[int]
     quorum_id: int
     peer: str
     reason: str
     in_communicator: bool
-    def __init__(self, quorum_id: _Optional[int] = ..., peer: _Optional[str] = ..., reason: _Optional[str] = ..., in_communicator: bool = ...) -> None: ...
+    may_be_slow: bool
+    def __init__(self, quorum_id: _Optional[int] = ..., peer: _Optional[str] = ..., reason: _Optional[str] = ..., in_communicator: bool = ..., may_be_slow: bool = ...) -> None: ...
 
 class Open(_message.Message):
     __slots__ = ("job_id", "process", "session", "hello")

@@ -35,7 +35,6 @@ def without(dead):
 
 
 def most_rounds(count):
-    """The bound in docs/protocol.md."""
     return 2 * math.log2(count) + 5
 
 

@@ -111,7 +111,7 @@ def test_the_messages_of_link_tests_round_trip() -> None:
     for message in (
         wire.Open("job", process, 1, hello),
         LinkTested(7, "broken", (1,)),
-        Fault(3, None, "broken", in_communicator=True),
+        Fault(3, None, "broken", in_communicator=True, may_be_slow=True),
     ):
         assert wire.decode_up(wire.encode_up(message)) == message
 

@@ -89,6 +89,21 @@ def test_sixteen_groups_continue_without_the_one_whose_nic_is_dead(
     assert run.suspects() == run.suspects(proven=True, alone=True, others_hold_state=True) == {culprit}
 
 
+def test_a_nic_that_hangs_every_build_from_the_start_is_found_after_the_first() -> None:
+    run = Broken(4, only_dead_nics=True)
+    run.cluster.fabric.add(LinkFault(hosts([1]), Symptom.HANGING_BUILD))
+    run.play(MINUTE_MS, lambda: run.events("commit"))
+    assert run.events("commit")
+    assert run.suspects() == run.suspects(proven=True) == {1}
+
+
+def test_builds_that_are_slow_from_the_start_cost_one_round_of_tests_and_no_group() -> None:
+    run = Broken(4, build_ms=(100_000, 100_000))
+    run.play(6 * MINUTE_MS, lambda: run.events("commit"))
+    assert run.events("commit")[0].fields["contributors"] == 4
+    assert not run.suspects()
+
+
 def test_the_evidence_names_the_rank_whose_nic_is_dead() -> None:
     run = Broken(4, ranks=2, only_dead_nics=True)
     run.cut([2], rank=1)

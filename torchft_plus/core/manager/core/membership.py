@@ -307,11 +307,17 @@ class Membership:
         if self.requested:
             self.request()
 
-    def fail(self, reason: str, peer_rank: int | None = None, in_communicator: bool = False) -> None:
+    def fail(
+        self,
+        reason: str,
+        peer_rank: int | None = None,
+        in_communicator: bool = False,
+        may_be_slow: bool = False,
+    ) -> None:
         """Report a failure of the quorum as a ``Fault``, and fence. It blames ``peer_rank`` if that is a member's rank."""
         peer = self.names[peer_rank] if peer_rank is not None and 0 <= peer_rank < len(self.names) else None
         self._out.emit("fault", quorum_id=self.quorum.id, peer=peer, reason=reason)
-        self._out.add(SendUp(Fault(self.quorum.id, peer, reason, in_communicator)))
+        self._out.add(SendUp(Fault(self.quorum.id, peer, reason, in_communicator, may_be_slow)))
         self.fence(reason)
 
     def fence(self, reason: str, quorum_id: int | None = None) -> None:

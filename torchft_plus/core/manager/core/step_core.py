@@ -644,12 +644,11 @@ class StepCore:
         # A longer limit (rule M28) would not help if the mesh is missing, or if a rank is paused.
         if member.hellos and not self._attendance.ranks.silent:
             self._build_limit.expire(self.timeouts)
-        # If every build is slow, link tests would expire too, and blame healthy groups (rule L17).
-        may_be_slow = not member.has_built and self._build_ms() > limit_ms
         member.fail(
             f"ranks {sorted(member.unconfigured)} did not build their communicators within {limit_ms} ms"
             f" (build_timeout_ms); the next attempt may take {self._build_ms()} ms",
-            in_communicator=bool(member.hellos) and not may_be_slow,
+            in_communicator=bool(member.hellos),
+            may_be_slow=not member.has_built and self._build_ms() > limit_ms,
         )
 
     def heartbeat(self, training: Progress, now_ms: int) -> list[Effect]:
