@@ -41,6 +41,8 @@ class _Standstill:
     """The failures since the last commit that no death explains."""
 
     base: Head
+    processes: frozenset[Process]
+    """Those that were planned when it began."""
     since_ms: int
     reason: str
     failures: int = 0
@@ -55,6 +57,10 @@ class _Standstill:
     def count_failure(self, now_ms: int) -> None:
         self.failures += 1
         self.failed_ms = now_ms
+
+    def is_ended_by(self, plan: Plan) -> bool:
+        """Return True after a commit, or if all groups have been started again."""
+        return plan.base != self.base or self.processes.isdisjoint(peer.process for peer in plan.members)
 
 
 def least_groups(roster: Roster, peers: Iterable[Peer]) -> int:
@@ -95,9 +101,7 @@ class LinkFaults:
         if self._is_reviewed:
             return
         if self._failure is None:
-            age_ms = self._roster.timer.now_ms - self._formed_ms
-            is_late = age_ms > _SOUND_TIMEOUTS * self._roster.config.timeouts.timeout_ms
-            self._failure = _Failure(f"{reporter.replica_id} reported: {fault.reason}", is_late)
+            self._failure = _Failure(f"{reporter.replica_id} reported: {fault.reason}", self._has_lasted())
         if fault.in_communicator:
             self._failure.reporters.add(reporter.process)
             self._failure.may_be_slow &= fault.may_be_slow
@@ -122,14 +126,13 @@ class LinkFaults:
 
     def _count_failure(self, plan: Plan) -> None:
         failure = self._failure
+        was_sound = failure.is_late if failure is not None else not self._is_reviewed and self._has_lasted()
         self._failure = None
         self._is_reviewed = True
-        if self._standstill is not None and self._standstill.base != plan.base:
+        if self._standstill is not None and (was_sound or self._standstill.is_ended_by(plan)):
             self._standstill = None
         if failure is None or not self._has_all_members(plan):
             return
-        if failure.is_late:
-            self._standstill = None
         standstill = self._standstill_at(plan)
         standstill.count_failure(self._roster.timer.now_ms)
         standstill.reason = failure.reason
@@ -139,9 +142,14 @@ class LinkFaults:
         standstill.owes_search = bool(failure.reporters) and (is_worth_a_round or not failure.may_be_slow)
         standstill.doubted = frozenset(failure.reporters)
 
+    def _has_lasted(self) -> bool:
+        age_ms = self._roster.timer.now_ms - self._formed_ms
+        return age_ms > _SOUND_TIMEOUTS * self._roster.config.timeouts.timeout_ms
+
     def _standstill_at(self, plan: Plan) -> _Standstill:
         if self._standstill is None:
-            self._standstill = _Standstill(plan.base, self._roster.timer.now_ms, "")
+            processes = frozenset(peer.process for peer in plan.members)
+            self._standstill = _Standstill(plan.base, processes, self._roster.timer.now_ms, "")
         return self._standstill
 
     def _has_all_members(self, plan: Plan) -> bool:
@@ -195,9 +203,10 @@ class LinkFaults:
         return least_groups(self._roster, plan.members)
 
     def _wait_for_links(self, plan: Plan) -> Wait:
+        text = "for link tests to show which groups work together"
         if self._has_suspect(plan):
-            return Wait(f"for {self._least(plan)} groups that pass their link tests together")
-        return Wait("for link tests to show which groups work together")
+            text = f"for {self._least(plan)} groups that pass their link tests together"
+        return Wait(text, total_loss=plan.lost_steps is not None)
 
     def _begin_search(self, plan: Plan, standstill: _Standstill) -> SearchRun:
         self._suspects.cancel_retests()
@@ -246,13 +255,15 @@ class LinkFaults:
         if standstill is None or standstill.failures < _LEAST_FAILURES:
             return False
         limit_ms = max(peer.link_tests.give_up_ms for peer in plan.members if peer.link_tests is not None)
-        limit_ms = min(limit_ms, self._roster.config.timeouts.outage_limit_ms)
+        outage_limit_ms = self._roster.config.timeouts.outage_limit_ms
+        key = "outage_limit_ms" if outage_limit_ms < limit_ms else "busy_timeout_ms"
+        limit_ms = min(limit_ms, outage_limit_ms)
         if standstill.failed_ms - standstill.since_ms < limit_ms:
             return False
         evidence = self._suspects.reasons()[:_MOST_REASONS] or [standstill.reason]
         reason = (
             f"no quorum has been able to commit step {standstill.base.step + 1} for {limit_ms / 1000:g} s"
-            f" (busy_timeout_ms): {'; '.join(evidence)}"
+            f" ({key}): {'; '.join(evidence)}"
         )
         self._decisions.log(f"the run saves and ends, because {reason}", "gave_up", {"reason": reason})
         self._give_up = GiveUp(reason)

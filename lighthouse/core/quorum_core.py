@@ -524,10 +524,25 @@ class QuorumCore:
             for replica_id in evicted:
                 self._blame.readmit(replica_id)
             plan = forming.decide(view, self._roster, self._suspects)
-        if self._suspects and _is_stuck(plan):
-            is_training_over = any(peer.phase == FINISHED for peer in self._roster.members())
-            if not is_training_over:
-                plan = forming.decide(view, self._roster, self._blame)  # A search tests this plan first.
+        return self._plan_with_suspects(view, plan) if self._suspects else plan
+
+    def _plan_with_suspects(self, view: View, plan: Plan | Wait) -> Plan | Wait:
+        """Return ``plan``, which has no suspects, unless the run depends on them (rule L17)."""
+        roster = self._roster
+        staying = (peer for peer in roster.peers.values() if roster.counts(peer) and not peer.leaving)
+        if isinstance(plan, Plan) and all(peer.replica_id in self._suspects for peer in staying):
+            # A suspect may never be able to fetch the state, so its holders must leave in time to save it.
+            return Wait("for a group to join: all groups but the suspects have left", release_leavers=True)
+        is_too_small = isinstance(plan, Plan) and forming.count_groups(plan.members) < view.least_groups
+        is_training_over = any(peer.phase == FINISHED for peer in roster.members())
+        if is_training_over or not (is_too_small or _is_stuck(plan)):
+            return plan
+        plan = forming.decide(view, roster, self._blame)  # A search tests this plan first.
+        if isinstance(plan, Wait) or not (plan.lost_steps and roster.run_has_ended()):
+            return plan
+        if all(peer.had_quorum and peer.replica_id in self._suspects for peer in plan.members):
+            # The groups that return would have to follow its older state, although they have saved theirs.
+            return Wait("for the groups that have left with a later state than the suspects have")
         return plan
 
     def _apply_blame(self, plan: Plan) -> Plan | None:

@@ -61,8 +61,9 @@ class Suspects:
         return replica_id in self._suspects or self._blame.is_out(replica_id, now_ms)
 
     def reasons(self) -> list[str]:
-        """Return the evidence against each suspect, the strongest first."""
-        return [one.reason for one in sorted(self._suspects.values(), key=lambda one: not one.is_proven)]
+        """Return the evidence against each suspect that is still there, the strongest first."""
+        present = (one for name, one in self._suspects.items() if name in self._roster.peers)
+        return [one.reason for one in sorted(present, key=lambda one: not one.is_proven)]
 
     def add(self, found: Sequence[tuple[Peer, Suspect, Sequence[Experiment]]]) -> None:
         """Record the groups that a search has left out, each with the tests that it has failed."""

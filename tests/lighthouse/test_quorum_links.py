@@ -6,6 +6,7 @@ import pytest
 from core_driver import START, Driver
 
 from lighthouse.common.messages import Fault, GiveUp, Head, LinkTestInfo, Position
+from lighthouse.common.timeouts import Timeouts
 
 ALL = "a b c d"
 GIVE_UP_MS = 300_000
@@ -198,3 +199,110 @@ def test_failures_with_commits_or_long_windows_between_them_do_not_end_the_run(g
     driver = four()
     keep_failing(driver, gap_ms, commits)
     assert driver.members == ALL and not events(driver, "gave_up")
+
+
+def fail_twice(driver):
+    for _ in range(2):
+        driver.up("b", Fault(driver.quorum.id, None, "network error", in_communicator=True))
+        fail(driver)
+    driver.wait(5_000, ALL)
+
+
+def test_a_quorum_that_lasts_and_ends_without_a_fault_starts_the_count_again():
+    driver = four()
+    fail_twice(driver)
+    driver.wait(500_000, ALL)
+    driver.ask_fenced(ALL)
+    driver.wait(20_000, ALL)
+    fail_twice(driver)
+    assert not events(driver, "gave_up")
+
+
+def restart_all(driver, names="a2 b2 c2 d2"):
+    for name in names.split():
+        driver.hellos[name] = driver.hellos["a"]
+    driver.form(names)
+
+
+def test_a_later_run_does_not_inherit_the_failures_of_a_killed_one():
+    driver = four(min_replicas=4)
+    driver.link_test = dead("c")
+    fail(driver)
+    driver.wait(20_000, ALL)
+    for name in "abcd":
+        driver.exit_seen(name)
+    driver.wait(GIVE_UP_MS)
+    driver.link_test = dead("c2")
+    restart_all(driver)
+    driver.wait(20_000, "a2 b2 c2 d2")
+    assert not events(driver, "gave_up")
+
+
+def leave(driver, names, head):
+    position = Position(driver.quorum.id, head, in_sync=True)
+    for name in names.split():
+        driver.ask(name, position, leaving=True)
+
+
+def test_a_later_run_that_needs_a_suspect_gives_up_too():
+    driver = Driver(min_replicas=2)
+    for name in "abcd":
+        driver.hellos[name] = {"link_tests": LinkTestInfo(4, GIVE_UP_MS)}
+    driver.form(ALL)
+    driver.link_test = dead("c")
+    fail(driver)
+    leave(driver, ALL, START)
+    driver.link_test = dead("c2")
+    restart_all(driver)
+    driver.wait(GIVE_UP_MS + 61_000, "a2 b2 c2 d2")
+    assert gave_up(driver, "a2")
+
+
+def test_preempted_groups_do_not_stay_for_a_suspect_which_does_not_undo_their_steps():
+    driver = four()
+    driver.link_test = dead("c")
+    fail(driver)
+    driver.ask_fenced("c", START)
+    saved = Head(100, driver.quorum.id)
+    leave(driver, "a b d", saved)
+    assert all(driver.retired(name)[0].left for name in "abd")
+    driver.wait(600_000, "c")
+    assert len(driver.quorums) == 2 and "later state" in driver.waiting
+    driver.hellos["a2"] = driver.hellos["a"]
+    position = Position(0, saved, in_sync=True)
+    driver.connect("a2", position=position)
+    driver.ask("a2", position)
+    driver.wait(61_000, "a2 c")
+    assert driver.members == "a2" and driver.quorum.base == saved
+
+
+def test_a_search_after_a_total_loss_does_not_renew_the_wait_for_restarts():
+    driver = four(min_replicas=3)
+    driver.link_test = dead("c")
+    fail(driver)
+    for name in "abcd":
+        driver.exit_seen(name)
+    driver.link_test = lambda name, members: ""
+    restart_all(driver, "a2 b2 c2")
+    driver.wait(driver.config.restart_timeout_ms, "a2 b2 c2")
+    assert driver.members == "a2 b2 c2"
+
+
+def test_the_reason_names_the_limit_that_has_expired():
+    driver = four(least_groups=4, timeouts=Timeouts(outage_limit_ms=100_000))
+    driver.link_test = dead("c")
+    fail(driver)
+    driver.wait(GIVE_UP_MS, ALL)
+    assert "for 100 s (outage_limit_ms)" in gave_up(driver, "a")[0]
+
+
+def test_a_suspect_that_has_gone_is_not_quoted_as_the_reason():
+    driver = four(least_groups=3)
+    driver.link_test = dead("d")
+    fail(driver)
+    driver.exit_seen("d")
+    driver.link_test = dead("c")
+    fail(driver, "a b c")
+    driver.wait(GIVE_UP_MS + 61_000, "a b c")
+    [reason] = gave_up(driver, "a")
+    assert "c (rank 1" in reason and "d (rank 1" not in reason
