@@ -179,7 +179,8 @@ def _next(
     least = max(view.config.min_replicas, view.least_groups)
     if (ready := count_groups(stayers)) < least:
         held = any(not p.leaving for p in holders)
-        return Wait(f"for {least} replicas (min_replicas), {ready} ready", release_leavers=held)
+        setting = "min_replicas" if least == view.config.min_replicas else "min_replica_size or batch"
+        return Wait(f"for {least} replicas ({setting}), {ready} ready", release_leavers=held)
     what = f"step {base.head.step} is committed, because all remaining groups had voted for it"
     if not base.rolled_forward:
         what = f"continuing from step {base.head.step}"

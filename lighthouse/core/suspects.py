@@ -81,7 +81,7 @@ class Suspects:
         if self._suspects.pop(peer.replica_id, None) is not None:
             fields = {"replica_id": peer.replica_id, "incarnation": peer.process.incarnation}
             self._decisions.log(
-                f"{peer.replica_id} has passed a link test, and may rejoin", "cleared", fields
+                f"{peer.replica_id} is no longer a suspect, and may rejoin", "cleared", fields
             )
 
     def forget_all(self) -> None:
@@ -169,7 +169,9 @@ class Suspects:
             "partners": list(suspect.partners[:_MOST_NAMES]),
             "failures": suspect.failures,
             "proven": suspect.is_proven,
-            "alone": len(self._suspects) == 1,
+            "alone": not any(
+                name != peer.replica_id and name in self._roster.peers for name in self._suspects
+            ),
             "others_hold_state": others_hold_state,
             "reason": reason,
         }

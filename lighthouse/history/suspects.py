@@ -95,7 +95,7 @@ class Suspects:
                 return f"{group} fails the link tests: {repair_text(event)}"
             case "cleared" if group in self.current and self.concerns_group(event):
                 self._forget(group)
-                return f"{group} has passed a link test, and may rejoin"
+                return f"{group} is no longer a suspect, and may rejoin"
             case "quorum":
                 self._quorum_id = max(self._quorum_id, event.integer("quorum_id"))
                 # A restarted Lighthouse knows no suspects, and clears none.

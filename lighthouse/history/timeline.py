@@ -21,7 +21,7 @@ _LABELS = {
     "restarted": "group restarted",
     "woken": "group resumed",
     "program up": "trainer started",
-    "cleared": "group passed a link test",
+    "cleared": "group no longer a suspect",
     "in a quorum": "group rejoined the quorum",
     "state fetched": "state received from peers",
     "in sync": "group caught up",

@@ -135,6 +135,19 @@ def test_a_suspect_that_restarts_with_an_earlier_release_joins_untested():
     assert driver.round == "c wants to join" and not driver.link_tests
 
 
+def test_a_suspect_that_has_gone_does_not_keep_the_next_from_being_alone():
+    driver = four()
+    driver.link_test = dead("c")
+    fail(driver)
+    driver.exit_seen("c")
+    driver.link_test = dead("d")
+    fail(driver, "a b d")
+    assert [(one["replica_id"], one["alone"]) for one in events(driver, "suspect")] == [
+        ("c", True),
+        ("d", True),
+    ]
+
+
 def test_a_suspect_with_the_only_state_continues_alone():
     driver = four()
     driver.link_test = dead("c")

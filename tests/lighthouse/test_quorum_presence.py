@@ -359,7 +359,6 @@ def test_a_trainer_of_an_earlier_protocol_is_not_asked_to_probe() -> None:
     driver = Driver(expected_replicas=2)
     driver.hellos["a"] = driver.hellos["b"] = {"protocol": 2}
     driver.form("a b")
-    driver.fault("a", "b")
     driver.ask_fenced("a b a b b")
     assert driver.members == "a"
     driver.wait(5_100, beats="a b")

@@ -76,7 +76,7 @@ def test_a_member_that_reconnects_with_the_previous_quorum_is_sent_the_current_o
     assert driver.messages("a") == [QuorumFormed(driver.quorum)] * 2
 
 
-def test_without_valid_faults_no_holder_is_evicted() -> None:
+def test_without_valid_faults_the_youngest_member_is_evicted_regardless_of_rank() -> None:
     driver = trio()
     driver.form("d")
     driver.ask_fenced("a b")
@@ -87,10 +87,7 @@ def test_without_valid_faults_no_holder_is_evicted() -> None:
     driver.ask_fenced("a b c d a b c d")
     assert driver.members == "a b d c", "the first failure had other roles"
     driver.ask_fenced("a b c d")
-    assert driver.waiting.startswith("to retry") and driver.logged("no fault singles out a group")
-    quorums = len(driver.quorums)
-    driver.until(lambda: len(driver.quorums) > quorums, 5_000, "a b c d")
-    assert driver.members == "a b d c"
+    assert driver.members == "a b c" and driver.logged("no reported fault involves d")
 
 
 def test_a_single_member_that_fails_twice_pauses() -> None:

@@ -31,7 +31,6 @@ def dead_trio(**config: int) -> Driver:
 
 def test_a_total_loss_is_announced_even_if_the_same_quorum_evicts_a_member() -> None:
     driver = trio()
-    driver.fault("a", "c")
     driver.ask_fenced("a b c")
     for name in "abc":
         driver.ask(name, Position(driver.quorum.id, START, disk_head=START))

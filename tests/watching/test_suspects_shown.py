@@ -138,7 +138,7 @@ def test_the_console_reports_each_finding_and_repair_once():
         "d is restarted (incarnation 2)",
         "d fails the link tests: the launcher moves it to another host, since so it is",
         "d is restarted (incarnation 3)",
-        "d has passed a link test, and may rejoin",
+        "d is no longer a suspect, and may rejoin",
     ]
 
 
