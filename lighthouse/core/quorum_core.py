@@ -170,7 +170,8 @@ class QuorumCore:
         """Return a snapshot of the job for status displays and tools."""
         reason, awaited = (self._round.reason, self._round.awaited) if self._round else ("", ())
         waiting = forming.awaited_text(self._roster, awaited) if awaited else self._decisions.waiting
-        peers, decisions = _peer_views(self._roster, self._suspects, now_ms), tuple(self.decision_log())
+        peers = _peer_views(self._roster, self._suspects, now_ms)
+        decisions = tuple(self.decision_log())
         return JobView(
             self.epoch, self.q_last, reason, waiting, peers, decisions, self._runs.late_groups(now_ms)
         )

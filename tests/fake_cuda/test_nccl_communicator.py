@@ -233,7 +233,8 @@ def test_hung_aborts_restart_their_member_but_only_if_others_hold_the_state(make
 @pytest.mark.parametrize("size", range(2, 12))
 def test_restarts_in_turn_reach_every_member_and_leave_three_holders(size: int) -> None:
     for holders in range(size + 1):
-        spec, reached = CommunicatorSpec(HashStore(), 0, size, 0, 1, contributors=holders), set()
+        spec = CommunicatorSpec(HashStore(), 0, size, 0, 1, contributors=holders)
+        reached = set()
         for quorum_id in range(0, 80, 4):
             specs = [dataclasses.replace(spec, rank=rank, quorum_id=quorum_id) for rank in range(size)]
             restarting = {one.rank for one in specs if may_restart_in_turn(one)}
@@ -270,7 +271,8 @@ def test_a_lack_of_memory_is_named_and_the_next_build_makes_room(make: Make, mon
 
 def test_the_cache_is_not_emptied_while_a_kernel_waits_for_a_peer(make: Make, monkeypatch) -> None:
     build(members := make(2))
-    emptied, memory = threading.Event(), members[0].settings.memory
+    emptied = threading.Event()
+    memory = members[0].settings.memory
     monkeypatch.setattr(torch.cuda, "empty_cache", emptied.set)
     members[0].settings.enter_thread()
     members[0].fake["memory_mb"] = members[0].fake["library_mb"]
@@ -283,7 +285,8 @@ def test_the_cache_is_not_emptied_while_a_kernel_waits_for_a_peer(make: Make, mo
 
 
 def test_a_build_does_not_depend_on_the_cache_being_emptied(make: Make, monkeypatch) -> None:
-    members, device_is_idle = make(2), threading.Event()
+    members = make(2)
+    device_is_idle = threading.Event()
     monkeypatch.setattr(torch.cuda, "empty_cache", device_is_idle.wait)
     monkeypatch.setattr(members[0].settings.memory, "is_short", lambda: True)
     try:

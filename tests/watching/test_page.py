@@ -297,7 +297,8 @@ def test_the_timeline_marks_versions_migrations_and_spikes_and_shows_their_text_
 
 
 def test_a_suspect_is_shown_with_its_host_its_evidence_and_its_repair_as_text(browser: Any) -> None:
-    names, markup = ["a", "b"], "<img src=x onerror=alert(1)>"
+    names = ["a", "b"]
+    markup = "<img src=x onerror=alert(1)>"
     found = {"incarnation": "a", "ranks": [1], "hosts": ["gpu7"], "proven": True, "reason": markup}
     tests = [
         event("lighthouse", 4, "suspect", replica_id="b", **found),

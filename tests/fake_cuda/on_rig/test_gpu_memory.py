@@ -23,7 +23,8 @@ def _fill_the_cache() -> None:
 
 
 def _sum(communicator, count: int = 4) -> None:
-    tensor, ended = torch.ones(count, device="cuda"), threading.Event()
+    tensor = torch.ones(count, device="cuda")
+    ended = threading.Event()
     operation = communicator.allreduce(tensor)
     operation.add_done_callback(ended.set)
     assert ended.wait(60) and operation.error is None, operation.error
@@ -79,7 +80,8 @@ def _test_the_link(rank: Rank, names) -> None:
         os.environ["GPU_MAX_HW_QUEUES"] = "1"  # Every stream of normal priority waits behind the trainer's.
         act_as_rocm()
     torch.cuda.set_device(rank.rank + 1)
-    fake, captured = Fake(), ctypes.c_void_p(torch.cuda.Stream().cuda_stream)
+    fake = Fake()
+    captured = ctypes.c_void_p(torch.cuda.Stream().cuda_stream)
     for name in names:
         maker = backend(name)
         running = maker.create(CommunicatorSpec(rank.store(f"{name} quorum"), rank.rank, 2, 1, 600_000))

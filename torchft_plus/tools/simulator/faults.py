@@ -421,7 +421,8 @@ class Faults:
 
     def _break_links(self, culprits: list[Processes], peers: list[Processes] | None) -> None:
         """Begin a fault that ends with its processes, stays with its hosts, or passes after a while."""
-        world, fabric = self._world, self._cluster.fabric
+        world = self._world
+        fabric = self._cluster.fabric
         timeout_ms = world.settings.timeouts.timeout_ms
         end = world.random.choice(("process", "host", "time"))
         fault = LinkFault(

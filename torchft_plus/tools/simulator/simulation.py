@@ -106,7 +106,9 @@ class Simulation:
 
     def _outlast_link_faults(self) -> None:
         """Run until the groups have committed or given up despite the faults of the data network, then end those."""
-        world, fabric, liveness = self.world, self.cluster.fabric, self.cluster.liveness
+        world = self.world
+        fabric = self.cluster.fabric
+        liveness = self.cluster.liveness
         self.advance(world.now_ms + world.settings.lasting_ms)
         if not self.advance(world.now_ms + CALM_MS, lambda: liveness.has_settled):
             world.fail("liveness", f"the run has neither committed nor ended within {CALM_MS} ms")

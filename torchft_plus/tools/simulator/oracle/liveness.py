@@ -131,7 +131,8 @@ class LivenessOracle:
         return is_running and not group.hung
 
     def _holds_state(self, group: GroupView) -> bool:
-        core, lineage = group.core, self._quorums.lineage
+        core = group.core
+        lineage = self._quorums.lineage
         if core is None or core.ended is not None or not core.in_sync or group.stranded:
             return False
         # A member that has voted holds the averages of the next step too (rule M5).
