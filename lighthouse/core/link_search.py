@@ -74,7 +74,7 @@ def search(
         clusters.record((yield pairs))
     best = clusters.best(holders, doubted)
     left_out = {group: clusters.evidence(group, best) for group in set(range(count)) - set(best)}
-    left_out |= yield from _ends_of_broken_links(clusters.failed_within(best))
+    left_out |= yield from _ends_of_broken_links(clusters.failed_within(best), best)
     kept = [group for group in best if group not in left_out]
     if is_thorough:
         left_out |= yield from _bisect(kept)
@@ -194,8 +194,13 @@ class _Clusters:
         ]
 
 
-def _ends_of_broken_links(failed: list[Groups]) -> Generator[Sequence[Groups], Results, dict[int, Evidence]]:
-    """Repeat disjoint ones of the ``failed`` pairs. Return the later group of each that fails again."""
+def _ends_of_broken_links(
+    failed: list[Groups], cluster: Groups
+) -> Generator[Sequence[Groups], Results, dict[int, Evidence]]:
+    """Repeat disjoint ones of the ``failed`` pairs within ``cluster``. Return one group of each that fails again.
+
+    That is the later one, unless the earlier one fails with a third group too: its NIC may have died during the search.
+    """
     busy: set[int] = set()
     pairs: list[Groups] = []
     for pair in failed:
@@ -205,7 +210,21 @@ def _ends_of_broken_links(failed: list[Groups]) -> Generator[Sequence[Groups], R
     if not pairs:
         return {}
     results = yield pairs
-    return {later: Evidence((earlier,)) for (earlier, later), has_passed in results.items() if not has_passed}
+    broken = [pair for pair in pairs if not results[pair]]
+    ends = {group for pair in broken for group in pair}
+    others = (group for group in cluster if group not in ends)
+    thirds = dict(zip(broken, others, strict=False))
+    checks = {pair: tuple(sorted((pair[0], third))) for pair, third in thirds.items()}
+    if checks:
+        results = yield list(checks.values())
+    left_out: dict[int, Evidence] = {}
+    for pair in broken:
+        earlier, later = pair
+        if pair in checks and not results[checks[pair]]:
+            left_out[earlier] = Evidence((later, thirds[pair]))
+        else:
+            left_out[later] = Evidence((earlier,))
+    return left_out
 
 
 def _bisect(groups: Sequence[int]) -> Generator[Sequence[Groups], Results, dict[int, Evidence]]:

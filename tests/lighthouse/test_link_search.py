@@ -97,6 +97,19 @@ def test_any_broken_link_costs_one_of_its_ends_in_a_thorough_search(count):
         assert rounds <= most_rounds(count)
 
 
+@pytest.mark.parametrize("dying", range(4))
+def test_a_nic_that_dies_after_its_first_test_costs_no_healthy_group(dying):
+    tested = set()
+
+    def works(test):
+        is_dead = dying in test and dying in tested
+        tested.update(test)
+        return not is_dead
+
+    finding, _ = play(7, works)
+    assert set(finding.left_out) <= {dying}
+
+
 def test_two_broken_links_among_many_groups_cost_two_groups():
     def works(test):
         return not ({3, 500} <= set(test) or {77, 900} <= set(test))
