@@ -5,17 +5,18 @@ from __future__ import annotations
 import pytest
 from step_driver import BASE, FAULT, FENCE, LATER, NEXT, TIMEOUTS, Driver
 
-from lighthouse.common.messages import Fault, Head, Hello, Position, Progress, QuorumRequest
+from lighthouse.common.messages import Fault, Head, Hello, LinkTestInfo, Position, Progress, QuorumRequest
 from torchft_plus.core.manager.core.control_blocks import from_head
 from torchft_plus.pb import peer_pb2 as pb
 
 
 def test_a_new_stream_gets_the_full_state_and_any_open_request() -> None:
     a, position = Driver(""), Position(0, BASE, None, True, None, Progress())
-    assert a.core.greet() == [Hello(position, "here:1", 1, None)]
+    first_hello = Hello(position, "here:1", 1, None, link_tests=LinkTestInfo(1, a.core.group.busy_timeout_ms))
+    assert a.core.greet() == [first_hello]
     assert (a.core.adopted, a.core.ended, a.core.deadline_ms()) == (None, None, None)
     assert a.start().of == {"QuorumRequest": QuorumRequest(position)}
-    assert a.core.greet() == [Hello(position, "here:1", 1, None), QuorumRequest(position)]
+    assert a.core.greet() == [first_hello, QuorumRequest(position)]
     a.adopt(1)
     assert a.disk_saved(BASE) == []
     a.core.progress = Progress(3, "compute", 8)
@@ -103,6 +104,8 @@ def test_communicators_have_a_deadline_that_names_the_missing_ranks() -> None:
         None,
         "ranks [1] did not build their communicators within 3000 ms (build_timeout_ms);"
         " the next attempt may take 6000 ms",
+        in_communicator=True,
+        may_be_slow=True,
     )
     assert a.core.deadline_ms() is None and a.tick(10**6) == []
 
@@ -117,7 +120,9 @@ def test_every_failure_is_reported_with_its_suspect_and_fences(peer_rank: int, b
         "rank 0 has lost its communicator: x": Driver("bac").rank_configured(0, broken),
         "reduction on rank 0: x": Driver("bac").done(failure="x", peer_rank=peer_rank),
     }.items():
-        assert did == FAULT and did.of["Fault"] == Fault(7, blamed, reason)
+        assert did == FAULT and did.of["Fault"] == Fault(
+            7, blamed, reason, in_communicator="leaders" not in reason
+        )
     assert not building.core.in_force()
 
 
