@@ -274,7 +274,7 @@ class LinkFaults:
         return True
 
     def repeat_order(self) -> None:
-        """Send the order to give up to each process that lacks it, once per session. Later processes try anew."""
+        """Send ``GiveUp`` once per session to each process that was connected when the run gave up."""
         for process, session in list(self._told.items()):
             peer = self._roster.peer(process)
             if process in self._roster.gone:

@@ -85,7 +85,7 @@ class Suspects:
             )
 
     def forget_all(self) -> None:
-        """Begin anew, because the run has ended."""
+        """Clear all suspects and their delays, because the run has ended."""
         self.cancel_retests()
         self._suspects.clear()
         self._delays.clear()

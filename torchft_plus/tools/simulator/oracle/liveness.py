@@ -1,4 +1,4 @@
-"""Checks that a run never stands still: it commits while it can, and otherwise saves and ends (rules L17, L18).
+"""Checks that a run never stalls: it commits while it can, and otherwise saves and exits (rules L17, L18).
 
 What is possible follows from the injected faults alone. The Lighthouse's opinion is not consulted.
 """
@@ -31,7 +31,7 @@ class Outlook(Enum):
 
 
 class LivenessOracle:
-    """Measures how long the run has stood still under an unchanged outlook."""
+    """Measures the time without a commit since the faults last changed."""
 
     def __init__(self, network: Network, fabric: Fabric, quorums: QuorumOracle) -> None:
         self._world = network.world
