@@ -95,7 +95,7 @@ def test_a_file_counts_with_the_step_that_it_holds(tmp_path, monkeypatch):
 def test_only_the_jobs_of_one_chain_share_a_folder(tmp_path):
     def folders(*chains):
         return {
-            own_saves_folder(tmp_path / str(job), "slurm", {"TORCHFT_PLUS_CHAIN": chain})
+            own_saves_folder(tmp_path / str(job), True, {"TORCHFT_PLUS_CHAIN": chain})
             for job, chain in enumerate(chains)
         }
 

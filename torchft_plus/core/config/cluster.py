@@ -4,25 +4,17 @@
 
 import re
 from dataclasses import dataclass
-from typing import Literal
 
 from lighthouse.common.addresses import is_address
+from torchft_plus.core.config.backends import BACKENDS, BackendName, BackendTraits
 from torchft_plus.core.config.strict_table import ConfigError, number
-
-_KEYS_OF_BACKENDS = {
-    "hosts": "ssh",
-    "ssh_command": "ssh",
-    "slurm_job": "slurm",
-    "srun_options": "slurm",
-    "monarch_hosts": "monarch",
-}
 
 
 @dataclass(frozen=True, kw_only=True)
 class ClusterOptions:
     """The hosts of a run, how their agents are started, and how the agents reach the launcher."""
 
-    backend: Literal["local", "slurm", "ssh", "kubernetes", "monarch", "agents"] = "local"
+    backend: BackendName = "local"
     hosts_per_replica: int = number(1, 1)
     """Number of hosts over which the ranks of a group are spread evenly."""
     bind: str = "0.0.0.0:0"
@@ -44,6 +36,11 @@ class ClusterOptions:
     monarch_hosts: str = ""
     """A function, as "package.module:name", that returns a Monarch ``HostMesh``; by default all run on this host."""
 
+    @property
+    def traits(self) -> BackendTraits:
+        """The traits of ``backend``."""
+        return BACKENDS[self.backend]
+
 
 def check_cluster(options: ClusterOptions, ranks_per_replica: int, hosts_wanted: int, folder: str) -> None:
     """Raise ConfigError if the keys contradict each other, or the rest of ``[launch]``."""
@@ -52,20 +49,14 @@ def check_cluster(options: ClusterOptions, ranks_per_replica: int, hosts_wanted:
             f"launch.ranks_per_replica ({ranks_per_replica}) counts the ranks on all hosts of a group, so it must be a"
             f" multiple of launch.hosts_per_replica ({options.hosts_per_replica})."
         )
-    if options.backend == "local" and (options.hosts_per_replica > 1 or options.adopt):
+    if not options.traits.factory and (options.hosts_per_replica > 1 or options.adopt):
         key = "adopt" if options.adopt else "hosts_per_replica"
-        raise ConfigError(f'launch.{key} needs hosts, and launch.backend is "local": name another backend.')
+        raise ConfigError(f'launch.{key} needs hosts, and launch.backend is "{options.backend}": name another backend.')
     if options.adopt and not folder:
         raise ConfigError("launch.adopt needs launch.folder, where the next launcher finds the run: set it.")
     if not is_address(options.bind, least_port=0):
         raise ConfigError(f"launch.bind is {options.bind!r}, expected host:port with a port from 0 to 65535.")
-    for key, backend in _KEYS_OF_BACKENDS.items():
-        if getattr(options, key) and options.backend != backend:
-            raise ConfigError(f'launch.{key} applies only to launch.backend = "{backend}": remove it.')
-    if options.host_python and options.backend not in ("slurm", "ssh", "monarch"):
-        raise ConfigError(
-            'launch.host_python applies only to launch.backend = "slurm", "ssh" or "monarch": remove it.'
-        )
+    _check_backend_keys(options)
     for option in options.srun_options:
         if not option.startswith("-"):
             raise ConfigError(
@@ -78,7 +69,7 @@ def check_cluster(options: ClusterOptions, ranks_per_replica: int, hosts_wanted:
         raise ConfigError(
             "launch.hosts names a host twice, but each host runs only one group: remove the duplicate."
         )
-    if options.backend == "ssh" and len(options.hosts) < hosts_wanted:
+    if "hosts" in options.traits.keys and len(options.hosts) < hosts_wanted:
         raise ConfigError(
             f"launch.hosts has {len(options.hosts)} hosts, but the workers' hosts + replicas x hosts_per_replica +"
             f" spare_hosts is {hosts_wanted}: add more hosts."
@@ -87,3 +78,11 @@ def check_cluster(options: ClusterOptions, ranks_per_replica: int, hosts_wanted:
         raise ConfigError(
             f'launch.monarch_hosts is {options.monarch_hosts!r}, expected "package.module:function".'
         )
+
+
+def _check_backend_keys(options: ClusterOptions) -> None:
+    for key in dict.fromkeys(key for traits in BACKENDS.values() for key in traits.keys):
+        if getattr(options, key) and key not in options.traits.keys:
+            *others, last = (f'"{name}"' for name, traits in BACKENDS.items() if key in traits.keys)
+            names = f"{', '.join(others)} or {last}" if others else last
+            raise ConfigError(f"launch.{key} applies only to launch.backend = {names}: remove it.")

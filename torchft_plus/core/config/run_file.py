@@ -172,7 +172,7 @@ class Launch(OldLaunch):
     @property
     def is_local(self) -> bool:
         """True if all groups run on the launcher's machine, as its children."""
-        return self.cluster.backend == "local"
+        return not self.cluster.traits.factory
 
     @property
     def most_replicas(self) -> int:
@@ -581,7 +581,7 @@ def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
         raise ConfigError(AUTOSAVE_UNDER_TITAN)
     if launch.patch_trainers and launch.runs_titan:
         raise ConfigError("launch.patch_trainers is for launch.command, and not for TorchTitan: remove it.")
-    if table.lighthouse and has_lighthouse_table and launch.cluster.backend != "kubernetes":
+    if table.lighthouse and has_lighthouse_table and not launch.cluster.traits.deploys_lighthouse:
         raise ConfigError(
             "fault_tolerance.lighthouse names a Lighthouse that is already running, but [lighthouse] describes one"
             " to start: remove one of the two."

@@ -417,8 +417,7 @@ class Supervisor:
 
     def _stop_by_signal(self, now_s: float) -> None:
         name = signal.Signals(self._signals.first).name
-        # The launcher's pod is being moved.
-        if name == "SIGTERM" and self._run.launch.cluster.backend == "kubernetes":
+        if name == "SIGTERM" and self._run.launch.cluster.traits.moves_launcher:
             self._end = End(
                 False,
                 "SIGTERM: the groups keep training until the next launcher adopts them."

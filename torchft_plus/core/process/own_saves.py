@@ -17,9 +17,9 @@ def run_name() -> str:
     return os.environ.get(_CHAIN_VARIABLE) or launch_id()
 
 
-def own_saves_folder(run_folder: Path, backend: str, environment: Mapping[str, str]) -> Path:
+def own_saves_folder(run_folder: Path, has_batch_jobs: bool, environment: Mapping[str, str]) -> Path:
     """Return a folder that lasts as long as the run. The jobs of a SLURM chain have their run folders side by side."""
     chain = environment.get(_CHAIN_VARIABLE, "")
-    if backend == "slurm" and chain.isdecimal():
+    if has_batch_jobs and chain.isdecimal():
         return run_folder.absolute().parent / f"own-saves-{chain}"
     return run_folder.absolute() / "own-saves"

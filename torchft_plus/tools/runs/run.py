@@ -116,7 +116,7 @@ def make_security(run: RunFile, folder: Path, environment: Mapping[str, str]) ->
     if security.token:
         return security
     if open_mounts.is_on_open_mount(folder):
-        if run.launch.cluster.adopt or run.launch.cluster.backend == "agents":
+        if run.launch.cluster.adopt or run.launch.cluster.traits.user_starts_agents:
             raise ConfigError(
                 f"the mount of launch.folder {folder} would show the run's token to every user: set {TOKEN_VARIABLE}"
                 " (openssl rand -hex 32), or name a folder on another mount."

@@ -1,8 +1,9 @@
-"""The backend interface. A backend starts agents and reports lost hosts. It never starts a rank."""
+"""The backend interface. A backend gets hosts, reports their state and starts their agents. It never starts a rank."""
 
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import subprocess
 import sys
@@ -21,6 +22,7 @@ from torchft_plus.core.config.paths import escape
 from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.launch.cluster.fleet import Loss
 from torchft_plus.core.launch.errands import errand
+from torchft_plus.core.launch.policy.host_status import Allocation, HostStatus, Offer
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,48 +77,76 @@ def agent_log(folder: Path, host: str) -> Path:
     return folder / "logs" / f"agent-{host}.log"
 
 
+@dataclass(frozen=True, slots=True)
+class BackendContext:
+    """The argument of a backend's factory."""
+
+    run: RunFile
+    folder: Path
+    environment: Mapping[str, str]
+    adopts: bool
+    """Whether an earlier launcher has started this run."""
+
+
+def numbered_hosts(run: RunFile, count: int = 0) -> list[str]:
+    """Return the names of ``count`` hosts, by default of those at the start, rounded up to whole groups.
+
+    "host-G-N" is host N of group G.
+    """
+    size = run.launch.cluster.hosts_per_replica
+    return [
+        f"host-{group}-{number}"
+        for group in range(math.ceil((count or run.launch.host_count) / size))
+        for number in range(size)
+    ]
+
+
 class Backend:
-    """The base backend, for agents that are started externally with ``torchft-plus agent``.
+    """The launcher's access to a scheduler. Only ``close`` may block, and every call may be repeated.
+
+    A backend decides nothing. In each turn the launcher calls ``observe``, and ``policy.provisioning`` chooses what to
+    request, release and replace. The defaults suit fixed hosts without a scheduler.
 
     Args:
-        hosts: The names of the hosts.
-        reserve: The names of further hosts, which become part of the run when it needs them or their agents connect.
+        hosts: The hosts that the run has at its start. The launcher requests those that the scheduler does not hold yet.
+            The hosts of the workers come last.
+        offer: What the backend can do.
     """
 
     neighbour = "192.0.2.1"
     """The launcher advertises its address on the route to this host. This value selects the default route."""
 
-    def __init__(self, hosts: Sequence[str], reserve: Sequence[str] = ()) -> None:
+    def __init__(self, hosts: Sequence[str], offer: Offer | None = None) -> None:
         self.hosts = tuple(hosts)
-        """The run's hosts. Only the launcher's main thread replaces this."""
-        self.reserve = list(reserve)
-        self.can_grow = bool(reserve)
+        self.offer = offer or Offer()
 
-    def acquire(self, count: int) -> None:
-        """Add ``count`` hosts to ``hosts``, now or during a later ``poll``. It replaces earlier requests, and never blocks."""
-        for host in self.reserve[:count]:
-            self.admit(host)
+    def observe(self) -> Mapping[str, HostStatus]:
+        """Return what the scheduler last said of each host. A host of which nothing is known is left out.
 
-    def admit(self, host: str) -> None:
-        """Add ``host`` to ``hosts`` if it is in the reserve. Called when an agent connects."""
-        if host in self.reserve:
-            self.reserve.remove(host)
-            self.hosts = (*self.hosts, host)
+        The result shows a ``request``, ``release`` or ``replace`` as soon as that call has returned. The backend never
+        changes a mapping that it has returned.
+        """
+        return {}
 
-    def release(self, spares: Sequence[str], most: int) -> list[str]:
-        """Give back up to ``most`` of these hosts without blocking, and return those that were removed from ``hosts``."""
-        return []
+    def request(self, allocation: Allocation) -> None:
+        """Ask for one of ``offer.allocations``, unless the scheduler holds all of it."""
+
+    def release(self, allocation: Allocation) -> None:
+        """Give one of ``offer.allocations`` back, or take it out of the queue."""
+
+    def replace(self, host: str, instance: str) -> None:
+        """End this instance of ``host``, and get another. Nothing happens if the host has another already."""
 
     def start_agent(self, host: str, command: AgentCommand) -> bool:
-        """Start an agent on ``host`` without blocking, unless one is already starting. Return whether one was started."""
+        """Start an agent on a host that runs, unless one is already starting. Return whether one was started."""
         return False
 
-    def poll(self) -> list[Loss]:
-        """Return the agents that have exited, or may have, since the last call. Never blocks."""
-        return []
+    def admit(self, host: str) -> None:
+        """Note that an agent has connected under this name."""
 
-    def replace(self, host: str) -> None:
-        """Replace ``host`` if the backend can. Called when the restart policy moves a group off it, or it stays silent."""
+    def poll(self) -> list[Loss]:
+        """Return the agents that have exited, or may have, since the last call."""
+        return []
 
     def close(self, keep_agents: bool) -> None:
         """Release the hosts, or with ``keep_agents`` leave their agents running for the next launcher."""
@@ -125,8 +155,8 @@ class Backend:
 class CommandBackend(Backend, ABC):
     """Starts each agent by a local command, such as ``srun``, which runs for as long as the agent does."""
 
-    def __init__(self, hosts: Sequence[str]) -> None:
-        super().__init__(hosts)
+    def __init__(self, hosts: Sequence[str], offer: Offer | None = None) -> None:
+        super().__init__(hosts, offer)
         self._spool = Spool("agent commands")
         self._running: dict[str, tuple[Future[subprocess.Popen[bytes]], Path]] = {}
         self._ended: dict[str, Future[Loss]] = {}

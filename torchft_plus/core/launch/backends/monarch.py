@@ -20,7 +20,7 @@ from typing import Any
 
 from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.core.config import ConfigError, RunFile
-from torchft_plus.core.launch.backends.base import AgentCommand, Backend
+from torchft_plus.core.launch.backends.base import AgentCommand, Backend, BackendContext, numbered_hosts
 from torchft_plus.core.launch.cluster.fleet import Loss
 from torchft_plus.core.launch.host.main import DUPLICATE, proves_end
 from torchft_plus.core.loggers import get_logger
@@ -159,6 +159,12 @@ class MonarchBackend(Backend):
             with contextlib.suppress(TimeoutError):
                 return future.get(_POLL_S)
         raise TimeoutError("the host does not answer")
+
+
+def make(context: BackendContext) -> Backend:
+    """Create the backend. Raises ConfigError."""
+    run = context.run
+    return MonarchBackend(numbered_hosts(run) + run.worker_layout.host_names, run, context.adopts)
 
 
 def _mesh_of(run: RunFile, monarch: Any, count: int) -> Any:

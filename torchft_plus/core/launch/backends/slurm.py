@@ -14,9 +14,10 @@ from pathlib import Path
 
 from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.core.config import ConfigError
-from torchft_plus.core.launch.backends.base import AgentCommand, CommandBackend, agent_log
+from torchft_plus.core.launch.backends.base import AgentCommand, Backend, BackendContext, CommandBackend, agent_log
 from torchft_plus.core.launch.backends.slurm_commands import STEP_OPTIONS, detach_step, query, without_job
 from torchft_plus.core.launch.backends.slurm_growth import ExtraNodes
+from torchft_plus.core.launch.backends.slurm_nodes import FOLDER_VARIABLE, SlurmNodesBackend
 from torchft_plus.core.launch.cluster.fleet import Loss
 from torchft_plus.core.launch.errands import Lookout
 
@@ -156,6 +157,20 @@ class SlurmBackend(CommandBackend):
 
     def _query(self, *words: str, limit_s: float = deadlines.SLURM_COMMAND.s) -> str:
         return query(words, self._environment, self._job, limit_s)
+
+
+def make(context: BackendContext) -> Backend:
+    """Create the backend of a run in one job, or else that of an allocation. Raises ConfigError."""
+    if FOLDER_VARIABLE in context.environment:
+        return SlurmNodesBackend(Path(context.environment[FOLDER_VARIABLE]))
+    launch = context.run.launch
+    return SlurmBackend(
+        launch.cluster.slurm_job,
+        context.environment,
+        launch.cluster.srun_options,
+        launch.most_hosts * bool(launch.max_replicas),
+        context.folder if launch.cluster.adopt else None,
+    )
 
 
 def _output_option(log: Path) -> str:

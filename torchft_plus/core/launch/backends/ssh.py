@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 
 from lighthouse.common.addresses import BIND_VARIABLE
 from torchft_plus.core.config import ConfigError
-from torchft_plus.core.launch.backends.base import AgentCommand, CommandBackend
+from torchft_plus.core.launch.backends.base import AgentCommand, Backend, BackendContext, CommandBackend
 from torchft_plus.core.launch.host.main import proves_end
 
 
@@ -49,3 +49,9 @@ class SshBackend(CommandBackend):
 
     def proves_death(self, status: int) -> bool:
         return status >= 0 and proves_end(status)  # A negative status means that ssh itself was killed.
+
+
+def make(context: BackendContext) -> Backend:
+    """Create the backend. Raises ConfigError."""
+    options = context.run.launch.cluster
+    return SshBackend(options.hosts, options.ssh_command)

@@ -14,9 +14,6 @@ from torchft_plus.core.config import RunFile
 from torchft_plus.core.config.run_file import NO_FILE
 from torchft_plus.core.launch.compared.results import Finding, Result
 
-_REHEARSED = ("slurm", "ssh")
-"""The cluster backends on whose hosts a rehearsal can also run the stock job."""
-
 
 class State(StrEnum):
     """The ``state`` of a ``StockComparison``."""
@@ -43,7 +40,7 @@ def standing(
         advice = "If the script was ported, give its original command to verify with --stock."
         return StockComparison(state, f"{text} {advice}")
     # A rehearsal could overwrite this run's output, so it is suggested only where verify has no room.
-    is_rehearsed = run.launch.cluster.backend in _REHEARSED
+    is_rehearsed = run.launch.cluster.traits.serves_several_runs and not run.launch.is_local
     if is_rehearsed:
         advice = (
             f"To compare it, run this in {folder} while the hosts are yours. It writes the job's real files:"

@@ -67,10 +67,10 @@ class HostAgent:
         self.calm = True
         """Whether no group is recovering, so that starting a new zygote would slow none down."""
         self._run, self._folder, self._environment, self._events = run, folder, dict(environment), events
-        # Other backends' hosts do not share the run folder.
-        if run.launch.patch_trainers and (run.launch.is_local or run.launch.cluster.backend == "slurm"):
+        traits = run.launch.cluster.traits
+        if run.launch.patch_trainers and traits.shares_run_folder:
             self._environment[DEFAULT_AUTOSAVE_VARIABLE] = str((run_folder or folder).absolute() / "autosave")
-        own_saves = own_saves_folder(run_folder or folder, run.launch.cluster.backend, environment)
+        own_saves = own_saves_folder(run_folder or folder, traits.has_batch_jobs, environment)
         self._environment[OWN_SAVES_VARIABLE] = str(own_saves)
         sheltered = (run_folder or folder).absolute() / shelter.FOLDER
         self._environment[shelter.VARIABLE] = str(sheltered)

@@ -200,7 +200,7 @@ class _Service:
             logger.error(
                 "no launcher has answered at %s for outage_limit_ms: stopping the ranks", self._launcher
             )
-            self._status = LEFT if self._run.launch.cluster.backend == "kubernetes" else ORPHANED
+            self._status = LEFT if self._run.launch.cluster.traits.restarts_agents else ORPHANED
         if self._end_by_s < float("inf") and (now_s > self._end_by_s or not self._agent.descriptors):
             self._status = self._status or 128 + signal.SIGTERM
 

@@ -81,7 +81,7 @@ def _limits(run: RunFile) -> dict[Span, _Limit]:
     table = run.fault_tolerance
     busy = _Limit(table.busy_timeout_ms / 1000, "busy_timeout_ms")
     build_ms = max(table.build_timeout_ms or 0, table.timeouts.configure_ms)
-    is_warned = run.launch.cluster.backend == "slurm" and busy.seconds > WARNING_S
+    is_warned = run.launch.cluster.traits.has_batch_jobs and busy.seconds > WARNING_S
     return {
         Span.START: _Limit(3 * busy.seconds, busy.setting),
         Span.BUILD: _Limit(build_ms / 1000, "build_timeout_ms"),

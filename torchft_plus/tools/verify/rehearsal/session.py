@@ -33,8 +33,6 @@ from torchft_plus.tools.verify.stock_job import NO_STOCK_JOB, has_stock_job, sto
 from torchft_plus.tools.verify.testimony import Testimony, read_notes, testimony_of
 
 REPORT_FILE = "rehearsal.txt"
-_STARTS_AGENTS = ("local", "slurm", "ssh")
-"""With these backends, the hosts can serve a second launcher."""
 
 
 def rehearse(run: RunFile, environment: Mapping[str, str], console: Console) -> Verdict:
@@ -76,7 +74,7 @@ def rehearse(run: RunFile, environment: Mapping[str, str], console: Console) -> 
 
 
 def _obstacle_to_stock(run: RunFile, folder: Path) -> str:
-    if run.launch.cluster.backend not in _STARTS_AGENTS:
+    if not run.launch.cluster.traits.serves_several_runs:
         return f"the hosts of the backend {run.launch.cluster.backend} serve only one run"
     if not has_stock_job(run):
         return NO_STOCK_JOB

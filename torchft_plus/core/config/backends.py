@@ -1,0 +1,62 @@
+"""The table of the values of ``launch.backend``. Other code asks for a trait, and never for a backend's name."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+_PACKAGE = "torchft_plus.core.launch.backends"
+
+
+@dataclass(frozen=True, kw_only=True)
+class BackendTraits:
+    """What holds for every run of a backend. ``Backend.offer`` has what depends on the run."""
+
+    factory: str = ""
+    """The function that takes a ``BackendContext`` and returns the ``Backend``, as "module:name". Empty without hosts."""
+    keys: tuple[str, ...] = ()
+    """The keys of ``[launch]`` that it reads, among those that not every backend does."""
+    serves_several_runs: bool = False
+    """Whether one launcher can start agents on the same hosts for one run after another, as a rehearsal does."""
+    shares_run_folder: bool = False
+    """Whether all hosts see the run folder at the launcher's path."""
+    announces_run_folder: bool = False
+    """Whether only the launcher knows the run folder's name, which the hosts may see all the same."""
+    has_batch_jobs: bool = False
+    """Whether a run may be a chain of batch jobs, each with a time limit and a run folder of its own."""
+    user_starts_agents: bool = False
+    """Whether the agents are started by hand, so that the launcher cannot pass them a token."""
+    restarts_agents: bool = False
+    """Whether the scheduler starts an agent again if it fails, and may do so while the last one is still saving."""
+    moves_launcher: bool = False
+    """Whether SIGTERM means that the scheduler starts the launcher elsewhere, so that the groups must train on."""
+    deploys_lighthouse: bool = False
+    """Whether the Lighthouse that ``[lighthouse]`` describes runs apart from the launcher."""
+
+
+BackendName = Literal["local", "slurm", "ssh", "kubernetes", "monarch", "agents"]
+
+BACKENDS: dict[BackendName, BackendTraits] = {
+    "local": BackendTraits(serves_several_runs=True, shares_run_folder=True),
+    "slurm": BackendTraits(
+        factory=f"{_PACKAGE}.slurm:make",
+        keys=("slurm_job", "srun_options", "host_python"),
+        serves_several_runs=True,
+        shares_run_folder=True,
+        has_batch_jobs=True,
+    ),
+    "ssh": BackendTraits(
+        factory=f"{_PACKAGE}.ssh:make",
+        keys=("hosts", "ssh_command", "host_python"),
+        serves_several_runs=True,
+    ),
+    "kubernetes": BackendTraits(
+        factory=f"{_PACKAGE}.kubernetes:make",
+        announces_run_folder=True,
+        restarts_agents=True,
+        moves_launcher=True,
+        deploys_lighthouse=True,
+    ),
+    "monarch": BackendTraits(factory=f"{_PACKAGE}.monarch:make", keys=("monarch_hosts", "host_python")),
+    "agents": BackendTraits(factory=f"{_PACKAGE}.agents:make", user_starts_agents=True),
+}

@@ -1,0 +1,162 @@
+"""Turns a scheduler's slow calls into a backend's ``observe``, ``request``, ``release`` and ``replace``."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Protocol
+
+from lighthouse.common.deadlines import launcher as deadlines
+from torchft_plus.core.config import ConfigError
+from torchft_plus.core.launch.policy.host_status import Allocation, HostPhase, HostStatus
+from torchft_plus.core.loggers import get_logger
+
+logger = get_logger("core.launch.backends.scheduler_thread")
+
+_AFTER_ERROR_S = 30.0
+_RELEASED = HostStatus(HostPhase.RELEASED)
+_SUBMITTING = HostStatus(HostPhase.QUEUED)
+
+
+class Scheduler(Protocol):
+    """The calls to one scheduler. They may block, and raise ConfigError if it does not answer."""
+
+    def look(self) -> Mapping[str, HostStatus]:
+        """Return the status of each host that the scheduler knows. It must show the effect of the earlier calls."""
+        ...
+
+    def submit(self, allocation: Allocation) -> None:
+        """Request an allocation. If the scheduler refuses it, the next ``look`` reports it as gone."""
+        ...
+
+    def cancel(self, allocation: Allocation) -> None:
+        """End what is left of an allocation, and forget it."""
+        ...
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Wish:
+    """What the launcher last wanted for an allocation."""
+
+    is_wanted: bool
+    unwanted_instance: str | None = None
+
+
+class SchedulerThread:
+    """Calls ``scheduler`` on a thread of its own, and only as far as a fresh listing shows that a call is needed.
+
+    So a wish may be repeated, and a submission that has timed out but succeeded is not made twice.
+
+    Args:
+        scheduler: Makes the calls.
+        allocations: All that may be requested.
+        every_s: The time between two listings.
+
+    Raises:
+        ConfigError: The first listing has failed.
+    """
+
+    def __init__(self, scheduler: Scheduler, allocations: tuple[Allocation, ...], every_s: float) -> None:
+        self._scheduler = scheduler
+        self._allocations = allocations
+        self._every_s = every_s
+        self._lock = threading.Lock()
+        self._wishes: dict[Allocation, _Wish] = {}
+        """The wishes whose effect ``_listed`` does not show yet."""
+        self._listed = self._look()
+        self._statuses = self._listed
+        self._has_news = threading.Event()
+        self._is_closing = threading.Event()
+        self._thread = threading.Thread(target=self._serve, name="scheduler", daemon=True)
+        self._thread.start()
+
+    def observe(self) -> Mapping[str, HostStatus]:
+        """Return the last listing, in which the open wishes count as carried out."""
+        return self._statuses
+
+    def request(self, allocation: Allocation) -> None:
+        """Submit the allocation, unless the scheduler holds all of it."""
+        if not self._is_held(allocation, self._statuses):
+            self._wish(allocation, _Wish(is_wanted=True))
+
+    def release(self, allocation: Allocation) -> None:
+        """Cancel the allocation."""
+        self._wish(allocation, _Wish(is_wanted=False))
+
+    def replace(self, host: str, instance: str) -> None:
+        """Cancel the host's allocation and submit it again, if the host still has this instance."""
+        status = self._statuses.get(host, _RELEASED)
+        if status.has_node and status.instance == instance:
+            for allocation in self._allocations:
+                if host in allocation:
+                    self._wish(allocation, _Wish(is_wanted=True, unwanted_instance=instance))
+
+    def close(self) -> None:
+        """Stop the thread. The caller cancels what is left."""
+        self._is_closing.set()
+        self._has_news.set()
+        self._thread.join(deadlines.RELEASE_HOSTS.s)
+
+    def _wish(self, allocation: Allocation, wish: _Wish) -> None:
+        with self._lock:
+            self._wishes[allocation] = wish
+            self._publish()
+        self._has_news.set()
+
+    def _publish(self) -> None:
+        statuses = dict(self._listed)
+        for allocation, wish in self._wishes.items():
+            statuses |= dict.fromkeys(allocation, _SUBMITTING if wish.is_wanted else _RELEASED)
+        self._statuses = statuses
+
+    def _serve(self) -> None:
+        has_warned = False
+        while True:
+            self._has_news.wait(self._every_s)
+            self._has_news.clear()
+            if self._is_closing.is_set():
+                return
+            try:
+                self._turn()
+                has_warned = False
+            except ConfigError as error:
+                if not has_warned:
+                    logger.warning("The scheduler does not answer, and the launcher keeps trying: %s", error)
+                has_warned = True
+                if self._is_closing.wait(_AFTER_ERROR_S):
+                    return
+
+    def _turn(self) -> None:
+        with self._lock:
+            wishes = dict(self._wishes)
+        listed = self._look()
+        for allocation, wish in wishes.items():
+            if not self._is_closing.is_set():
+                self._carry_out(allocation, wish, listed)
+        if wishes:
+            listed = self._look()
+        with self._lock:
+            self._listed = listed
+            for allocation, wish in wishes.items():
+                if self._wishes[allocation] is wish:  # Otherwise the launcher has changed its mind meanwhile.
+                    del self._wishes[allocation]
+            self._publish()
+
+    def _carry_out(self, allocation: Allocation, wish: _Wish, listed: Mapping[str, HostStatus]) -> None:
+        statuses = [listed[host] for host in allocation]
+        is_unwanted_instance = any(status.instance == wish.unwanted_instance for status in statuses)
+        if wish.is_wanted and self._is_held(allocation, listed) and not is_unwanted_instance:
+            return
+        if any(status.phase is not HostPhase.RELEASED for status in statuses):
+            self._scheduler.cancel(allocation)
+        if wish.is_wanted:
+            self._scheduler.submit(allocation)
+
+    def _look(self) -> dict[str, HostStatus]:
+        released = {host: _RELEASED for allocation in self._allocations for host in allocation}
+        return released | dict(self._scheduler.look())
+
+    @staticmethod
+    def _is_held(allocation: Allocation, statuses: Mapping[str, HostStatus]) -> bool:
+        return all(statuses[host].is_held for host in allocation)
