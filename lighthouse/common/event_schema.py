@@ -285,7 +285,11 @@ LAUNCHER_EVENTS: Mapping[str, Fields] = {
         "certain": bool | None,
         "reason": str | None,
         "replica_id": str | None,
+        # The scheduler's name for the machine, or else the machine's own.
+        "node": str | None,
     },
+    # "nodes" has an entry for each host, which is empty if its node is unknown.
+    "scheduler": {"phase": str, "hosts": list, "nodes": list, "reason": str},
     "spawn": {
         "replica_id": str,
         "pids": list,

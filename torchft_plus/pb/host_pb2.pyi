@@ -6,28 +6,34 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class HostHello(_message.Message):
-    __slots__ = ("host", "address", "session", "machine", "pid")
+    __slots__ = ("host", "address", "session", "machine", "pid", "hostname")
     HOST_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
     MACHINE_FIELD_NUMBER: _ClassVar[int]
     PID_FIELD_NUMBER: _ClassVar[int]
+    HOSTNAME_FIELD_NUMBER: _ClassVar[int]
     host: str
     address: str
     session: str
     machine: str
     pid: int
-    def __init__(self, host: _Optional[str] = ..., address: _Optional[str] = ..., session: _Optional[str] = ..., machine: _Optional[str] = ..., pid: _Optional[int] = ...) -> None: ...
+    hostname: str
+    def __init__(self, host: _Optional[str] = ..., address: _Optional[str] = ..., session: _Optional[str] = ..., machine: _Optional[str] = ..., pid: _Optional[int] = ..., hostname: _Optional[str] = ...) -> None: ...
 
 class RankExit(_message.Message):
-    __slots__ = ("rank", "status", "last_lines")
+    __slots__ = ("rank", "status", "last_lines", "out_of_memory", "memory_limit_bytes")
     RANK_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     LAST_LINES_FIELD_NUMBER: _ClassVar[int]
+    OUT_OF_MEMORY_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_LIMIT_BYTES_FIELD_NUMBER: _ClassVar[int]
     rank: int
     status: int
     last_lines: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, rank: _Optional[int] = ..., status: _Optional[int] = ..., last_lines: _Optional[_Iterable[str]] = ...) -> None: ...
+    out_of_memory: bool
+    memory_limit_bytes: int
+    def __init__(self, rank: _Optional[int] = ..., status: _Optional[int] = ..., last_lines: _Optional[_Iterable[str]] = ..., out_of_memory: bool = ..., memory_limit_bytes: _Optional[int] = ...) -> None: ...
 
 class IncarnationState(_message.Message):
     __slots__ = ("incarnation", "pids", "master_port", "forked", "ready", "exits", "over", "gone", "terminated", "moved_bytes", "stopped")

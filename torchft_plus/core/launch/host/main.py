@@ -118,7 +118,13 @@ class _Service:
         bind = run.launch.env.get(BIND_VARIABLE, environment.get(BIND_VARIABLE))
         self._own_address = numeric(bind) if bind else ""
         self._security: Security = run.security.resolve(environment)
-        self._hello = pb.HostHello(host=host, session=uuid.uuid4().hex, machine=_machine(), pid=os.getpid())
+        self._hello = pb.HostHello(
+            host=host,
+            session=uuid.uuid4().hex,
+            machine=_machine(),
+            pid=os.getpid(),
+            hostname=socket.gethostname(),
+        )
         self._follower = EventFollower(folder / "events", environment)
         self._events = self._follower.open_log("agent", f"agent {host}")
         self._agent = HostAgent(run, folder, self._follower.environment, self._events, folder.parents[1])
