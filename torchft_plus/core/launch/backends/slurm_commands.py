@@ -33,14 +33,15 @@ def without_job(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 def query(words: Sequence[str], environment: Mapping[str, str], job: str, limit_s: float) -> str:
-    """Return the output of a command that concerns ``job``. Raises ConfigError."""
+    """Return the output of a command that concerns ``job``, which may be empty. Raises ConfigError."""
     try:
         done = subprocess.run(words, env=environment, capture_output=True, text=True, timeout=limit_s)
     except (OSError, subprocess.TimeoutExpired) as error:
         raise ConfigError(f'launch.backend is "slurm", but {words[0]} could not be run: {error}.') from error
     if done.returncode:
         message = " ".join(done.stderr.split())
-        raise ConfigError(f"{words[0]} failed for SLURM job {job}: {message}.")
+        subject = f" for SLURM job {job}" if job else ""
+        raise ConfigError(f"{words[0]} failed{subject}: {message}.")
     return done.stdout.strip()
 
 
