@@ -53,6 +53,7 @@ class Recorder:
         self._outcomes = set()
         self._used_s = None
         self._log = tempfile.NamedTemporaryFile("r", prefix="test-work-")  # noqa: SIM115
+        os.chmod(self._log.name, 0o622)  # A test may run a process as another user.
         self._patches = pytest.MonkeyPatch()
         self._patches.setenv(work_counter.VARIABLE, self._log.name)
         self._patches.setattr(work_counter, "log", self._log.name)

@@ -1,23 +1,36 @@
 """A real slurmctld and a real slurmd for each node, from Debian's packages. Each has a network namespace of its own.
 
-As at a site, orphans stay in their job, GPUs are resources, and jobs in the partition "first" preempt those in "train".
-The PATH chooses the version: see scripts/unpack-slurm.
+It is set up like a site's. Jobs belong to an ordinary user, who sees neither partitions nor nodes. A task that fails ends
+its step, GPUs are resources, and jobs in the partition "first" preempt those in "train". If the machine lets us use version 1
+of cgroups, they track and limit the jobs. Otherwise orphans still stay in their job, but nothing is limited.
+
+    with running_cluster(tmp_path) as slurm:
+        job = slurm.ask_as_user("sbatch", "--parsable", "job.sh")
+        slurm.ask("scontrol", "requeue", job)  # As the administrator.
 """
 
 from __future__ import annotations
 
+import compileall
+import contextlib
 import os
 import re
 import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 import time
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from netns import Network, why_impossible
 from signalling import kill
+from slurm_site import UID, USER, Hosts, hand_over
 
+_ROOT = Path(__file__).parents[2]
+_NEWER_PROGRAMS = _ROOT / ".venv-slurm/bin"
+_CPUS = 2
 CONTROLLER = "ctl"
 NODES = ("b1", "b2", "n1", "n2", "n3", "n4")
 _CONFIGURATION = """\
@@ -33,8 +46,6 @@ SlurmdPidFile={folder}/slurmd-%n.pid
 SlurmctldLogFile={folder}/slurmctld.log
 SlurmctldDebug=verbose
 SlurmdLogFile={folder}/slurmd-%n.log
-ProctrackType=proctrack/linuxproc
-TaskPlugin=task/none
 MpiDefault=none
 JobAcctGatherType=jobacct_gather/none
 SelectType=select/cons_tres
@@ -55,6 +66,15 @@ PartitionName=batch Nodes=b[1-2] MaxTime=INFINITE State=UP
 PartitionName=train Nodes=n[1-4] Default=YES MaxTime=INFINITE State=UP
 PartitionName=first Nodes=n[1-4] PriorityTier=5 MaxTime=INFINITE State=UP
 """
+_SITE = {
+    "KillOnBadExit": "1",
+    "PrivateData": "jobs,nodes,partitions",
+    "PartitionName": "DEFAULT Hidden=YES",
+}
+_WITH_CGROUPS = {"ProctrackType": "proctrack/cgroup", "TaskPlugin": "task/cgroup"}
+_WITHOUT_CGROUPS = {"ProctrackType": "proctrack/linuxproc", "TaskPlugin": "task/none"}
+_LOGS = ("TEST_WORK_LOG", "TEST_NETWORK_LOG")
+"""The variables that name the files of the work counter and the network guard."""
 _STEP_DAEMON = """\
 #!{python} -IS
 import ctypes, os, sys
@@ -64,7 +84,9 @@ os.execv({program!r}, [{program!r}, *sys.argv[1:]])
 """proctrack/cgroup keeps orphans in their job. So does linuxproc, which needs no cgroups, if slurmstepd adopts them."""
 
 
-def why_no_slurm() -> str:
+def why_no_slurm(*, newer: bool = False) -> str:
+    if newer and not _NEWER_PROGRAMS.exists():
+        return "the newer SLURM is missing: run scripts/unpack-slurm .venv-slurm"
     missing = [name for name in ("slurmctld", "slurmd", "srun", "munged") if shutil.which(name) is None]
     return (
         f"{', '.join(missing)} not found: install slurmctld, slurmd, slurm-client and munge"
@@ -94,28 +116,50 @@ def kill_host(host: str) -> float:
 
 
 class SlurmCluster:
-    """Commands of users run on the controller's host. ``timeout_s`` is SLURM's ``SlurmdTimeout``."""
+    """Commands run on the controller's host.
 
-    def __init__(self, folder: Path, timeout_s: int = 300) -> None:
-        self.folder, self.network = folder, Network([CONTROLLER, *NODES])
+    Args:
+        folder: an empty folder for the cluster's own files. Its path must be short enough for a socket.
+        timeout_s: SLURM's ``SlurmdTimeout``.
+        home: the user's folder, which all hosts share. It becomes the user's property.
+        newer: run the version in .venv-slurm, instead of the one on the PATH.
+        settings: further lines of slurm.conf. They replace those of ``_SITE``, and an empty value removes one.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        timeout_s: int = 300,
+        *,
+        home: Path | None = None,
+        newer: bool = False,
+        settings: Mapping[str, str] = {},
+    ) -> None:
+        self.folder = folder
+        self.home = home or folder / USER
+        self.network = Network([CONTROLLER, *NODES])
         self.environment = {"SLURM_CONF": str(folder / "slurm.conf")}
+        if newer:
+            self.environment["PATH"] = f"{_NEWER_PROGRAMS}{os.pathsep}{os.environ['PATH']}"
+        self._settings = settings
+        self._hosts = Hosts(folder)
         self.daemons: dict[str, subprocess.Popen[bytes]] = {}
         address = self.network.address
         nodes = "\n".join(
-            f"NodeName={name} NodeAddr={address(name)} NodeHostname={name} CPUs=2 RealMemory=20000"
+            f"NodeName={name} NodeAddr={address(name)} NodeHostname={name} CPUs={_CPUS} RealMemory=20000"
             + " Gres=gpu:2" * name.startswith("n")
             for name in NODES
         )
-        hostname = os.uname().nodename.partition(".")[0]
         text = _CONFIGURATION.format(
             folder=folder,
-            hostname=hostname,
+            hostname=CONTROLLER,
             controller=address(CONTROLLER),
             nodes=nodes,
             timeout_s=timeout_s,
         )
-        program = shutil.which("slurmstepd")
-        if (plugins := Path(program).parents[1] / "plugins").exists():
+        program = shutil.which("slurmstepd", path=self.environment.get("PATH"))
+        self._installation = Path(program).parents[1]
+        if (plugins := self._installation / "plugins").exists():
             text += f"PluginDir={plugins}\n"
             (folder / "cgroup.conf").write_text("CgroupPlugin=disabled\n")
         (folder / "slurmstepd").write_text(_STEP_DAEMON.format(python=sys.executable, program=program))
@@ -129,7 +173,14 @@ class SlurmCluster:
         (folder / "key").write_bytes(os.urandom(128))
         (folder / "key").chmod(0o600)
 
+    @property
+    def has_cgroups(self) -> bool:
+        """Whether cgroups track the jobs, and limit their memory."""
+        return self._hosts.has_cgroups
+
     def open(self) -> None:
+        self._open_hosts()
+        self._configure_site()
         files = (f"--{name}={self.folder}/munge.{name}" for name in ("pid-file", "log-file", "seed-file"))
         self._start(
             "munge",
@@ -159,13 +210,33 @@ class SlurmCluster:
         self._start(node, node, "slurmd", "-D", "-N", node, *files)
 
     def ask(self, *words: str, **options: object) -> str:
+        """Run a command as the administrator, who sees everything, and return its output."""
         options = {"env": os.environ | self.environment, **options}
         command = [*self.network.enter(CONTROLLER), *words]
         return subprocess.run(command, capture_output=True, text=True, timeout=60, **options).stdout.strip()
 
+    def ask_as_user(self, *words: str, **options: object) -> str:
+        """Run a command as the user, by default in ``home``. It must succeed. Return its output."""
+        options = {"cwd": self.home, "stdin": subprocess.DEVNULL, "timeout": 240, **options}
+        done = subprocess.run([*self.as_user(), *words], capture_output=True, text=True, **options)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout.strip()
+
+    def as_user(self) -> list[str]:
+        """Give the user all that is now in ``home``, and return the command prefix for the user's login shell.
+
+        The command keeps its pid, its folder, and all variables but those that describe the account and the cluster.
+        """
+        hand_over(self.home)
+        account = {"HOME": self.home, "USER": USER, "LOGNAME": USER, "TMPDIR": self.folder / "tmp"}
+        roots_own = (f"--unset={name}" for name in os.environ if name.startswith("XDG_"))
+        variables = (f"{name}={value}" for name, value in (account | self.environment).items())
+        login = [*self.network.enter(CONTROLLER), *self._hosts.enter(CONTROLLER, UID)]
+        return [*login, "env", *roots_own, *variables]
+
     def enter(self, host: str) -> list[str]:
         """Return the command prefix with which the host's daemons start."""
-        return self.network.enter(host)
+        return [*self.network.enter(host), *self._hosts.enter(host)]
 
     def kill_node(self, node: str) -> float:
         return kill_host(node)
@@ -201,11 +272,42 @@ class SlurmCluster:
         self.ask("scontrol", "update", f"JobId={job}", "StartTime=now")
 
     def close(self) -> None:
+        self._hosts.thaw()
         for host in (CONTROLLER, *NODES):
             self.kill_node(host)
         for daemon in self.daemons.values():
             daemon.wait()
         self.network.close()
+        self._hosts.close()
+
+    def _open_hosts(self) -> None:
+        self.folder.chmod(0o755)
+        (self.folder / "tmp").mkdir()
+        (self.folder / "tmp").chmod(0o1777)
+        self.home.mkdir(exist_ok=True)
+        hand_over(self.home)
+        if not sys.dont_write_bytecode:  # The user cannot store it, and would compile in every process.
+            for package in ("torchft_plus", "lighthouse"):
+                compileall.compile_dir(_ROOT / package, quiet=2)
+        python = map(Path, (sys.executable, sys.prefix, sys.base_prefix))
+        logs = (Path(os.environ[name]) for name in _LOGS if name in os.environ)
+        shown = [self.folder, self.home, self._installation, _ROOT, *_ROOT.glob(".venv*"), *python, *logs]
+        addresses = {host: self.network.address(host) for host in (CONTROLLER, *NODES)}
+        self._hosts.open(addresses, NODES, self.home, filter(Path.exists, shown))
+
+    def _configure_site(self) -> None:
+        """Complete the configuration, now that it is known whether the nodes have cgroups."""
+        tracking = _WITH_CGROUPS if self.has_cgroups else _WITHOUT_CGROUPS
+        settings = {**_SITE, **tracking, **self._settings}
+        lines = "".join(f"{key}={value}\n" for key, value in settings.items() if value)
+        file = self.folder / "slurm.conf"
+        file.write_text(lines + file.read_text())
+        if self.has_cgroups:
+            # On a larger machine, all nodes would crowd onto its first cores.
+            cores_match = os.cpu_count() == len(os.sched_getaffinity(0)) == _CPUS
+            (self.folder / "cgroup.conf").write_text(
+                f"CgroupPlugin=cgroup/v1\nConstrainRAMSpace=yes\nConstrainCores={'yes' if cores_match else 'no'}\n"
+            )
 
     def _is_killing_steps(self) -> bool:
         """Return whether slurmctld is still sending a request to kill a failed node's step."""
@@ -218,7 +320,9 @@ class SlurmCluster:
         if name in self.daemons:
             self.daemons[name].wait(30)
         with (self.folder / f"{name}.out").open("ab") as output:
-            self.daemons[name] = subprocess.Popen([*self.enter(host), *command], stdout=output, stderr=output)
+            self.daemons[name] = subprocess.Popen(
+                [*self.enter(host), *command], env=os.environ | self.environment, stdout=output, stderr=output
+            )
 
     def _until(self, condition: object, timeout_s: float = 60) -> None:
         end_s = time.monotonic() + timeout_s
@@ -227,3 +331,14 @@ class SlurmCluster:
                 path.read_text()[-1500:] for path in self.folder.glob("*.out")
             )
             time.sleep(0.1)
+
+
+@contextlib.contextmanager
+def running_cluster(home: Path, **options: object) -> Iterator[SlurmCluster]:
+    """Start a cluster, and remove it afterwards. ``options`` are those of ``SlurmCluster``."""
+    with (
+        tempfile.TemporaryDirectory(prefix="slurm") as folder,
+        contextlib.closing(SlurmCluster(Path(folder), home=home, **options)) as cluster,
+    ):
+        cluster.open()
+        yield cluster

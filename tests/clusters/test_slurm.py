@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
-import subprocess
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -17,7 +14,7 @@ import pytest
 from cluster_run import PROGRAM, ClusterRun, kill, read_events
 from forked_run import ForkedRun
 from reference_experiment import Experiment
-from slurm_cluster import CONTROLLER, SlurmCluster, why_no_slurm
+from slurm_cluster import CONTROLLER, SlurmCluster, running_cluster, why_no_slurm
 
 # One xdist worker runs all tests that use network namespaces.
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600), pytest.mark.xdist_group("network")]
@@ -27,29 +24,37 @@ MakeRun = Callable[..., ForkedRun]
 
 
 @pytest.fixture
-def slurm(request: pytest.FixtureRequest) -> Iterator[SlurmCluster]:
-    if reason := why_no_slurm():
+def slurm(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[SlurmCluster]:
+    """The user's home is the folder of ``make_run``. An indirect parameter holds options of ``SlurmCluster``."""
+    yield from _cluster(tmp_path, **getattr(request, "param", {}))
+
+
+@pytest.fixture
+def newer_slurm(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[SlurmCluster]:
+    """Like ``slurm``, with the version in .venv-slurm."""
+    yield from _cluster(tmp_path, newer=True, **getattr(request, "param", {}))
+
+
+def _cluster(home: Path, *, newer: bool = False, **options: object) -> Iterator[SlurmCluster]:
+    if reason := why_no_slurm(newer=newer):
         pytest.skip(reason)
-    folder = Path(tempfile.mkdtemp(prefix="slurm"))  # The path of a socket must be short.
-    cluster = SlurmCluster(folder, getattr(request, "param", 300))
-    try:
-        cluster.open()
+    with running_cluster(home, newer=newer, **options) as cluster:
         yield cluster
-    finally:
-        cluster.close()
-        shutil.rmtree(folder)
+
+
+def tool(slurm: SlurmCluster, run: ClusterRun, *words: str) -> str:
+    """Run a torchft-plus command as the user, and return its standard output."""
+    return slurm.ask_as_user(*PROGRAM, *words, cwd=run.directory, env=run.environment)
 
 
 def sbatch(slurm: SlurmCluster, run: ClusterRun, script: str = "job.sh") -> str:
-    return slurm.ask(
-        "sbatch", "--parsable", script, cwd=run.directory, env=run.environment | slurm.environment
-    )
+    return slurm.ask_as_user("sbatch", "--parsable", script, cwd=run.directory, env=run.environment)
 
 
 def submit(
     slurm: SlurmCluster, run: ClusterRun, *options: str, form: tuple[str, ...] = TWO_JOBS, starts: bool = True
 ) -> str:
-    (run.directory / "job.sh").write_text(run.tool("slurm", "run.toml", *form, *options))
+    (run.directory / "job.sh").write_text(tool(slurm, run, "slurm", "run.toml", *form, *options) + "\n")
     job = sbatch(slurm, run)
     if starts:
         follow(run, 1)
@@ -161,7 +166,7 @@ def test_a_chain_survives_its_time_limit_in_the_queue_and_watches_the_nodes_own_
     slurm.ask("scontrol", "update", "PartitionName=train", "State=DOWN")
     job = submit(slurm, run, starts=False)
     run.until(queued, "the request for nodes")
-    slurm.ask("scancel", job)
+    slurm.ask_as_user("scancel", job)
     run.until(lambda: not slurm.ask("squeue", "-h"), "scancel to end the chain")
 
     run.edit("stand_in.py", "missing.py")
@@ -170,7 +175,7 @@ def test_a_chain_survives_its_time_limit_in_the_queue_and_watches_the_nodes_own_
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("slurm", [10], indirect=True)
+@pytest.mark.parametrize("slurm", [{"timeout_s": 10}], indirect=True)
 def test_scale_gets_and_returns_nodes_and_the_launcher_keeps_them_after_the_batch_node_has_died(
     slurm: SlurmCluster, make_run: MakeRun
 ) -> None:
@@ -178,8 +183,7 @@ def test_scale_gets_and_returns_nodes_and_the_launcher_keeps_them_after_the_batc
         return sum(map(int, slurm.ask("squeue", "-ho%D", "-ptrain").split()))
 
     def scale(count: int) -> None:
-        words = [*PROGRAM, "scale", str(count), "--address", str(run.folder)]
-        assert "scaling to" in slurm.ask(*words, env=run.environment, stdin=subprocess.DEVNULL)
+        assert "scaling to" in tool(slurm, run, "scale", str(count), "--address", str(run.folder))
         run.names = [f"replica_{index}" for index in range(count)]
         run.await_all(time.time())
         run.until(lambda: nodes() == count, f"{count} nodes")
@@ -196,7 +200,7 @@ def test_scale_gets_and_returns_nodes_and_the_launcher_keeps_them_after_the_batc
     since = slurm.kill_node(slurm.ask("squeue", "-ho%B", "-j", job))
     on_host = run.folder / "hosts" / run.host_of("replica_0") / "events" / "replica_0.0.jsonl"
     run.until(lambda: read_events(on_host, "commit", since + 5), "steps without a launcher")
-    assert json.loads(run.tool("report", str(run.folder), "--json"))["time"] > since + 5
+    assert json.loads(tool(slurm, run, "report", str(run.folder), "--json"))["time"] > since + 5
     run.until(lambda: slurm.ask("squeue", "-ho%t", "-j", job) == "PD", "SLURM to requeue the job")
     slurm.start_requeued(job)
     run.until(lambda: len(run.events("launcher", "host", since, state="up")) == 2, "the next launcher", 200)
