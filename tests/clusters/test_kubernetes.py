@@ -8,7 +8,6 @@ import shutil
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -22,6 +21,7 @@ from lighthouse.cli import COMMANDS
 from torchft_plus.cli import main
 from torchft_plus.core.launch.backends.kubernetes import KubernetesBackend
 from torchft_plus.core.launch.cluster.fleet import Loss
+from torchft_plus.core.launch.policy.host_status import HostPhase, HostStatus
 
 FILE = str(ROOT / "configs/llama3_debug_cpu_fsdp.toml")
 PATCHES = ROOT / "configs/kubernetes"
@@ -251,9 +251,14 @@ def test_a_real_api_server_accepts_the_objects_and_their_roles_allow_our_calls(
     assert is_admitted(jobs["restricted-launcher"]) and is_admitted(jobs["restricted-g0-hosts-0"])
 
 
+def replace(backend: KubernetesBackend, host: str) -> None:
+    eventually(lambda: host in backend.observe() and backend.observe()[host].phase is HostPhase.RUNNING)
+    backend.replace(host, backend.observe()[host].instance)
+
+
 def check_backend(server: ControlPlane) -> None:
-    backend, losses = KubernetesBackend([], "all"), []
-    backend.replace("host-2-0")
+    backend, losses = KubernetesBackend(["host-2-0"], "all"), []
+    replace(backend, "host-2-0")
     eventually(lambda: server.call("GET", "/api/v1/namespaces/default/pods/pod0", allowed=(404,)) is None)
     set_state(server, "pod1", terminated={"exitCode": 137, "reason": "OOMKilled", "message": "first\nlast\n"})
     set_state(server, "pod2", terminated={"exitCode": 137, "reason": "ContainerStatusUnknown"})
@@ -278,16 +283,9 @@ def check_worker_pods(
         monkeypatch.setenv(name, value)
     for name in ("workers-g0", "workers-g1"):
         server.patch(f"{JOB_SETS}/{name}", {"spec": {"suspend": True}})
-    pauses = []
-
-    def admit(seconds: float) -> None:
-        pauses.append(server.patch(f"{JOB_SETS}/workers-g0", {"spec": {"suspend": False}}))
-
-    with monkeypatch.context() as patch:
-        patch.setattr("torchft_plus.core.launch.backends.kubernetes.time", SimpleNamespace(sleep=admit))
-        backend, losses = KubernetesBackend([], "workers"), []
-    assert len(pauses) == 1, "the run is still queued while only its workers are admitted"
-    backend.replace("host-roll_out-1")
+    backend, losses = KubernetesBackend(["host-0-0", "host-roll_out-1"], "workers"), []
+    replace(backend, "host-roll_out-1")
+    assert backend.observe()["host-0-0"] == HostStatus(HostPhase.QUEUED, "the JobSet workers-g0 is suspended")
     eventually(lambda: losses.extend(backend.poll()) or losses)
     backend.close(keep_agents=True)
     assert losses == [Loss("host-roll_out-1", "its pod worker was deleted", certain=False)]
@@ -303,10 +301,11 @@ def check_scaling(server: ControlPlane, monkeypatch: pytest.MonkeyPatch) -> None
     for name, value in server.pod_variables("restricted-launcher").items():
         monkeypatch.setenv(name, value)
     hosts = [f"host-{index}-0" for index in range(4)]
-    backend = KubernetesBackend(hosts, "restricted", is_scalable=True)
-    assert backend.reserve == hosts[2:]
-    backend.acquire(2)
+    backend = KubernetesBackend(hosts, "restricted")
+    assert list(backend.hosts) == hosts[:2]
+    for allocation in backend.offer.allocations[2:]:
+        backend.request(allocation)
     await_groups(4)
-    assert backend.release(hosts[2:], 1) == hosts[3:]
+    backend.release((hosts[3],))
     await_groups(3)
     backend.close(keep_agents=True)

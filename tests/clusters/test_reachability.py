@@ -29,6 +29,7 @@ def lost(
     has_ended: bool = True,
     writes: bool = False,
     other: Pulse | None = None,
+    is_withdrawn: bool = False,
 ) -> str:
     """Groups a and b run on hosts 1 and 2; host 3 is a spare, and host 4 has never connected."""
     progress = RunProgress({name: ReplicaProgress(name) for name in "ab"})
@@ -38,7 +39,7 @@ def lost(
     incarnations = [Incarnation("a", "x", ("1",), ending=ending), Incarnation("b", "y", ("2",))]
     progress.replicas["a"].pulse = Pulse(held_step=step)
     progress.replicas["b"].pulse = other or Pulse(held_step=step)
-    silences = dict.fromkeys(silent, Silence(silence_s, has_ended))
+    silences = dict.fromkeys(silent, Silence(silence_s, has_ended, is_withdrawn))
     return "".join(
         lost_hosts(silences, incarnations, incarnations * writes, "123", progress, Patience(300, 60, 3_636))
     )
@@ -56,6 +57,12 @@ PAUSED = {"silent": "1", "members": "b", "has_ended": False, "silence_s": 150}
         ({"silent": "1", "members": "ab", "ending": "SIGTERM"}, "1"),
         ({"silent": "1", "members": "", "step": 0}, "1"),
         ({"silent": "12", "members": "b"}, ""),
+        ({"silent": "12", "members": "ab", "is_withdrawn": True}, "12"),
+        (
+            {"silent": "12", "members": "ab", "is_withdrawn": True, "has_ended": False},
+            "",
+        ),  # They may be saving.
+        ({"silent": "4", "members": "ab", "is_withdrawn": True, "silence_s": 1e6}, ""),  # It is queued.
         ({"silent": "1", "members": ""}, ""),
         ({"silent": "123", "members": "ab"}, "3"),
         ({"silent": "12", "members": "ab", "silence_s": 4_000}, "12"),
@@ -85,6 +92,9 @@ class Hosts:
         self.incarnations = Incarnations(
             ["a"], self, EventLog(None, ""), self.reported.append, lambda *_: (0, False)
         )
+
+    def node_of(self, host: str) -> str:
+        return ""
 
     def address_of(self, host: str) -> str:
         return host

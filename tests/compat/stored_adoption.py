@@ -42,7 +42,8 @@ def next_launcher():
     doubles = dict.fromkeys(
         ("LighthouseKeeper", "LighthouseProbe", "LighthouseReporter", "EventFollower"), mock.DEFAULT
     )
-    fleet = mock.Mock(hosts=HOSTS, can_grow=False)
+    offer = SimpleNamespace(allocations=(), can_release=False, can_replace=False)
+    fleet = mock.Mock(hosts=HOSTS, can_grow=False, offer=offer)  # Releases up to 0.6.0 read can_grow.
     with mock.patch.multiple(supervisor, make_fleet=lambda *_: fleet, **doubles) as made:
         made["EventFollower"].return_value.after_writes = lambda write: write()
         return supervisor.Supervisor(run, FOLDER, {}, mock.Mock(), Security(), backlog)

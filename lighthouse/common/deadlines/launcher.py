@@ -90,7 +90,7 @@ LISTEN = Deadline(
 HOST_START = Configured(
     "`launch.host_start_s`",
     300.0,
-    "An agent to connect",
+    "An agent to connect, once its host has left the scheduler's queue",
     "Its group moves to a spare, or waits for the host.",
     Cost.PROCESS,
 )
@@ -103,9 +103,15 @@ LOADING_HOST = Deadline(
 HOST_WAIT = Configured(
     "`launch.host_wait_s`",
     1800.0,
-    "A host for a group that is not running",
-    "The group is abandoned.",
+    "A host for a group that is not running, unless one is in the scheduler's queue",
+    "The group is left out until a host arrives. The run ends if too few groups remain.",
     Cost.PROCESS,
+)
+CANCELLED_HOSTS = Deadline(
+    10.0,
+    "A user who has cancelled one of the run's jobs to cancel the others",
+    "The launcher requests that job again.",
+    Cost.NOTHING,
 )
 HOST_CHECK = Configured(
     "`launch.host_check_timeout_s`, doubled after each expiry",

@@ -20,6 +20,9 @@ def test_a_lost_spare_is_replaced_once_if_it_stays_silent(tmp_path, has_disconne
         silences=lambda now_s: {"spare": now_s},
         has_disconnected=lambda _: has_disconnected,
         replace=replaced.append,
+        is_withdrawn=lambda _: False,
+        node_of=lambda _: "",
+        observe=dict,
     )
     watch = HostWatch(RunFile.load(path), fleet, Mock(current={}, arrived=lambda *_: []), Mock(), Mock())
     watch.take(Arrival("spare"), 0)

@@ -21,16 +21,13 @@ def pod(name, status=RUNNING, **metadata):
 def test_only_the_pod_of_the_silent_agent_is_deleted(reported, remains):
     pods = HostPods()
     pods.update([pod("old", reported)], 0)
-    pods.note_connection(HOST)
-    pods.give_up(HOST)
+    pods.give_up(HOST, pods.status_of(HOST).instance)
     assert pods.to_delete(0) == [pod("old", reported)]
 
     pods.update([pod("new"), *remains], 1)
-    pods.give_up(HOST)
+    pods.give_up(HOST, "old")
     assert pods.to_delete(1000) == [], "its agent is still importing"
-    pods.note_connection(HOST)
-    assert pods.to_delete(1000) == []
-    pods.give_up(HOST)
+    pods.give_up(HOST, pods.status_of(HOST).instance)
     assert pods.to_delete(1000) == [pod("new")]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from policy_driver import LIMITS, STOP, A, B, C, Policy, exited, given_up, gone, start
+from policy_driver import LIMITS, STOP, A, B, C, Policy, exited, gone, start
 
 from torchft_plus.core.config.restarts import RestartOptions
 from torchft_plus.core.launch.policy.core import RestartPolicy
@@ -52,7 +52,7 @@ def test_without_a_spare_a_group_waits_for_its_host_up_to_a_limit() -> None:
     policy.at(0, HostLost("host_a"), gone(A), HostLost("host_b"), gone(B))
     policy.tick(0)
     assert policy.at(5_000, HostUp("host_a")) == [start(A)]
-    assert policy.next_at(60_000) == [given_up("b found no host within 60 s")]
+    assert policy.next_at(60_000) == [Say("b found no host within 60 s, and is left out until one arrives.")]
 
 
 def test_a_host_whose_exclusion_has_expired_is_used_at_the_end_of_the_wait() -> None:

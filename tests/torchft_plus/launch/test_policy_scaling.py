@@ -15,6 +15,7 @@ from torchft_plus.core.config.restarts import RestartOptions
 from torchft_plus.core.launch.policy.budgets import HostState
 from torchft_plus.core.launch.policy.core import RestartPolicy
 from torchft_plus.core.launch.policy.groups import ACTIVE, ENDED, Phase
+from torchft_plus.core.launch.policy.host_status import Offer
 from torchft_plus.core.launch.policy.interface import (
     BlockHosts,
     Drained,
@@ -33,6 +34,7 @@ from torchft_plus.core.launch.policy.interface import (
     Start,
     Terminate,
 )
+from torchft_plus.core.launch.policy.placement import HostDemand
 from torchft_plus.core.launch.watch.slow_watch import find_slow
 
 
@@ -44,7 +46,7 @@ class Run(RestartPolicy):
             LIMITS,
             restarts=RestartOptions(**options),
             hosts_per_replica=size,
-            can_get_hosts=grows,
+            offer=Offer((("any",),), can_release=True) if grows else Offer(),
             min_replicas=least,
         )
         self.arguments = ("abcd", size, hosts, limits, None, "abcd"[running:])
@@ -208,15 +210,17 @@ def test_a_removed_group_that_cannot_be_killed_does_not_fail_the_run():
 
 def test_hosts_are_asked_for_in_whole_groups_and_offered_back_beyond_the_spares():
     run = Run("12345", size=2, grows=True, spare_hosts=1)
-    assert run.host_demand(0) == (0, ())
-    assert not only(Start, run.do(Scale("", 3))) and run.host_demand(0) == (2, ())
-    assert run.do(HostAdded("6"), HostAdded("7")) == [] and run.host_demand(0) == (0, ())
+    assert run.host_demand(0) == HostDemand(0, 1, ("5",))
+    assert not only(Start, run.do(Scale("", 3))) and run.host_demand(0).missing == 2
+    assert run.do(HostAdded("6"), HostAdded("7")) == [] and run.host_demand(0) == HostDemand(
+        2, 3, ("5", "6", "7")
+    )
     assert run.do(HostUp("7")) == [Start("c", ("5", "7"))]
     run.do(Scale("", 2))
     run.leave("c")
-    assert run.host_demand(0) == (0, ((("6", "5", "7"), 2),))
+    assert run.host_demand(0) == HostDemand(0, 1, ("6", "5", "7"))
     run.do(HostReleased("6"), HostReleased("7"))
-    assert run.host_demand(0) == (0, ())
+    assert run.host_demand(0) == HostDemand(0, 1, ("5",))
 
 
 def test_a_drained_host_is_not_used_when_its_group_is_added_again():
@@ -359,9 +363,10 @@ def test_a_lost_host_of_a_scaled_run_is_requested_again():
     run = Run("12", grows=True)
     run.do(Scale("", 3), HostAdded("3"), HostUp("3"), Progressed("c"))
     run.do(HostLost("3", False), gone("c"))
-    assert (run.host_demand(run.now_ms).missing, run.host_demand(run.now_ms, True).missing) == (0, 1)
+    assert run.host_demand(run.now_ms).missing == 1
     run.do(HostAdded("4"))
-    demand = run.host_demand(run.now_ms, True)
-    assert (demand.missing, demand.surplus) == (0, ()), "the new host is kept while its agent starts"
+    assert run.host_demand(run.now_ms) == HostDemand(1, 1, ("4",)), (
+        "the new host is kept while its agent starts"
+    )
     assert only(Start, run.do(HostUp("4"), after_ms=GRACE_MS)) == [Start("c", ("4",))]
-    assert run.host_demand(run.now_ms, True).missing == 0
+    assert run.host_demand(run.now_ms).missing == 0

@@ -51,7 +51,9 @@ def check_cluster(options: ClusterOptions, ranks_per_replica: int, hosts_wanted:
         )
     if not options.traits.factory and (options.hosts_per_replica > 1 or options.adopt):
         key = "adopt" if options.adopt else "hosts_per_replica"
-        raise ConfigError(f'launch.{key} needs hosts, and launch.backend is "{options.backend}": name another backend.')
+        raise ConfigError(
+            f'launch.{key} needs hosts, and launch.backend is "{options.backend}": name another backend.'
+        )
     if options.adopt and not folder:
         raise ConfigError("launch.adopt needs launch.folder, where the next launcher finds the run: set it.")
     if not is_address(options.bind, least_port=0):

@@ -14,6 +14,7 @@ from torchft_plus.core.launch.clock import LoopClock
 from torchft_plus.core.launch.cluster.fleet import Fleet
 from torchft_plus.core.launch.cluster.incarnations import Incarnations
 from torchft_plus.core.launch.policy.core import RestartPolicy
+from torchft_plus.core.launch.policy.host_status import Offer
 from torchft_plus.core.launch.policy.interface import Limits, PolicyEvent
 from torchft_plus.core.launch.policy.snapshot import Snapshot
 from torchft_plus.core.launch.workers import Workers
@@ -56,7 +57,10 @@ class RunState:
         self._offset_ms = round(1000 * (time.time() - time.monotonic()))
         """The wall clock minus monotonic time. The file has the former, because the next launcher may run elsewhere."""
         self.began_s: float = saved.get("began", time.time()) - self._offset_ms / 1000
-        """When the run's first launcher began. In monotonic time, because ``launch.deadline_s`` includes pauses."""
+        """When the run's first launcher began. In monotonic time, because ``launch.deadline_s`` includes pauses.
+
+        It moves on while the run waits in the scheduler's queue.
+        """
 
         wanted = history.scale.texts("groups") if history.scale else run.replica_ids
         for spawn in () if saved else history.spawns.values():
@@ -67,7 +71,7 @@ class RunState:
             run.all_replica_ids,
             run.launch.ranks_per_replica,
             self.workers.group_hosts,
-            _limits(run, fleet.can_grow),
+            _limits(run, fleet.offer),
             running={name: incarnation.hosts for name, incarnation in incarnations.current.items()},
             idle=set(run.all_replica_ids).difference(wanted),
         )
@@ -104,7 +108,7 @@ def least_groups(run: RunFile) -> int:
     return max(run.fault_tolerance.min_replica_size, run.lighthouse.min_replicas)
 
 
-def _limits(run: RunFile, can_get_hosts: bool) -> Limits:
+def _limits(run: RunFile, offer: Offer) -> Limits:
     return Limits(
         restarts=run.launch.restarts,
         stop_grace_ms=round(1000 * run.launch.stop_grace_s),
@@ -112,5 +116,5 @@ def _limits(run: RunFile, can_get_hosts: bool) -> Limits:
         busy_timeout_ms=run.fault_tolerance.busy_timeout_ms,
         standby_needs_memory=run.standby_memory == "none",
         hosts_per_replica=run.launch.cluster.hosts_per_replica,
-        can_get_hosts=can_get_hosts,
+        offer=offer,
     )

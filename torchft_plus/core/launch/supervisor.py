@@ -69,6 +69,7 @@ from torchft_plus.core.launch.policy.interface import (
     Promote,
     PromoteSuccessor,
     Recheck,
+    ReplaceHost,
     ReplaceRank,
     Retire,
     Say,
@@ -377,7 +378,7 @@ class Supervisor:
             self._sweeper.tick(now_s)
             self._take_orders(now_s)
             self._scaler.watch_slow(now_s)
-            self._hosts.resize(now_s)
+            self._hosts.provision(now_s)
             if self._updater is not None:
                 self._updater.tick(now_s)
             if self._notice is not None:
@@ -585,6 +586,8 @@ class Supervisor:
                     incarnations.forget(replica_id)
                 case Recheck(host):
                     self._hosts.checks.begin(host, now_s)
+                case ReplaceHost(host, reason):
+                    self._hosts.watch.condemn(host, reason)
                 case Say(text):
                     self._observer.say(text)
                 case Emit("killing", fields):

@@ -17,13 +17,15 @@ worker's state as unknown until it changes.
 from __future__ import annotations
 
 import itertools
+import socket
 import time
 import uuid
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import Any
 
 from lighthouse.common.events import EventLog
+from lighthouse.history.exits import out_of_memory
 from lighthouse.history.run import RunHistory
 from lighthouse.history.workers import WorkerRecord
 from torchft_plus.core.config import RunFile
@@ -121,10 +123,9 @@ class Workers:
             name for name, worker in self._all.items() if worker.state == "running" and not worker.injected
         ]
 
-    def unused(self, hosts: Sequence[str]) -> list[str]:
-        """Return those of ``hosts`` on which no worker runs, or is about to."""
-        used = {worker.host for worker in self._all.values() if worker.state not in (*_FINAL, "waiting")}
-        return [host for host in hosts if host not in used]
+    def used_hosts(self) -> set[str]:
+        """Return the hosts on which a worker runs, or is about to."""
+        return {worker.host for worker in self._all.values() if worker.state not in (*_FINAL, "waiting")}
 
     # --- reports --------------------------------------------------------------------------------------------
 
@@ -182,6 +183,11 @@ class Workers:
         ]
         worker.failures_s += [now_s] * counts
         how = describe_exit(exit_.status)
+        if exit_.out_of_memory:
+            node = (
+                socket.gethostname() if self._is_local else self._history.record.nodes.names.get(worker.host)
+            )
+            how = out_of_memory(node or worker.host, exit_.memory_limit_bytes)
         fields = {
             "failure": f"{'died' if exit_.status else 'left'} ({how}{', injected' * worker.injected})",
             "counted": counts,

@@ -8,7 +8,7 @@ from __future__ import annotations
 import queue
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from lighthouse.common.deadlines import launcher as deadlines
@@ -16,9 +16,10 @@ from lighthouse.common.kubernetes import ON_DEMAND_LABEL, KubernetesApi
 from lighthouse.common.kubernetes import RUN_VARIABLE as RUN_VARIABLE
 from lighthouse.common.web_api import ApiError
 from torchft_plus.core.config import ConfigError
-from torchft_plus.core.launch.backends.base import Backend
-from torchft_plus.core.launch.backends.kubernetes_pods import HostPods
+from torchft_plus.core.launch.backends.base import Backend, BackendContext, numbered_hosts
+from torchft_plus.core.launch.backends.kubernetes_pods import GROUP_LABEL, HostPods
 from torchft_plus.core.launch.cluster.fleet import Loss
+from torchft_plus.core.launch.policy.host_status import Allocation, HostPhase, HostStatus, Offer
 from torchft_plus.core.loggers import get_logger
 
 logger = get_logger("core.launch.backends.kubernetes", former="launch.backends.kubernetes")
@@ -60,34 +61,9 @@ class KubernetesRun:
                 f"the launcher cannot read the run's ConfigMap, whose UID names the run folder: {error}."
             ) from error
 
-    def await_admission(self) -> None:
-        """Block while all groups' JobSets are suspended, so that the time in Kueue's queue does not count as a timeout."""
-        is_queued = False
-        while True:
-            try:
-                job_sets = self.api.call("GET", f"{self._job_sets},{_COMPONENT}!=worker")[1]["items"]
-                if not job_sets or not all(job_set["spec"].get("suspend") for job_set in job_sets):
-                    return
-                if not is_queued:
-                    logger.warning(
-                        "All JobSets of this run's groups are suspended. Waiting until one is admitted."
-                    )
-                is_queued = True
-            except ApiError:
-                if not is_queued:
-                    return
-            time.sleep(_POLL_S)
-
-    def on_demand(self) -> dict[str, bool]:
-        """Return the values of ``ON_DEMAND_LABEL``, each with whether its JobSet runs. Raises ConfigError."""
-        try:
-            job_sets = self.api.call("GET", f"{self._job_sets},{ON_DEMAND_LABEL}")[1]["items"]
-        except ApiError as error:
-            raise ConfigError(f"the launcher cannot list the run's JobSets: {error}.") from error
-        return {
-            job_set["metadata"]["labels"][ON_DEMAND_LABEL]: not job_set["spec"].get("suspend")
-            for job_set in job_sets
-        }
+    def job_sets(self) -> list[Any]:
+        """Return the run's JobSets. Raises ApiError."""
+        return self.api.call("GET", self._job_sets)[1]["items"]
 
     def set_running(self, group: str, is_running: bool) -> None:
         """Resume or suspend the JobSet of one group's hosts. Raises ApiError."""
@@ -134,68 +110,60 @@ def _try(action: str, call: Callable[[], object]) -> None:
 
 
 class KubernetesBackend(Backend):
-    """Uses the pods of one run as hosts. Its creation blocks while the run waits in a queue.
+    """Uses the pods of one run as hosts. The JobSets that run on demand are its allocations.
 
     Args:
         hosts: The host names, from ``numbered_hosts``.
         name: The run's name, which its pods carry as a label.
-        is_scalable: Whether the run file sets ``launch.max_replicas``. The hosts of suspended JobSets are then the reserve.
 
     Raises:
-        ConfigError: The launcher is not running in a pod.
+        ConfigError: The launcher is not running in a pod, or cannot list the JobSets.
     """
 
-    def __init__(self, hosts: Sequence[str], name: str, is_scalable: bool = False) -> None:
+    def __init__(self, hosts: Sequence[str], name: str) -> None:
         self._run = KubernetesRun(name)
-        self._run.await_admission()
-        self._is_running = self._run.on_demand() if is_scalable else {}
-        """For each JobSet that runs on demand, its state as the API server has it."""
-        reserve = [host for host in hosts if self._is_running.get(_group_of(host)) is False]
-        super().__init__([host for host in hosts if host not in reserve], reserve)
-        self.can_grow = is_scalable  # Without JobSets on demand, a queue may still admit hosts.
+        try:
+            job_sets = self._run.job_sets()
+        except ApiError as error:
+            raise ConfigError(f"the launcher cannot list the run's JobSets: {error}.") from error
+        self._all_hosts = tuple(hosts)
+        self._is_wanted = _on_demand(job_sets)
+        """For each JobSet that runs on demand, whether it should."""
+        allocations = tuple(self._hosts_of(group) for group in sorted(self._is_wanted, key=int))
+        super().__init__(
+            [host for host in hosts if self._is_wanted.get(_group_of(host), True)],
+            Offer(tuple(filter(None, allocations)), can_release=True, can_replace=True),
+        )
         self._api = self._run.api
         self._pods_path = f"/api/v1/namespaces/{self._api.namespace}/pods"
         self._selector = f"{RUN_LABEL}={name},{_COMPONENT}+in+(host,worker)"
         self._pods = HostPods()
-        self._connected: queue.SimpleQueue[str] = queue.SimpleQueue()
+        self._lock = threading.Lock()
+        self._listed: dict[str, HostStatus] = {}
+        self._statuses: dict[str, HostStatus] = {}
+        self._publish()
         self._losses: queue.SimpleQueue[Loss] = queue.SimpleQueue()
-        self._to_replace: queue.SimpleQueue[str] = queue.SimpleQueue()
+        self._to_replace: queue.SimpleQueue[tuple[str, str]] = queue.SimpleQueue()
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="kubernetes", daemon=True)
         self._thread.start()
 
+    def observe(self) -> Mapping[str, HostStatus]:
+        return self._statuses
+
     def poll(self) -> list[Loss]:
         return [self._losses.get() for _ in range(self._losses.qsize())]
 
-    def acquire(self, count: int) -> None:
-        groups = {_group_of(host) for host in self.reserve[:count]}
-        if added := [host for host in self.reserve if _group_of(host) in groups]:
-            self.hosts, self.reserve = (
-                (*self.hosts, *added),
-                [host for host in self.reserve if host not in added],
-            )
+    def request(self, allocation: Allocation) -> None:
+        self._is_wanted[_group_of(allocation[0])] = True
+        self._publish()
 
-    def admit(self, host: str) -> None:
-        """Note the connection, but add no host: an agent of the reserve is in a pod that is being deleted."""
-        self._connected.put(host)
+    def release(self, allocation: Allocation) -> None:
+        self._is_wanted[_group_of(allocation[0])] = False
+        self._publish()
 
-    def release(self, spares: Sequence[str], most: int) -> list[str]:
-        """Suspend JobSets whose hosts are all among ``spares``."""
-        released: list[str] = []
-        for group in dict.fromkeys(map(_group_of, reversed(spares))):
-            own = (
-                [host for host in self.hosts if _group_of(host) == group] if group in self._is_running else []
-            )
-            if set(own).issubset(spares) and len(released) + len(own) <= most:
-                released += own
-        if released:
-            self.hosts = tuple(host for host in self.hosts if host not in released)
-            self.reserve += released
-        return released
-
-    def replace(self, host: str) -> None:
-        """Delete the pod of the host's last agent, unless its Job has already replaced that pod."""
-        self._to_replace.put(host)
+    def replace(self, host: str, instance: str) -> None:
+        self._to_replace.put((host, instance))
 
     def close(self, keep_agents: bool) -> None:
         self._closing.set()
@@ -203,12 +171,23 @@ class KubernetesBackend(Backend):
         if not keep_agents:
             self._run.end()
 
+    def _hosts_of(self, group: str) -> Allocation:
+        return tuple(host for host in self._all_hosts if _group_of(host) == group)
+
+    def _publish(self) -> None:
+        with self._lock:
+            unwanted = [host for host in self._all_hosts if not self._is_wanted.get(_group_of(host), True)]
+            self._statuses = self._listed | dict.fromkeys(unwanted, HostStatus(HostPhase.RELEASED))
+
     def _watch(self) -> None:
         has_warned = False
         while not self._closing.is_set():
             try:
                 self._review_pods()
-                self._scale()
+                job_sets = self._run.job_sets()
+                self._listed = {host: self._status_of(host, job_sets) for host in self._all_hosts}
+                self._publish()
+                self._scale(_on_demand(job_sets))
                 has_warned = False
             except ApiError as error:  # A silent agent still reveals a loss, though not with certainty.
                 if not has_warned:
@@ -218,28 +197,28 @@ class KubernetesBackend(Backend):
                 has_warned = True
             self._closing.wait(_POLL_S)
 
+    def _status_of(self, host: str, job_sets: Sequence[Any]) -> HostStatus:
+        for job_set in job_sets:
+            if job_set["spec"].get("suspend") and _has_host(job_set, host):
+                return HostStatus(HostPhase.QUEUED, f"the JobSet {job_set['metadata']['name']} is suspended")
+        return self._pods.status_of(host)
+
     def _review_pods(self) -> None:
-        # Only the agents that have connected before the call are sure to have their pod in its result.
-        connections = self._connected.qsize()
         pods = self._api.call("GET", f"{self._pods_path}?labelSelector={self._selector}")[1]["items"]
         for loss in self._pods.update(pods, time.monotonic()):
             self._losses.put(loss)
-        for _ in range(connections):
-            self._pods.note_connection(self._connected.get())
         while not self._to_replace.empty():
-            self._pods.give_up(self._to_replace.get())
+            self._pods.give_up(*self._to_replace.get())
         for pod in self._pods.to_delete(time.monotonic()):
             self._delete(pod)
 
-    def _scale(self) -> None:
-        hosts = [host for host in self.hosts if _group_of(host) in self._is_running]
-        wanted = set(map(_group_of, hosts))
-        for group in [
-            group for group, is_running in self._is_running.items() if is_running != (group in wanted)
-        ]:
-            self._run.set_running(group, group in wanted)
-            self._run.keep_available(len(hosts) - len(hosts) // len(wanted))
-            self._is_running[group] = group in wanted
+    def _scale(self, is_running: Mapping[str, bool]) -> None:
+        wanted = {group for group, is_wanted in self._is_wanted.items() if is_wanted}
+        hosts = sum(len(self._hosts_of(group)) for group in wanted)
+        for group in is_running:
+            if is_running[group] != (group in wanted):
+                self._run.set_running(group, group in wanted)
+                self._run.keep_available(hosts - len(self._hosts_of(group)))
 
     def _delete(self, pod: Any) -> None:
         name, node = pod["metadata"]["name"], pod["spec"].get("nodeName")
@@ -250,3 +229,27 @@ class KubernetesBackend(Backend):
 
 def _group_of(host: str) -> str:
     return host.removeprefix("host-").rpartition("-")[0]
+
+
+def _on_demand(job_sets: Sequence[Any]) -> dict[str, bool]:
+    """Return the values of ``ON_DEMAND_LABEL``, each with whether its JobSet runs."""
+    return {
+        job_set["metadata"]["labels"][ON_DEMAND_LABEL]: not job_set["spec"].get("suspend")
+        for job_set in job_sets
+        if ON_DEMAND_LABEL in job_set["metadata"]["labels"]
+    }
+
+
+def _has_host(job_set: Any, host: str) -> bool:
+    """A JobSet whose pods name no group has the hosts of all groups."""
+    group = _group_of(host)
+    pod = job_set["spec"]["replicatedJobs"][0]["template"]["spec"]["template"]
+    own = pod["metadata"]["labels"].get(GROUP_LABEL)
+    return group.isdecimal() if own is None else own == group
+
+
+def make(context: BackendContext) -> Backend:
+    """Create the backend. Raises ConfigError."""
+    run = context.run
+    hosts = numbered_hosts(run, run.launch.most_hosts) + run.worker_layout.host_names
+    return KubernetesBackend(hosts, context.environment.get(RUN_VARIABLE, ""))

@@ -1,4 +1,4 @@
-"""Decides from the listings of a run's pods which hosts are lost, and which pods the launcher deletes. Pure.
+"""Decides from the listings of a run's pods what state each host is in, and which pods the launcher deletes. Pure.
 
 A host has several pods over time, and they overlap: a Job creates the next one as soon as the last is being deleted.
 """
@@ -10,9 +10,10 @@ from typing import Any
 
 from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.core.launch.cluster.fleet import Loss
+from torchft_plus.core.launch.policy.host_status import HostPhase, HostStatus
 
 Pod = dict[str, Any]
-_GROUP_LABEL = "torchft-plus/group"
+GROUP_LABEL = "torchft-plus/group"
 """With one JobSet for all groups, JobSet's Job index is used instead."""
 _JOB_INDEX = "jobset.sigs.k8s.io/job-index"
 _POD_INDEX = "batch.kubernetes.io/job-completion-index"
@@ -28,8 +29,6 @@ class HostPods:
         """Each host's pod that was last seen running."""
         self._seen_ended: set[str] | None = None
         """The UIDs of the pods that have exited. None before the first listing."""
-        self._connected: dict[str, str] = {}
-        """For each host, the UID of its current pod when an agent last connected, or "" if it had none."""
         self._given_up: dict[str, str] = {}
         """For each host, the UID of the pod to delete."""
         self._unaccepted_since_s: dict[str, float] = {}
@@ -45,16 +44,20 @@ class HostPods:
         }
         return self._take_losses(pods)
 
-    def note_connection(self, host: str) -> None:
-        """Note that an agent of ``host`` has connected before the last listing."""
-        self._connected[host] = _uid(self._current[host]) if host in self._current else ""
+    def status_of(self, host: str) -> HostStatus:
+        """Return the state of a host whose JobSet runs. Its Job replaces a pod that has ended."""
+        pod = self._current.get(host)
+        if pod is None:
+            return HostStatus(HostPhase.STARTING)
+        for condition in pod["status"].get("conditions", ()):
+            if condition["type"] == "PodScheduled" and condition["status"] == "False":
+                return HostStatus(HostPhase.QUEUED, condition.get("message", ""), instance=_uid(pod))
+        phase = HostPhase.RUNNING if "running" in _container_state(pod) else HostPhase.STARTING
+        return HostStatus(phase, node=pod["spec"].get("nodeName", ""), instance=_uid(pod))
 
-    def give_up(self, host: str) -> None:
-        """Have the pod of the host's last agent deleted. A later pod is not to blame, and may still be starting."""
-        if host in self._connected:
-            self._given_up[host] = self._connected[host]
-        elif host in self._running:
-            self._given_up[host] = _uid(self._running[host])
+    def give_up(self, host: str, uid: str) -> None:
+        """Have this pod of the host deleted. A later pod is not to blame, and may still be starting."""
+        self._given_up[host] = uid
 
     def to_delete(self, now_s: float) -> list[Pod]:
         """Return the pods that were given up, and those that their node has not taken in time.
@@ -123,7 +126,7 @@ def _describe(pod: Pod, end: Any) -> str:
 
 def _host_of(pod: Pod) -> str:
     tags = pod["metadata"].get("annotations", {}) | pod["metadata"].get("labels", {})
-    return f"host-{tags.get(_GROUP_LABEL, tags.get(_JOB_INDEX))}-{tags.get(_POD_INDEX)}"
+    return f"host-{tags.get(GROUP_LABEL, tags.get(_JOB_INDEX))}-{tags.get(_POD_INDEX)}"
 
 
 def _container_state(pod: Pod) -> dict[str, Any]:

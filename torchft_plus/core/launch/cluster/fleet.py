@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import signal
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
@@ -17,6 +17,7 @@ from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.events.event_follower import EventFollower
 from torchft_plus.core.launch.host.agent import HostAgent
 from torchft_plus.core.launch.host.notices import NoticeWatch
+from torchft_plus.core.launch.policy.host_status import Allocation, HostStatus, Offer
 from torchft_plus.pb import host_pb2 as pb
 
 
@@ -51,8 +52,6 @@ class Updates:
     incarnations: list[tuple[str, pb.IncarnationState]] = field(
         default_factory=list[tuple[str, pb.IncarnationState]]
     )
-    added: list[str] = field(default_factory=list[str])
-    """The hosts that have become part of the run."""
     hosts: list[Arrival | Loss] = field(default_factory=list[Arrival | Loss])
     checks: list[tuple[str, pb.CheckResult]] = field(default_factory=list[tuple[str, pb.CheckResult]])
 
@@ -67,8 +66,7 @@ class Fleet(Protocol):
     hosts: tuple[str, ...]
     own_host: str
     """The address at which the hosts reach the launcher's machine."""
-    can_grow: bool
-    """Whether ``acquire`` can have an effect."""
+    offer: Offer
 
     @property
     def descriptors(self) -> list[int]:
@@ -111,16 +109,32 @@ class Fleet(Protocol):
         """Disconnect a silent agent. If it was only slow, it reconnects, and that ``Arrival`` brings its host back."""
         ...
 
-    def replace(self, host: str) -> None:
-        """Ask the backend to replace an excluded or silent host with another machine, if it can."""
+    def observe(self) -> Mapping[str, HostStatus]:
+        """Return what the scheduler last said of the hosts. See ``Backend.observe``."""
         ...
 
-    def acquire(self, count: int) -> None:
-        """Ask for ``count`` more hosts, in place of any earlier request. ``poll`` reports them when they are granted."""
+    def node_of(self, host: str) -> str:
+        """Return the name of the machine on which the host's last agent ran, or an empty string."""
         ...
 
-    def release(self, spares: Sequence[str], most: int) -> list[str]:
-        """Give back up to ``most`` of these hosts, as far as the backend can, and return those."""
+    def is_withdrawn(self, host: str) -> bool:
+        """Return whether the scheduler no longer runs the instance on which the host's last agent ran."""
+        ...
+
+    def add(self, host: str, now_s: float) -> None:
+        """Make a host of the reserve part of the run."""
+        ...
+
+    def request(self, allocation: Allocation) -> None:
+        """Ask the scheduler for these hosts."""
+        ...
+
+    def release(self, allocation: Allocation) -> None:
+        """Give these hosts back, and disconnect their agents."""
+        ...
+
+    def replace(self, host: str, instance: str | None = None) -> None:
+        """Ask for another instance of a host, if the backend can. By default, that of its last agent is ended."""
         ...
 
     def close(self, now_s: float, keep_ranks: bool = False) -> bool:
@@ -148,7 +162,8 @@ class LocalFleet:
         follower: EventFollower,
     ) -> None:
         self.hosts = tuple(f"host_{index}" for index in range(run.launch.host_count))
-        self.own_host, self.can_grow = "127.0.0.1", False
+        self.own_host = "127.0.0.1"
+        self.offer = Offer()
         self._agent = HostAgent(run, folder, environment, events)
         self._follower = follower
         self._host_of: dict[str, str] = {}
@@ -213,12 +228,22 @@ class LocalFleet:
 
     def drop_if_silent(self, host: str, now_s: float) -> None: ...
 
-    def replace(self, host: str) -> None: ...
+    def observe(self) -> Mapping[str, HostStatus]:
+        return {}
 
-    def acquire(self, count: int) -> None: ...
+    def node_of(self, host: str) -> str:
+        return ""
 
-    def release(self, spares: Sequence[str], most: int) -> list[str]:
-        return []
+    def is_withdrawn(self, host: str) -> bool:
+        return False
+
+    def add(self, host: str, now_s: float) -> None: ...
+
+    def request(self, allocation: Allocation) -> None: ...
+
+    def release(self, allocation: Allocation) -> None: ...
+
+    def replace(self, host: str, instance: str | None = None) -> None: ...
 
     def close(self, now_s: float, keep_ranks: bool = False) -> bool:
         is_closed = self._notices.close() & self._agent.close()

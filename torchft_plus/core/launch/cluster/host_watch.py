@@ -12,6 +12,7 @@ from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.cluster.fleet import Arrival, Fleet, Loss
 from torchft_plus.core.launch.cluster.incarnations import Incarnation, Incarnations
 from torchft_plus.core.launch.cluster.reachability import Patience, Silence, lost_hosts
+from torchft_plus.core.launch.policy.host_status import HostPhase
 from torchft_plus.core.launch.policy.interface import HostLost, HostUp
 from torchft_plus.core.launch.watch.watchdog import hang_limits
 from torchft_plus.pb import host_pb2 as pb
@@ -64,6 +65,16 @@ class HostWatch:
         else:
             self._hints[change.host] = change.reason
 
+    def hosts_that_are(self, is_up: bool) -> set[str]:
+        """Return the hosts that are up, or those that are lost."""
+        return {host for host, state in self._is_up.items() if state is is_up}
+
+    def condemn(self, host: str, reason: str) -> None:
+        """Have a host replaced that the policy counts as lost. Its next agent brings it back."""
+        self._is_up[host] = False
+        self._emit(host, "lost", certain=True, reason=reason, replica_id="")
+        self._replace(host)
+
     def forget(self, host: str) -> None:
         """Forget a host that the run has given back."""
         self._is_up.pop(host, None)
@@ -81,7 +92,7 @@ class HostWatch:
             # A process with a pending SIGKILL runs no more of its code.
             certain = part is not None and host not in self._fleet.silences(now_s)
             reason = f"a rank of {incarnation.replica_id} is still there {deadlines.KILLED_RANK.s:g} s after SIGKILL"
-            self._log.emit("host", host=host, state="lost", certain=certain, reason=reason, replica_id="")
+            self._emit(host, "lost", certain=certain, reason=reason, replica_id="")
             self._decide(HostLost(host), now_s)
             self._incarnations.lose(host, certain)
 
@@ -94,7 +105,7 @@ class HostWatch:
         if state.gone and self._blocked.get(host) == state.incarnation:
             del self._blocked[host]
             self._is_up[host] = True
-            self._log.emit("host", host=host, state="up")
+            self._emit(host, "up")
             self._decide(HostUp(host), now_s)
 
     def watch_silent(
@@ -102,7 +113,11 @@ class HostWatch:
     ) -> None:
         """Declare those unreachable hosts lost that ``lost_hosts`` selects."""
         silences = {
-            host: Silence(for_s, host in self._hints or self._fleet.has_disconnected(host))
+            host: Silence(
+                for_s,
+                host in self._hints or self._fleet.has_disconnected(host),
+                self._fleet.is_withdrawn(host),
+            )
             for host, for_s in self._fleet.silences(now_s).items()
         }
         for host in self._replaceable.intersection(silences):
@@ -118,7 +133,11 @@ class HostWatch:
             has_ranks = any(host in one.hosts and not one.is_gone for one in incarnations)
             if has_ranks and self._is_up.get(host) is not False and not silences[host].has_ended:
                 self._replace(host)
-            self._lose(Loss(host, self._hints.get(host, reason)), now_s)
+            self._lose(Loss(host, self._scheduler_reason(host) or self._hints.get(host, reason)), now_s)
+
+    def _scheduler_reason(self, host: str) -> str:
+        status = self._fleet.observe().get(host)
+        return status.reason if status is not None and status.phase is HostPhase.GONE else ""
 
     def _replace(self, host: str) -> None:
         """Ask for another host, because the scheduler waits much longer for a silent node."""
@@ -142,7 +161,7 @@ class HostWatch:
         if not (self._is_up.get(host) or host in self._blocked):
             self._is_up[host] = True
             if not self._is_local:
-                self._log.emit("host", host=host, state="up", pid=arrival.pid)
+                self._emit(host, "up", pid=arrival.pid)
             self._decide(HostUp(host), now_s)
 
     def _lose(self, loss: Loss, now_s: float) -> None:
@@ -163,7 +182,10 @@ class HostWatch:
         name, injected = (
             (incarnation.replica_id, incarnation.injected) if incarnation is not None else ("", False)
         )
-        self._log.emit(
-            "host", host=loss.host, state="lost", certain=loss.certain, reason=loss.reason, replica_id=name
-        )
+        self._emit(loss.host, "lost", certain=loss.certain, reason=loss.reason, replica_id=name)
         self._decide(HostLost(loss.host, injected), now_s)
+
+    def _emit(self, host: str, state: str, **fields: object) -> None:
+        if node := self._fleet.node_of(host):
+            fields["node"] = node
+        self._log.emit("host", host=host, state=state, **fields)

@@ -8,6 +8,9 @@ A silent host without ranks is lost at once. Before the first step, one with ran
 ended, and otherwise after 30 minutes. The same holds while the others train without its group, except that a connected host
 gets ``launch.evicted_timeout_s``, and is kept if it may be writing the output. If no other group trains, the limit is
 ``outage_limit_ms``. Only a certain loss is reported to the Lighthouse as an exit.
+
+If the scheduler has taken a host away, nothing there is worth waiting for once its agent has disconnected. A host that has
+never left the scheduler's queue is not lost.
 """
 
 from __future__ import annotations
@@ -40,6 +43,8 @@ class Silence:
     """The time since its last report."""
     has_ended: bool
     """Whether its connection has ended, or the backend believes that its agent has."""
+    is_withdrawn: bool = False
+    """Whether the scheduler does not run it, or no longer the instance that its last agent had."""
 
 
 def lost_hosts(
@@ -78,7 +83,7 @@ def lost_hosts(
         if incarnation is None:
             if host in heard_of:
                 lost[host] = "its agent is unreachable"
-            elif silence.for_s > patience.at_start_s:
+            elif silence.for_s > patience.at_start_s and not silence.is_withdrawn:
                 lost[host] = f"its agent did not connect within launch.host_start_s = {patience.at_start_s:g}"
             continue
         is_out = incarnation.replica_id not in progress.members
@@ -89,6 +94,8 @@ def lost_hosts(
             silence.has_ended and (incarnation.ending or not progress.step)
         ):
             lost[host] = "its agent is unreachable"
+        elif silence.is_withdrawn and (silence.has_ended or silence.for_s > patience.paused_s):
+            lost[host] = "the scheduler has taken it away"
         elif not progress.step and silence.for_s > deadlines.LOADING_HOST.s:
             lost[host] = f"its agent has been silent for {deadlines.LOADING_HOST.s:g} s"
         elif is_out and ((others_train and is_given_up) or silence.for_s > patience.at_most_s):

@@ -23,6 +23,7 @@ from torchft_plus.core.launch.errands import Lookout
 from torchft_plus.core.launch.events.event_follower import EventFollower
 from torchft_plus.core.launch.host.main import REPLACED, REPORT_EVERY_S
 from torchft_plus.core.launch.host.ports import PortPicker
+from torchft_plus.core.launch.policy.host_status import Allocation, HostPhase, HostStatus
 from torchft_plus.core.process import succession
 from torchft_plus.pb import host_pb2 as pb
 
@@ -69,6 +70,9 @@ class _Agent:
     receipt: _Receipt = field(default_factory=_Receipt)
     answered_s: float = 0.0
     clock: ClockOffset = field(default_factory=ClockOffset)
+    status: HostStatus | None = None
+    """The scheduler's last word on the host."""
+    status_at_hello: HostStatus | None = None
 
 
 class RemoteFleet:
@@ -98,9 +102,10 @@ class RemoteFleet:
         earlier_hosts: Sequence[str] = (),
     ) -> None:
         self.hosts = tuple(dict.fromkeys([*earlier_hosts, *backend.hosts]))
-        self.can_grow = backend.can_grow
+        self.offer = backend.offer
+        self._requestable = {host for allocation in self.offer.allocations for host in allocation}
         wanted = run.launch.host_count + len(run.worker_layout.host_names)
-        if len(self.hosts) < wanted and not (earlier_hosts and self.can_grow):
+        if len(self.hosts) < wanted and not (earlier_hosts and self._requestable):
             raise ConfigError(
                 f"there are {len(self.hosts)} hosts, but the workers' hosts + launch.replicas x hosts_per_replica +"
                 f" spare_hosts is {wanted}: request more hosts, or lower these keys."
@@ -117,11 +122,11 @@ class RemoteFleet:
         self._agents: dict[str, _Agent] = {}
         self._host_of: dict[Stream, str] = {}
         self._state = pb.LauncherState()
-        if run.launch.cluster.backend == "kubernetes":
+        traits = run.launch.cluster.traits
+        if traits.announces_run_folder:
             self._state.run_folder = str(folder)
-        self._known = backend.hosts
         self._adopts = bool(earlier_hosts)
-        self._agents_overlap = run.launch.cluster.backend == "kubernetes"
+        self._agents_overlap = traits.restarts_agents
         """A Job starts the next pod while an evicted one still uses its grace period to save."""
         self._id = uuid.uuid4().hex
         self._successors = Lookout("run owner", self._read_successor, _OWNER_POLL_S)
@@ -162,12 +167,11 @@ class RemoteFleet:
         received = self._server.take()
         for host in (report.hello.host for _, report in received if report and report.HasField("hello")):
             self._backend.admit(host)
-        self._add_hosts(now_s, updates)
+        self._take_statuses(now_s)
         for stream, report in received:
             self._take(stream, report, now_s, updates, runs)
         if self._leave_by_s is None:
             self._keep_agents(now_s, updates)
-            self._add_hosts(now_s, updates)
         updates.events.sort(key=lambda event: event.time)
         return updates
 
@@ -187,20 +191,45 @@ class RemoteFleet:
         if agent is not None and agent.stream is not None and now_s - agent.heard_s > self._silence_s:
             agent.stream.end()
 
-    def replace(self, host: str) -> None:
-        self._backend.replace(host)
+    def observe(self) -> Mapping[str, HostStatus]:
+        return self._backend.observe()
 
-    def acquire(self, count: int) -> None:
-        self._backend.acquire(count)
+    def node_of(self, host: str) -> str:
+        agent = self._agents[host]
+        status = agent.status_at_hello or agent.status
+        return (status.node if status else "") or (
+            getattr(agent.hello, "hostname", "") if agent.hello else ""
+        )
 
-    def release(self, spares: Sequence[str], most: int) -> list[str]:
-        released = self._backend.release(spares, most)
-        self.hosts = tuple(host for host in self.hosts if host not in released)
-        for host in released:
+    def is_withdrawn(self, host: str) -> bool:
+        agent = self._agents[host]
+        if agent.status is None:
+            return False
+        earlier = agent.status_at_hello
+        has_successor = earlier is not None and earlier.has_node and earlier.instance != agent.status.instance
+        return has_successor or not agent.status.has_node
+
+    def add(self, host: str, now_s: float) -> None:
+        self.hosts = (*self.hosts, host)
+        self._agents[host] = _Agent(now_s, now_s, is_added=True, status=self.observe().get(host))
+
+    def request(self, allocation: Allocation) -> None:
+        self._backend.request(allocation)
+
+    def release(self, allocation: Allocation) -> None:
+        self._backend.release(allocation)
+        self.hosts = tuple(host for host in self.hosts if host not in allocation)
+        for host in allocation:
             if (stream := self._agents.pop(host).stream) is not None:
                 del self._host_of[stream]
                 stream.end()
-        return released
+
+    def replace(self, host: str, instance: str | None = None) -> None:
+        agent = self._agents.get(host)
+        if instance is None and agent is not None and agent.status_at_hello is not None:
+            instance = agent.status_at_hello.instance
+        if instance is not None and self.offer.can_replace:
+            self._backend.replace(host, instance)
 
     def close(self, now_s: float, keep_ranks: bool = False) -> bool:
         if self._leave_by_s is None:
@@ -220,13 +249,25 @@ class RemoteFleet:
         self._backend.close(keep_ranks)
         return True
 
-    def _add_hosts(self, now_s: float, updates: Updates) -> None:
-        if self._known is not self._backend.hosts:
-            for host in self._backend.hosts:
-                if host not in self._agents:
-                    self.hosts, self._agents[host] = (*self.hosts, host), _Agent(now_s, now_s, is_added=True)
-                    updates.added.append(host)
-        self._known = self._backend.hosts
+    def _take_statuses(self, now_s: float) -> None:
+        statuses = self._backend.observe()
+        for host, agent in self._agents.items():
+            status = statuses.get(host)
+            if status is not agent.status:
+                self._take_status(agent, status, now_s)
+
+    def _take_status(self, agent: _Agent, status: HostStatus | None, now_s: float) -> None:
+        earlier = agent.status
+        agent.status = status
+        if status is None or not status.has_node:
+            return
+        if agent.stream is not None and not (agent.status_at_hello and agent.status_at_hello.has_node):
+            agent.status_at_hello = status  # The agent was faster than the scheduler's report.
+        if earlier is not None and (not earlier.has_node or earlier.instance != status.instance):
+            agent.start_at_s = now_s
+            agent.delay_s = _FIRST_BACKOFF_S
+            if agent.hello is None:  # ``launch.host_start_s`` begins when the host leaves the queue.
+                agent.heard_s = now_s
 
     def _read_successor(self) -> str | None:
         """Return the address of another launcher that has taken the run over."""
@@ -246,10 +287,16 @@ class RemoteFleet:
         for host, agent in self._agents.items():
             if agent.stream is not None and host not in silent:
                 agent.start_at_s = max(agent.start_at_s, now_s + _FIRST_BACKOFF_S)
-            elif now_s >= agent.start_at_s and host in self._backend.hosts:
+            elif now_s >= agent.start_at_s and self._can_start_agent(host, agent):
                 if self._backend.start_agent(host, self._command):
                     agent.delay_s = min(2 * agent.delay_s, _LONGEST_BACKOFF_S)
                 agent.start_at_s = now_s + agent.delay_s
+
+    def _can_start_agent(self, host: str, agent: _Agent) -> bool:
+        if agent.status is not None:
+            return agent.status.phase is HostPhase.RUNNING
+        # The backend may not have all hosts of an earlier launcher.
+        return host in self._requestable or host in self._backend.hosts
 
     def _take(
         self, stream: Stream, report: pb.HostReport | None, now_s: float, updates: Updates, runs: Runs
@@ -279,8 +326,9 @@ class RemoteFleet:
 
     def _greet(self, stream: Stream, hello: pb.HostHello, now_s: float) -> None:
         agent = self._agents.get(hello.host)
-        if agent is None and hello.host in self._backend.reserve:
-            stream.end()  # It is being released. An agent that is ordered to exit is never restarted.
+        if agent is None and hello.host in self._requestable:
+            # Its host is about to be added, or is being released. An agent that is ordered to exit is never restarted.
+            stream.end()
             return
         if agent is not None and self._must_wait(hello, agent, now_s):
             stream.end()
@@ -294,6 +342,8 @@ class RemoteFleet:
         if agent.stream is not None:
             del self._host_of[agent.stream]
             agent.stream.end()
+        if agent.hello is None or agent.hello.session != hello.session:
+            agent.status_at_hello = agent.status
         if agent.hello is None:
             agent.certain = agent.is_added or not self._adopts
         elif agent.hello.session != hello.session:

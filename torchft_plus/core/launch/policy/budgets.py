@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import Enum
+
+from torchft_plus.core.launch.policy.host_status import Outlook
 
 _MOST_DOUBLINGS = 40
 
@@ -67,6 +69,9 @@ class Host:
     name: str
     budget: Budget
     state: HostState = HostState.EXPECTED
+    outlook: Outlook = Outlook.PRESENT
+    node: str = ""
+    """The scheduler's name of its last machine, to which its failures belong."""
     failed_audits: int = 0
     exclusions: int = 0
     """How often the host has been excluded."""
@@ -78,6 +83,16 @@ class Host:
     """When half of the notice's time has passed."""
     spared_ms: int | None = None
     """When the notice is taken to have been withdrawn."""
+
+    @property
+    def label(self) -> str:
+        """Its name in a message, followed by that of its node if they differ."""
+        return f"{self.name} ({self.node})" if self.node not in ("", self.name) else self.name
+
+
+def labels_of(hosts: Iterable[Host]) -> str:
+    """Return the hosts' names for a message."""
+    return ", ".join(host.label for host in hosts)
 
 
 class SpareHosts:

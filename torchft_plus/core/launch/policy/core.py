@@ -5,10 +5,14 @@ through these levels as their budgets run out, and each escalation is logged wit
 
     rank    is replaced alone if the run file says so; otherwise, or if that fails, the other ranks are killed
     group   is restarted, or its standby is promoted: at once the first time, then with a delay that doubles
-    host    is lost or excluded, and its group moves to a spare; without one, a group that makes no progress is given up
+    host    is lost or excluded, and its group moves to a spare; without one, the scheduler replaces the host if it can,
+            and otherwise a group that makes no progress is given up
     run     ends if too few groups are left, if all repeat a fault at the same step, or after too many failures in total
 
 A crash or a hang may be due to a passing outage, so for some minutes it neither ends the run nor has its group given up.
+
+``provisioning`` gets the hosts. A group waits for as long as its hosts are queued, and otherwise for ``launch.host_wait_s``.
+The run then no longer counts on it, but still starts it if they arrive.
 
 A group that fails the Lighthouse's link tests is repaired outside these levels, by ``repairs``.
 
@@ -34,7 +38,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from lighthouse.common import exit_status
 from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.history.units import count_of
-from torchft_plus.core.launch.policy.budgets import Budget, Host, HostState, doubled
+from torchft_plus.core.launch.policy.budgets import Budget, Host, HostState, doubled, labels_of
 from torchft_plus.core.launch.policy.faults import (
     START_ADVICE,
     Fault,
@@ -51,6 +55,7 @@ from torchft_plus.core.launch.policy.groups import (
     Phase,
     SupervisedGroup,
 )
+from torchft_plus.core.launch.policy.host_status import Outlook
 from torchft_plus.core.launch.policy.incarnation import Arrival, Departure, SupervisedIncarnation, Work
 from torchft_plus.core.launch.policy.interface import (
     BlockHosts,
@@ -65,6 +70,7 @@ from torchft_plus.core.launch.policy.interface import (
     GroupGone,
     HostAdded,
     HostLost,
+    HostObserved,
     HostReleased,
     HostUp,
     Hung,
@@ -150,6 +156,7 @@ class RestartPolicy:
             self.groups[name].phase, self.groups[name].until_ms = Phase.RUNNING, None
         self._budget = Budget(self._options.max_run_failures, self._placement.window_ms)
         self._ranks = ranks_per_replica
+        self._host_wait_ms = round(1000 * self._options.host_wait_s)
         self._limits = limits
         self._ending = False
         """Whether the run is ending, so that no group is started any more."""
@@ -214,6 +221,8 @@ class RestartPolicy:
                 self._placement.add(host)
             case HostReleased(host):
                 self._placement.remove(host)
+            case HostObserved():
+                self._host_observed(event)
             case Scale():
                 self._scale(event)
             case Slow():
@@ -274,18 +283,23 @@ class RestartPolicy:
         waiting = (group for group in self.groups.values() if group.phase is Phase.WAITING_FOR_HOST)
         return [host.name for group in waiting for host in group.hosts if host.state is not HostState.UP]
 
-    def host_demand(self, now_ms: int, replace_lost: bool = False) -> HostDemand:
-        """Return what the backend should add or may take back. A run that was never scaled keeps its hosts.
+    def host_demand(self, now_ms: int) -> HostDemand:
+        """Return the run's need for hosts."""
+        return self._placement.demand(now_ms, self._repairs.wanted_hosts(), self._least_groups)
 
-        With ``replace_lost``, the lost hosts that groups are waiting for count as missing. The spares that suspects are
-        waiting for always do.
-        """
-        if self._ending:
-            return HostDemand(0, ())
-        for_repairs = self._repairs.wanted_hosts()
-        if not self.is_scaled:
-            return HostDemand(self._placement.lacking(for_repairs, now_ms), ())
-        return self._placement.demand(now_ms, replace_lost, for_repairs)
+    def hosts_in(self, state: HostState) -> set[str]:
+        """Return the names of the hosts in this state."""
+        return {name for name, host in self._placement.hosts.items() if host.state is state}
+
+    @property
+    def is_queued(self) -> bool:
+        """Whether too few groups run for a step, and others wait in the scheduler's queue."""
+        running = sum(group.phase in ACTIVE for group in self.groups.values())
+        return running < self._least_groups and bool(self._queued_groups())
+
+    @property
+    def _least_groups(self) -> int:
+        return max(self._limits.min_replicas, self.needed_groups)
 
     @property
     def is_ending(self) -> bool:
@@ -331,7 +345,7 @@ class RestartPolicy:
             group.has_standby = False  # Standbys are not adopted.
             # The agents need time to reconnect before any wait for them may expire.
             if group.phase is Phase.WAITING_FOR_HOST:
-                group.until_ms = now_ms + round(1000 * self._options.host_wait_s)
+                group.until_ms = now_ms + self._host_wait_ms
             elif group.until_ms is not None and group.phase is not Phase.WAITING:
                 group.until_ms = max(group.until_ms, now_ms + KILL_DEADLINE_MS)
         self._migrations.resume()
@@ -490,7 +504,7 @@ class RestartPolicy:
         elif group.phase is Phase.WAITING_FOR_HOST:
             self._place(group)
             if group.phase is Phase.WAITING_FOR_HOST:
-                self._give_up(group, f"found no host within {self._options.host_wait_s:g} s")
+                self._end_host_wait(group)
         elif group.phase is Phase.STOPPING:
             self._kill(group)
         elif group.phase is Phase.KILLED:
@@ -515,6 +529,7 @@ class RestartPolicy:
         else:
             self._effects.append(Start(group.replica_id, group.host_names))
         group.incarnation = SupervisedIncarnation()
+        group.has_started = True
         self._enter(group, Phase.RUNNING)
 
     # --- scaling, and slow groups ---------------------------------------------------------------------------
@@ -526,6 +541,8 @@ class RestartPolicy:
         if refusal := self._refusal(order, added, changes):
             self._effects.append(Emit("answer", {"id": order.id, "refused": True, "text": refusal}))
             return
+        for group in self.groups.values():
+            group.lacks_hosts = False  # Its return would make one group more than was ordered.
         for group in added:
             self._add(group)
         for group in removed:
@@ -561,11 +578,8 @@ class RestartPolicy:
             return f"the run needs at least {count_of(least, 'group')} (min_replica_size): stop it instead"
         if changes and order.obstacle:
             return order.obstacle
-        if (
-            added
-            and not self._limits.can_get_hosts
-            and (lacking := self._placement.shortage(added, self._now_ms))
-        ):
+        can_get_hosts = bool(self._limits.offer.allocations)
+        if added and not can_get_hosts and (lacking := self._placement.shortage(added, self._now_ms)):
             return f"{count_of(count, 'group')} would need {count_of(lacking, 'more working host')} than the run has"
         return ""
 
@@ -709,11 +723,42 @@ class RestartPolicy:
         # A host with a notice is about to go. While all groups save, a new one would start from an older checkpoint.
         is_held = group.has_notice or self._migrations.is_saving
         if group.hosts and not is_held and all(host.state is HostState.UP for host in group.hosts):
-            self._begin_incarnation(group)
+            self._start_on_hosts(group)
         elif group.phase is Phase.WAITING:
-            self._enter(group, Phase.WAITING_FOR_HOST, round(1000 * self._options.host_wait_s))
-            if lost := ", ".join(host.name for host in group.hosts if host.state is HostState.LOST):
+            self._enter(group, Phase.WAITING_FOR_HOST, self._host_wait_ms)
+            if lost := labels_of(host for host in group.hosts if host.state is HostState.LOST):
                 self._effects.append(Say(f"{group.replica_id} waits for {lost}, since no spare is free."))
+
+    def _start_on_hosts(self, group: SupervisedGroup) -> None:
+        """Start a group whose hosts are up. If the run's first group is still queued, it gets them instead.
+
+        Until the first step, only that group can be the writer, and a script's barriers wait for it (rule E4).
+        """
+        first = next(iter(self.groups.values()))
+        is_run_new = not any(other.has_started or other.has_trained for other in self.groups.values())
+        if is_run_new and first is not group and first in self._queued_groups():
+            self._placement.swap(first, group)
+            self._enter(group, Phase.WAITING_FOR_HOST, self._host_wait_ms)
+            group = first
+        self._begin_incarnation(group)
+
+    def _end_host_wait(self, group: SupervisedGroup) -> None:
+        if self._placement.awaits_queue(group):
+            self._enter(group, Phase.WAITING_FOR_HOST, self._host_wait_ms)
+        else:
+            self._give_up(group, f"found no host within {self._options.host_wait_s:g} s", lacks_hosts=True)
+
+    def _host_observed(self, event: HostObserved) -> None:
+        """A group that has waited in the queue gets the full time for its agents to connect."""
+        if self._placement.hosts[event.host].outlook is Outlook.QUEUED:
+            for group in self._queued_groups():
+                group.until_ms = self._now_ms + self._host_wait_ms
+        self._placement.observe(event, self._now_ms)
+        self._place_waiting()
+
+    def _queued_groups(self) -> list[SupervisedGroup]:
+        waiting = (group for group in self.groups.values() if group.phase is Phase.WAITING_FOR_HOST)
+        return [group for group in waiting if self._placement.awaits_queue(group)]
 
     def _drain(self, group: SupervisedGroup) -> None:
         self._kill_standby(group)
@@ -741,6 +786,11 @@ class RestartPolicy:
     def _place_waiting(self) -> None:
         for group in self.groups.values():
             if group.phase is Phase.WAITING_FOR_HOST:
+                self._place(group)
+        for group in self.groups.values():
+            if group.lacks_hosts and not self._ending and self._placement.can_start(group, self._now_ms):
+                self._effects.append(Say(f"{group.replica_id} returns, because it has hosts again."))
+                self._enter(group, Phase.WAITING_FOR_HOST, self._host_wait_ms)
                 self._place(group)
 
     def _host_lost(self, host: Host, injected: bool) -> None:
@@ -811,6 +861,7 @@ class RestartPolicy:
             or group.incarnation.completed
             or self._placement.hopeless(group)
             or self._placement.reason_to_move(group, self._now_ms)
+            or self._placement.reason_to_replace(group, self._now_ms)
         )
         leaves = group.incarnation.departs(Departure.DRAINED | Departure.REMOVED | Departure.SLOW)
         leaves = leaves or bool(group.successor_hosts) or group.has_notice
@@ -853,7 +904,10 @@ class RestartPolicy:
 
     def _escalate(self, group: SupervisedGroup) -> None:
         """Handle an ordinary failure. The move comes first, because a group on a new host gets another chance."""
-        if moves := self._placement.move(group, self._now_ms):
+        moves = self._placement.move(group, self._now_ms) or self._placement.replace_suspect(
+            group, self._now_ms
+        )
+        if moves:
             self._kill_standby(group)
             self._effects += moves
         if group.may_be_in_outage(self._now_ms):  # It keeps its last restart.
@@ -925,12 +979,14 @@ class RestartPolicy:
         is_over = self._options.max_run_failures and self._budget.excess
         return f"its groups {self._budget.describe()}, more than launch.max_run_failures" if is_over else None
 
-    def _give_up(self, group: SupervisedGroup, why: str) -> None:
+    def _give_up(self, group: SupervisedGroup, why: str, lacks_hosts: bool = False) -> None:
         """Abandon the group, and end the run if it cannot continue without it."""
         # GIVEN_UP fails the run. A group that was only just added, or was to leave anyway, must not.
         is_optional = group.is_new or group.incarnation.departs(Departure.REMOVED)
         self._enter(group, Phase.STOPPED if is_optional else Phase.GIVEN_UP)
-        self._effects.append(Say(f"{group.replica_id} {why}, and will not be restarted; see its log."))
+        group.lacks_hosts = lacks_hosts and group.is_wanted
+        sequel = "is left out until one arrives" if lacks_hosts else "will not be restarted; see its log"
+        self._effects.append(Say(f"{group.replica_id} {why}, and {sequel}."))
         self._keep_removed(group)
         wanted = [other for other in self.groups.values() if other.is_wanted]
         left = sum(
@@ -939,7 +995,7 @@ class RestartPolicy:
         )
         if not self._ending and self._status:
             self._stop(f"The run ends: {group.replica_id} {why}.")
-        elif not self._ending and left < (least := max(self._limits.min_replicas, self.needed_groups)):
+        elif not self._ending and left < (least := self._least_groups):
             self._stop(
                 f"The run ends: it needs {count_of(least, 'group')}, and has {left} of {len(wanted)} left."
             )
@@ -1071,6 +1127,7 @@ class RestartPolicy:
 
     def _enter(self, group: SupervisedGroup, phase: Phase, for_ms: int | None = None) -> None:
         group.phase, group.until_ms = phase, None if for_ms is None else self._now_ms + for_ms
+        group.lacks_hosts = False
         if phase in ENDED:
             self._kill_standby(group)
 

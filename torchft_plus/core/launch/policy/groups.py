@@ -60,6 +60,9 @@ class SupervisedGroup:
     has_standby: bool = False
     standby_failures: int = 0
     """Number of standbys that have failed since the last promotion."""
+    has_started: bool = False
+    lacks_hosts: bool = False
+    """Whether it was given up only because it found no host in time. It returns if one arrives after all."""
     has_trained: bool = False
     """Whether any incarnation has made progress. If so, a later configuration error is treated as transient."""
     refused: bool = False
@@ -96,6 +99,11 @@ class SupervisedGroup:
     def is_live(self) -> bool:
         """Whether the group runs or will be started, and is meant to stay."""
         return self.is_wanted and self.phase not in ENDED
+
+    @property
+    def awaits_hosts(self) -> bool:
+        """Whether it would start if it had its hosts."""
+        return self.phase in WAITS or self.lacks_hosts
 
     @property
     def awaits_removal(self) -> bool:

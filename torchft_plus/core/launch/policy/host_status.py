@@ -38,6 +38,17 @@ class Cause(Enum):
     """Somebody has cancelled it on purpose."""
 
 
+class Outlook(Enum):
+    """What a group that needs a host may expect."""
+
+    PRESENT = "present"
+    """The host has a node, or nothing else is known. The wait for its agent has a deadline."""
+    QUEUED = "queued"
+    """The scheduler has it in its queue, or is about to be asked again. That wait has no deadline."""
+    HOPELESS = "hopeless"
+    """It is gone for good, or the requests for it keep failing."""
+
+
 @dataclass(frozen=True, slots=True)
 class HostStatus:
     """The scheduler's last word on one host."""

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from lighthouse.history.summary import End as End
 from torchft_plus.core.config.restarts import RestartOptions
 from torchft_plus.core.launch.policy.faults import Fault
+from torchft_plus.core.launch.policy.host_status import Offer, Outlook
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,8 +22,8 @@ class Limits:
     standby_needs_memory: bool = False
     """A standby can build its model only when its predecessor is gone and has freed the device."""
     hosts_per_replica: int = 1
-    can_get_hosts: bool = False
-    """Whether the backend can add hosts to a running job."""
+    offer: Offer = field(default_factory=Offer)
+    """What the backend can do with the run's hosts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,9 +154,18 @@ class HostAdded:
 
 @dataclass(frozen=True, slots=True)
 class HostReleased:
-    """The backend has given a spare back."""
+    """The backend has given back a spare, or a host that the run no longer uses."""
 
     host: str
+
+
+@dataclass(frozen=True, slots=True)
+class HostObserved:
+    """The scheduler's word on a host has changed."""
+
+    host: str
+    outlook: Outlook = Outlook.PRESENT
+    node: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -292,6 +302,7 @@ PolicyEvent = (
     | HostLost
     | HostAdded
     | HostReleased
+    | HostObserved
     | Scale
     | Slow
     | Suspected
@@ -374,6 +385,14 @@ class Recheck:
 
 
 @dataclass(frozen=True, slots=True)
+class ReplaceHost:
+    """Ask the scheduler for another instance of a host, and report ``HostUp`` when its agent has connected."""
+
+    host: str
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
 class Say:
     """Show a message to the user."""
 
@@ -433,6 +452,7 @@ PolicyEffect = (
     | BlockHosts
     | Forget
     | Recheck
+    | ReplaceHost
     | Say
     | Emit
     | End

@@ -9,10 +9,10 @@ has reverted an update.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from lighthouse.common.deadlines import launcher as deadlines
-from torchft_plus.core.launch.policy.budgets import Host, HostState
+from torchft_plus.core.launch.policy.budgets import HostState, labels_of
 from torchft_plus.core.launch.policy.groups import ACTIVE, Phase, SupervisedGroup
 from torchft_plus.core.launch.policy.incarnation import Arrival, Departure, Succession
 from torchft_plus.core.launch.policy.interface import (
@@ -82,7 +82,7 @@ class Migrations:
             group.incarnation.drain_after_successor()
             group.incarnation.use_successor()
             self._start(group, now_ms)
-            text = f"it will leave once its successor on {_names(group.successor_hosts)} has caught up"
+            text = f"it will leave once its successor on {labels_of(group.successor_hosts)} has caught up"
         self._do(Emit("answer", {"id": order.id, "refused": not text, "text": text, "order": "drain"}))
 
     def renew(self, group: SupervisedGroup, now_ms: int) -> None:
@@ -99,7 +99,7 @@ class Migrations:
         host.spared_ms = host.notice_ms + min(event.within_ms, MOST_OVERTIME_MS)
         host.free_from_ms, self.is_active = max(host.free_from_ms, host.spared_ms), True
         if (group := self._placement.group_on(host)) is not None:
-            self._log(group, "notice", f"must leave {host.name} within {event.within_ms / 1000:g} s")
+            self._log(group, "notice", f"must leave {host.label} within {event.within_ms / 1000:g} s")
         return group
 
     def fail(self, group: SupervisedGroup, why: str, now_ms: int) -> None:
@@ -113,7 +113,9 @@ class Migrations:
         is_drained = Succession.FOR_DRAIN in group.incarnation.succession or group.incarnation.departs(
             Departure.DRAINED
         )
-        self._log(group, "done", f"has moved from {_names(group.hosts)} to {_names(group.successor_hosts)}")
+        self._log(
+            group, "done", f"has moved from {labels_of(group.hosts)} to {labels_of(group.successor_hosts)}"
+        )
         self._do(PromoteSuccessor(group.replica_id))
         reason = "is drained" if is_drained else "has a preemption notice"
         for old, new in zip(group.hosts, group.successor_hosts, strict=True):
@@ -211,7 +213,7 @@ class Migrations:
         group.successor_hosts, group.successor_until_ms = self._placement.reserve(), now_ms + self._timeout_ms
         self.is_active = True
         self._do(StartSuccessor(group.replica_id, tuple(host.name for host in group.successor_hosts)))
-        self._log(group, "started", f"gets a successor on {_names(group.successor_hosts)}")
+        self._log(group, "started", f"gets a successor on {labels_of(group.successor_hosts)}")
 
     def _cancel(self, group: SupervisedGroup, why: str, now_ms: int) -> None:
         self._do(KillSuccessor(group.replica_id))
@@ -223,7 +225,3 @@ class Migrations:
     def _log(self, group: SupervisedGroup, state: str, text: str) -> None:
         name = group.replica_id
         self._do(Emit("migration", {"replica_id": name, "state": state, "text": f"{name} {text}"}))
-
-
-def _names(hosts: Sequence[Host]) -> str:
-    return ", ".join(host.name for host in hosts)

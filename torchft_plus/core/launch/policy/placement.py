@@ -3,22 +3,46 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 
-from torchft_plus.core.launch.policy.budgets import Budget, Host, HostState, SpareHosts
-from torchft_plus.core.launch.policy.groups import WAITS, Phase, SupervisedGroup
+from torchft_plus.core.launch.policy.budgets import Budget, Host, HostState, SpareHosts, labels_of
+from torchft_plus.core.launch.policy.groups import ENDED, Phase, SupervisedGroup
+from torchft_plus.core.launch.policy.host_status import Outlook
 from torchft_plus.core.launch.policy.incarnation import Departure
-from torchft_plus.core.launch.policy.interface import Emit, Limits, PolicyEffect, Recheck, Say
+from torchft_plus.core.launch.policy.interface import (
+    Emit,
+    HostObserved,
+    Limits,
+    PolicyEffect,
+    Recheck,
+    ReplaceHost,
+    Say,
+)
 from torchft_plus.core.launch.policy.snapshot import Snapshot, restore_fields, save_fields
 
 
-class HostDemand(NamedTuple):
-    """How the run's hosts differ from those that its groups and ``launch.spare_hosts`` need."""
+@dataclass(frozen=True, slots=True)
+class HostDemand:
+    """The hosts that no group has, and how many of them the run needs."""
 
-    missing: int
-    surplus: tuple[tuple[tuple[str, ...], int], ...]
-    """Lists of spares, each with the number of them that the run can do without."""
+    awaited: int = 0
+    """The number of spares that groups are waiting for."""
+    wanted: int = 0
+    """That number plus ``launch.spare_hosts``."""
+    usable: tuple[str, ...] = ()
+    """The spares that are free, or will be once they have left the queue and their agents have connected."""
+    unusable: tuple[str, ...] = ()
+    """The spares that are lost or excluded, but may become usable again."""
+    useless: tuple[str, ...] = ()
+    """The hosts of abandoned groups, and those that were drained or compute wrong results."""
+    stranded_on: str = ""
+    """A hopeless host without which too few groups can train, unless the run gets further hosts."""
+
+    @property
+    def missing(self) -> int:
+        """The number of hosts to add."""
+        return max(0, self.awaited - len(self.usable), self.wanted - len(self.usable) - len(self.unusable))
 
 
 class Placement:
@@ -42,6 +66,7 @@ class Placement:
     ) -> None:
         options = self._options = limits.restarts
         self._size = limits.hosts_per_replica
+        self._offer = limits.offer
         self.window_ms = math.ceil(1000 * options.failure_window_s)
         self.hosts = {name: self._new_host(name) for name in hosts}
         self._nowhere = self._new_host("")
@@ -99,28 +124,65 @@ class Placement:
             self._spares.add(self.hosts[name], 0)
 
     def remove(self, name: str) -> None:
-        """Forget a spare."""
-        self._spares.remove(self.hosts.pop(name))
+        """Forget a spare or a useless host."""
+        host = self.hosts.pop(name)
+        if host in self._spares:
+            self._spares.remove(host)
+        elif (group := self.group_on(host)) is not None:  # The group has ended, and now needs new hosts.
+            group.hosts = []
+            group.suspect = self._nowhere
 
-    def demand(self, now_ms: int, replace_lost: bool, for_repairs: int) -> HostDemand:
-        """Return what the backend should add, or may take back. Suspects wait for ``for_repairs`` spares."""
-        needed = self._needed() + for_repairs
-        wanted = self._options.spare_hosts
-        if replace_lost:
-            waiting = (group for group in self.groups.values() if group.phase in WAITS)
-            needed += sum(host.state is HostState.LOST for group in waiting for host in group.hosts)
-        usable = tuple(host.name for host in self._usable(now_ms))
-        others = tuple(name for name in self._spares.names if name not in usable)
-        beyond = len(usable) + len(others) - needed - wanted
-        surplus = () if needed else ((others, beyond), (usable, len(usable) - wanted))
+    def observe(self, event: HostObserved, now_ms: int) -> None:
+        """Record the scheduler's word. A host that is now another machine is not blamed for the last one's faults."""
+        host = self.hosts[event.host]
+        host.outlook = event.outlook
+        has_moved = bool(host.node and event.node) and event.node != host.node
+        host.node = event.node or host.node
+        if not has_moved:
+            return
+        host.budget = Budget(self._options.max_host_failures, self.window_ms)
+        host.failed_audits = 0
+        host.exclusions = 0
+        host.free_from_ms = min(host.free_from_ms, now_ms)
+        if host not in self._spares and host not in self._held_by(self.groups.values()):
+            self._spares.add(host, now_ms)
+
+    def demand(self, now_ms: int, for_repairs: int, least_groups: int) -> HostDemand:
+        """Return the run's need for hosts. Suspects wait for ``for_repairs`` spares."""
+        waiting = [group for group in self.groups.values() if group.awaits_hosts]
+        substitutes = sum(self._needs_substitute(host) for group in waiting for host in group.hosts)
+        awaited = self._needed() + substitutes + for_repairs
+        usable = set(self._usable(now_ms))
+        in_use = self._held_by(
+            group for group in self.groups.values() if group.phase not in ENDED or group.lacks_hosts
+        )
+        kept = in_use.union(self._spares)
         return HostDemand(
-            max(0, needed - len(usable), -beyond),
-            tuple(entry for entry in surplus if entry[0] and entry[1] > 0),
+            awaited,
+            awaited + self._options.spare_hosts,
+            usable=tuple(host.name for host in self._spares if host in usable),
+            unusable=tuple(host.name for host in self._spares if not (host in usable or _is_hopeless(host))),
+            useless=tuple(host.name for host in self.hosts.values() if host not in kept),
+            stranded_on=self._stranded_on(least_groups),
         )
 
-    def lacking(self, count: int, now_ms: int) -> int:
-        """Return how many hosts must be added so that ``count`` spares are usable."""
-        return max(0, count - len(self._usable(now_ms)))
+    def awaits_queue(self, group: SupervisedGroup) -> bool:
+        """Return whether a host that would help the group to start is in the scheduler's queue."""
+        absent = [host for host in group.hosts if host.state is not HostState.UP]
+        if any(host.outlook is Outlook.QUEUED for host in absent):
+            return True
+        takes_spare = not group.hosts or any(host.state is HostState.LOST for host in absent)
+        return takes_spare and any(spare.outlook is Outlook.QUEUED for spare in self._spares)
+
+    def can_start(self, group: SupervisedGroup, now_ms: int) -> bool:
+        """Return whether the group's hosts are up, or free spares can take the place of the others."""
+        absent = sum(host.state is not HostState.UP for host in group.hosts) if group.hosts else self._size
+        return self.has_spare(now_ms, absent)
+
+    def swap(self, first: SupervisedGroup, second: SupervisedGroup) -> None:
+        """Exchange the hosts of two groups that have never started."""
+        first.hosts, second.hosts = second.hosts, first.hosts
+        first.suspect, second.suspect = second.suspect, first.suspect
 
     def shortage(self, added: Collection[SupervisedGroup], now_ms: int) -> int:
         """Return how many hosts the ``added`` groups would lack. If none, lift exclusions as far as they need that."""
@@ -186,7 +248,7 @@ class Placement:
         return [
             *moves,
             *self._recheck(old),
-            Say(f"{group.replica_id} moves to {', '.join(group.host_names)}."),
+            Say(f"{group.replica_id} moves to {labels_of(group.hosts)}."),
         ]
 
     def move_faulty(self, group: SupervisedGroup, faulty: list[Host], now_ms: int) -> list[PolicyEffect]:
@@ -197,7 +259,7 @@ class Placement:
         for old in faulty:
             effects.append(self._exchange(group, old, "has a network fault"))
             for_s = self._spares.exclude(old, now_ms) / 1000
-            text = f"{old.name} is excluded for {for_s:g} s, and the group moves to {group.suspect.name}"
+            text = f"{old.label} is excluded for {for_s:g} s, and the group moves to {group.suspect.label}"
             effects.append(Say(f"{group.replica_id} has a network fault: {text}."))
         return [*effects, *self._recheck(faulty)]
 
@@ -232,21 +294,47 @@ class Placement:
         how_long = (
             "permanently" if self._miscomputes(old) else f"for {self._spares.exclude(old, now_ms) / 1000:g} s"
         )
-        text = f"{old.name} is excluded {how_long}, and the group moves to {group.suspect.name}"
+        text = f"{old.label} is excluded {how_long}, and the group moves to {group.suspect.label}"
         rechecks = [] if self._miscomputes(old) else self._recheck([old])
         return [moved, *rechecks, Say(f"{group.replica_id} {why}: {text}.")]
 
+    def reason_to_replace(self, group: SupervisedGroup, now_ms: int) -> str | None:
+        """Return why the scheduler should replace the group's suspect host, for which there is no spare, or None."""
+        host = group.suspect
+        # Until some group has trained, the program is the likelier cause, and its user should not wait in a queue for the error.
+        is_program_sound = any(other.has_trained for other in self.groups.values())
+        if not (self._offer.can_replace and is_program_sound) or group.moved or self.has_spare(now_ms):
+            return None
+        # The scheduler may return the same machine, and an audit notices only a sample of the wrong results.
+        if host.state is not HostState.UP or self._miscomputes(host):
+            return None
+        return self.hopeless(group) or (host.budget.describe() if host.budget.excess else None)
+
+    def replace_suspect(self, group: SupervisedGroup, now_ms: int) -> list[PolicyEffect]:
+        """Have the scheduler replace the group's suspect host, if there is a reason to."""
+        if (why := self.reason_to_replace(group, now_ms)) is None:
+            return []
+        host = group.suspect
+        host.state = HostState.LOST
+        group.failures = 0
+        group.moved = True
+        return [ReplaceHost(host.name, f"the launcher replaces it, because {group.replica_id} {why}")]
+
     def replace_lost(self, group: SupervisedGroup, now_ms: int) -> list[PolicyEffect]:
-        """Replace the group's hosts that are lost or have a notice, while there are spares. They become spares."""
+        """Replace the group's hosts that are lost, queued or have a notice, while there are spares. They become spares."""
         effects: list[PolicyEffect] = []
         for old in list(group.hosts):
             is_lost = old.state is HostState.LOST
-            if (is_lost or old.notice_ms is not None) and self._spares.count_free(now_ms):
+            is_queued = old.state is HostState.EXPECTED and old.outlook is not Outlook.PRESENT
+            if is_queued and self.has_spare(now_ms):
+                self._exchange(group, old, "")  # Nothing has run there, so this is no move.
+                self._spares.add(old, now_ms)
+            elif (is_lost or old.notice_ms is not None) and self._spares.count_free(now_ms):
                 effects.append(
                     self._exchange(group, old, "has lost its host" if is_lost else "has a preemption notice")
                 )
                 effects.append(
-                    Say(f"{group.replica_id} moves from {old.name} to the spare {group.suspect.name}.")
+                    Say(f"{group.replica_id} moves from {old.label} to the spare {group.suspect.label}.")
                 )
                 self._spares.add(old, now_ms)
         return effects
@@ -256,7 +344,7 @@ class Placement:
         if self._spares.count_free(now_ms) < len(group.hosts):
             return []
         moves = [self._exchange(group, old, "is drained") for old in list(group.hosts)]
-        return [*moves, Say(f"{group.replica_id} is drained, and moves to {', '.join(group.host_names)}.")]
+        return [*moves, Say(f"{group.replica_id} is drained, and moves to {labels_of(group.hosts)}.")]
 
     def _exchange(self, group: SupervisedGroup, old: Host, why: str) -> Emit:
         new = group.suspect = group.hosts[group.hosts.index(old)] = self._spares.take()
@@ -268,15 +356,47 @@ class Placement:
         return Host(name, Budget(self._options.max_host_failures, self.window_ms))
 
     def _needed(self) -> int:
-        return self._size * sum(group.phase in WAITS and not group.hosts for group in self.groups.values())
+        return self._size * sum(group.awaits_hosts and not group.hosts for group in self.groups.values())
+
+    def _needs_substitute(self, host: Host) -> bool:
+        """Return whether a further host should be requested in the place of one that a group is waiting for."""
+        if _is_hopeless(host):
+            return True
+        # Nothing else can be done about a host that the scheduler takes to be there, and the request can be withdrawn.
+        is_only_remedy = self._offer.can_release and not self._offer.can_replace
+        return is_only_remedy and host.state is HostState.LOST and host.outlook is Outlook.PRESENT
 
     def _usable(self, now_ms: int) -> list[Host]:
-        """Return the spares that are free, or will be once their agents have connected."""
+        """Return the spares that are free, or will be once they have left the queue and their agents have connected."""
         return [
             spare
             for spare in self._spares
-            if spare.state is not HostState.LOST and spare.free_from_ms <= now_ms
+            if spare.free_from_ms <= now_ms
+            and not _is_hopeless(spare)
+            and (spare.state is not HostState.LOST or spare.outlook is Outlook.QUEUED)
         ]
+
+    def _held_by(self, groups: Iterable[SupervisedGroup]) -> set[Host]:
+        """Return the hosts on which these groups, their successors or their predecessors run."""
+        hosts: set[Host] = set()
+        for group in groups:
+            hosts.update(group.hosts, group.successor_hosts, (old for old, _, _ in group.vacated))
+        return hosts
+
+    def _stranded_on(self, least_groups: int) -> str:
+        """Return a hopeless host if fewer than ``least_groups`` could train even with all spares that may yet come."""
+        groups = [group for group in self.groups.values() if group.is_live or group.lacks_hosts]
+        hopeless = [
+            host for group in groups if group.awaits_hosts for host in group.hosts if _is_hopeless(host)
+        ]
+        if not hopeless:
+            return ""
+        spares = sum(not _is_hopeless(spare) for spare in self._spares)
+        lacking = sorted(
+            sum(map(_is_hopeless, group.hosts)) if group.hosts else self._size for group in groups
+        )
+        can_train = len(lacking) >= least_groups and sum(lacking[:least_groups]) <= spares
+        return "" if can_train else hopeless[0].name
 
     def _keeps_hosts(self, group: SupervisedGroup) -> bool:
         return bool(group.hosts) and not (
@@ -291,3 +411,8 @@ class Placement:
 
     def _miscomputes(self, host: Host) -> bool:
         return host.failed_audits >= self._options.max_failed_audits
+
+
+def _is_hopeless(host: Host) -> bool:
+    """A host that the scheduler has given up is used for as long as its agent answers."""
+    return host.outlook is Outlook.HOPELESS and host.state is not HostState.UP

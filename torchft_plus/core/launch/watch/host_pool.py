@@ -1,16 +1,28 @@
-"""Takes the changes of the run's hosts to the workers and the restart policy, and has the backend add or release hosts."""
+"""Takes the changes of the run's hosts to the workers and the policies, and has the backend carry out ``provisioning``."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.core.launch.cluster.fleet import Arrival, Updates
 from torchft_plus.core.launch.cluster.host_checks import HostChecks
 from torchft_plus.core.launch.cluster.host_watch import HostWatch
 from torchft_plus.core.launch.cluster.incarnations import Incarnation
-from torchft_plus.core.launch.policy.interface import HostAdded, HostLost, HostReleased, HostUp
+from torchft_plus.core.launch.policy.budgets import HostState
+from torchft_plus.core.launch.policy.host_status import Allocation, HostPhase, HostStatus
+from torchft_plus.core.launch.policy.interface import HostAdded, HostLost, HostReleased, HostUp, StopRequested
+from torchft_plus.core.launch.policy.provisioning import (
+    EndRun,
+    HostHealth,
+    Provisioner,
+    Release,
+    Replace,
+    Request,
+)
 from torchft_plus.core.launch.run_state import Decide, RunState
+
+_TURN_S = 0.25
 
 
 class HostPool:
@@ -23,6 +35,12 @@ class HostPool:
         self.checks = HostChecks(
             state.run.launch.restarts, state.fleet, state.incarnations, state.log, decide
         )
+        launch = state.run.launch
+        self._provisioner = Provisioner(
+            state.fleet.hosts, state.fleet.offer, launch.restarts, launch.cluster.host_start_s
+        )
+        self._logged: dict[str, HostStatus] = {}
+        self._turned_s: float | None = None
         self._reconnected_s = 0.0
         """When the agents that disconnected during a pause of the launcher have had time to return."""
 
@@ -30,9 +48,6 @@ class HostPool:
         """Handle what a poll of the fleet says about the hosts themselves."""
         for host, report in updates.incarnations:
             self.watch.update(host, report, now_s)
-        for host in updates.added:
-            self._state.log.emit("host", host=host, state="added")
-            self._decide(HostAdded(host), now_s)
         for change in updates.hosts:
             if isinstance(change, Arrival):
                 self.checks.repeat(change.host)
@@ -52,23 +67,69 @@ class HostPool:
         if now_s >= self._reconnected_s:
             self.watch.watch_silent(self._state.history.progress, is_needed, now_s)
 
-    def resize(self, now_s: float) -> None:
-        """Pass the policy's need for hosts to the backend."""
+    def provision(self, now_s: float) -> None:
+        """Observe the scheduler, compare its hosts with the run's needs, and act."""
         state = self._state
-        if not state.fleet.can_grow:
+        elapsed_s = 0.0 if self._turned_s is None else now_s - self._turned_s
+        if self._turned_s is not None and elapsed_s < _TURN_S:
             return
-        # Kubernetes recreates a lost pod by itself, but a SLURM job does not get a failed node back.
-        demand = state.policy.host_demand(int(1000 * now_s), state.run.launch.cluster.backend == "slurm")
-        state.fleet.acquire(demand.missing)
-        for spares, most in demand.surplus:
-            if released := state.fleet.release(state.workers.unused(spares), most):
-                for host in released:
-                    state.log.emit("host", host=host, state="released")
-                    self.watch.forget(host)
-                    state.workers.lose(host)
-                    self.checks.forget(host)
-                    self._decide(HostReleased(host), now_s)
-                break  # The demand has changed.
+        self._turned_s = now_s
+        statuses = state.fleet.observe()
+        self._log_changes(statuses)
+        if state.policy.is_ending or not (statuses or state.fleet.offer.allocations):
+            return
+        if state.policy.is_queued:
+            state.began_s += elapsed_s  # This time does not count against ``launch.deadline_s``.
+        now_ms = int(1000 * now_s)
+        for event in self._provisioner.observe(statuses, now_ms):
+            if isinstance(event, HostAdded):
+                state.fleet.add(event.host, now_s)
+                state.log.emit("host", host=event.host, state="added")
+            if event.host not in state.workers.own_hosts:
+                self._decide(event, now_s)
+        for action in self._provisioner.plan(state.policy.host_demand(now_ms), self._health(), now_ms):
+            match action:
+                case Request(allocation):
+                    state.fleet.request(allocation)
+                case Release(allocation):
+                    self._release(allocation, now_s)
+                case Replace(host, instance):
+                    state.fleet.replace(host, instance)
+                case EndRun(reason):
+                    self._decide(StopRequested(reason), now_s)
+
+    def _health(self) -> HostHealth:
+        state = self._state
+        # The policy also counts a host as lost that has failed its check.
+        lost = self.watch.hosts_that_are(is_up=False) | state.policy.hosts_in(HostState.LOST)
+        replicas = state.history.progress.replicas.values()
+        return HostHealth(
+            up=self.watch.hosts_that_are(is_up=True) - lost,
+            lost=lost,
+            busy=state.workers.used_hosts(),
+            step=max((replica.furthest_step for replica in replicas), default=0),
+        )
+
+    def _release(self, allocation: Allocation, now_s: float) -> None:
+        state = self._state
+        state.fleet.release(allocation)
+        for host in allocation:
+            state.log.emit("host", host=host, state="released")
+            self.watch.forget(host)
+            state.workers.lose(host)
+            self.checks.forget(host)
+            self._decide(HostReleased(host), now_s)
+
+    def _log_changes(self, statuses: Mapping[str, HostStatus]) -> None:
+        """Write one event for all hosts that have changed in the same way. The reserve is left out until it is requested."""
+        changed: dict[tuple[HostPhase, str], list[str]] = {}
+        for host, status in statuses.items():
+            if status != self._logged.get(host, HostStatus(HostPhase.RELEASED)):
+                self._logged[host] = status
+                changed.setdefault((status.phase, status.reason), []).append(host)
+        for (phase, reason), hosts in changed.items():
+            nodes = [statuses[host].node for host in hosts]
+            self._state.log.emit("scheduler", phase=phase.value, hosts=hosts, nodes=nodes, reason=reason)
 
     def _on_change(self, change: HostUp | HostLost, now_s: float) -> None:
         # A blocked host is lost only to the groups. Its agent and its workers still run.
