@@ -315,6 +315,10 @@ LAUNCHER_EVENTS: Mapping[str, Fields] = {
         "first": bool | None,
         # The cause: the reason of the first "crashed" or "fatal" event, or else the error in the rank's output.
         "last_line": str | None,
+        "node": str | None,
+        # The kernel's OOM killer has ended the rank, and the memory limit of its cgroup if that is known.
+        "out_of_memory": bool | None,
+        "memory_limit_bytes": int | None,
     },
     "update": {"version": int, "state": str, "step": int, "text": str},
     "retired": {"replica_id": str},

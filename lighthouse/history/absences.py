@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections import deque
 
 from lighthouse.history.event import Event
+from lighthouse.history.exits import death_of, manner_of
 from lighthouse.history.faults import injected_kind
+from lighthouse.history.host_causes import HostCauses
+from lighthouse.history.nodes import Nodes
 from lighthouse.history.phases import Phases
 from lighthouse.history.stalls import Stalls
 from lighthouse.history.step_unit import StepUnit
@@ -26,17 +29,19 @@ def _plans_restart(event: Event) -> bool:
 class Absences:
     """Derives failures and their timelines from events."""
 
-    def __init__(self, unit: StepUnit) -> None:
+    def __init__(self, unit: StepUnit, nodes: Nodes) -> None:
         self.failures: deque[Failure] = deque(maxlen=KEPT)
         self.failure_count = 0
         self.healed: deque[Failure] = deque(maxlen=KEPT)
         """Recovered failures, oldest first. The trace exporter consumes them."""
         self.stalls = Stalls()
-        self.suspects = Suspects()
+        self.suspects = Suspects(nodes)
         self.longest_gap_s: float | None = None
         self.unit = unit
         self._step = self._quorum_id = 0
         self._has_launcher = False
+        self._nodes = nodes
+        self._host_causes = HostCauses(nodes)
         self._phases = Phases()
         self._timelines: dict[str, Timeline] = {}
         self._committed_at: dict[str, float] = {}
@@ -83,6 +88,15 @@ class Absences:
         present = {name for name in self._in_sync if self._last_steps.get(name) == last_step}
         return sorted(present & self._not_contributing())
 
+    def cause_of(self, group: str) -> str:
+        """Return why a group is absent, if the link tests, the scheduler or the kernel have said so."""
+        if (suspect := self.suspects.current.get(group)) is not None:
+            return suspect.cause
+        if (timeline := self._open(group)) is not None:
+            return self._host_causes.why_gone(group) or timeline.host_cause or timeline.memory_cause
+        has_never_started = group not in self._host_causes.hosts
+        return self._nodes.why_lacking(()) if has_never_started else ""
+
     def _not_contributing(self) -> set[str]:
         failed = {
             name
@@ -114,6 +128,7 @@ class Absences:
             self._planned.add(group)
         elif group != "lighthouse" and not self._track_orders(event, group):
             self._detect_absence(event, group)
+        self._host_causes.add(event)
         for timeline in self._timelines.values():
             was_open = timeline.healed_step is None
             timeline.add(event)
@@ -175,6 +190,8 @@ class Absences:
             pass  # A repair is part of the absence.
         elif kind == "killing" or (kind == "exit" and event.fields.get("first")):
             self._exit(event, group)
+        elif kind == "exit" and event.fields.get("out_of_memory"):
+            self._later_out_of_memory(event, group)
         elif kind == "host" and group != event.replica_id and group not in self._ending:
             self._lose_host(event, group)
         elif kind == "busy":
@@ -210,20 +227,35 @@ class Absences:
             self._fail(event, what, runs_on=True)
         timeline = self._timelines[group]
         timeline.is_suspect = True
-        timeline.failure.what = what
+        timeline.describe(what)
         timeline.failure.evidence = suspect.evidence
 
     def _exit(self, event: Event, group: str) -> None:
         """Attach an exit to the incarnation's open failure, replacing a less specific cause, or start a new failure."""
-        how = event.text("signal") or f"exit status {event.integer('status')}"
-        what, timeline = f"{group}.{event.integer('rank')} died ({how})", self._open(group)
+        what = death_of(event)
+        timeline = self._open(group)
         if event.kind == "killing":
             what = f"{group} {'hung and ' * (event.text('cause') == 'hung')}was killed by the launcher"
         if timeline is None or timeline.has("restarted") or timeline.busy or timeline.is_suspect:
             self._fail(event, what, runs_on=False)
         elif timeline.runs_on:
-            timeline.failure.what = what
-        self._timelines[group].failure.message = event.text("last_line") or event.text("reason")
+            timeline.describe(what)
+        timeline = self._timelines[group]
+        timeline.names_rank = timeline.failure.what == what
+        timeline.failure.message = event.text("last_line") or event.text("reason")
+        if event.fields.get("out_of_memory"):
+            timeline.memory_cause = manner_of(event)
+
+    def _later_out_of_memory(self, event: Event, group: str) -> None:
+        """The ranks that lose the victim may be reported before it."""
+        timeline = self._open(group)
+        if (
+            timeline is not None
+            and timeline.names_rank
+            and not (timeline.memory_cause or timeline.has("restarted"))
+        ):
+            timeline.describe(death_of(event))
+            timeline.memory_cause = manner_of(event)
 
     def _crash(self, event: Event, group: str) -> None:
         """Without a launcher, the ranks' own events stand in for ``exit``. The first rank to fail is the cause."""
@@ -254,11 +286,13 @@ class Absences:
 
     def _lose_host(self, event: Event, group: str) -> None:
         """Record a lost host. It replaces the less specific cause if the Lighthouse has already evicted the group."""
-        what, timeline = f"{group} lost its host {event.text('host')}", self._open(group)
+        what = f"{group} lost its host {self._nodes.label(event.text('host'))}"
+        timeline = self._open(group)
         if timeline is None or timeline.busy or timeline.is_suspect:
             self._fail(event, what, runs_on=False)
         elif timeline.runs_on:
-            timeline.failure.what = what
+            timeline.describe(what)
+            timeline.names_rank = False
 
     def _open(self, group: str) -> Timeline | None:
         timeline = self._timelines.get(group)
@@ -267,6 +301,7 @@ class Absences:
     def _fail(self, event: Event, what: str, runs_on: bool) -> None:
         self.failures.append(self._begin(event, what, runs_on))
         self.failure_count += 1
+        self._host_causes.watch(self._timelines[event.subject])
 
     def _begin(self, event: Event, what: str, runs_on: bool, is_planned: bool = False) -> Failure:
         group = event.subject
@@ -276,7 +311,7 @@ class Absences:
         failure = Failure(
             group, what, self._step, event.time, is_injected, normal_step_s=self.stalls.normal_s
         )
-        self._timelines[group] = Timeline(failure, self.unit, runs_on, busy=is_planned)
+        self._timelines[group] = Timeline(failure, self.unit, self._nodes, runs_on, busy=is_planned)
         self._committed_at.pop(group, None)
         self._in_sync.discard(group)
         return failure

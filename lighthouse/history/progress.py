@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 
 from lighthouse.history.event import Event
 from lighthouse.history.faults import injected_kind
+from lighthouse.history.nodes import WAITING_PHASES
 from lighthouse.history.pulse import Pulse
 from lighthouse.history.suspects import LINK_TESTS
 
@@ -27,6 +28,7 @@ class Activity(Enum):
     BUSY = "busy"
     FROZEN = "frozen"
     RESTARTING = "restarting"
+    WAITING_FOR_HOST = "waiting for a host"
     SILENT = "silent"
     """The group sends no heartbeats, but has not been evicted. Appears only in a Lighthouse's report."""
     STUCK = "stuck"
@@ -73,6 +75,8 @@ class ReplicaProgress:
     """It has left its quorum because it was busy, and has not adopted another."""
     removed: bool = False
     """The run has been scaled down, and no longer includes this group."""
+    hosts: tuple[str, ...] = ()
+    """Where the launcher has last started it, or has moved it since."""
     pulse: Pulse = field(default_factory=Pulse)
     """Of ``logged_incarnation``."""
 
@@ -90,6 +94,9 @@ class RunProgress:
     stopped: bool = False
     """An operator has stopped the run, and no group has started since."""
     _adopted_id: int = 0
+    _lost_hosts: set[str] = field(default_factory=set[str])
+    _awaited_hosts: set[str] = field(default_factory=set[str])
+    """Those that the scheduler has yet to deliver."""
 
     @property
     def all_exited(self) -> bool:
@@ -132,6 +139,7 @@ class RunProgress:
             self._tested(event)
         elif event.replica_id == "launcher":
             self._apply_launcher(event)
+            self._follow_hosts(event)
         elif event.kind in ("quorum", "formed") and event.integer("quorum_id") > self.quorum_id:
             self.quorum_id = event.integer("quorum_id")
             self.members = {name.partition("/")[0] for name in event.texts("members")}
@@ -267,6 +275,46 @@ class RunProgress:
             replica.state = Activity.FROZEN
         elif event.text("action") == "resume":
             replica.state = Activity.JOINING
+
+    def _follow_hosts(self, event: Event) -> None:
+        """Tell the groups that can start from those that lack a host."""
+        replica = self.replicas.get(event.subject)
+        match event.kind:
+            case "run" if isinstance(placed := event.fields.get("placed"), dict):
+                for name in self.replicas.keys() & placed.keys():
+                    self.replicas[name].hosts = replace(event, fields=placed).texts(name)
+            case "spawn" if replica is not None:
+                replica.hosts = event.texts("hosts")
+            case "moved" if replica is not None:
+                kept = [host for host in replica.hosts if host != event.text("left")]
+                replica.hosts = (*kept, event.text("host"))
+            case "host" if event.text("state") == "lost":
+                self._lost_hosts.add(event.text("host"))
+            case "host" if event.text("state") == "up":
+                self._lost_hosts.discard(event.text("host"))
+                self._awaited_hosts.discard(event.text("host"))
+            case "scheduler" if event.text("phase") in WAITING_PHASES:
+                self._awaited_hosts.update(event.texts("hosts"))
+            case "scheduler":
+                self._awaited_hosts.difference_update(event.texts("hosts"))
+            case "exit" | "killing" | "scale":
+                pass
+            case _:
+                return
+        for one in self.replicas.values() if replica is None else [replica]:
+            self._judge_hosts(one)
+
+    def _judge_hosts(self, replica: ReplicaProgress) -> None:
+        if replica.hosts:
+            with_hosts = Activity.RESTARTING
+            lacks_host = any(
+                host in self._lost_hosts or host in self._awaited_hosts for host in replica.hosts
+            )
+        else:  # The events do not say which hosts a group will get.
+            with_hosts = Activity.STARTING
+            lacks_host = bool(self._awaited_hosts)
+        if replica.state in (with_hosts, Activity.WAITING_FOR_HOST):
+            replica.state = Activity.WAITING_FOR_HOST if lacks_host else with_hosts
 
 
 def head_count(states: Iterable[str]) -> str:

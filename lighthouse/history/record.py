@@ -13,7 +13,9 @@ from lighthouse.history.communicator_failures import CommunicatorFailures
 from lighthouse.history.contributions import Contributions
 from lighthouse.history.digests import Digests
 from lighthouse.history.event import Event
+from lighthouse.history.exits import death_of
 from lighthouse.history.faults import injected_kind, is_crash_while_leaving
+from lighthouse.history.nodes import Nodes
 from lighthouse.history.output import Output
 from lighthouse.history.programs import Programs
 from lighthouse.history.saves import Saves
@@ -22,7 +24,7 @@ from lighthouse.history.stack_text import REQUESTED, Finding, finding_of
 from lighthouse.history.step_unit import StepUnit
 from lighthouse.history.stock_comparison import StockComparison
 from lighthouse.history.stragglers import slow_message
-from lighthouse.history.units import count_of
+from lighthouse.history.units import count_of, first_few
 from lighthouse.history.workers import WorkerRecords
 
 _KEPT_STACKS = 5
@@ -67,7 +69,8 @@ class RunRecord:
 
     def __init__(self, steps_per_commit: int = 1) -> None:
         self.unit = StepUnit(steps_per_commit)
-        self.absences = Absences(self.unit)
+        self.nodes = Nodes()
+        self.absences = Absences(self.unit, self.nodes)
         self.communicator_failures = CommunicatorFailures()
         self.contributions = Contributions()
         self.digests = Digests()
@@ -161,6 +164,7 @@ class RunRecord:
             self._count(event, text)
 
     def _feed_parts(self, event: Event) -> None:
+        self.nodes.add(event)
         if not self.workers.add(event):  # A worker takes no steps, so it cannot be absent from one.
             self.absences.add(event)
         self.communicator_failures.add(event, self.step)
@@ -237,7 +241,7 @@ class RunRecord:
                 self._count(event, f"the run was scaled to {groups} {event.text('reason')}")
             case "stacks":
                 self.recent_stacks.append(event)
-                self.hangs.extend([finding_of(event)] * (event.text("cause") != REQUESTED))
+                self.hangs.extend([finding_of(event, self.nodes)] * (event.text("cause") != REQUESTED))
             case "warning" if event.text("reservation") and len(self.reservations) < KEPT:
                 reservation = Reservation(
                     Code.read(event.text("code")),
@@ -277,11 +281,16 @@ class RunRecord:
             case "slow":
                 return slow_message(event)
             case "host_check" if not event.fields.get("passed"):
-                return f"host {event.text('host')} failed launch.host_check: {event.text('reason')}"
+                return f"host {self.nodes.label(event.text('host'))} failed launch.host_check: {event.text('reason')}"
             case "run" if event.fields.get("adopted"):
                 return "a new launcher took the run over"
             case "host" if event.text("state") == "lost":
-                return f"host {event.text('host')} was lost: {event.text('reason')}"
+                return f"host {self.nodes.label(event.text('host'))} was lost: {event.text('reason')}"
+            case "scheduler" if event.text("phase") == "gone" and event.text("reason"):
+                hosts = first_few([self.nodes.label(host) for host in event.texts("hosts")])
+                return f"the scheduler reported {hosts} as gone: {event.text('reason')}"
+            case "exit" if event.fields.get("out_of_memory") and not event.fields.get("first"):
+                return death_of(event)
             case kind if kind in _INCIDENTS and event.fields.get("activity") != "":  # "" ends a busy block.
                 fields = {name: event.text(name) for name in ("reason", "activity", "text")}
                 return _INCIDENTS[kind].format(group=event.replica_id, **fields)

@@ -18,6 +18,7 @@ from lighthouse.history.run import RunHistory
 from lighthouse.history.stack_text import finding_of, stack_lines
 from lighthouse.history.step_unit import StepUnit
 from lighthouse.history.summary_text import summary_lines
+from lighthouse.history.suspects import Suspect
 from lighthouse.history.timeline import Failure
 from lighthouse.history.workers import WorkerRecord
 from lighthouse.pb.lighthouse_pb2 import ReaderStatus
@@ -62,6 +63,7 @@ def report_of(
     }
     slow = charts.slow()
     suspects = history.record.absences.suspects
+    nodes = history.record.nodes
     tokens = charts.recent[-1].tokens / max(1, charts.recent[-1].members) if charts.recent else 0.0
     communicator_failures = list(history.record.communicator_failures.recent)
     report: dict[str, Any] = {
@@ -88,7 +90,8 @@ def report_of(
         ],
         "workers": _workers(history, readers),
         "hosts": _hosts(charts, suspects.host_faults),
-        "suspects": [asdict(one) | {"text": one.text} for one in suspects.current.values()],
+        "nodes": {host: node for host, node in nodes.names.items() if nodes.label(host) != host},
+        "suspects": [_suspect(one) for one in suspects.current.values()],
         "failure_count": summary.failure_count,
         "failures": [_failure(recent) for recent in summary.failures[-LAST_FAILURES:]],
         "communicator_failure_count": summary.communicator_failure_count,
@@ -97,7 +100,7 @@ def report_of(
             for recent in communicator_failures[-LAST_FAILURES:]
         ],
         "stacks": [
-            asdict(finding_of(event)) | {"lines": stack_lines(event, in_full=True)}
+            asdict(finding_of(event, nodes)) | {"lines": stack_lines(event, in_full=True, nodes=nodes)}
             for event in history.record.recent_stacks
         ],
         "lost_step_count": summary.lost_step_count,
@@ -217,6 +220,12 @@ def _worker(name: str, record: WorkerRecord, held: dict[str, ReaderStatus]) -> d
             if is_alive and weights.HasField("head")
         ],
     }
+
+
+def _suspect(suspect: Suspect) -> dict[str, Any]:
+    fields = asdict(suspect)
+    del fields["labels"]  # The report has ``nodes`` for that.
+    return fields | {"text": suspect.text}
 
 
 def _failure(failure: Failure) -> dict[str, Any]:

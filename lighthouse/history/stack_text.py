@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from lighthouse.history.event import Event
+from lighthouse.history.nodes import Nodes
 from lighthouse.history.stacks import HOLDS_GIL, STOPPED, Doing, Frame, Stack, printable, stacks_in
 from lighthouse.history.units import first_few
 
@@ -67,18 +68,22 @@ def event_fields(stacks: Sequence[Stack], cause: str, step: int, reason: str) ->
     }
 
 
-def finding_of(event: Event) -> Finding:
+def finding_of(event: Event, nodes: Nodes | None = None) -> Finding:
     """Read a ``stacks`` event."""
     texts = ("cause", "reason", "replica_id", "host", "file", "function")
     fields: dict[str, Any] = {name: printable(event.text(name)) for name in texts}
     fields |= {name: event.integer(name) for name in ("step", "rank", "line")}
     text = "".join(filter(str.isprintable, event.text("text")[:2_000]))
+    if nodes is not None:
+        text = text.replace(f" on {fields['host']} ", f" on {nodes.label(fields['host'])} ", 1)
     return Finding(event.time, **fields, text=text)
 
 
-def describe(stack: Stack) -> str:
+def describe(stack: Stack, nodes: Nodes | None = None) -> str:
     """Return a sentence such as "replica_1.0 on node7 is at train.py:42 in load_batch"."""
     hosts = list(dict.fromkeys(rank.host for rank in stack.ranks))
+    if nodes is not None:
+        hosts = [nodes.label(host) for host in hosts]
     where = " and ".join(hosts) if len(hosts) <= _MOST_HOSTS else f"{len(hosts)} hosts"
     parts = [
         f"{first_few(stack.ranks)} on {where} {'is' if len(stack.ranks) == 1 else 'are'}",
@@ -91,12 +96,12 @@ def describe(stack: Stack) -> str:
     return " ".join(part for part in parts if part)
 
 
-def stack_lines(event: Event, in_full: bool) -> list[str]:
+def stack_lines(event: Event, in_full: bool, nodes: Nodes | None = None) -> list[str]:
     """Describe the stacks of an event. Unless ``in_full``, only the odd one out has frames, and fewer of them."""
     stacks, lines = stacks_in(event.fields.get("stacks")), list[str]()
     shown = stacks if in_full else stacks[:_BRIEF_STACKS]
     for index, stack in enumerate(shown):
-        lines.append(describe(stack))
+        lines.append(describe(stack, nodes))
         if in_full or not index:
             lines += [f"    {frame}" for frame in (stack.frames if in_full else _essential(stack))]
             lines += [f"    another thread is at {frame}" for frame in stack.threads]
@@ -107,9 +112,9 @@ def stack_lines(event: Event, in_full: bool) -> list[str]:
     return lines
 
 
-def stacks_message(event: Event) -> str:
+def stacks_message(event: Event, nodes: Nodes) -> str:
     """Return the launcher's message for a ``stacks`` event."""
-    return f"{event.text('reason')}: " + "\n           ".join(stack_lines(event, in_full=False))
+    return f"{event.text('reason')}: " + "\n           ".join(stack_lines(event, in_full=False, nodes=nodes))
 
 
 def _essential(stack: Stack) -> list[Frame]:

@@ -238,8 +238,8 @@ def _of_the_end(summary: Summary, record: RunRecord) -> Iterator[Reservation]:
     last = record.last_commit
     if last is not None and (absent := record.absences.absent) and not record.output.is_seed:
         code = Code.GROUP_ABSENT if _had_whole_batch(last, record) else Code.ENDED_SHORT
-        suspects = record.absences.suspects.current
-        names = (f"{name} ({suspects[name].cause})" if name in suspects else name for name in absent)
+        causes = {name: record.absences.cause_of(name) for name in absent}
+        names = (f"{name} ({cause})" if cause else name for name, cause in causes.items())
         yield Reservation(code, f"it ended without {', '.join(names)}")
     for reason in sorted(set(record.kept_out.values())):
         if kept_out := sorted(

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 from lighthouse.history.event import Event
 from lighthouse.history.faults import DeadLinks
+from lighthouse.history.nodes import Nodes
 from lighthouse.history.units import first_few
 
 LINK_TESTS = ("suspect", "cleared")
@@ -26,12 +27,14 @@ class Suspect:
     evidence: str
     repair: str = ""
     """The launcher's last decision."""
+    labels: tuple[str, ...] = ()
+    """``nodes`` for a message, with the machines' names."""
 
     @property
     def place(self) -> str:
         """Such as "rank 1 on node-7". Empty if neither is known."""
         ranks = f"rank{'s' * (len(self.ranks) > 1)} {first_few(self.ranks)}" if self.ranks else ""
-        return " on ".join(part for part in (ranks, first_few(self.nodes)) if part)
+        return " on ".join(part for part in (ranks, first_few(self.labels or self.nodes)) if part)
 
     @property
     def cause(self) -> str:
@@ -60,7 +63,8 @@ def repair_text(event: Event) -> str:
 class Suspects:
     """A group is a suspect from a failed test until it passes one or joins a later quorum, across its restarts."""
 
-    def __init__(self) -> None:
+    def __init__(self, nodes: Nodes) -> None:
+        self._machines = nodes
         self.current: dict[str, Suspect] = {}
         self.last_tests: dict[str, Event] = {}
         """The newest event ``suspect`` of each of them."""
@@ -113,13 +117,15 @@ class Suspects:
         group = event.subject
         known = self.current.get(group)
         ranks = failing_ranks(event)
+        hosts = self._nodes(event, ranks)
         found = Suspect(
             group,
             ranks,
-            self._nodes(event, ranks),
+            hosts,
             is_proven=bool(event.fields.get("proven")),
             evidence=event.text("reason").rstrip("."),
             repair=known.repair if known else "",
+            labels=tuple(map(self._machines.label, hosts)),
         )
         self.last_tests[group] = event
         self._left_out_of[group] = self._quorum_id

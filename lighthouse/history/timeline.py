@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 
 from lighthouse.common.state_ways import COMMUNICATOR, describe_way
 from lighthouse.history.event import Event
+from lighthouse.history.nodes import Nodes
 from lighthouse.history.step_unit import StepUnit
 from lighthouse.history.suspects import LINK_TESTS, repair_text
 from lighthouse.history.units import transfer
@@ -95,11 +96,12 @@ class Timeline:
     Args:
         failure: The failure to fill in.
         unit: What a commit stands for.
+        nodes: The nodes of the run's hosts.
         runs_on: Whether the process may return by itself. Otherwise the launcher must resume or restart it.
         busy: Whether the absence is planned: the group is saving, is validating or was drained.
     """
 
-    def __init__(self, failure: Failure, unit: StepUnit, runs_on: bool, busy: bool) -> None:
+    def __init__(self, failure: Failure, unit: StepUnit, nodes: Nodes, runs_on: bool, busy: bool) -> None:
         self.busy = busy
         self.failure = failure
         self.runs_on = runs_on
@@ -107,10 +109,17 @@ class Timeline:
         """False if the other groups had already continued when the absence was logged."""
         self.is_suspect = False
         """Whether the group is absent because it has failed the link tests."""
+        self.host_cause = ""
+        """The scheduler's reason for taking one of the group's hosts away."""
+        self.names_rank = False
+        """Whether ``failure.what`` says how a rank has died or was killed."""
+        self.memory_cause = ""
+        """Says where a rank has run out of memory, if one has."""
         self.healed_step: int | None = None
         self.unaffected_step = failure.step
         """The group has contributed to every step up to this one, with no sign that the failure has reached it."""
         self._unit = unit
+        self._nodes = nodes
         self._exited = ""
         """The incarnation whose exit the launcher has logged."""
         self._quorum_id: int | None = None
@@ -141,11 +150,24 @@ class Timeline:
         """Return whether the named moment has occurred."""
         return self.failure.after(name) is not None
 
+    def describe(self, what: str) -> None:
+        """Replace a less specific cause. None is more specific than the scheduler's."""
+        if not self.host_cause:
+            self.failure.what = what
+
+    def blame_host(self, label: str, reason: str) -> None:
+        """Add that the scheduler has taken away the host with this label."""
+        failure = self.failure
+        # The rank may have failed first, for a reason of its own.
+        subject = f"{failure.what}, and {failure.replica_id}" if self.names_rank else failure.replica_id
+        failure.what = f"{subject} lost its host {label}, because {reason}"
+        self.host_cause = reason
+
     def _of_suspect(self, event: Event) -> None:
         if event.kind in LINK_TESTS:
             self._mark("detected" if event.kind == "suspect" else "cleared", event)
             return
-        moved = f"it has moved from {event.text('left')} to {event.text('host')}"
+        moved = f"it has moved from {self._nodes.label(event.text('left'))} to {self._nodes.label(event.text('host'))}"
         text = repair_text(event) if event.kind == "repair" else moved
         if text not in self.failure.repairs:
             self.failure.repairs.append(text)
@@ -161,7 +183,7 @@ class Timeline:
             self._exited = event.text("incarnation")
             self._mark("detected", event)
         elif event.kind == "host":
-            self._mark("detected", event, f"host {event.text('host')}")
+            self._mark("detected", event, f"host {self._nodes.label(event.text('host'))}")
         elif event.kind == "spawn":
             self._mark("restarted", event)
             self.failure.moments = [

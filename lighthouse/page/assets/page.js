@@ -10,7 +10,8 @@ const ACTIONS = {
 };
 const RECOVERIES = { "joiner's first commit": "back", "continued": "a new quorum committed" };
 const view = { report: null, mayWrite: false, rows: ROWS, job: "", stream: null };
-const seemsGone = (group) => ["lost", "silent", "frozen", "restarting"].includes(group.state);
+const seemsGone = (group) => ["lost", "silent", "frozen", "restarting", "waiting for a host"].includes(group.state);
+const withNode = (host) => (view.report.nodes?.[host] ? `${host} (${view.report.nodes[host]})` : host);
 
 function drawVerdict(report) {
   const verdict = byId("verdict");
@@ -56,7 +57,7 @@ function groupRow(group) {
   return row([
     name,
     element("span", { class: `state ${TONES[group.state]}` }, group.state),
-    element("td", { class: "wraps" }, group.hosts.join(", ") || "–"),
+    element("td", { class: "wraps" }, group.hosts.map(withNode).join(", ") || "–"),
     count(group.training_step),
     duration(group.own_step_s) + (group.own_tokens_per_s ? `, ${number(group.own_tokens_per_s)} tokens/s` : ""),
     element("td", {}, duration(group.delay_s), slow),
@@ -69,7 +70,7 @@ function groupRow(group) {
 
 function drawGroups(report) {
   const wanted = byId("filter").value.trim().toLowerCase();
-  let groups = report.groups.filter((group) => [group.replica_id, group.state, ...group.hosts].join(" ").toLowerCase().includes(wanted));
+  let groups = report.groups.filter((group) => [group.replica_id, group.state, ...group.hosts.map(withNode)].join(" ").toLowerCase().includes(wanted));
   const isCut = groups.length > view.rows;
   const isWell = (group) => Number(group.state === "training" && !group.slow_share);
   if (isCut) groups = groups.sort((one, other) => isWell(one) - isWell(other)).slice(0, view.rows);
@@ -86,7 +87,7 @@ function workerRow({ name, state, host, restarts, weights, last_failure: failure
   return row([
     name,
     element("span", { class: `state ${tone}` }, state),
-    host || "–",
+    withNode(host) || "–",
     each((one) => `${one.name} of step ${count(one.step)}`),
     each((one) => duration(one.age_s)),
     each((one) => count(one.steps_behind)),
@@ -147,7 +148,7 @@ function drawLists(report) {
   const total = Object.values(report.account_s).reduce((sum, seconds) => sum + seconds, 0) || 1;
   const spent = Object.entries(report.account_s).map(([cause, s]) => row([cause, duration(s), percent(s / total), bar(0, s / total)]));
   update(byId("account"), ...tableParts(["Spent on", "Time", "Share", "Bar"], spent));
-  const hosts = report.hosts.slice(0, 8).map((host) => row([host.host, count(host.failures), duration(host.delay_s)]));
+  const hosts = report.hosts.slice(0, 8).map((host) => row([withNode(host.host), count(host.failures), duration(host.delay_s)]));
   update(byId("hosts"), ...tableParts(["Host", "Failures", "Delay caused"], hosts));
   const decisions = report.decisions.toReversed().map(({ time, text }) => element("li", {}, element("time", {}, clock(time)), ` ${text}`));
   update(byId("decisions"), ...(decisions.length ? decisions : [element("li", {}, "No decisions are recorded.")]));

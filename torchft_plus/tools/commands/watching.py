@@ -21,6 +21,7 @@ from lighthouse.common.reservations import Concern
 from lighthouse.common.security import Security
 from lighthouse.history.comparison import with_baseline
 from lighthouse.history.model_reservations import labels_of
+from lighthouse.history.nodes import host_label
 from lighthouse.history.progress import head_count
 from lighthouse.history.report import SCHEMA, report_of, with_training_steps
 from lighthouse.history.units import duration, number, percent
@@ -35,7 +36,7 @@ Print a run's summary and verdict, and write its dashboard as a self-contained H
 The run may be in progress, over, or without its launcher. A run folder has the whole history. A Lighthouse
 knows only what has happened since it started."""
 _TONES = {"training": "green", "left": "dim"} | dict.fromkeys(
-    ("restarting", "lost", "silent", "stuck", "frozen", "suspect"), "red"
+    ("restarting", "waiting for a host", "lost", "silent", "stuck", "frozen", "suspect"), "red"
 )
 
 
@@ -196,7 +197,7 @@ def _screen(report: Report, rows: int) -> Group:
         if fetch and fetch["size_bytes"]:
             detail = f"{percent(fetch['done_bytes'] / fetch['size_bytes'])} at {number((fetch['bytes_per_s'] or 0) / 1e6)} MB/s"
         cells = [
-            ",".join(group["hosts"]),
+            ",".join(host_label(host, report.get("nodes", {}).get(host, "")) for host in group["hosts"]),
             group["training_step"],
             duration(group["own_step_s"]),
             duration(group["delay_s"]),

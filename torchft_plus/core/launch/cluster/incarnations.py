@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Process
 from lighthouse.history.event import Event
+from lighthouse.history.exits import out_of_memory
 from torchft_plus.core.launch.cluster.exit_cause import cause_of
 from torchft_plus.core.launch.cluster.fleet import Fleet
 from torchft_plus.core.launch.policy.snapshot import Snapshot, restore_fields, save_fields
@@ -97,6 +98,9 @@ class Incarnation:
         """Return why a standby or a successor can no longer take over, or an empty string. Any exit of a rank is a reason."""
         if exits := self.take_exits():
             first = exits[0]
+            if first.out_of_memory:
+                host = next(host for host, part in self.parts.items() if first in part.exits)
+                return out_of_memory(host, first.memory_limit_bytes)
             return describe_exit(first.status, cause_of(first.rank, first.status, (), first.last_lines))
         return "its host was lost" if self.lost else ""
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.history.event import Event
+from lighthouse.history.nodes import Nodes
 from lighthouse.history.units import first_few
+from torchft_plus.core.launch.display.scheduler_news import with_reasons
 
 PATIENCE_S = deadlines.SLOW_START.s
 _REMIND_EVERY_S = 300.0
@@ -31,9 +33,11 @@ class StartWatch:
         """When each group without a Manager was started, oldest first."""
         self._settled = {"lighthouse"}
         self._remind_at_s: dict[str, float] = {}
+        self._nodes = Nodes()
 
     def feed(self, event: Event, now_s: float) -> None:
         """Receive an event from any log."""
+        self._nodes.add(event)
         if self._is_stock_job:
             return
         name = event.subject
@@ -49,7 +53,9 @@ class StartWatch:
         if all(now_s < at_s for at_s in self._remind_at_s.values()):
             return ""
         self._remind_at_s = dict.fromkeys(awaited, now_s + _REMIND_EVERY_S)
-        return f"Still waiting for {first_few(awaited)} to be ready."
+        nodes = self._nodes
+        text = f"Still waiting for {first_few([nodes.current_label(name) for name in awaited])} to be ready"
+        return with_reasons(text, [nodes.why_waiting(name) or nodes.why_gone(name) for name in awaited]) + "."
 
     def warning(self, now_s: float) -> str:
         """Return the message to show now, or an empty string."""

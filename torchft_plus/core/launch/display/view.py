@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import math
 import time
 from functools import partial
 from pathlib import Path
@@ -17,7 +18,9 @@ from lighthouse.common.spool import Spool
 from lighthouse.common.state_ways import COMMUNICATOR, describe_way
 from lighthouse.core.ids import quorum_number
 from lighthouse.history.event import Event
+from lighthouse.history.exits import death_of
 from lighthouse.history.model_reservations import Announcer, known_so_far, labels_of
+from lighthouse.history.nodes import Nodes
 from lighthouse.history.programs import Programs
 from lighthouse.history.progress import CONNECTED, Activity, ReplicaProgress, RunProgress, head_count
 from lighthouse.history.run import RunHistory
@@ -30,6 +33,7 @@ from lighthouse.history.units import duration, first_few, percent, transfer
 from torchft_plus.core.launch.display.echo import Echo
 from torchft_plus.core.launch.display.launcher_page import LauncherPage
 from torchft_plus.core.launch.display.refusals import Refusals
+from torchft_plus.core.launch.display.scheduler_news import SchedulerNews
 from torchft_plus.core.launch.display.titan import Figures, LogPlace
 
 _REFRESH_EVERY_S = 0.5
@@ -37,6 +41,7 @@ _PLAIN_LINE_EVERY_S = 5.0
 _MOST_MEMBERS = 8
 _MODEL_STYLE = "bold red"
 _SINGLE_STEPS = StepUnit()
+_NO_NODES = Nodes()
 
 _STARTS = {
     "standby": "is taken over by its standby",
@@ -48,17 +53,21 @@ _STYLES = {
     Activity.SUSPECT: "red",
     Activity.FROZEN: "magenta",
     Activity.RESTARTING: "red",
+    Activity.WAITING_FOR_HOST: "red",
     Activity.LEFT: "dim",
 }
 
 
-def message_of(event: Event, unit: StepUnit = _SINGLE_STEPS, is_new: bool = False) -> str | None:
+def message_of(
+    event: Event, unit: StepUnit = _SINGLE_STEPS, is_new: bool = False, nodes: Nodes = _NO_NODES
+) -> str | None:
     """Return the message for an event, or None if the event is not worth showing.
 
     Args:
         event: an event from any log.
         unit: what a commit stands for.
         is_new: whether the event's group has yet to take its first step in this run.
+        nodes: those of the run's hosts.
     """
     event = unit.reworded(event)
     who = event.replica_id
@@ -82,16 +91,16 @@ def message_of(event: Event, unit: StepUnit = _SINGLE_STEPS, is_new: bool = Fals
         case "worker":
             return _worker_message(event)
         case "host":
-            return f"host {event.text('host')} is {event.text('state')}{_because(event)}"
+            return f"host {nodes.label(event.text('host'))} is {event.text('state')}{_because(event)}"
         case "host_check":
             outcome = "passed" if event.fields.get("passed") else "failed"
-            return f"host {event.text('host')} has {outcome} its check{_because(event)}"
+            return f"host {nodes.label(event.text('host'))} has {outcome} its check{_because(event)}"
         case "migration":
             return event.text("text")
         case "answer" if event.text("order") not in ("stacks", "drain"):
             return f"{'not scaling, because ' if event.fields.get('refused') else ''}{event.text('text')}"
         case "stacks" if event.text("cause") != REQUESTED:
-            return stacks_message(event)
+            return stacks_message(event, nodes)
         case "slow":
             return slow_message(event)
         case "run" if event.fields.get("adopted"):
@@ -136,11 +145,10 @@ def _because(event: Event) -> str:
 
 
 def _exit_message(event: Event) -> str | None:
-    replica_id, name = event.text("replica_id"), event.text("signal")
-    if not event.fields.get("first"):
+    if not (event.fields.get("first") or event.fields.get("out_of_memory")):
         return None
-    how, last_line = name or f"exit status {event.integer('status')}", event.text("last_line")
-    return f"{replica_id}.{event.integer('rank')} died ({how})" + (f": {last_line}" if last_line else "")
+    last_line = event.text("last_line")
+    return death_of(event) + (f": {last_line}" if last_line else "")
 
 
 def _worker_message(event: Event) -> str | None:
@@ -166,6 +174,14 @@ def _notes(history: RunHistory) -> list[str]:
     notes = [f"{progress.skips} skipped"] if progress.skips else []
     notes += [f"{name} is slow ({percent(share)} of a step)" for name, share in history.charts.slow().items()]
     return notes + ([] if not left_s else [f"{duration(left_s)} left"])
+
+
+def _why_waiting(history: RunHistory, replica_id: str) -> str:
+    replica = history.progress.replicas[replica_id]
+    if replica.state is not Activity.WAITING_FOR_HOST:
+        return ""
+    reason = history.record.nodes.why_lacking(replica.hosts)
+    return f" ({reason})" if reason else ""
 
 
 class _IgnoresErrors(io.FileIO):
@@ -215,7 +231,9 @@ class View:
         self._announced_at = 0.0
         self._skipped_step = 0
         self._slowdown, self._programs = Slowdown(), Programs()
-        self._suspects = Suspects()
+        self._nodes = Nodes()
+        self._scheduler_news = SchedulerNews(self._nodes)
+        self._suspects = Suspects(self._nodes)
         self._done_step: int | None = None
         """The step at which a script has finished, until a later step is committed."""
         self._live = (
@@ -230,6 +248,8 @@ class View:
     def __exit__(self, *_: object) -> None:
         if self._echo is not None:
             self._echo.close()
+        for message in self._scheduler_news.due(math.inf):
+            self.say(message)
         self._printer.flush(LOGS_AT_EXIT.s)
         if self._live is not None:
             self._live.stop()
@@ -257,13 +277,16 @@ class View:
         if self._echo is not None:
             self._echo.feed(event)
         self._unit = self._unit.after(event)
+        self._nodes.add(event)
+        for message in self._scheduler_news.add(event):
+            self._print(event.time, message)
         if self._log_place is not None and (place := self._log_place.add(event)):
             self._print(event.time, place)
         if event.kind == "spawn" and event.integer("life") == 1:
             self._new_groups.add(event.subject)
         elif event.kind == "commit" and event.did_its_part:
             self._new_groups.discard(event.replica_id)
-        text = message_of(event, self._unit, is_new=event.replica_id in self._new_groups)
+        text = message_of(event, self._unit, is_new=event.replica_id in self._new_groups, nodes=self._nodes)
         if self._refusals.is_repeated_by(event):
             text = None
         self._refusals.add(event)
@@ -293,6 +316,8 @@ class View:
             self.page.refresh(history, now)
         if now - self._announced_at >= _REFRESH_EVERY_S:
             self._announced_at = now
+            for message in self._scheduler_news.due(time.time()):
+                self.say(message)
             for message in self._announcer.news(history.record):
                 self._print(time.time(), message, _MODEL_STYLE)
         if now - self._shown_at < (_REFRESH_EVERY_S if self._live is not None else _PLAIN_LINE_EVERY_S):
@@ -331,7 +356,10 @@ class View:
             Text(", ".join(parts + _notes(history))),
             *([Text(figures)] if figures else []),
             *(
-                Text(f"{first_few(names)}: {state}", style=_STYLES.get(activity, "yellow"))
+                Text(
+                    f"{first_few(names)}: {state}{_why_waiting(history, names[0])}",
+                    style=_STYLES.get(activity, "yellow"),
+                )
                 for (activity, state), names in others.items()
             ),
         ]

@@ -23,6 +23,7 @@ from torchft_plus.core.launch.errands import errand
 from torchft_plus.core.launch.host import prctl
 from torchft_plus.core.launch.host.checker import Checker
 from torchft_plus.core.launch.host.incarnation import HostIncarnation, Rank
+from torchft_plus.core.launch.host.oom_kills import OomKills, find_cgroup
 from torchft_plus.core.launch.host.ports import PortPicker
 from torchft_plus.core.launch.host.process import ChildProcess, reap_orphans, spare_children
 from torchft_plus.core.launch.host.programs import Program
@@ -78,6 +79,7 @@ class HostAgent:
         self._waiting_log = folder / "logs" / "waiting.log"
         self.checker = Checker(run, folder / "logs", self._environment)
         self._ports = PortPicker()
+        self._oom_kills = OomKills(find_cgroup())
         self._incarnations: dict[str, HostIncarnation] = {}
         self._reported: dict[str, pb.IncarnationState] = {}
         self._stacks = StackReader(events)
@@ -212,6 +214,7 @@ class HostAgent:
         held, self._held = self._held, []
         for order in held:
             self.execute(order)
+        self._oom_kills.poll(child for running in self._incarnations.values() for child in running.children())
         updates: list[pb.IncarnationState] = []
         for name, incarnation in list(self._incarnations.items()):
             if (state := incarnation.poll()) is None:
@@ -264,7 +267,7 @@ class HostAgent:
         numbers = range(order.host_rank * count, (order.host_rank + 1) * count)
         logs = {number: self._folder / "logs" / f"{replica_id}.{number}.log" for number in numbers}
         incarnation = self._incarnations[order.incarnation] = HostIncarnation(
-            order.incarnation, place.master_port, logs
+            order.incarnation, place.master_port, logs, self._oom_kills
         )
         before, self._version_of[order.incarnation] = self._incarnations.get(order.predecessor), order.version
         try:
@@ -321,7 +324,9 @@ class HostAgent:
 
     def _start_worker(self, order: pb.StartWorker) -> None:
         log = self._folder / "logs" / f"{order.pool}_{order.index}.log"
-        incarnation = self._incarnations[order.incarnation] = HostIncarnation(order.incarnation, 0, {0: log})
+        incarnation = self._incarnations[order.incarnation] = HostIncarnation(
+            order.incarnation, 0, {0: log}, self._oom_kills
+        )
         try:
             command, environment = self._worker_processes.pop(order.incarnation).result()
         except ValueError as error:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from torchft_plus.core.launch.cluster.exit_cause import SEARCHED_LINES, explaining_lines
 from torchft_plus.core.launch.host import activity
+from torchft_plus.core.launch.host.oom_kills import OomKills
 from torchft_plus.core.launch.host.process import ChildProcess
 from torchft_plus.core.process import standby
 from torchft_plus.pb import host_pb2 as pb
@@ -34,13 +35,17 @@ class HostIncarnation:
         incarnation: the incarnation's id.
         master_port: the port of the group's rendezvous.
         logs: each rank's log file, which receives its output once ``begin`` is called.
+        oom_kills: those on this host.
     """
 
-    def __init__(self, incarnation: str, master_port: int, logs: Mapping[int, Path]) -> None:
+    def __init__(
+        self, incarnation: str, master_port: int, logs: Mapping[int, Path], oom_kills: OomKills
+    ) -> None:
         self.id = incarnation
         self.ranks: dict[int, Rank] = {}
         self.discarded = self._terminated = False
         self._master_port, self._logs = master_port, logs
+        self._oom_kills = oom_kills
         self._unready: set[int] = set()
         self._stands_by = False
         self._heading = ""
@@ -141,6 +146,9 @@ class HostIncarnation:
         if number not in self._exits and (status := child.exit_status()) is not None:
             lines = explaining_lines(child.last_lines(SEARCHED_LINES), status) if status else []
             self._exits[number] = pb.RankExit(rank=number, status=status, last_lines=lines)
+            if child.was_killed_by_others() and self._oom_kills.claim():
+                self._exits[number].out_of_memory = True
+                self._exits[number].memory_limit_bytes = self._oom_kills.limit_bytes()
 
 
 def _send(rank: Rank, order: bytes) -> None:

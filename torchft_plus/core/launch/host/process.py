@@ -21,6 +21,10 @@ from torchft_plus.core.process.pidfd import open_pidfd
 
 PF_EXITING = 0x4
 _FLAGS, _EXIT_CODE = 6, 49  # positions after the command name in /proc/PID/stat (proc(5): fields 9 and 52)
+_THREADS = 17
+_PENDING_SIGNALS = 28
+_KILLED = (-signal.SIGKILL, 128 + signal.SIGKILL)
+"""The exit statuses after SIGKILL: a process's own, and that of a shell around it."""
 
 Fork = Callable[[Mapping[str, str], int, int], int | None]
 """See ``ZygoteKeeper.fork``."""
@@ -41,6 +45,15 @@ def parse_exiting(stat: bytes) -> int | None:
         return None
     code = int(fields[_EXIT_CODE])
     return -(code & 0x7F) if code & 0x7F else code >> 8
+
+
+def _is_dying(stat: bytes) -> bool:
+    """Return whether a line of /proc/PID/stat shows a process that has got SIGKILL, and still holds its memory."""
+    fields = stat.rpartition(b")")[2].split()
+    if fields[0] == b"Z" and int(fields[_THREADS]) <= 1:
+        return False
+    is_pending = int(fields[_PENDING_SIGNALS]) & (1 << (signal.SIGKILL - 1))
+    return bool(is_pending) or parse_exiting(stat) == -signal.SIGKILL
 
 
 def dying_with_parent(command: Sequence[str]) -> list[str]:
@@ -66,10 +79,10 @@ def reap_orphans() -> None:
                 os.waitpid(pid, os.WNOHANG)
 
 
-def _children() -> list[int]:
-    """Return the children of this thread, if the kernel lists them."""
+def _children(thread: str = "thread-self") -> list[int]:
+    """Return the children of a thread in /proc, if the kernel lists them."""
     try:
-        return [int(pid) for pid in Path("/proc/thread-self/children").read_bytes().split()]
+        return [int(pid) for pid in Path(f"/proc/{thread}/children").read_bytes().split()]
     except OSError:
         return []
 
@@ -114,6 +127,7 @@ class ChildProcess:
         """The descendant that gets SIGTERM in this process's place, because a wrapper would not pass it on."""
         _owned.add(pid)
         self._status: int | None = None
+        self._is_killed_by_us = False
         self.reaped = False
         """Whether the process is gone and has released all its resources."""
         self._stat = os.open(f"/proc/{pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
@@ -129,6 +143,21 @@ class ChildProcess:
         if self._status is None:
             self._status = parse_exiting(os.pread(self._stat, 4096, 0))
         return self._status
+
+    def was_killed_by_others(self) -> bool:
+        """Return whether it has died of a SIGKILL that ``signal`` has not sent."""
+        return self.exit_status() in _KILLED and not self._is_killed_by_us
+
+    def has_dying_process(self) -> bool:
+        """Return whether SIGKILL is ending this process or one of its descendants."""
+        pids = [] if self.reaped else [self.pid]
+        while pids:
+            pid = pids.pop()
+            with contextlib.suppress(OSError, IndexError):
+                if _is_dying(Path(f"/proc/{pid}/stat").read_bytes()):
+                    return True
+            pids += _children(f"{pid}/task/{pid}")
+        return False
 
     def reap(self) -> bool:
         """Return whether the process is gone. The rest of its session is killed before its id can be reused."""
@@ -153,6 +182,8 @@ class ChildProcess:
         SIGTERM goes to the process alone: it needs its data loader's workers to finish its step.
         """
         if not self.reaped:
+            if number == signal.SIGKILL and self.exit_status() is None:
+                self._is_killed_by_us = True
             with contextlib.suppress(ProcessLookupError):
                 if number == signal.SIGTERM:
                     os.kill(self.training_pid or self.pid, number)

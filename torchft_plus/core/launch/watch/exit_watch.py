@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import socket
+
 from lighthouse.common import exit_status
 from lighthouse.history.faults import is_crash_while_leaving
 from lighthouse.history.pulse import Pulse
@@ -123,6 +125,8 @@ class ExitWatch:
         )
         is_cause = is_failure and not incarnation.failed
         incarnation.failed |= is_failure
+        node = socket.gethostname() if launch.is_local else self._state.history.record.nodes.names.get(host)
+        memory = {"out_of_memory": True, "memory_limit_bytes": exit_.memory_limit_bytes or None}
         self._state.log.emit(
             "exit",
             replica_id=incarnation.replica_id,
@@ -134,6 +138,8 @@ class ExitWatch:
             injected=incarnation.injected,
             first=is_cause,
             last_line=cause,
+            node=node,
+            **(memory if exit_.out_of_memory else {}),
         )
         # The rank with the traceback may exit after those that have lost it.
         crashed = next((error.group_rank for error in incarnation.errors if is_own_error(error)), None)
