@@ -171,6 +171,12 @@ SLURM_CONTROLLER = Deadline(
     Cost.CALL,
 )
 MONARCH_CALL = Deadline(START_S, "Monarch to start an agent", "The launcher tries again.", Cost.NOTHING)
+OTHER_NODE = Deadline(
+    60.0,
+    "SLURM to start a group's new Monarch job on other nodes than the one that has failed",
+    "The job is submitted again for any node.",
+    Cost.NOTHING,
+)
 HOST_POD = Deadline(
     START_S,
     "The unreachable node of a host's pod, unless the others train without its group",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -16,10 +16,14 @@ from torchft_plus.tools.runs.run import load_for_launch, train
 
 if TYPE_CHECKING:
     from monarch.actor import HostMesh  # pyright: ignore[reportMissingImports]
+    from monarch.job import JobTrait  # pyright: ignore[reportMissingImports]
 
 
 def run_job(
-    file: str | os.PathLike[str], overrides: Sequence[str] = (), *, hosts: HostMesh | None = None
+    file: str | os.PathLike[str],
+    overrides: Sequence[str] = (),
+    *,
+    hosts: HostMesh | Callable[[], JobTrait] | Callable[[int], JobTrait] | None = None,
 ) -> Verdict:
     """Run a run file to its end, as ``torchft-plus run`` does, and return the verdict.
 
@@ -29,7 +33,9 @@ def run_job(
     Args:
         file: The run file. Its ``launch.backend`` says where the groups run.
         overrides: Changes to its keys, as on the command line: ``["--launch.replicas=4"]``.
-        hosts: A Monarch ``HostMesh`` to run on, in place of the file's backend. It is not shut down afterwards.
+        hosts: Where to run with Monarch, in place of the file's backend. Either a function that returns a new job for one
+            group, such as a ``SlurmJob``, and may take the group's number. It is called again when a job is lost or keeps
+            failing, and all its jobs end with the run. Or a fixed ``HostMesh``, which is not shut down afterwards.
 
     Raises:
         ConfigError: The file, an override, the run folder or the hosts cannot be used. Nothing was started.

@@ -1,4 +1,4 @@
-"""The actor of the Monarch backend. Only ``MonarchBackend`` imports this, since it needs Monarch."""
+"""The actor of the Monarch backend. It is imported only where Monarch is installed."""
 
 # Monarch is an extra, which is not installed where types are checked:
 # pyright: reportMissingImports=false, reportUntypedBaseClass=false, reportUntypedFunctionDecorator=false
@@ -6,27 +6,42 @@
 from __future__ import annotations
 
 import os
+import socket
 import subprocess
 from pathlib import Path
 
 from monarch.actor import Actor, endpoint
 
 from torchft_plus.core.launch.backends.base import last_line, start_detached
+from torchft_plus.core.launch.backends.monarch_steps import WorkerStep, in_own_step, step_argument, step_of
+from torchft_plus.core.launch.backends.slurm_commands import detach_step, without_job
 
 
 class AgentStarter(Actor):
     """Starts one agent, which outlives this actor and its process."""
 
     _agent: subprocess.Popen[bytes]
+    """The agent, or the ``srun`` of its step."""
     _log: Path
 
     @endpoint
-    def start(self, words: list[str], variables: dict[str, str], directory: str, log: str) -> str:
-        """Start the agent. Return why that is impossible, or an empty string."""
+    def locate(self) -> tuple[str, WorkerStep | None]:
+        """Return the name of this machine, and the job step of its worker."""
+        return socket.gethostname(), step_of(os.environ)
+
+    @endpoint
+    def start(
+        self, words: list[str], variables: dict[str, str], directory: str, log: str, beside: WorkerStep | None
+    ) -> str:
+        """Start the agent, in a new step if ``beside`` is given. Return why that is impossible, or an empty string."""
         self._log = Path(log)
+        environment = os.environ | variables
+        if beside is not None:
+            words = in_own_step(words, beside, environment, self._log)
+            environment = without_job(environment)
         try:
             os.chdir(directory)
-            self._agent = start_detached(words, os.environ | variables, b"", self._log)
+            self._agent = start_detached(words, environment, b"", self._log)
         except OSError as error:
             return str(error)
         return ""
@@ -36,6 +51,11 @@ class AgentStarter(Actor):
         """Return the agent's exit status and the last line of its log, or None while it runs."""
         status = self._agent.poll()
         return None if status is None else (status, last_line(self._log))
+
+    @endpoint
+    def detach(self) -> None:
+        """End the ``srun`` of the agent's step. It is in the worker's step, and would take the agent with it."""
+        detach_step(step_argument(self._log))
 
     @endpoint
     def terminate(self) -> None:
