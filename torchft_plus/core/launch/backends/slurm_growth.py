@@ -1,23 +1,30 @@
-"""Gets more nodes for a run that was scaled up. SLURM cannot enlarge a running job, so each node is a job of its own.
+"""The jobs of a run in an allocation. SLURM cannot enlarge a running job, so each additional node is a job of its own.
 
-A job copies the first allocation's options in ``_INHERITED``, and its remaining time. Once the run has been scaled, a group
-that has lost a node and finds no spare gets such a job too, if it starts within ``launch.host_wait_s``.
+Such a job copies the first allocation's options in ``_INHERITED``, and its remaining time. Its name tells which host it
+backs, so that the next launcher finds it again.
 """
 
 from __future__ import annotations
 
 import os
 import re
-import threading
-from collections.abc import Callable
+from collections.abc import Collection, Mapping
 
 from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.core.config import ConfigError
+from torchft_plus.core.launch.backends.slurm_commands import query
+from torchft_plus.core.launch.backends.slurm_status import (
+    ListedJob,
+    host_statuses,
+    job_status,
+    list_jobs,
+    node_statuses,
+)
+from torchft_plus.core.launch.policy.host_status import Allocation, Cause, HostPhase, HostStatus
 from torchft_plus.core.loggers import get_logger
 
 logger = get_logger("core.launch.backends.slurm_growth", former="launch.backends.slurm_growth")
 
-_POLL_S, _BACKOFF_S = 2.0, 30.0
 _INHERITED = {
     "Partition": "--partition",
     "Account": "--account",
@@ -27,11 +34,24 @@ _INHERITED = {
     "MinMemoryNode": "--mem",
     "TresPerNode": "--gres",
 }
-_HOLD = (
-    "while sleep 30; do jobs=$(squeue --noheader --me --format=%A) || continue;"
-    ' echo "$jobs" | grep -qx {job} || exit 0; done'
-)
-"""Holds a node until the run's first allocation has ended, even if the launcher is killed."""
+_HOLD = """\
+while sleep 30; do jobs=$(squeue --noheader --all --me --format=%A) || continue; echo "$jobs" | grep -qx {job} || break; done
+scancel --signal=TERM "$SLURM_JOB_ID"
+sleep {grace_s}
+"""
+"""Holds a node until the first allocation has ended and the node's group has had time to save, even without a launcher."""
+
+
+def extra_jobs_pattern(job: str) -> str:
+    """Return an extended regular expression for the names of the jobs that add nodes to ``job``.
+
+    Version 0.6.0 gave them no number.
+    """
+    return f"{_prefix(job)}(-[0-9]+)?"
+
+
+def _prefix(job: str) -> str:
+    return f"torchft-plus-more-{job}"
 
 
 def inherited_options(description: str) -> list[str]:
@@ -44,81 +64,114 @@ def inherited_options(description: str) -> list[str]:
     return options
 
 
-class ExtraNodes:
-    """Submits and cancels the jobs, on its own thread. They are found by name, so the next launcher takes them over.
+class RunJobs:
+    """The ``Scheduler`` of the first allocation and the additional nodes.
 
     Args:
-        job: The ID of the run's first allocation.
-        query: Runs a SLURM command, within ``limit_s`` if given, and returns its output. Raises ConfigError.
+        job: The ID of the first allocation.
+        environment: The environment of SLURM's commands.
+        most_extra: The number of additional hosts that may be requested.
+        grace_s: The time that a group may take to save.
+        used_hosts: The hosts on which an earlier launcher has started agents.
+
+    Raises:
+        ConfigError: The job is not running, or SLURM does not answer.
     """
 
-    def __init__(self, job: str, query: Callable[..., str]) -> None:
-        self._job, self._query, self._name = job, query, f"torchft-plus-more-{job}"
-        self._jobs = self._list()
-        """Maps each job to its node, or to "" while it is pending."""
-        self._cancelled: frozenset[str] = frozenset()
-        self.wanted = len(self._jobs)
-        """How many jobs there should be, running or pending."""
-        self._closing = threading.Event()
-        self._thread = threading.Thread(target=self._keep, name="slurm", daemon=True)
-        self._thread.start()
+    def __init__(
+        self,
+        job: str,
+        environment: Mapping[str, str],
+        most_extra: int,
+        grace_s: int,
+        used_hosts: Collection[str] = (),
+    ) -> None:
+        self._job = job
+        self._environment = environment
+        self._grace_s = grace_s
+        self._job_names = {f"extra-{number}": f"{_prefix(job)}-{number}" for number in range(most_extra)}
+        self.reserve = tuple((host,) for host in self._job_names)
+        self._listed = list_jobs(environment)
+        if job_status(job, self._listed.get(job)).phase is not HostPhase.RUNNING:
+            raise ConfigError(
+                f"the SLURM job {job} is not running: set launch.slurm_job to the ID of a running job."
+            )
+        self.nodes = self._listed[job].nodes
+        """Those that the first allocation has at this launcher's start."""
+        # Version 0.6.0 called the additional hosts by their nodes' names.
+        kept = {*self.nodes, *(node for extra in self._extra_jobs() for node in extra.nodes)}
+        self._lost_nodes = sorted(set(used_hosts) - kept - self._job_names.keys())
+        self._job_of: dict[str, str] = {}
+        self._refusals: dict[str, HostStatus] = {}
+        self._options: list[str] = []
+        """What a new job inherits. It is read once for all submissions between two listings."""
+        self._has_submitted = False
 
-    def granted(self) -> dict[str, str]:
-        """Return the nodes, each with its job."""
-        return {node: job for job, node in self._jobs.items() if node and job not in self._cancelled}
+    def look(self) -> dict[str, HostStatus]:
+        """Return the status of the first allocation's nodes, and of each additional host that has a job."""
+        self._listed = list_jobs(self._environment)
+        self._options = []
+        statuses = node_statuses(self._job, self._listed.get(self._job), [*self.nodes, *self._lost_nodes])
+        by_name = {extra.name: extra for extra in self._extra_jobs()}
+        for host, name in self._job_names.items():
+            if name in by_name:  # It may be an earlier launcher's, or one whose sbatch has timed out.
+                self._job_of[host] = by_name[name].id
+                self._refusals.pop(host, None)
+        for host, job in self._job_of.items():
+            statuses |= host_statuses(job, self._listed.get(job), [host])
+        return statuses | self._refusals
 
-    def cancel(self, job: str) -> None:
-        """Give a node back."""
-        self.wanted -= 1
-        self._cancelled |= {job}
-
-    def close(self, keep_jobs: bool) -> None:
-        """Stop the thread, and cancel all jobs unless ``keep_jobs`` is set."""
-        self._closing.set()
-        self._thread.join(deadlines.RELEASE_HOSTS.s)
-        if not keep_jobs and (self._jobs or self.wanted):
-            try:
-                own = (f"--user={os.getuid()}", f"--name={self._name}")
-                self._query("scancel", *own, limit_s=deadlines.RELEASE_HOSTS.s)
-            except ConfigError as error:
-                logger.warning("The jobs named %s end with job %s: %s", self._name, self._job, error)
-
-    def _list(self) -> dict[str, str]:
-        words = (
-            "--noheader",
-            "--me",
-            f"--name={self._name}",
-            "--states=PENDING,CONFIGURING,RUNNING,SUSPENDED",
-        )
-        rows = (line.split() for line in self._query("squeue", *words, "--format=%A %T %N").splitlines())
-        return {job: "".join(node) if state in ("RUNNING", "SUSPENDED") else "" for job, state, *node in rows}
-
-    def _keep(self) -> None:
-        delay_s = _POLL_S
-        while not self._closing.wait(delay_s):
-            try:
-                if self._jobs or self.wanted:
-                    self._reconcile()
-                delay_s = _POLL_S
-            except ConfigError as error:
-                logger.warning("The launcher cannot change the run's nodes, and keeps trying: %s", error)
-                delay_s = _BACKOFF_S
-
-    def _reconcile(self) -> None:
-        jobs = self._jobs = self._list()
-        kept = [job for job in jobs if job not in self._cancelled]
-        pending, lacking = sorted((job for job in kept if not jobs[job]), key=int), self.wanted - len(kept)
-        if unwanted := [*(jobs.keys() - kept), *(pending[lacking:] if lacking < 0 else ())]:
-            self._query("scancel", *unwanted)
-        if lacking <= 0:
+    def submit(self, allocation: Allocation) -> None:
+        """Submit the job of an additional host."""
+        (host,) = allocation
+        first = job_status(self._job, self._listed.get(self._job))
+        if not first.has_node:
+            # No request can help, because the additional jobs end with the first.
+            self._refusals[host] = HostStatus(HostPhase.GONE, first.reason, cause=Cause.CANCELLED)
             return
-        options = inherited_options(self._query("scontrol", "--oneliner", "show", "job", self._job))
-        time_left = self._query("squeue", "--noheader", "--format=%L", "--jobs", self._job)
-        own = ("--nodes=1", "--exclusive", "--no-requeue", "--output=/dev/null", f"--job-name={self._name}")
-        for _ in range(lacking):
-            if not self._closing.is_set():
-                hold = _HOLD.format(job=self._job)
-                job = self._query(
-                    "sbatch", "--parsable", *own, *options, f"--time={time_left}", f"--wrap={hold}"
-                )
-                self._jobs = self._jobs | {job.partition(";")[0]: ""}
+        own = ("--nodes=1", "--exclusive", "--no-requeue", "--output=/dev/null")
+        name = f"--job-name={self._job_names[host]}"
+        hold = _HOLD.format(job=self._job, grace_s=self._grace_s)
+        options = self._inherited()
+        self._has_submitted = True
+        try:
+            printed = self._query("sbatch", "--parsable", *own, name, *options, f"--wrap={hold}")
+        except ConfigError as error:
+            self._refusals[host] = HostStatus(HostPhase.GONE, str(error).rstrip("."), cause=Cause.FAILED)
+            return
+        self._job_of[host] = printed.rpartition("\n")[2].partition(";")[0]
+
+    def cancel(self, allocation: Allocation) -> None:
+        """Cancel the job of an additional host. One that is ending already keeps its time to save."""
+        (host,) = allocation
+        name = self._job_names[host]
+        if any(extra.name == name for extra in self._extra_jobs()):
+            self._query("scancel", f"--user={os.getuid()}", f"--name={name}")
+        self._job_of.pop(host, None)
+        self._refusals.pop(host, None)
+
+    def cancel_extra_jobs(self) -> None:
+        """Give all additional nodes back, without waiting long for SLURM."""
+        limit_s = deadlines.RELEASE_HOSTS.s
+        try:
+            if self._has_submitted:
+                self._listed = list_jobs(self._environment, limit_s)
+            if jobs := [extra.id for extra in self._extra_jobs()]:
+                query(["scancel", "--quiet", *jobs], self._environment, self._job, limit_s)
+        except ConfigError as error:
+            logger.warning("The jobs named %s-* end with job %s: %s", _prefix(self._job), self._job, error)
+
+    def _extra_jobs(self) -> list[ListedJob]:
+        """Return those of the last listing that have not ended."""
+        pattern = re.compile(extra_jobs_pattern(self._job))
+        return [job for job in self._listed.values() if pattern.fullmatch(job.name) and not job.has_ended]
+
+    def _inherited(self) -> list[str]:
+        if not self._options:
+            description = self._query("scontrol", "--all", "--oneliner", "show", "job", self._job)
+            time_left = self._query("squeue", "--noheader", "--all", "--format=%L", f"--jobs={self._job}")
+            self._options = [*inherited_options(description), f"--time={time_left}"]
+        return self._options
+
+    def _query(self, *words: str) -> str:
+        return query(words, self._environment, self._job, deadlines.SLURM_COMMAND.s)

@@ -80,6 +80,11 @@ class ListedJob:
     is_ending: bool = False
     """Whether SLURM has signalled its processes, which may still be saving. ``scancel`` could shorten their time."""
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether it will never run again. Its processes may still be ending."""
+        return self.state in _ENDS
+
 
 def list_jobs(environment: Mapping[str, str], limit_s: float | None = None) -> dict[str, ListedJob]:
     """Return all of the user's jobs by their IDs, with one call to the controller. Raises ConfigError.
@@ -152,7 +157,7 @@ def job_status(job_id: str, job: ListedJob | None) -> HostStatus:
             HostPhase.GONE, f"{subject} has ended, and SLURM no longer lists it", instance=job_id
         )
     instance = f"{job_id}.{job.restarts}" if job.restarts else job_id
-    if job.state in _ENDS:
+    if job.has_ended:
         cause, words = _ENDS[job.state]
         return HostStatus(HostPhase.GONE, f"{subject} {words}", instance=instance, cause=cause)
     if job.state in _STARTING:
@@ -193,8 +198,6 @@ def node_statuses(job_id: str, job: ListedJob | None, nodes: Sequence[str]) -> d
     status = job_status(job_id, job)
     if status.phase is HostPhase.QUEUED:
         status = replace(status, phase=HostPhase.GONE, reason=f"job {job_id} was requeued")
-    lost = replace(
-        status, phase=HostPhase.GONE, reason=f"SLURM has taken the failed node out of job {job_id}"
-    )
+    lost = replace(status, phase=HostPhase.GONE, reason=f"job {job_id} no longer has the node")
     kept = set(job.nodes if job is not None and status.has_node else nodes)
     return {node: replace(status if node in kept else lost, node=node) for node in nodes}
