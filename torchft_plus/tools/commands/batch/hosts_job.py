@@ -5,29 +5,58 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import re
 import select
 import subprocess
+import threading
 import time
+import uuid
+import zlib
 
 from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.core.config import ConfigError
 from torchft_plus.core.launch.backends.slurm_commands import STEP_OPTIONS, detach_step, query
+from torchft_plus.core.launch.backends.slurm_growth import extra_jobs_pattern
+from torchft_plus.core.launch.backends.slurm_status import expand_nodes
 from torchft_plus.tools.commands.batch import decisions
 from torchft_plus.tools.commands.batch.decisions import Job
 
 _RETRY_EVERY_S = 5.0
+_GUARD_EVERY_S = 300.0
 # These are for the shell, because the nodes may have no Python outside a container.
 _DRAIN = """\
-agents() {{ listed=$(squeue --noheader --steps --jobs={hosts} --format='%i %j') || return 0
-    echo "$listed" | grep -v ' guard$' | grep -oE '^[0-9]+[.][0-9]+'; }}
-scancel --quiet --signal=TERM $(agents)
+trap '' TERM
+jobs_in() {{ listed=$(squeue --noheader --all --me --states="$1" --format='%A %j') || return 1
+    echo "$listed" | grep -E '^({hosts} .*|[0-9]+ {extra_jobs})$' | cut -d' ' -f1; }}
+cancel() {{ jobs=$(jobs_in "$1") || return 1; shift; [ -z "$jobs" ] || scancel "$@" $jobs; }}
+has_saved() {{ jobs=$(jobs_in RUNNING,SUSPENDED) || return 1
+    [ -n "$jobs" ] || return 0
+    steps=$(for job in $jobs; do scontrol --all --oneliner show step $job || exit 1; done) || return 1
+    echo "$steps" | grep -q ' Name=guard ' || return 1
+    ! echo "$steps" | grep -v ' Name=guard ' | grep -qE '^StepId=[0-9]+[.][0-9]+ '; }}
+until cancel RUNNING --signal=TERM; do sleep 3; done
 end=$(($(date +%s) + {grace_s}))
-while agents && [ "$(date +%s)" -lt $end ]; do sleep 3; done
-scancel {hosts}
+until has_saved || [ "$(date +%s)" -ge $end ]; do sleep 3; done
+until cancel PENDING,CONFIGURING,RUNNING,SUSPENDED; do sleep 3; done
+"""
+"""Signals all steps, and cancels the run's jobs once the agents have exited.
+
+A site may hide steps. So a list without agents counts only if it has a guard, and otherwise the groups get all of their time.
 """
 _AWAIT_END = """\
-trap '' USR1 USR2; echo; exec >/dev/null 2>&1
-while sleep 20; do jobs=$(squeue --noheader --all --me --format=%A) || continue; echo "$jobs" | grep -qx {job} || break; done
+trap '' USR1 USR2; trap : TERM
+grep -qsx {process} /proc/[0-9]*/comm && {{ echo; exit; }}
+printf {process} >/proc/$$/comm; echo; exec >/dev/null 2>&1
+while :; do
+    sleep 20 & wait $! || kill $!
+    jobs=$(squeue --noheader --all --me --format='%A %T') || continue
+    echo "$jobs" | grep -qx '{hosts} COMPLETING' && exit
+    echo "$jobs" | grep -q '^{job} ' || break
+done
+"""
+"""Waits until the batch job has left the queue. It outlasts the SIGTERM of a drain, but not that of its own job's end.
+
+It takes a name as a process, by which a second guard on the same node finds it and exits.
 """
 
 
@@ -44,6 +73,9 @@ class HostsJob:
         self.name = f"{run_name}-hosts-{batch_job}"
         self._batch_job = batch_job
         self._grace_s = grace_s
+        self._guarding: threading.Thread | None = None
+        self._guarded_s = -math.inf
+        self._guarded_for: object = None
 
     def ask(self, *words: str) -> str:
         """Run a SLURM command once."""
@@ -79,7 +111,11 @@ class HostsJob:
         job = self.find(patiently=False)
         if job is None or job.state != "PENDING":
             return ""
-        listed = self.ask("sinfo", "--noheader", "--Node", f"--partition={job.partition}", "--format=%N %s")
+        listed = ""
+        with contextlib.suppress(ConfigError):  # A site may hide its nodes. The job's reason still counts.
+            listed = self.ask(
+                "sinfo", "--noheader", "--Node", f"--partition={job.partition}", "--format=%N %s"
+            )
         rows = [line.split() for line in listed.splitlines()]
         limits = (sizes.rpartition("-")[2] for _, sizes in rows)
         most = max((int(limit) if limit.isdecimal() else math.inf for limit in limits), default=math.inf)
@@ -90,19 +126,38 @@ class HostsJob:
 
         SLURM kills a cancelled batch job after ``KillWait``, which a save may outlast.
         """
-        script = _AWAIT_END.format(job=self._batch_job) + self._drain(job)
-        nodes = self.insist("scontrol", "show", "hostnames", job.nodes).split()
-        for node in {nodes[0], nodes[-1]}:
-            words = ["srun", f"--jobid={job.id}", f"--nodelist={node}", *STEP_OPTIONS, "--job-name=guard"]
-            mark = f"--comment=guard-of-{self.name}-{os.getpid()}"
-            with subprocess.Popen([*words, mark, "sh", "-c", script], stdout=subprocess.PIPE) as srun:
-                assert srun.stdout is not None
-                select.select([srun.stdout], [], [], deadlines.SLURM_COMMAND.s)
-                detach_step(mark)
-                srun.kill()
+        steps = ""
+        with contextlib.suppress(ConfigError):
+            steps = self.ask("scontrol", "--all", "--oneliner", "show", "step", job.id)
+        guarded = re.findall(r" NodeList=(\S+) .* Name=guard ", steps)
+        nodes = expand_nodes(job.nodes)
+        for node in {*nodes[:1], *nodes[-1:]}.difference(guarded):
+            self._start_guard(job, node)
+
+    def keep_guarded(self, job: Job, is_ending: bool) -> None:
+        """Replace lost guards on another thread: now and then, after the loss of a node, and when the batch job ends."""
+        occasion = (job.id, job.nodes, is_ending)
+        is_due = occasion != self._guarded_for or time.monotonic() >= self._guarded_s + _GUARD_EVERY_S
+        if is_due and not (self._guarding and self._guarding.is_alive()):
+            self._guarded_for = occasion
+            self._guarded_s = time.monotonic()
+            self._guarding = threading.Thread(target=self.guard, args=[job], name="guards", daemon=True)
+            self._guarding.start()
+
+    def _start_guard(self, job: Job, node: str) -> None:
+        process = f"guard-{zlib.crc32(f'{job.id} {node}'.encode()):08x}"  # Linux keeps 15 characters.
+        script = _AWAIT_END.format(job=self._batch_job, hosts=job.id, process=process) + self._drain(job)
+        words = ["srun", f"--jobid={job.id}", f"--nodelist={node}", *STEP_OPTIONS, "--job-name=guard"]
+        mark = f"--comment=guard-of-{self.name}-{uuid.uuid4().hex}"
+        with subprocess.Popen([*words, mark, "sh", "-c", script], stdout=subprocess.PIPE) as srun:
+            assert srun.stdout is not None
+            select.select([srun.stdout], [], [], deadlines.SLURM_COMMAND.s)
+            detach_step(mark)
+            srun.kill()
 
     def drain(self, job: Job) -> None:
         """Make groups that have no launcher save, and then end the job."""
+        self.guard(job)
         with contextlib.suppress(ConfigError):
             query(["sh", "-c", self._drain(job)], os.environ, job.id, self._grace_s)
 
@@ -111,7 +166,7 @@ class HostsJob:
         self.insist("scancel", f"--user={os.getuid()}", f"--name={self.name}")
 
     def _drain(self, job: Job) -> str:
-        return _DRAIN.format(hosts=job.id, grace_s=self._grace_s)
+        return _DRAIN.format(hosts=job.id, extra_jobs=extra_jobs_pattern(job.id), grace_s=self._grace_s)
 
     def _find(self, selection: str, patiently: bool) -> Job | None:
         ask = self.insist if patiently else self.ask

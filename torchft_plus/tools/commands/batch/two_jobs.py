@@ -165,6 +165,8 @@ class _BatchJob:
             self._query_at_s = time.monotonic() + _QUERY_EVERY_S
         if number := decisions.stop_signal(self._known, time.time(), self._options.warning_s):
             self._launches.stop_child(number)
+        if self._known is not None and self._known.keeps_nodes:
+            self._hosts.keep_guarded(self._known, is_ending=self._launches.signal == signal.SIGTERM)
 
     def _submit(self, variables: Mapping[str, str]) -> int:
         os.environ.update(variables)
