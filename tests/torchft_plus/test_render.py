@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from torchft_plus.cli import main
-from torchft_plus.tools.render.slurm_scripts import ONLY_ONCE
+from torchft_plus.tools.render.slurm_scripts import ONE_JOB, ONLY_ONCE
 
 TITAN = "[fault_tolerance]\nenable = true\n[launch]\nreplicas = 2\n"
 RECIPE = 'run = "my_recipes:small_llama"\n'
@@ -420,6 +420,87 @@ def test_a_memory_request_replaces_the_default(call: Call) -> None:
     assert re.findall(r"--mem\S*", call("slurm --two-jobs")) == ["--mem=4G", "--mem=0"]
     script = call("slurm --for-hosts=--mem-per-gpu=9G --for-launcher=--mem=1G")
     assert re.findall(r"--mem\S*", script) == ["--mem=1G", "--mem-per-gpu=9G"]
+
+
+@pytest.mark.parametrize("form", ["", "--two-jobs"])
+def test_a_gpu_request_replaces_the_default(call: Call, form: str) -> None:
+    def keeps_ours(option: str) -> bool:
+        return "--gpus-per-node=3" in call(f"slurm {form} --launch.gpus_per_rank 3 '--for-hosts={option}'")
+
+    theirs = [
+        "--gres=gpu",
+        "--gres gpu:8",
+        "--gres=nvme:1,gpu:mi300:8",
+        "--tres-per-task=gres/gpu=8",
+        "-G16",
+        "-G 16",
+    ]
+    theirs += [
+        "--gpus=16",
+        "--gpus-per-task=8",
+        "--gpus-per-socket=4",
+        "--gpus-per-node=8",
+        "-pa --gres=gpu:8",
+    ]
+    others = ["--gres=nvme:1", "--gres=gpumem:9", "--partition=gpu", "--mem-per-gpu=9G", "--gpu-bind=none"]
+    assert list(filter(keeps_ours, theirs + others)) == others
+
+
+@pytest.mark.parametrize(
+    ("text", "words", "is_noted", "is_warned"),
+    [
+        (TITAN, "", True, True),
+        (f"{RECIPE}checkpointer = false\n{TITAN}", "", True, True),
+        (PLAIN, "--launch.spare_hosts 1", True, True),
+        (PLAIN, "", True, False),
+        (RECIPE + TITAN, "", True, False),
+        (f"{RECIPE}checkpointer.interval = 9\n{TITAN}", "", False, False),
+        (PLAIN, "--fault_tolerance.autosave saves", False, False),
+        (TITAN, "--checkpoint.enable", False, False),
+        (TITAN, "--two-jobs", False, False),
+        (TITAN, "--launch.replicas 1", False, False),
+    ],
+)
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_one_job_without_checkpoints_is_told_of_two_jobs(
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    text: str,
+    words: str,
+    is_noted: bool,
+    is_warned: bool,
+    is_terminal: bool,
+) -> None:
+    monkeypatch.setattr("sys.stderr.isatty", lambda: is_terminal)
+    (tmp_path / "run.toml").write_text(text)
+    assert main(["slurm", str(tmp_path / "run.toml"), "--no-check", *words.split()]) == 0
+    script, errors = capsys.readouterr()
+    assert ("pass --two-jobs" in script) == is_noted
+    assert ("pass --two-jobs" in errors) == (is_warned or (is_noted and is_terminal))
+
+
+@pytest.mark.parametrize(
+    ("option", "variables", "status", "is_told"),
+    [
+        ("--partition=train", "JOB_PARTITION=batch", 2, True),
+        ("-p train", "JOB_PARTITION=training", 2, True),
+        ("-pa,train", "JOB_PARTITION=train", 0, False),
+        ("--partition=train", "JOB_PARTITION=batch RESTART_COUNT=1", 0, False),
+        ("-ptrain --qos high", "JOB_PARTITION=train JOB_QOS=low", 0, True),
+        ("--account=Mine", "JOB_ACCOUNT=mine", 0, False),
+        ("--account=mine", "", 0, False),
+        ("--nodes=2-4", "JOB_NUM_NODES=3", 0, False),
+    ],
+)
+def test_an_allocation_that_contradicts_for_hosts_gets_a_message(
+    call: Call, option: str, variables: str, status: int, is_told: bool
+) -> None:
+    script = call(f"slurm --no-check '--for-hosts={option}'").removesuffix(ONE_JOB)
+    settings = "".join(f"SLURM_{variable}\n" for variable in variables.split())
+    words = ["bash", "-c", f"squeue() {{ :; }}\n{settings}{script}exit 0"]
+    done = subprocess.run(words, capture_output=True, timeout=60)
+    assert (done.returncode, b"--two-jobs" in done.stderr) == (status, is_told)
 
 
 @pytest.mark.parametrize("words", ["", "--two-jobs", "--for-launcher=-pcpu", "--launch.max_replicas 3"])

@@ -167,6 +167,10 @@ def _slurm(options: argparse.Namespace) -> int:
     )
     if chosen.check:
         _warn_about_files(options)
+    # Most scripts and recipes do save, so a mere doubt is left to the script's comment if no person is reading.
+    is_urgent = slurm.has_checkpoints(run) is False or run.launch.restarts.spare_hosts > 0
+    if (warning := slurm.first_node_warning(run, chosen)) and (is_urgent or sys.stderr.isatty()):
+        _warn(warning)
     print(slurm.batch_script(run, name, sys.executable, Path.cwd(), chosen), end="")
     return GOOD
 

@@ -4,22 +4,34 @@ from __future__ import annotations
 
 import hashlib
 import math
-import re
 import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import cast
 
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.config.paths import for_shell, if_path_for_shell
 from torchft_plus.core.config.strict_table import parse_overrides
-from torchft_plus.tools.render.slurm_scripts import ONE_JOB, ONLY_ONCE, TWO_JOBS
+from torchft_plus.tools.render import slurm_options
+from torchft_plus.tools.render.slurm_scripts import COMPARE_GRANT, ONE_JOB, ONLY_ONCE, TWO_JOBS
 
 NO_PROGRESS = 3
 """The exit status of ``commands.chain`` if the chain should end."""
 WARNING_S = 300
 """The default of ``--warning-s``."""
+_GRANTED = {
+    "--partition": "$SLURM_JOB_PARTITION",
+    "--account": "$SLURM_JOB_ACCOUNT",
+    "--qos": "$SLURM_JOB_QOS",
+    "--reservation": "$SLURM_JOB_RESERVATION",
+    "--constraint": '$(squeue -h --all -j "$job" -o %f)',
+    "--nodes": "$SLURM_JOB_NUM_NODES",
+}
+"""How a batch script finds out what its job has got for these options."""
+_WITHOUT_CHECKPOINT = (
+    "cannot survive the loss of its first node, which also runs the launcher: the job then starts again from step 0."
+    " Save checkpoints, or pass --two-jobs"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,43 +56,66 @@ def saves(run: RunFile) -> bool:
     return enabled
 
 
-def _directive(option: str) -> str:
-    """Quote an option's value for an ``#SBATCH`` line, which sbatch splits at spaces and ends at a ``#``."""
-    flag, value = cast(re.Match[str], re.match(r"(--[\w-]*(?:=| *)|-\w? *)(.*)", option)).groups()
-    plain = r"""[^\s"'\\#]"""
-    is_quoted = re.fullmatch(r""""[^"\\]*"|'[^'\\]*'""", value)
-    # Several options in one, as in "--partition=gpu --qos high", stay several.
-    if is_quoted or re.fullmatch(rf"{plain}*( +-{plain}+( +(?!-){plain}+)?)*", value):
-        return option
-    return flag + '"' + re.sub(r'["\\]', r"\\\g<0>", value) + '"'
+def _is_one_job(run: RunFile, options: SlurmOptions) -> bool:
+    # Only a launcher in a job of its own can request more nodes.
+    return not (options.two_jobs or options.for_launcher or run.launch.max_replicas)
 
 
-def _unless_given(default: str, options: Sequence[str]) -> list[str]:
-    """Return a default memory request, unless the user gave one: SLURM refuses two kinds together."""
-    return (
-        []
-        if any(re.search(r"(^|\s)--mem(-per-[cg]pu)?([=\s]|$)", option) for option in options)
-        else [default]
-    )
+def _node_count(run: RunFile) -> int:
+    return run.launch.host_count + len(run.worker_layout.host_names)
+
+
+def has_checkpoints(run: RunFile) -> bool | None:
+    """Return whether a new start of the run has something to resume from, or None if only its code can tell."""
+    if not run.launch.runs_titan:
+        is_automatic = run.launch.patch_trainers and not run.fault_tolerance.autosave
+        return True if is_automatic or run.fault_tolerance.names_autosave else None
+    if saves(run):
+        return True
+    if "run" not in run.training:
+        return False
+    checkpointer = run.training.get("checkpointer")
+    return None if checkpointer is None else checkpointer is not False
+
+
+def first_node_warning(run: RunFile, options: SlurmOptions) -> str:
+    """Return what to tell a user whose run may lose everything with its first node, or an empty string."""
+    can_resume = has_checkpoints(run)
+    if can_resume or not _is_one_job(run, options) or _node_count(run) == 1:
+        return ""
+    if can_resume is None:
+        return f"unless your code saves and loads checkpoints, this run {_WITHOUT_CHECKPOINT}."
+    return f"this run has no checkpoints, so it {_WITHOUT_CHECKPOINT}."
+
+
+def _grant_checks(options: SlurmOptions) -> list[str]:
+    """Return the lines that compare the allocation with ``--for-hosts``, which an argument of sbatch overrides."""
+    lines: list[str] = []
+    for flag, value in slurm_options.values(options.for_hosts).items():
+        is_range = flag == "--nodes" and not value.isdecimal()
+        if flag in _GRANTED and value and not is_range:
+            # Sites often rewrite the other options, so those get only a warning.
+            refusal = " || exit 2" if flag == "--partition" else ""
+            lines.append(f'granted {flag} {shlex.quote(value)} "{_GRANTED[flag]}"{refusal}')
+    return [COMPARE_GRANT, *lines] if lines else []
 
 
 def _request_for_hosts(run: RunFile, options: SlurmOptions) -> list[str]:
-    layout = run.worker_layout
-    return [
-        "--no-kill",
-        "--exclusive",
-        f"--nodes={run.launch.host_count + len(layout.host_names)}",
-        f"--time={options.minutes}",
-        # Even an exclusive job gets only the default memory, unless it asks for all of it with --mem=0.
-        *_unless_given("--mem=0", options.for_hosts),
-        *[f"--gpus-per-node={layout.most_gpus}"] * bool(layout.most_gpus),
-        *options.for_hosts,
-    ]
+    request = ["--no-kill", "--exclusive", f"--nodes={_node_count(run)}", f"--time={options.minutes}"]
+    # SLURM refuses two kinds of request for memory, or for GPUs, so the user's replaces ours.
+    if not slurm_options.asks_for_memory(options.for_hosts):
+        request.append("--mem=0")  # Otherwise even an exclusive job gets only the default memory.
+    gpus = run.worker_layout.most_gpus
+    if gpus and not slurm_options.asks_for_gpus(options.for_hosts):
+        request.append(f"--gpus-per-node={gpus}")
+    return [*request, *options.for_hosts]
 
 
 def _request_for_launcher(options: SlurmOptions) -> list[str]:
-    size = ["--nodes=1", "--ntasks=1", "--cpus-per-task=2", f"--time={options.minutes}"]
-    return [*size, *_unless_given("--mem=4G", options.for_launcher), *options.for_launcher]
+    request = ["--nodes=1", "--ntasks=1", "--cpus-per-task=2", f"--time={options.minutes}"]
+    if not slurm_options.asks_for_memory(options.for_launcher):
+        request.append("--mem=4G")
+    return [*request, *options.for_launcher]
 
 
 def _array(words: Sequence[str]) -> str:
@@ -107,9 +142,8 @@ def batch_script(run: RunFile, name: str, python: str, directory: Path, options:
     if launch.patch_trainers and not run.fault_tolerance.autosave:
         own.append("--share-autosave")
     variables = {"run": _array(arguments), "python": shlex.quote(python)}
-    # Only a launcher in a job of its own can request more nodes.
-    if options.two_jobs or options.for_launcher or launch.max_replicas:
-        body = TWO_JOBS
+    if not _is_one_job(run, options):
+        body = [TWO_JOBS]
         request = _request_for_launcher(options)
         grace_s = math.ceil(launch.stop_grace_s + run.fault_tolerance.busy_timeout_ms / 1000)
         own += [
@@ -120,7 +154,7 @@ def batch_script(run: RunFile, name: str, python: str, directory: Path, options:
         ]
         variables["salloc"] = _array(_request_for_hosts(run, options))
     else:
-        body = ONE_JOB
+        body = [*_grant_checks(options), ONE_JOB]
         request = _request_for_hosts(run, options)
         if launch.cluster.host_python:
             variables["python"] = for_shell(launch.cluster.host_python)
@@ -129,12 +163,14 @@ def batch_script(run: RunFile, name: str, python: str, directory: Path, options:
     variables["options"] = _array(own)
     variables["identity"] = _identity(run, directory)
     common = [f"--job-name={name}", f"--signal=B:USR1@{options.warning_s}", "--requeue", "--open-mode=append"]
+    warning = first_node_warning(run, options)
     lines = [
         "#!/bin/bash",
-        *(f"#SBATCH {_directive(option)}" for option in (*common, *request)),
+        *(f"#SBATCH {slurm_options.directive(option)}" for option in (*common, *request)),
+        *[f"# Note: {warning}"] * bool(warning),
         f"cd {shlex.quote(str(directory))} || exit 1",
         *(f"{key}={value}" for key, value in variables.items()),
         "job=$SLURM_JOB_ID",
         "export TORCHFT_PLUS_CHAIN=${TORCHFT_PLUS_CHAIN:-$job}",
     ]
-    return "\n".join([*lines, ONLY_ONCE, body])
+    return "\n".join([*lines, ONLY_ONCE, *body])

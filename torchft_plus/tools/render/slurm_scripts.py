@@ -17,6 +17,15 @@ for other in $(squeue -h --all --me --name="$title" -t RUNNING,SUSPENDED --sort=
     exit 2
 done"""
 
+COMPARE_GRANT = r"""
+granted() {  # OPTION WANTED GRANTED. WANTED may be a list. A later start is not judged, because an administrator may have moved it.
+    [[ -z $3 || ,${2,,}, = *,"${3,,}",* || -n ${SLURM_RESTART_COUNT:-} ]] && return
+    echo "torchft-plus: this script was printed with --for-hosts=$1=$2, but the job has $1=$3. The groups and the launcher" \
+        "share this job, so sbatch's arguments and SBATCH_ variables apply to both. To place the launcher separately, print" \
+        "the script with --for-launcher=$1=..., or with --two-jobs. If the groups may use $3, name that in --for-hosts." >&2
+    return 1
+}"""
+
 # This script needs no Python outside a container. A job with --no-kill survives the loss of any node, but SLURM does not
 # requeue it when its script is lost. Together, the guards ask about that every ten seconds on average.
 ONE_JOB = r"""
