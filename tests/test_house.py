@@ -188,3 +188,11 @@ def test_the_lighthouse_distribution_lists_every_package() -> None:
     folders = (path.parent.relative_to(ROOT) for path in (ROOT / "lighthouse").rglob("__init__.py"))
     packages = {".".join(folder.parts) for folder in folders if "build" not in folder.parts}
     assert set(listed) == {*packages, "lighthouse.docs"}
+
+
+def test_only_a_backends_own_files_compare_its_name() -> None:
+    comparison = re.compile(r"cluster\.backend\)? (==|!=|in|not in) |match \S*cluster\.backend")
+    found = [path for path in (ROOT / "torchft_plus").rglob("*.py") if comparison.search(path.read_text())]
+    assert [
+        path.name for path in found if path.name != "run_job.py"
+    ] == []  # Its argument hosts is Monarch's.

@@ -14,6 +14,8 @@ class BackendTraits:
 
     factory: str = ""
     """The function that takes a ``BackendContext`` and returns the ``Backend``, as "module:name". Empty without hosts."""
+    wrapper: str = ""
+    """A function like ``tools.runs.run.launch``, if the launcher has work to do before it reads the run file."""
     keys: tuple[str, ...] = ()
     """The keys of ``[launch]`` that it reads, among those that not every backend does."""
     serves_several_runs: bool = False
@@ -52,6 +54,7 @@ BACKENDS: dict[BackendName, BackendTraits] = {
     ),
     "kubernetes": BackendTraits(
         factory=f"{_PACKAGE}.kubernetes:make",
+        wrapper="torchft_plus.tools.runs.kubernetes_launcher:launch",
         announces_run_folder=True,
         restarts_agents=True,
         moves_launcher=True,

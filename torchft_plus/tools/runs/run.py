@@ -6,6 +6,7 @@ import contextlib
 import itertools
 import json
 import os
+import pkgutil
 import secrets
 import stat
 import time
@@ -18,18 +19,16 @@ from rich.text import Text
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_status
 from lighthouse.common import ownership
-from lighthouse.common.command_line import complain
 from lighthouse.common.deadlines import launcher as deadlines
-from lighthouse.common.kubernetes import RUN_UID, RUN_VARIABLE
 from lighthouse.common.log_file import LIMIT_VARIABLE
 from lighthouse.common.security import TOKEN_VARIABLE, Security, without_security
 from lighthouse.history.summary import ExitCode, Summary
 from lighthouse.history.summary_text import summary_lines
 from lighthouse.tools import TOKEN_FILE
 from torchft_plus.core.config import ConfigError, RunFile
+from torchft_plus.core.config.backends import BACKENDS
 from torchft_plus.core.config.paths import escape
 from torchft_plus.core.launch import open_mounts
-from torchft_plus.core.launch.backends.kubernetes import KubernetesRun
 from torchft_plus.core.launch.cluster.exit_cause import ends_with_our_message
 from torchft_plus.core.launch.display.launcher_page import LauncherPage
 from torchft_plus.core.launch.display.view import View
@@ -148,28 +147,11 @@ def train(run_file: RunFile, environment: Mapping[str, str], console: Console) -
 def launch(
     arguments: Sequence[str], environment: Mapping[str, str], conduct: Callable[[Sequence[str]], Verdict]
 ) -> int:
-    """Pass the overrides to ``conduct``, and return the exit status. On Kubernetes, a run that cannot start is removed."""
-    name = environment.get(RUN_VARIABLE) if "--launch.backend=kubernetes" in arguments else None
-    if name and arguments[-1].endswith(RUN_UID):
-        # If this fails, nothing is deleted, because the groups may be training. The Job's next pod tries again.
-        arguments = [*arguments[:-1], arguments[-1].removesuffix(RUN_UID) + KubernetesRun(name).uid()]
-    folders = [word.partition("=")[2] for word in arguments if word.startswith("--launch.folder=")]
-    adopts = bool(folders) and os.path.exists(Path(folders[-1], "events"))
-    try:
-        return conduct(arguments).exit_code
-    except ConfigError as error:
-        if name and isinstance(error, RunEnded):
-            job = KubernetesRun(name)
-            is_own_verdict = not job.is_first_pod()  # A new Job must not report an earlier run's result.
-            job.end()
-            if is_own_verdict:  # The last pod died between its verdict and its exit.
-                return complain(error, error.exit_code)
-        elif name and not adopts:
-            # A launcher with a predecessor may fail for a temporary reason while the groups train.
-            with contextlib.suppress(ConfigError):
-                if (job := KubernetesRun(name)).is_first_pod():
-                    job.end()
-        raise
+    """Pass the overrides to ``conduct``, and return the exit status."""
+    for name, traits in BACKENDS.items():
+        if traits.wrapper and f"--launch.backend={name}" in arguments:
+            return pkgutil.resolve_name(traits.wrapper)(arguments, environment, conduct)
+    return conduct(arguments).exit_code
 
 
 def load_for_launch(path: Path, arguments: Sequence[str]) -> RunFile:
