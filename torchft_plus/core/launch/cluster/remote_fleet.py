@@ -72,7 +72,13 @@ class _Agent:
     clock: ClockOffset = field(default_factory=ClockOffset)
     status: HostStatus | None = None
     """The scheduler's last word on the host."""
-    status_at_hello: HostStatus | None = None
+    own_status: HostStatus | None = None
+    """The first word that the host runs, since the agent of ``hello`` connected. It names that agent's instance."""
+
+    def note_instance(self) -> None:
+        """Call while the agent is connected. It may have been faster than the scheduler's report."""
+        if self.own_status is None and self.status is not None and self.status.phase is HostPhase.RUNNING:
+            self.own_status = self.status
 
 
 class RemoteFleet:
@@ -196,17 +202,16 @@ class RemoteFleet:
 
     def node_of(self, host: str) -> str:
         agent = self._agents[host]
-        status = agent.status_at_hello or agent.status
-        return (status.node if status else "") or (
-            getattr(agent.hello, "hostname", "") if agent.hello else ""
-        )
+        status = agent.own_status or agent.status
+        if status is not None and status.node:
+            return status.node
+        return "" if agent.hello is None else agent.hello.hostname
 
     def is_withdrawn(self, host: str) -> bool:
         agent = self._agents[host]
         if agent.status is None:
             return False
-        earlier = agent.status_at_hello
-        has_successor = earlier is not None and earlier.has_node and earlier.instance != agent.status.instance
+        has_successor = agent.own_status is not None and agent.own_status.instance != agent.status.instance
         return has_successor or not agent.status.has_node
 
     def add(self, host: str, now_s: float) -> None:
@@ -226,8 +231,8 @@ class RemoteFleet:
 
     def replace(self, host: str, instance: str | None = None) -> None:
         agent = self._agents.get(host)
-        if instance is None and agent is not None and agent.status_at_hello is not None:
-            instance = agent.status_at_hello.instance
+        if instance is None and agent is not None and agent.own_status is not None:
+            instance = agent.own_status.instance
         if instance is not None and self.offer.can_replace:
             self._backend.replace(host, instance)
 
@@ -252,8 +257,7 @@ class RemoteFleet:
     def _take_statuses(self, now_s: float) -> None:
         statuses = self._backend.observe()
         for host, agent in self._agents.items():
-            status = statuses.get(host)
-            if status is not agent.status:
+            if (status := statuses.get(host)) is not agent.status:
                 self._take_status(agent, status, now_s)
 
     def _take_status(self, agent: _Agent, status: HostStatus | None, now_s: float) -> None:
@@ -261,8 +265,8 @@ class RemoteFleet:
         agent.status = status
         if status is None or not status.has_node:
             return
-        if agent.stream is not None and not (agent.status_at_hello and agent.status_at_hello.has_node):
-            agent.status_at_hello = status  # The agent was faster than the scheduler's report.
+        if agent.stream is not None:
+            agent.note_instance()
         if earlier is not None and (not earlier.has_node or earlier.instance != status.instance):
             agent.start_at_s = now_s
             agent.delay_s = _FIRST_BACKOFF_S
@@ -343,7 +347,8 @@ class RemoteFleet:
             del self._host_of[agent.stream]
             agent.stream.end()
         if agent.hello is None or agent.hello.session != hello.session:
-            agent.status_at_hello = agent.status
+            agent.own_status = None
+        agent.note_instance()
         if agent.hello is None:
             agent.certain = agent.is_added or not self._adopts
         elif agent.hello.session != hello.session:

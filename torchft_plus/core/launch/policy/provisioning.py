@@ -228,7 +228,7 @@ class Provisioner:
             return []
         usable = set(demand.usable)
         spares = usable.union(demand.unusable)
-        free = spares.union(demand.useless).difference(health.busy)
+        free = spares.union(demand.useless).intersection(self._hosts).difference(health.busy)
         candidates = [
             allocation for allocation in reversed(self._offer.allocations) if free.issuperset(allocation)
         ]

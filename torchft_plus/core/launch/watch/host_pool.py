@@ -76,7 +76,7 @@ class HostPool:
         self._turned_s = now_s
         statuses = state.fleet.observe()
         self._log_changes(statuses)
-        if state.policy.is_ending or not (statuses or state.fleet.offer.allocations):
+        if state.policy.is_ending:
             return
         if state.policy.is_queued:
             state.began_s += elapsed_s  # This time does not count against ``launch.deadline_s``.
