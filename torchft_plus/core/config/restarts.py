@@ -44,7 +44,7 @@ class RestartOptions:
     spare_hosts: int = number(0, 0, most=MAX_HOSTS)
     """Number of hosts that are kept free as replacements. On one machine, each is another slice of the GPUs."""
     host_wait_s: float = number(1800.0, 0, above=True)
-    """Seconds that a group waits for its lost host, or for a spare, before the launcher abandons the group."""
+    """Seconds that a group waits for its lost host, or for a spare, before the run goes on without it. A queue does not count."""
     host_check: tuple[str, ...] = ()
     """A command that must exit with status 0 on a host before a group starts there."""
     host_check_timeout_s: float = number(300.0, 0, above=True)
