@@ -145,7 +145,9 @@ class HostsJob:
             self._guarding.start()
 
     def _start_guard(self, job: Job, node: str) -> None:
-        process = f"guard-{zlib.crc32(f'{job.id} {node}'.encode()):08x}"  # Linux keeps 15 characters.
+        # One machine may serve as several nodes, even of several clusters.
+        identity = os.fsencode(f"{job.id} {node} {os.getcwd()}")
+        process = f"guard-{zlib.crc32(identity):08x}"  # Linux keeps 15 characters.
         script = _AWAIT_END.format(job=self._batch_job, hosts=job.id, process=process) + self._drain(job)
         words = ["srun", f"--jobid={job.id}", f"--nodelist={node}", *STEP_OPTIONS, "--job-name=guard"]
         mark = f"--comment=guard-of-{self.name}-{uuid.uuid4().hex}"
