@@ -34,7 +34,7 @@ class ClusterOptions:
     host_python: str = ""
     """The interpreter of the agents under SLURM, ssh and Monarch. Defaults to the launcher's own."""
     monarch_hosts: str = ""
-    """A function, as "package.module:name", that returns a Monarch ``HostMesh``; by default all run on this host."""
+    """A function, as "package.module:name", that returns a group's Monarch job or a ``HostMesh``; by default all run here."""
 
     @property
     def traits(self) -> BackendTraits:

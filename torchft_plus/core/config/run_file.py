@@ -320,7 +320,7 @@ class RunFile:
     warnings: tuple[str, ...] = ()
     """Warnings about deprecated keys and keys that have no effect. ``check`` and the trainer print them."""
     host_mesh: object = field(default=None, compare=False)
-    """The Monarch ``HostMesh`` that was passed to ``run_job``. It replaces ``launch.monarch_hosts``."""
+    """The Monarch ``HostMesh``, or the function for jobs, that ``run_job`` got. It replaces ``launch.monarch_hosts``."""
 
     @property
     def name(self) -> str:

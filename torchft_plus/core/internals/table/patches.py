@@ -758,7 +758,7 @@ SCOPED_PATCHES = (
     Entry(
         "While the launcher runs on Monarch, it takes Monarch's hook for unhandled faults.",
         if_wrong="The loss of a host ends the launcher.",
-        files="core/launch/backends/monarch.py",
+        files="core/launch/backends/monarch_agents.py",
         names=(Names("monarch.actor", has="unhandled_fault_hook"),),
     ),
     Entry(

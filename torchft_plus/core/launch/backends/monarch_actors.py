@@ -23,6 +23,7 @@ class AgentStarter(Actor):
     _agent: subprocess.Popen[bytes]
     """The agent, or the ``srun`` of its step."""
     _log: Path
+    _step_log: Path | None
 
     @endpoint
     def locate(self) -> tuple[str, WorkerStep | None]:
@@ -35,8 +36,10 @@ class AgentStarter(Actor):
     ) -> str:
         """Start the agent, in a new step if ``beside`` is given. Return why that is impossible, or an empty string."""
         self._log = Path(log)
+        self._step_log = None
         environment = os.environ | variables
         if beside is not None:
+            self._step_log = self._log.with_suffix(".0.log")
             words = in_own_step(words, beside, environment, self._log)
             environment = without_job(environment)
         try:
@@ -49,8 +52,10 @@ class AgentStarter(Actor):
     @endpoint
     def poll(self) -> tuple[int, str] | None:
         """Return the agent's exit status and the last line of its log, or None while it runs."""
-        status = self._agent.poll()
-        return None if status is None else (status, last_line(self._log))
+        if (status := self._agent.poll()) is None:
+            return None
+        in_step = last_line(self._step_log) if self._step_log is not None else ""
+        return status, in_step or last_line(self._log)
 
     @endpoint
     def detach(self) -> None:

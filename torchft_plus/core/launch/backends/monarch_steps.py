@@ -16,15 +16,13 @@ from torchft_plus.core.launch.backends.slurm_commands import STEP_OPTIONS
 _CONTAINER_VARIABLES = ("APPTAINER_CONTAINER", "SINGULARITY_CONTAINER", "ENROOT_PID")
 _GPU_VARIABLES = ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 _SCRIPT = f"""\
-exec >>"$0" 2>&1
-if [ "{"/".join(f"${name}" for name in _GPU_VARIABLES)}" != "$1" ]; then
+if [ "{"/".join(f"${name}" for name in _GPU_VARIABLES)}" != "$0" ]; then
     echo "a new job step has other GPUs than Monarch's worker"
     exit 1
 fi
-shift
 exec "$@"
 """
-"""Takes the log, the worker's GPUs and the agent's command. The node writes the log, because ``srun`` does not stay."""
+"""Takes the worker's GPUs and the agent's command."""
 
 REMEDY = (
     "Pass run_job a function that returns one job for each group, or give the SlurmJob"
@@ -75,13 +73,13 @@ def in_own_step(
     gpus = "/".join(environment.get(name, "") for name in _GPU_VARIABLES)
     return [
         *("srun", f"--jobid={worker.job}", f"--nodelist={worker.node}", *STEP_OPTIONS),
-        *(f"--job-name={log.stem}", step_argument(log)),
-        *("sh", "-c", _SCRIPT, str(log), gpus, *words),
+        *(f"--job-name={log.stem}", "--open-mode=append", step_argument(log)),
+        *("sh", "-c", _SCRIPT, gpus, *words),
     ]
 
 
 def step_argument(log: Path) -> str:
-    """Return the option that only this agent's ``srun`` has. With %t in the name, no output passes through ``srun``."""
+    """Return the option that only this agent's ``srun`` has. With %t in the name, the node writes the file."""
     return f"--output={str(log.with_suffix('')).replace('%', '%%')}.%t.log"
 
 
