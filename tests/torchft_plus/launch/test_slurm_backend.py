@@ -95,7 +95,11 @@ def test_the_next_launcher_finds_the_jobs_and_cancels_those_of_an_older_version_
     site.jobs["7"][1] = "n2"
     jobs = RunJobs("7", {}, 2, 60, used_hosts={"n1", "n2", "x6", "extra-1"})
     found = {host: (status.node, status.has_node) for host, status in jobs.look().items()}
-    assert found == {"n1": ("n1", False), "n2": ("n2", True), "extra-1": ("x5", True)}
+    assert found == {
+        "n1": ("n1", False),
+        "n2": ("n2", True),
+        "extra-1": ("x5", True),
+    }
     jobs.cancel_extra_jobs()
     assert [job for job, row in site.jobs.items() if row[0] == "RUNNING"] == ["7", "10"]
 
@@ -133,20 +137,24 @@ def test_a_silent_scancel_does_not_hold_the_exit(tmp_path, monkeypatch, caplog):
     assert "end with job 7" in caplog.text and "timed out" in caplog.text
 
 
+WAIT = ["sleep"] * 3
 GUARD = "StepId=7.0 NodeList=n1 Nodes=1 Name=guard Network=(null)"
 
 
 @pytest.mark.parametrize(
-    ("scontrol", "waits"),
+    ("scontrol", "before"),
     [
-        (f"echo '{GUARD}'; echo 'StepId=8.batch Name=batch '", False),
-        (f"echo '{GUARD}'; [ $5 = 7 ] || echo 'StepId=8.0 Name=agent-extra-0 '", True),
-        (f"echo '{GUARD}'; [ $5 = 7 ]", True),
-        ("echo 'StepId=7.extern Name=extern '", True),
+        (f"echo '{GUARD}'; echo 'StepId=8.batch Name=batch '", []),
+        (
+            f"echo '{GUARD}'; [ $5 = 7 ] || echo 'StepId=8.0 Name=agent-extra-0 '",
+            ["--signal=TERM 8.0", *WAIT],
+        ),
+        (f"echo '{GUARD}'; [ $5 = 7 ]", ["--signal=TERM 7 8", *WAIT]),
+        ("echo 'StepId=7.extern Name=extern '", ["--signal=TERM 7 8", *WAIT]),
     ],
     ids=["saved", "an additional node saves", "no answer", "hidden steps"],
 )
-def test_a_drain_ends_early_only_if_it_sees_that_the_agents_have_exited(tmp_path, scontrol, waits):
+def test_a_drain_ends_early_only_if_it_sees_that_the_agents_have_exited(tmp_path, scontrol, before):
     install(
         tmp_path,
         squeue="printf '7 hosts\n8 torchft-plus-more-7-0\n77 other\n9 torchft-plus-more-77-0\n'",
@@ -155,15 +163,12 @@ def test_a_drain_ends_early_only_if_it_sees_that_the_agents_have_exited(tmp_path
         sleep="echo sleep >>calls",
         date="cat calls | wc -l",  # Each call takes a second.
     )
+    (tmp_path / "calls").touch()
     job = Job.parse("7|RUNNING|NONE|N/A|None|gpu|1|n1")
     script = hosts_job.HostsJob("run", "6", 3)._drain(job)
     environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
     subprocess.run(["sh", "-c", script], cwd=tmp_path, env=environment, check=True, timeout=60)
-    assert (tmp_path / "calls").read_text().splitlines() == [
-        "--signal=TERM 7 8",
-        *["sleep"] * 3 * waits,
-        "7 8",
-    ]
+    assert (tmp_path / "calls").read_text().splitlines() == [*before, "7 8"]
 
 
 def test_a_hopeless_request_is_refused_although_the_nodes_are_private(monkeypatch):

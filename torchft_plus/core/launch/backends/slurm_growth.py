@@ -36,7 +36,7 @@ _INHERITED = {
 }
 _HOLD = """\
 while sleep 30; do jobs=$(squeue --noheader --all --me --format=%A) || continue; echo "$jobs" | grep -qx {job} || break; done
-scancel --signal=TERM "$SLURM_JOB_ID"
+scancel --signal=TERM $(scontrol --all --oneliner show step "$SLURM_JOB_ID" | grep -oE '^StepId=[0-9]+[.][0-9]+' | cut -d= -f2)
 sleep {grace_s}
 """
 """Holds a node until the first allocation has ended and the node's group has had time to save, even without a launcher."""

@@ -29,19 +29,24 @@ trap '' TERM
 jobs_in() {{ listed=$(squeue --noheader --all --me --states="$1" --format='%A %j') || return 1
     echo "$listed" | grep -E '^({hosts} .*|[0-9]+ {extra_jobs})$' | cut -d' ' -f1; }}
 cancel() {{ jobs=$(jobs_in "$1") || return 1; shift; [ -z "$jobs" ] || scancel "$@" $jobs; }}
-has_saved() {{ jobs=$(jobs_in RUNNING,SUSPENDED) || return 1
+agents() {{ jobs=$(jobs_in RUNNING,SUSPENDED) || return 1
     [ -n "$jobs" ] || return 0
     steps=$(for job in $jobs; do scontrol --all --oneliner show step $job || exit 1; done) || return 1
     echo "$steps" | grep -q ' Name=guard ' || return 1
-    ! echo "$steps" | grep -v ' Name=guard ' | grep -qE '^StepId=[0-9]+[.][0-9]+ '; }}
-until cancel RUNNING --signal=TERM; do sleep 3; done
+    echo "$steps" | grep -v ' Name=guard ' | grep -oE '^StepId=[0-9]+[.][0-9]+' | cut -d= -f2; }}
+tell() {{ if left=$(agents); then [ -z "$left" ] || scancel --signal=TERM $left; else cancel RUNNING --signal=TERM; fi; }}
+has_saved() {{ left=$(agents) && [ -z "$left" ]; }}
 end=$(($(date +%s) + {grace_s}))
-until has_saved || [ "$(date +%s)" -ge $end ]; do sleep 3; done
+is_late() {{ [ "$(date +%s)" -ge $end ]; }}
+until tell || is_late; do sleep 3; done
+end=$(($(date +%s) + {grace_s}))
+until has_saved || is_late; do sleep 3; done
 until cancel PENDING,CONFIGURING,RUNNING,SUSPENDED; do sleep 3; done
 """
-"""Signals all steps, and cancels the run's jobs once the agents have exited.
+"""Signals the agents, and cancels the run's jobs once they have exited.
 
-A site may hide steps. So a list without agents counts only if it has a guard, and otherwise the groups get all of their time.
+A site may hide steps, so a list counts only if it has a guard. Otherwise the groups get all of their time, and the signal
+goes to whole jobs. That is the second choice, because it also ends SLURM's own step "extern".
 """
 _AWAIT_END = """\
 trap '' USR1 USR2; trap : TERM
