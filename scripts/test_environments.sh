@@ -36,7 +36,11 @@ require_python_3_13() {
 }
 
 # Monarch is kept apart, because it also installs packages named tests and examples.
-make_monarch() { make_layer .venv-monarch .venv tests/constraints-monarch.txt; }
+make_monarch() {
+    make_layer .venv-monarch .venv tests/constraints-monarch.txt
+    # The SLURM cluster's user cannot store bytecode here, and would compile Monarch in each process.
+    .venv-monarch/bin/python -m compileall -qq "$(site_packages .venv-monarch)/monarch"
+}
 
 make_oldest_frameworks() { make_layer .venv-frameworks-oldest .venv-frameworks tests/constraints-frameworks-oldest.txt; }
 

@@ -7,11 +7,9 @@ accelerators, uv, and the dependencies of its runtime.
 from __future__ import annotations
 
 import json
-import os
 import shlex
 import subprocess
 import time
-from collections.abc import Sequence
 from pathlib import Path
 
 import offline
@@ -50,26 +48,24 @@ def make_home(home: Path) -> dict[str, str]:
 
 
 class SkyPilotOnSlurm(SlurmCluster):
-    """Each host also has its own name and /tmp, of which it shares ``shared``.
+    """Each host also has its own /tmp, of which it shares ``shared``.
 
+    SkyPilot logs in as root, because it lists the partitions and nodes, which the ordinary user may not.
     Root's home is within ``folder``, because SkyPilot edits the .bashrc and authorized_keys there.
     """
 
-    def __init__(self, folder: Path, shared: Sequence[Path]) -> None:
+    def __init__(self, folder: Path, shared: Path) -> None:
         self._home = folder / "home"
         self._variables = make_home(self._home)
         self._nodes_home = self._home / f".sky_clusters/{CLUSTER}-{_USER}"
         self.workdir = self._nodes_home / "sky_workdir"
-        self._shared = [path for path in (folder, ROOT, *shared) if path.is_relative_to("/tmp")]
-        super().__init__(folder)
+        self._shared = [path for path in (folder, ROOT, shared) if path.is_relative_to("/tmp")]
+        super().__init__(folder, home=shared)
 
     def open(self) -> None:
         users = Path("/etc/passwd").read_text()
         assert ":/root:" in users
-        _write(self.folder / "etc/passwd", users.replace(":/root:", f":{self._home}:"))
-        names = "".join(f"{self.network.address(node)} {node}\n" for node in NODES)
-        _write(self.folder / "etc/hosts", f"127.0.0.1 localhost {os.uname().nodename}\n{names}")
-        _write(self.folder / "etc/resolv.conf", "")
+        _write(self.folder / "passwd", users.replace(":/root:", f":{self._home}:"))
         self._install_runtime()
         super().open()
         ssh = Ssh(self.folder)
@@ -87,16 +83,14 @@ class SkyPilotOnSlurm(SlurmCluster):
     def enter(self, host: str) -> list[str]:
         own = self.folder / f"tmp-{host}"
         own.mkdir(exist_ok=True)
-        steps = [["mount", "--bind", file, f"/etc/{file.name}"] for file in (self.folder / "etc").iterdir()]
+        steps = [["mount", "--bind", self.folder / "passwd", "/etc/passwd"]]
         for path in self._shared:
             inside = own / path.relative_to("/tmp")
             inside.mkdir(parents=True, exist_ok=True)
-            steps.append(["mount", "--bind", path, inside])
+            steps.append(["mount", "--rbind", path, inside])
         steps.append(["mount", "--rbind", own, "/tmp"])
-        if host != CONTROLLER:
-            steps.append(["hostname", host])
         script = "".join(f"{shlex.join(map(str, step))} && " for step in steps) + 'exec "$@"'
-        return [*super().enter(host), "unshare", "--mount", "--uts", "sh", "-c", script, "sh"]
+        return [*super().enter(host), "unshare", "--mount", "sh", "-c", script, "sh"]
 
     def sky(self, *words: str, directory: Path) -> None:
         """Run a ``sky`` command on the login host. It must succeed."""

@@ -60,7 +60,7 @@ def test_skypilots_parser_reads_the_task_of_the_reference_file(make_run, tmp_pat
 def skypilot(tmp_path):
     with (
         tempfile.TemporaryDirectory(prefix="sky") as folder,  # The path of a socket must be short.
-        contextlib.closing(SkyPilotOnSlurm(Path(folder), [tmp_path])) as cluster,
+        contextlib.closing(SkyPilotOnSlurm(Path(folder), tmp_path)) as cluster,
     ):
         cluster.open()
         yield cluster

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import json
-import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import time
 from argparse import ArgumentParser, Namespace
 from collections.abc import Iterator
@@ -45,8 +43,8 @@ def measure(options: Namespace) -> Result:
         raise ChildFailed(f"--groups is {options.groups}, but it must be from 2 to {MAX_GROUPS}")
     scratch = Path(options.scratch)
     runs: list[Result] = []
-    with _slurm() as slurm:
-        _output([sys.executable, "-m", "torchft_plus.titan.assets", "--out", "outputs/assets"], scratch)
+    with _slurm(scratch) as slurm:
+        _output(slurm, [sys.executable, "-m", "torchft_plus.titan.assets", "--out", "outputs/assets"])
         step_s = 0.0
         kinds = list(FAULTS)[: 2 + options.with_kills]
         for sync_every, fault in counted(product(options.sync_every, kinds), "run"):
@@ -62,35 +60,32 @@ def measure(options: Namespace) -> Result:
 
 
 @contextlib.contextmanager
-def _slurm() -> Iterator[Any]:
+def _slurm(home: Path) -> Iterator[Any]:
     """Start the tests' SLURM cluster: real daemons, each in its own network namespace."""
     sys.path += [str(ROOT / "tests" / "clusters"), str(ROOT / "tests" / "e2e")]
-    from slurm_cluster import SlurmCluster, why_no_slurm
+    from slurm_cluster import running_cluster, why_no_slurm
 
     if reason := why_no_slurm():
         raise ChildFailed(f"this bench needs SLURM, but {reason}")
-    folder = Path(tempfile.mkdtemp(prefix="slurm"))  # The path of a socket must be short.
     # SLURM jobs are not our children, so they would outlive a bench killed by SIGTERM.
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
-    cluster = SlurmCluster(folder)
-    try:
-        cluster.open()
+    with running_cluster(home) as cluster:
         yield cluster
-    finally:
-        cluster.close()
-        shutil.rmtree(folder)
 
 
-def _environment() -> dict[str, str]:
-    return environment([ROOT], GLOO_SOCKET_IFNAME="eth0", HF_HUB_OFFLINE="1")
-
-
-def _output(command: list[str], folder: Path) -> str:
+def _output(slurm: Any, command: list[str]) -> str:
+    """Run a command as the cluster's user, in the scratch folder."""
+    variables = environment([ROOT], GLOO_SOCKET_IFNAME="eth0", HF_HUB_OFFLINE="1")
     ended = subprocess.run(
-        command, cwd=folder, env=_environment(), capture_output=True, text=True, timeout=300
+        [*slurm.as_user(), *command],
+        cwd=slurm.home,
+        env=variables,
+        capture_output=True,
+        text=True,
+        timeout=300,
     )
     if ended.returncode:
-        raise ChildFailed(f"{' '.join(command[2:4])} failed: {ended.stderr[-2000:]}")
+        raise ChildFailed(f"{' '.join(command[:4])} failed: {ended.stderr[-2000:]}")
     return ended.stdout
 
 
@@ -108,11 +103,8 @@ def _run(slurm: Any, options: Namespace, sync_every: int, fault: str, every_s: f
     command += [f"--job.dump_folder=dump/{name}", f"--launch.folder={name}"]
     if sync_every > 1:
         command += ["--fault_tolerance.semi_sync_method=diloco", f"--fault_tolerance.sync_steps={sync_every}"]
-    (scratch / f"{name}.sh").write_text(_output(command, scratch))
-    if not slurm.ask(
-        "sbatch", "--parsable", f"{name}.sh", cwd=scratch, env=_environment() | slurm.environment
-    ):
-        raise ChildFailed(f"sbatch refused {scratch / name}.sh")
+    (scratch / f"{name}.sh").write_text(_output(slurm, command))
+    _output(slurm, ["sbatch", f"{name}.sh"])
     deadline_s = time.monotonic() + DEADLINE_S
     while slurm.ask("squeue", "--noheader") and time.monotonic() < deadline_s:
         time.sleep(0.5)
