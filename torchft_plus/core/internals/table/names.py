@@ -703,18 +703,4 @@ INTERFACES = (
         ),
         checked_by=(Feature.UNTESTED_TITAN,),
     ),
-    Entry(
-        "The launcher reads a Monarch job's size, ID, meshes and liveness, and sets its port and its nodes.",
-        if_wrong="The run does not start, or its jobs count as failed.",
-        files="core/launch/backends/monarch_function.py core/launch/backends/monarch_job.py",
-        names=(
-            Names("monarch._src.job.job:JobTrait", has="_is_running _requires_sidecar_gateway"),
-            Names("monarch._src.job.job:JobState", uses="_hosts"),
-            Names(
-                "monarch._src.job.slurm:SlurmJob",
-                uses="_meshes _port _slurm_args _slurm_job_id _all_hostnames",
-            ),
-            Names("monarch._src.job.kubernetes:KubernetesJob", uses="_meshes _namespace"),
-        ),
-    ),
 )

@@ -762,6 +762,21 @@ SCOPED_PATCHES = (
         names=(Names("monarch.actor", has="unhandled_fault_hook"),),
     ),
     Entry(
+        "The launcher reads a Monarch job's size, ID, meshes and liveness, and tells it its port, its nodes and that it runs.",
+        if_wrong="The run does not start, or its jobs count as failed.",
+        files="core/launch/backends/monarch_function.py core/launch/backends/monarch_job.py",
+        names=(
+            Names("monarch._src.job.job:JobTrait", has="_is_running _requires_sidecar_gateway"),
+            Names("monarch._src.job.job:JobState", uses="_hosts"),
+            Names(
+                "monarch._src.job.slurm:SlurmJob",
+                has="_jobs_active",
+                uses="_meshes _port _slurm_args _slurm_job_id _all_hostnames",
+            ),
+            Names("monarch._src.job.kubernetes:KubernetesJob", uses="_meshes _namespace"),
+        ),
+    ),
+    Entry(
         "Only for injected faults, the clock jumps or one backward is scaled.",
         if_wrong="The fault has no effect.",
         files="core/manager/injected/faults.py",

@@ -7,6 +7,7 @@ Training must survive both. So a Monarch process only starts a detached agent, a
 from __future__ import annotations
 
 import contextlib
+import functools
 import importlib
 import math
 import os
@@ -153,12 +154,7 @@ class MeshAgents:
         if (failure := self._run_agent(starter, host, command, None)) is not None:
             self._losses.put(failure)
         elif obstacle and host not in self._awaited and not self._is_over.is_set():
-            logger.warning(
-                "The agent of %s runs in the job step of Monarch's worker, and cannot save when the job ends."
-                " It did not get a step of its own: %s.",
-                host,
-                obstacle,
-            )
+            _warn_of_shared_step(obstacle)
 
     def _locate(self, starter: Any, host: str) -> WorkerStep | None:
         self.machines[host], step = self._result(starter.locate.call_one())
@@ -209,6 +205,15 @@ class MeshAgents:
         """Wait for one of Monarch's futures, but only briefly after ``stop``."""
         end_s = time.monotonic() + deadlines.MONARCH_CALL.s
         return result_of(future, lambda: min(end_s, self._give_up_s))
+
+
+@functools.cache  # All hosts are likely to have the same obstacle.
+def _warn_of_shared_step(obstacle: str) -> None:
+    logger.warning(
+        "An agent runs in the job step of Monarch's worker, so its group cannot save when the job ends."
+        " It did not get a step of its own: %s.",
+        obstacle,
+    )
 
 
 def result_of(future: Any, end_s: Callable[[], float]) -> Any:

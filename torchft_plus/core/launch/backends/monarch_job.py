@@ -186,7 +186,7 @@ class Submission:
 class SlurmSubmission(Submission):
     """A ``SlurmJob``, whose status comes from the run's one listing.
 
-    The job is not asked, and gets no call before it runs. It would poll ``squeue`` itself, and cancel itself after one error.
+    ``state`` is called only once the job runs. Before that it would poll ``squeue``, and cancel the job after one error.
 
     Args:
         job: See ``Submission``.
@@ -257,7 +257,9 @@ class SlurmSubmission(Submission):
 
     def _serve(self) -> None:
         assert self._started is not None
+        # The listing has answered what ``state`` would ask ``squeue --json``, whose failure it takes for the job's end.
         self.job._all_hostnames = list(self._started.nodes)
+        self.job._jobs_active = lambda: True
         end_s = time.monotonic() + self._context.start_s
         # Monarch never returns to a worker that has not listened in time. Through a gateway, we cannot tell.
         for node in () if self.job._requires_sidecar_gateway() else self._started.nodes:

@@ -184,6 +184,9 @@ class JobScheduler:
             logger.warning("The scheduler is slow to end the run's jobs: check that none of them stays.")
 
     def _new_job(self, allocation: Allocation) -> Any:
+        if any(one.hosts == allocation and is_a(one.job, "KubernetesJob") for one in self._retired):
+            # The next attempt to delete its mesh would hit the new one, which has the same name.
+            raise ConfigError("its last KubernetesJob could not be deleted.")
         function = self._context.function
         in_use = [submission.job for submission in self.submissions.values()]
         return function.checked(function.call(self._allocations.index(allocation)), in_use)
