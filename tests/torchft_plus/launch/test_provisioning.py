@@ -69,7 +69,8 @@ class Scheduler:
 
     def request(self, allocation):
         assert not self.statuses[allocation].is_held, f"{allocation} is requested twice"
-        if self.drops:
+        # After a failure, a lost call would look like the next failure.
+        if self.drops and self.statuses[allocation].cause is not Cause.FAILED:
             self.drops -= 1
             return
         self.submitted.append(allocation)

@@ -207,10 +207,10 @@ def test_the_workers_of_a_lost_host_move_to_free_slots_or_wait(tmp_path: Path) -
 
 def test_workers_beside_a_group_follow_it_to_a_spare(tmp_path: Path) -> None:
     hosts = Hosts(tmp_path, f"{POOL}count = 2", "ghs")
-    assert hosts.workers.unused("hs") == ["s"]
+    assert set("hs") - hosts.workers.used_hosts() == {"s"}
     hosts.workers.lose("h")
     hosts.wait(0)
-    assert hosts.places() == {0: "g0:1", 1: "s0:2"} and hosts.workers.unused("hs") == ["h"]
+    assert hosts.places() == {0: "g0:1", 1: "s0:2"} and set("hs") - hosts.workers.used_hosts() == {"h"}
 
 
 def test_a_successor_keeps_the_processes_hosts_and_budgets(tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import Enum
 
+from lighthouse.history.nodes import host_label
 from torchft_plus.core.launch.policy.host_status import Outlook
 
 _MOST_DOUBLINGS = 40
@@ -87,7 +88,7 @@ class Host:
     @property
     def label(self) -> str:
         """Its name in a message, followed by that of its node if they differ."""
-        return f"{self.name} ({self.node})" if self.node not in ("", self.name) else self.name
+        return host_label(self.name, self.node)
 
 
 def labels_of(hosts: Iterable[Host]) -> str:

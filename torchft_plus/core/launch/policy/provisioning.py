@@ -18,6 +18,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from lighthouse.common.deadlines import launcher as deadlines
+from lighthouse.history.nodes import host_label
 from torchft_plus.core.config.restarts import RestartOptions
 from torchft_plus.core.launch.policy.budgets import doubled
 from torchft_plus.core.launch.policy.host_status import (
@@ -217,7 +218,8 @@ class Provisioner:
             why = self._status(host).reason or "it is gone"
             if attempts.is_hopeless:
                 why = f"{attempts.failures} requests have failed in a row, the last because {attempts.reason}"
-            return f"The run ends: too few groups can train without {host}, which does not return ({why})."
+            name = host_label(host, self._status(host).node)
+            return f"The run ends: too few groups can train without {name}, which does not return ({why})."
         return ""
 
     # --- the actions ----------------------------------------------------------------------------------------
