@@ -99,9 +99,11 @@ def test_a_job_without_a_usable_quorum_is_requeued_but_not_for_ever(status, retr
     monkeypatch.setattr(os, "environ", {"TORCHFT_PLUS_CHAIN": "7"})
     monkeypatch.setattr(signal, "signal", lambda *_: None)
     monkeypatch.setattr(Launches, "call", lambda *_, **__: status)
+    monkeypatch.setattr(one_job.prctl, "show_as", lambda *_: None)
     folders = [tmp_path / f"nodes-7-{restarts}.aaaa" for restarts in range(decisions.MAX_RETRIES + 1)]
     for nodes in folders:
         nodes.mkdir()
+        (nodes / "nodes").touch()
         one_job.main([f"--folder={tmp_path}", "--max-jobs=1", f"--nodes-folder={nodes}", "--name=7", "--"])
     assert [nodes for nodes in folders if (nodes / "retry").exists()] == folders[:retries]
 

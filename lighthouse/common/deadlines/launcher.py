@@ -170,6 +170,18 @@ SLURM_CONTROLLER = Deadline(
     "The batch job fails.",
     Cost.CALL,
 )
+NODE_STEP = Deadline(
+    5.0,
+    "A node's step in a run of one SLURM job to read an order, after two of its looks were due",
+    "The batch script starts another step, which ends if the first one lives.",
+    Cost.NOTHING,
+)
+RESULT_FETCH = Deadline(
+    START_S,
+    "The batch script to fetch an exit status for which the run folder has no room",
+    "The launcher's step ends without a status.",
+    Cost.CALL,
+)
 MONARCH_CALL = Deadline(START_S, "Monarch to start an agent", "The launcher tries again.", Cost.NOTHING)
 OTHER_NODE = Deadline(
     60.0,

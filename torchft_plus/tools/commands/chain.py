@@ -5,6 +5,7 @@ It prints the step from which this job began, which the next job passes as ``EAR
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import sys
@@ -39,7 +40,8 @@ def next_start(folders: Sequence[Path], earlier: str) -> str | None:
         return ""
     first_step = max((step for step in starts if step is not None), default=None)
     if reason := why_stuck(first_step, int(earlier) if earlier else None):
-        print(f"torchft-plus: the chain of jobs ends, because {reason}.", file=sys.stderr)
+        with contextlib.suppress(OSError):  # The disk may be full.
+            print(f"torchft-plus: the chain of jobs ends, because {reason}.", file=sys.stderr)
         return None
     return str(first_step)
 

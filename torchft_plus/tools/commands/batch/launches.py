@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import errno
+import hashlib
+import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -13,7 +17,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from lighthouse.common.command_line import PROGRAM
+from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.paths import Expander, escape
+from torchft_plus.core.launch.backends.slurm_nodes import STARTED
 from torchft_plus.tools.commands import chain
 from torchft_plus.tools.commands.batch import decisions
 
@@ -25,6 +31,22 @@ def say(text: str) -> None:
     """Write a line to the job's output. A full disk must not end the job."""
     with contextlib.suppress(OSError):
         print(f"{PROGRAM}: {text}", file=sys.stderr, flush=True)
+
+
+def announce_step() -> None:
+    """Tell the script of one job that this step has started."""
+    with contextlib.suppress(OSError):
+        os.write(1, f"{STARTED}\n".encode())
+
+
+def claim_step(lock: socket.socket, folder: Path, name: str) -> bool:
+    """Return whether this process is the only step ``name`` of the job on this node. That lasts until ``lock`` closes."""
+    digest = hashlib.sha256(os.fsencode(folder.absolute() / name)).hexdigest()
+    try:
+        lock.bind(f"\0torchft-plus-step-{digest}")  # The kernel frees an abstract name with its process.
+    except OSError as error:
+        return error.errno != errno.EADDRINUSE
+    return True
 
 
 def export_start(start: decisions.Start | None) -> None:
@@ -119,6 +141,18 @@ class Launches:
                 return status
             say(f"the launcher has died with status {status}. The next one adopts the groups.")
 
+    def verdict(self, name: str, since_s: float) -> int | None:
+        """Return the exit status of the run in the run folder ``name``, if it has ended after the file time ``since_s``."""
+        summary = self.folder / name / "summary.json"
+        with contextlib.suppress(OSError, ValueError, KeyError, ConfigError):
+            is_fresh = summary.stat().st_mtime >= since_s
+            # A rehearsal's status is not that of its run.
+            if is_fresh and not RunFile.load(Path(self._run[0]), self._run[1:]).launch.rehearse:
+                status = json.loads(summary.read_bytes())["exit_code"]
+                self._used.append(summary.parent)
+                return status
+        return None
+
     def next_link(self) -> dict[str, str]:
         """Return the variables of the job that follows the time limit, or nothing if the chain ends."""
         if self._link >= self._options.max_jobs:
@@ -152,7 +186,7 @@ class Launches:
             return self.folder / f"autosave-{self._chain}"
         self.folder.mkdir(mode=0o750, parents=True, exist_ok=True)
         record = self.folder / f"launches-{self._chain}"
-        with record.open("a") as file:
+        with contextlib.suppress(OSError), record.open("a") as file:  # A full disk must not end the job.
             file.write(f"{name}\n")
         earlier = (self.folder / one / "autosave" for one in record.read_text().split() if one != name)
         return next(filter(Path.is_dir, earlier), None)

@@ -1,8 +1,10 @@
 """The launcher's step in a run of one job. It may be in a container, so the batch script calls SLURM for it.
 
-In the folder of ``core/launch/backends/slurm_nodes.py``, the script appends the names of its signals to ``signals``, and
-SIGTERM when it exits. This program writes ``result``: the exit status, followed by the variables of the next job if there
-is to be one. Before that it creates ``retry`` if the job is to be requeued.
+The script finds this process by its name and signals it. In the folder of ``core/launch/backends/slurm_nodes.py``, this program
+writes ``result``: the exit status, followed by the variables of the next job if there is to be one. Before that it creates
+``retry`` if the job is to be requeued. If it ends without a result, the script starts it again.
+
+The script of release 0.6.0 appends the names of its signals to the file ``signals`` instead.
 """
 
 from __future__ import annotations
@@ -10,20 +12,32 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import socket
 import sys
 import time
 from pathlib import Path
 
 from lighthouse.common import ownership
+from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.exit_status import TRY_AGAIN
 from torchft_plus.core.launch.backends.slurm_nodes import FOLDER_VARIABLE
+from torchft_plus.core.launch.host import prctl
 from torchft_plus.tools.commands.batch import decisions
 from torchft_plus.tools.commands.batch.decisions import Start
-from torchft_plus.tools.commands.batch.launches import Launches, common_parser, export_start, say
-from torchft_plus.tools.render.slurm_scripts import STARTED
+from torchft_plus.tools.commands.batch.launches import (
+    Launches,
+    announce_step,
+    claim_step,
+    common_parser,
+    export_start,
+    say,
+)
 
 _HERE = "--launch.host_python="
 _LIST_EVERY_S = 5.0
+_PROCESS_NAME = "torchft-batch"
+_MARK_VARIABLE = "TORCHFT_PLUS_STEP"
+"""A script that sends its signals to this process sets this variable, by which it finds the step's processes."""
 
 
 class _LaterStarts:
@@ -52,6 +66,43 @@ class _LaterStarts:
         return any(start is not None and start.replaces(self._own) for start in starts)
 
 
+def _launch(launches: Launches, nodes: Path, name: str) -> int:
+    """Return the run's exit status. An earlier step of this job may have begun the run, or even ended it."""
+    later_starts = _LaterStarts(nodes)
+    has_signals_file = _MARK_VARIABLE not in os.environ
+
+    def watch() -> None:
+        with contextlib.suppress(OSError):
+            if not launches.signal and later_starts.has_found_one():
+                say("SLURM has started this job again, so its earlier start ends.")
+                launches.end_job(signal.SIGTERM)
+        with contextlib.suppress(OSError):
+            if (
+                has_signals_file
+                and not launches.signal
+                and (names := (nodes / "signals").read_text().split())
+            ):
+                launches.end_job(signal.Signals[names[0]])
+
+    if (status := launches.verdict(name, (nodes / "nodes").stat().st_mtime)) is not None:
+        return status
+    has_begun = (launches.folder / name / "events").exists()
+    if not has_begun and (status := launches.check([sys.executable], _HERE)):
+        return status
+    return launches.train(name, watch, _HERE)
+
+
+def _report(nodes: Path, result: str) -> None:
+    """Give the script the result. If the folder has no room for it, show it as this process's command line."""
+    try:
+        ownership.write_own(nodes / "result", f"{result}\n")
+    except OSError:
+        if _MARK_VARIABLE not in os.environ:
+            raise
+        prctl.show_as(_PROCESS_NAME, [f"result={result}"])
+        time.sleep(deadlines.RESULT_FETCH.s)  # The script kills this process once it has read that.
+
+
 def main(words: list[str]) -> None:
     """Take ``OPTION ... -- RUN_FILE OVERRIDE ...``."""
     parser = common_parser()
@@ -64,25 +115,18 @@ def main(words: list[str]) -> None:
     export_start(Start.of_folder(nodes.name))
     launches = Launches(options, words[split + 1 :])
     signal.signal(signal.SIGUSR2, lambda *_: None)  # A notice for the agents reaches every step.
-    print(STARTED, flush=True)
-
-    later_starts = _LaterStarts(nodes)
-
-    def watch() -> None:
-        with contextlib.suppress(OSError):
-            if not launches.signal and later_starts.has_found_one():
-                say("SLURM has started this job again, so its earlier start ends.")
-                launches.end_job(signal.SIGTERM)
-        with contextlib.suppress(OSError):
-            if not launches.signal and (names := (nodes / "signals").read_text().split()):
-                launches.end_job(signal.Signals[names[0]])
-
-    status = launches.check([sys.executable], _HERE) or launches.train(options.name, watch, _HERE)
-    variables = launches.next_link() if status == decisions.OUT_OF_TIME else {}
-    if status == TRY_AGAIN and launches.signal != signal.SIGTERM and launches.take_retry():
-        ownership.write_own(nodes / "retry", "")
-    settings = " ".join(f"{name}={value}" for name, value in variables.items())
-    ownership.write_own(nodes / "result", f"{status} {settings}\n")
+    with socket.socket(socket.AF_UNIX) as lock:
+        if not claim_step(lock, nodes, "launcher"):
+            say("this job's launcher is still running, so its second step ends.")
+            return
+        prctl.show_as(_PROCESS_NAME, sys.orig_argv)  # From now on the script's signals are safe.
+        announce_step()
+        status = _launch(launches, nodes, options.name)
+        variables = launches.next_link() if status == decisions.OUT_OF_TIME else {}
+        if status == TRY_AGAIN and launches.signal != signal.SIGTERM and launches.take_retry():
+            with contextlib.suppress(OSError):
+                ownership.write_own(nodes / "retry", "")
+        _report(nodes, " ".join([str(status), *(f"{name}={value}" for name, value in variables.items())]))
 
 
 if __name__ == "__main__":
