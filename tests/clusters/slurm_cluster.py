@@ -162,6 +162,9 @@ class SlurmCluster:
         if (plugins := self._installation / "plugins").exists():
             text += f"PluginDir={plugins}\n"
             (folder / "cgroup.conf").write_text("CgroupPlugin=disabled\n")
+        else:
+            # Debian's has no such value. It would find a machine's version 2, and ask systemd for a scope.
+            (folder / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")
         (folder / "slurmstepd").write_text(_STEP_DAEMON.format(python=sys.executable, program=program))
         (folder / "slurmstepd").chmod(0o755)
         for number in range(2):
