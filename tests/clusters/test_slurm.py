@@ -108,6 +108,8 @@ def test_a_run_survives_losing_the_lighthouse_the_controller_a_worker_and_a_link
     assert summary["workers"] == {"a_0": {"state": "stopped", "restarts": 1}}
 
 
+# The count of a partition's nodes is private by default.
+@pytest.mark.parametrize("slurm", [{"settings": {"PrivateData": "jobs"}}], ids=["hidden"], indirect=True)
 def test_two_jobs_are_refused_if_the_partition_can_never_grant_them(
     slurm: SlurmCluster, make_run: MakeRun
 ) -> None:
