@@ -86,7 +86,6 @@ class MeshAgents:
         self._warned: set[str] = set()
         self._is_over = threading.Event()
         self._give_up_s = math.inf
-        self._give_up_stop_s = math.inf
 
     def start(self, host: str, command: AgentCommand) -> bool:
         """See ``Backend.start_agent``."""
@@ -108,19 +107,18 @@ class MeshAgents:
         """See ``Backend.poll``."""
         return [self._losses.get() for _ in range(self._losses.qsize())]
 
-    def stop(self, *, keep_agents: bool, mesh_ends: bool) -> None:
+    def stop(self, *, keep_agents: bool) -> None:
         """Start no more agents. Unless they are kept, end those that have not connected, and so miss the order to exit."""
         if keep_agents:
             self._awaited.clear()
         self._give_up_s = min(self._give_up_s, time.monotonic() + deadlines.CLEAN_UP.s)
-        # A mesh that ends takes its processes with it.
-        self._give_up_stop_s = self._give_up_s + (0 if mesh_ends else deadlines.RELEASE_HOSTS.s)
         self._is_over.set()
 
     def join(self) -> None:
         """Wait for the threads, after ``stop``."""
+        end_s = self._give_up_s + deadlines.RELEASE_HOSTS.s
         for thread in list(self._threads.values()):
-            thread.join(max(0.0, self._give_up_stop_s + 2 * POLL_S - time.monotonic()))
+            thread.join(max(0.0, end_s - time.monotonic()))
 
     def _start(self, host: str, command: AgentCommand) -> None:
         try:
@@ -133,8 +131,7 @@ class MeshAgents:
                 self._run_starter(process.spawn(_NAME, self._actors.AgentStarter), host, command)
             finally:
                 with contextlib.suppress(Exception):  # A mesh that has failed may fail to stop.
-                    end_s = time.monotonic() + deadlines.RELEASE_HOSTS.s
-                    result_of(process.stop(), lambda: min(end_s, self._give_up_stop_s))
+                    process.stop().get(deadlines.RELEASE_HOSTS.s)  # In one wait, since a timeout cancels it.
                     self._faults.uncover(host)
         except Exception as error:  # noqa: BLE001 - Monarch's errors have no common class.
             self._report_failure(host, brief(error))

@@ -100,7 +100,7 @@ class Submission:
             self._is_over.set()
         self._is_in_doubt.set()
         if self.agents is not None:
-            self.agents.stop(keep_agents=False, mesh_ends=True)
+            self.agents.stop(keep_agents=False)
 
     def join(self) -> None:
         """After ``retire``, wait briefly for the threads that talk to the workers."""

@@ -61,7 +61,7 @@ class MeshBackend(Backend):
         return self._agents.poll()
 
     def close(self, keep_agents: bool) -> None:
-        self._agents.stop(keep_agents=keep_agents, mesh_ends=False)
+        self._agents.stop(keep_agents=keep_agents)
         self._agents.join()
         self._faults.close()
 
