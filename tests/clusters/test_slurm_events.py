@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 import sysconfig
@@ -21,17 +20,9 @@ from test_slurm import ENVIRONMENT, TWO_JOBS, MakeRun, follow, sbatch, submit
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(3000), pytest.mark.xdist_group("network")]
 slurm = test_slurm.slurm
+newer_slurm = test_slurm.newer_slurm
 both_forms = pytest.mark.parametrize("form", [(), TWO_JOBS], ids=["one-job", "two-jobs"])
 PATIENCE_S = 600
-
-
-@pytest.fixture
-def current_slurm(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> SlurmCluster:
-    programs = ROOT / ".venv-slurm/bin"
-    if not programs.exists():
-        pytest.skip("run scripts/unpack-slurm .venv-slurm")
-    monkeypatch.setenv("PATH", str(programs), prepend=os.pathsep)
-    return request.getfixturevalue("slurm")
 
 
 class Events:
@@ -98,6 +89,14 @@ class Events:
         parent = Path(f"/proc/{lighthouse}/stat").read_text().rpartition(")")[2].split()[1]
         self.await_adoption(kill([int(parent)]))
 
+    def kill_step(self, name: str, node: str) -> float:
+        """Return the time of the kill."""
+        steps = self.slurm.ask("squeue", "--steps", "-ho%i %j %N").splitlines()
+        [step] = (line.split()[0] for line in steps if line.endswith(f" {name} {node}"))
+        since = time.time()
+        self.slurm.ask_as_user("scancel", "--signal=KILL", step)
+        return since
+
     def preempt(self, grace_s: int) -> None:
         self.slurm.ask("scontrol", "update", "PartitionName=train", f"GraceTime={grace_s}")
         self.slurm.ask("sbatch", "-pfirst", "--exclusive", "--output=/dev/null", "--wrap=true")
@@ -124,11 +123,63 @@ def test_a_killed_launcher_a_preemption_and_scancel_lose_no_step(
     succession = f"\0TORCHFT_PLUS_SUCCESSION={events.job()}.0\0"
     assert succession.encode() in b"\0" + Path(f"/proc/{run.agent_of('n1')}/environ").read_bytes()
     events.kill_launcher()
+    if not form:
+        events.await_adoption(events.kill_step("launcher", "n1"))
     events.preempt(grace_s=3000)
     assert events.await_stop() == events.next_launch()
-    slurm.ask("scancel", events.job())
+    slurm.ask_as_user("scancel", events.job())
     events.await_empty_queue()
     assert saved_step(run) == events.await_stop()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("version", ["slurm", "newer_slurm"])
+def test_one_job_survives_a_lost_agents_step_and_its_live_first_node_set_down(
+    request: pytest.FixtureRequest, make_run: MakeRun, version: str
+) -> None:
+    slurm = request.getfixturevalue(version)
+    run = make_run(2, f"stop_grace_s = 100\n{ENVIRONMENT}")
+    events = Events(slurm, run)
+    job = submit(slurm, run, "--no-check", form=(), starts=False)
+    slurm.ask_as_user("sbatch", "-pbatch", f"--dependency=afterok:{job}", "--wrap=touch followed")
+    events.next_launch()
+    run.await_all()
+    since = events.kill_step("agent", "n2")
+    run.until(lambda: run.events("launcher", "host", since, host="n2", state="up"), "its agent", PATIENCE_S)
+    run.await_all(time.time())
+
+    slurm.ask("scontrol", "update", "NodeName=n1", "State=DOWN", "Reason=health check")
+    slurm.ask("scontrol", "update", "PartitionName=train", "Nodes=n[2-3]")
+    events.next_launch()
+    assert events.job() == job and not (run.directory / "followed").exists()
+    run.order_end()
+    events.await_empty_queue()
+    assert (run.directory / "followed").exists(), "afterok has waited for the run's end"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "slurm", [{"settings": {"PrivateData": "", "PartitionName": ""}}], indirect=True, ids=[""]
+)
+@pytest.mark.parametrize(
+    "script", ["0.5.0/slurm_two_jobs.sh", "0.6.0/slurm_two_jobs.sh", "0.6.0/slurm_one_job.sh"]
+)
+def test_a_released_script_takes_its_chain_through_a_time_limit(
+    slurm: SlurmCluster, make_run: MakeRun, script: str
+) -> None:
+    """They were printed with --max-jobs 2. The one of one job needs the listings that a site may hide."""
+    run = make_run(1, f"stop_grace_s = 100\n{ENVIRONMENT}")
+    text = (ROOT / "tests/compat/fixtures" / script).read_text()
+    text = text.replace("@PYTHON@", sys.executable).replace("@DIRECTORY@", str(run.directory))
+    (run.directory / "job.sh").write_text(text)
+    events = Events(slurm, run)
+    job = sbatch(slurm, run)
+    events.next_launch()
+    slurm.ask_as_user("scancel", "--batch", "--signal=USR1", job)
+    assert events.await_stop() == events.next_launch()
+    run.order_end()
+    events.await_empty_queue()
+    assert json.loads((run.folder / "summary.json").read_text())["exit_code"] == 0
 
 
 @pytest.mark.long
@@ -169,9 +220,9 @@ def python_without_slurm(folder: Path) -> Path:
 @pytest.mark.long
 @both_forms
 def test_torchtitan_in_its_own_environment_ends_with_the_stock_jobs_weights_after_all_events(
-    current_slurm: SlurmCluster, make_run: MakeRun, form: tuple[str, ...]
+    newer_slurm: SlurmCluster, make_run: MakeRun, form: tuple[str, ...]
 ) -> None:
-    slurm = current_slurm
+    slurm = newer_slurm
     run = make_run(2)
     inside = python_without_slurm(run.directory / "image")
     outside = python_without_torchtitan(run.directory / "login")

@@ -6,7 +6,7 @@
 ONLY_ONCE = r"""
 title=$SLURM_JOB_NAME
 [ -n "${SLURM_RESTART_COUNT:-}${SLURM_ARRAY_JOB_ID:-}" ] ||
-for other in $(squeue -h --all --me --name="$title" -t RUNNING,SUSPENDED --sort=S,i -o %A); do
+for other in $(squeue -h --all --me --name="$title" -t RUNNING,SUSPENDED --sort=S,i -o %A 2>/dev/null); do
     [ "$other" = "$job" ] && break
     scontrol write batch_script "$other" - 2>/dev/null | grep -qxF "identity=$identity" || continue
     echo "torchft-plus: job $other is already running this run, so this job ends. To continue after that job, submit with" \
@@ -55,9 +55,10 @@ guard() {  # Runs on other nodes, and requeues the job if it loses this one. Wit
     echo 'torchft-plus: the step has started'
     until [ -n "$ended" ]; do sleep $((10 * $1)) & wait $! && look && is_cut_off && scontrol requeue "$job"; done
     # Some versions kill the script on a node that is set DOWN, and so fail the job. Its dependents wait for this step.
-    look && [[ $reason =~ JobLaunchFailure|RaisedSignal ]] &&
-        held=$(scontrol -d show job "$job" | grep -oP ' Nodes=\K\S+' | paste -sd,) && [ -n "$held" ] &&
-        held=$(scontrol show hostnames "$held") && ! holds "$here" && scontrol requeue "$job"
+    # Unlike scancel --batch, that follows the loss of a node. Which node it was, a site may hide by now.
+    look && [[ $reason =~ JobLaunchFailure|RaisedSignal ]] && job_text=$(SLURM_TIME_FORMAT=%s scontrol show job "$job") &&
+        [[ $job_text =~ EndTime=([0-9]+).*ResizeTime=([0-9]+) ]] && ((BASH_REMATCH[1] - BASH_REMATCH[2] < 120)) &&
+        scontrol requeue "$job"
 }
 
 step() {  # NAME NODE COMMAND. Start a step, wait for its first line, and end its srun.
