@@ -34,7 +34,7 @@ agents() {{ jobs=$(jobs_in RUNNING,SUSPENDED) || return 1
     steps=$(for job in $jobs; do scontrol --all --oneliner show step $job || exit 1; done) || return 1
     echo "$steps" | grep -q ' Name=guard ' || return 1
     echo "$steps" | grep -v ' Name=guard ' | grep -oE '^StepId=[0-9]+[.][0-9]+' | cut -d= -f2; }}
-tell() {{ if left=$(agents); then [ -z "$left" ] || scancel --signal=TERM $left; else cancel RUNNING --signal=TERM; fi; }}
+tell() {{ if left=$(agents); then [ -z "$left" ] || scancel --signal=TERM $left || :; else cancel RUNNING --signal=TERM; fi; }}
 has_saved() {{ left=$(agents) && [ -z "$left" ]; }}
 end=$(($(date +%s) + {grace_s}))
 is_late() {{ [ "$(date +%s)" -ge $end ]; }}
@@ -46,7 +46,8 @@ until cancel PENDING,CONFIGURING,RUNNING,SUSPENDED; do sleep 3; done
 """Signals the agents, and cancels the run's jobs once they have exited.
 
 A site may hide steps, so a list counts only if it has a guard. Otherwise the groups get all of their time, and the signal
-goes to whole jobs. That is the second choice, because it also ends SLURM's own step "extern".
+goes to whole jobs. That is the second choice, because it also ends SLURM's own step "extern". A failed ``scancel`` of steps is
+not repeated: it may have reached them, and a second SIGTERM could end a script's save.
 """
 _AWAIT_END = """\
 trap '' USR1 USR2; trap : TERM
