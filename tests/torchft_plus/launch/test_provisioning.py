@@ -95,13 +95,13 @@ class Scheduler:
 class Run:
     """Plays the launcher's shell, the agents and the groups. A job has the hosts of one group."""
 
-    def __init__(self, groups=2, size=1, spare_groups=0, room=9, least=1):
+    def __init__(self, groups=2, size=1, spare_groups=0, room=9, least=1, can_replace=True):
         allocations = tuple(
             tuple(f"h{job}{place}" for place in range(size)) for job in range(4 + spare_groups)
         )
         self.scheduler = Scheduler(allocations, room)
         self.options = RestartOptions(spare_hosts=size * spare_groups)
-        self.offer = Offer(allocations, can_release=True, can_replace=True)
+        self.offer = Offer(allocations, can_release=True, can_replace=can_replace)
         self.hosts = [host for allocation in allocations[: groups + spare_groups] for host in allocation]
         limits = replace(
             LIMITS, restarts=self.options, hosts_per_replica=size, min_replicas=least, offer=self.offer
@@ -284,6 +284,15 @@ def test_a_spare_that_leaves_the_queue_first_takes_the_place_of_a_queued_host():
     run.scheduler.statuses["h10",] = run.scheduler.statuses.pop(("h10",))
     run.scheduler.room = 2
     assert run.settle().running == {"a": ("h00",), "b": ("h20",)}
+
+
+@pytest.mark.parametrize("spare_groups", [0, 1])
+def test_a_job_whose_agent_is_still_starting_gets_no_substitute(spare_groups):
+    run = Run(spare_groups=spare_groups, can_replace=False).settle()
+    first = list(run.scheduler.submitted)
+    for job in first:
+        run.scheduler.end(job, Cause.LOST)
+    assert len(run.settle().running) == 2 and run.scheduler.submitted == 2 * first
 
 
 def test_a_cancelled_job_is_replaced_unless_it_is_the_last():

@@ -43,6 +43,8 @@ class Outlook(Enum):
 
     PRESENT = "present"
     """The host has a node, or nothing else is known. The wait for its agent has a deadline."""
+    ARRIVING = "arriving"
+    """Like PRESENT, but it has just left the queue. So its agent is expected, even if the last one was lost."""
     QUEUED = "queued"
     """The scheduler has it in its queue, or is about to be asked again. That wait has no deadline."""
     HOPELESS = "hopeless"

@@ -325,7 +325,7 @@ class Placement:
         effects: list[PolicyEffect] = []
         for old in list(group.hosts):
             is_lost = old.state is HostState.LOST
-            is_queued = old.state is HostState.EXPECTED and old.outlook is not Outlook.PRESENT
+            is_queued = old.state is HostState.EXPECTED and old.outlook in (Outlook.QUEUED, Outlook.HOPELESS)
             if is_queued and self.has_spare(now_ms):
                 self._exchange(group, old, "")  # Nothing has run there, so this is no move.
                 self._spares.add(old, now_ms)
@@ -373,7 +373,7 @@ class Placement:
             for spare in self._spares
             if spare.free_from_ms <= now_ms
             and not _is_hopeless(spare)
-            and (spare.state is not HostState.LOST or spare.outlook is Outlook.QUEUED)
+            and (spare.state is not HostState.LOST or spare.outlook in (Outlook.QUEUED, Outlook.ARRIVING))
         ]
 
     def _held_by(self, groups: Iterable[SupervisedGroup]) -> set[Host]:

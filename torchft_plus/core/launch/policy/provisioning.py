@@ -124,6 +124,8 @@ class Provisioner:
         self._attempts: dict[Allocation, _Attempts] = {}
         self._lost_since_ms: dict[tuple[str, str], int] = {}
         """For each host that runs and is lost all the same, with its instance."""
+        self._arriving_until_ms: dict[str, int] = {}
+        """Has each host that is queued or has been, until its agent has connected or should have."""
         self._step = 0
 
     def observe(self, statuses: Mapping[str, HostStatus], now_ms: int) -> list[HostAdded | HostObserved]:
@@ -139,6 +141,10 @@ class Provisioner:
                 self._note_end(allocation, now_ms)
         self._joining.clear()
         for host, told in self._hosts.items():
+            if not self._status(host).has_node:
+                self._arriving_until_ms[host] = now_ms + self._start_ms
+            elif now_ms >= self._arriving_until_ms.get(host, now_ms):
+                self._arriving_until_ms.pop(host, None)
             observed = HostObserved(host, self._outlook(host), self._status(host).node)
             if observed != told:
                 self._hosts[host] = observed
@@ -190,6 +196,8 @@ class Provisioner:
 
     def _note_progress(self, health: HostHealth) -> None:
         self._step = health.step
+        for host in health.up:
+            self._arriving_until_ms.pop(host, None)
         for allocation, attempts in self._attempts.items():
             if all(host in health.up and self._status(host).has_node for host in allocation):
                 attempts.has_worked = True
@@ -200,7 +208,7 @@ class Provisioner:
     def _outlook(self, host: str) -> Outlook:
         status = self._status(host)
         if status.has_node:
-            return Outlook.PRESENT
+            return Outlook.ARRIVING if host in self._arriving_until_ms else Outlook.PRESENT
         can_return = status.is_held or host in self._allocation_of
         if can_return and not self._attempts_of(self._unit_of(host)).is_hopeless:
             return Outlook.QUEUED
