@@ -12,7 +12,7 @@ from torchft_plus.core.launch.backends import slurm, slurm_growth, slurm_status
 from torchft_plus.core.launch.backends.slurm import SlurmBackend
 from torchft_plus.core.launch.backends.slurm_growth import RunJobs
 from torchft_plus.core.launch.policy.host_status import Cause, HostPhase
-from torchft_plus.tools.commands.batch import hosts_job
+from torchft_plus.tools.commands.batch import decisions, hosts_job
 from torchft_plus.tools.commands.batch.decisions import Job
 
 EXTRA = ("extra-0",)
@@ -178,4 +178,12 @@ def test_a_hopeless_request_is_refused_although_the_nodes_are_private(monkeypatc
         return "7|PENDING|N/A|N/A|PartitionTimeLimit|gpu|2|"
 
     monkeypatch.setattr(hosts_job, "query", query)
-    assert "lower --minutes" in hosts_job.HostsJob("run", "6", 60).why_never("b1")
+    hosts = hosts_job.HostsJob("run", "6", 60)
+    assert "lower --minutes" in hosts.why_never(hosts.find(), "b1")
+
+
+@pytest.mark.parametrize(("reason", "has_advice"), [("Priority", False), ("PartitionNodeLimit", True)])
+def test_a_request_that_hidden_nodes_keep_from_being_judged_gives_slurms_reason(reason, has_advice):
+    text = decisions.why_waiting(decisions.Job.parse(f"7|PENDING|N/A|N/A|{reason}|train|5|"))
+    assert text.startswith(f"job 7 waits for the 5 nodes of the groups and spares ({reason}).")
+    assert ("lower launch.replicas" in text) == has_advice

@@ -151,6 +151,17 @@ def why_never(request: Job, nodes: Collection[str], most_nodes: float, own_node:
     return ""
 
 
+def why_waiting(request: Job) -> str:
+    """Return the message for a pending request that ``why_never`` has not refused. A site may hide what that needs."""
+    text = f"job {request.id} waits for the {request.node_count} nodes of the groups and spares ({request.reason})."
+    if request.reason in ("PartitionNodeLimit", "PartitionConfig"):
+        text += (
+            f" It never starts if the partition {request.partition} has too few nodes besides the launcher's. In that case"
+            f" lower launch.replicas or launch.spare_hosts, or {ONE_JOB_ADVICE}."
+        )
+    return text
+
+
 def longer_limit(waited_s: float, warning_s: int, minutes: int) -> str:
     """Return the options of the next job, whose request starts at the back of the queue and so needs more time."""
     had = math.ceil((waited_s + warning_s) / 60)

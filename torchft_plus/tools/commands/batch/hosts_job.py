@@ -112,11 +112,8 @@ class HostsJob:
         count = self.insist("squeue", "--noheader", *selection, "--Format=RestartCnt")
         return count.isdecimal() and int(count) > restarts
 
-    def why_never(self, own_node: str) -> str:
-        """Return why the job will be pending for ever, or an empty string."""
-        job = self.find(patiently=False)
-        if job is None or job.state != "PENDING":
-            return ""
+    def why_never(self, job: Job, own_node: str) -> str:
+        """Return why the pending job will stay so for ever, or an empty string."""
         listed = ""
         with contextlib.suppress(ConfigError):  # A site may hide its nodes. The job's reason still counts.
             listed = self.ask(

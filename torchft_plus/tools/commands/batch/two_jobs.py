@@ -41,6 +41,8 @@ class _BatchJob:
         self._known: Job | None = None
         """The hosts job at the last query that succeeded."""
         self._refusal = ""
+        self._waits_for = ""
+        """SLURM's last reason for keeping the hosts job in the queue."""
 
     def run(self) -> int:
         """Return the job's exit status. Raises ConfigError."""
@@ -106,10 +108,19 @@ class _BatchJob:
     def _watch_request(self) -> None:
         if self._is_query_due():
             with contextlib.suppress(ConfigError):
-                self._refusal = self._refusal or self._hosts.why_never(self._own_node)
+                self._judge_request()
             self._query_at_s = time.monotonic() + 3 * _QUERY_EVERY_S
         if self._refusal:
             self._launches.stop_child(signal.SIGTERM)
+
+    def _judge_request(self) -> None:
+        job = self._hosts.find(patiently=False)
+        if job is None or job.state != "PENDING" or self._refusal:
+            return
+        self._refusal = self._hosts.why_never(job, self._own_node)
+        if not self._refusal and job.reason != self._waits_for:
+            self._waits_for = job.reason
+            say(decisions.why_waiting(job))
 
     def _end_without_nodes(self) -> int:
         self._hosts.release()
