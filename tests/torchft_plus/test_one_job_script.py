@@ -254,7 +254,7 @@ def test_a_script_whose_node_was_taken_requeues_only_its_own_start(submit: Submi
     def requeues(state: str, nodes: list[str], restarts: int, reason: str, is_ending: bool) -> bool:
         job.set_state(state, nodes, restarts, reason)
         resize_s = 100 if "n1" in nodes else 899  # A job that has its first node lost another one long ago.
-        Path("details").write_text(f"   EndTime=900 Deadline=N/A\n   ResizeTime={resize_s}\n")
+        Path("details").write_text(f"   ResizeTime={resize_s}\n   StartTime=1 EndTime=900\n")
         Path("calls").write_text("")
         # The guard gets SIGTERM during its first or its second pause.
         pause = f"wait() {{ ((turns++ < {int(not is_ending)})) || {{ kill -TERM $$; return 1; }}; }}; sleep() {{ :; }}"

@@ -57,7 +57,7 @@ guard() {  # Runs on other nodes, and requeues the job if it loses this one. Wit
     # Some versions kill the script on a node that is set DOWN, and so fail the job. Its dependents wait for this step.
     # Unlike scancel --batch, that follows the loss of a node. Which node it was, a site may hide by now.
     look && [[ $reason =~ JobLaunchFailure|RaisedSignal ]] && job_text=$(SLURM_TIME_FORMAT=%s scontrol show job "$job") &&
-        [[ $job_text =~ EndTime=([0-9]+).*ResizeTime=([0-9]+) ]] && ((BASH_REMATCH[1] - BASH_REMATCH[2] < 120)) &&
+        [[ $job_text =~ ResizeTime=([0-9]+).*EndTime=([0-9]+) ]] && ((BASH_REMATCH[2] - BASH_REMATCH[1] < 120)) &&
         scontrol requeue "$job"
 }
 
