@@ -290,7 +290,7 @@ class RemoteFleet:
                 updates.hosts.append(loss)
         for host, agent in self._agents.items():
             if agent.stream is not None and host not in silent:
-                agent.start_at_s = max(agent.start_at_s, now_s + _FIRST_BACKOFF_S)
+                agent.start_at_s = now_s + _FIRST_BACKOFF_S
             elif now_s >= agent.start_at_s and self._can_start_agent(host, agent):
                 if self._backend.start_agent(host, self._command):
                     agent.delay_s = min(2 * agent.delay_s, _LONGEST_BACKOFF_S)
