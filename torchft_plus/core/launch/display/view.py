@@ -91,7 +91,8 @@ def message_of(
         case "worker":
             return _worker_message(event)
         case "host":
-            return f"host {nodes.label(event.text('host'))} is {event.text('state')}{_because(event)}"
+            label = nodes.current_label if event.text("state") == "added" else nodes.label
+            return f"host {label(event.text('host'))} is {event.text('state')}{_because(event)}"
         case "host_check":
             outcome = "passed" if event.fields.get("passed") else "failed"
             return f"host {nodes.label(event.text('host'))} has {outcome} its check{_because(event)}"
