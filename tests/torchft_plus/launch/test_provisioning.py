@@ -95,12 +95,12 @@ class Scheduler:
 class Run:
     """Plays the launcher's shell, the agents and the groups. A job has the hosts of one group."""
 
-    def __init__(self, groups=2, size=1, spare_groups=0, room=9, least=1, can_replace=True):
+    def __init__(self, groups=2, size=1, spare_groups=0, room=9, least=1, can_replace=True, **options):
         allocations = tuple(
             tuple(f"h{job}{place}" for place in range(size)) for job in range(4 + spare_groups)
         )
         self.scheduler = Scheduler(allocations, room)
-        self.options = RestartOptions(spare_hosts=size * spare_groups)
+        self.options = RestartOptions(spare_hosts=size * spare_groups, **options)
         self.offer = Offer(allocations, can_release=True, can_replace=can_replace)
         self.hosts = [host for allocation in allocations[: groups + spare_groups] for host in allocation]
         limits = replace(
@@ -277,6 +277,15 @@ def test_the_queue_uses_up_no_deadline_and_the_first_host_goes_to_the_first_grou
     assert run.settle().running == {"a": ("h10",)} and not run.policy.is_queued
     run.settle(3, 100 * HOUR_MS).scheduler.room = 2
     assert run.settle().running == {"a": ("h10",), "b": ("h00",)} and not run.said
+
+
+def test_an_agent_has_the_time_to_start_even_if_the_wait_for_a_host_is_shorter():
+    run = Run(room=0, host_wait_s=10).settle()
+    run.broken = {"1", "2"}
+    run.scheduler.room = 2
+    assert not run.settle(START_S // 6 - 5).policy.ended_groups
+    run.broken.clear()
+    assert len(run.settle().running) == 2
 
 
 def test_a_spare_that_leaves_the_queue_first_takes_the_place_of_a_queued_host():

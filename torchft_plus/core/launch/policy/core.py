@@ -743,7 +743,8 @@ class RestartPolicy:
         self._begin_incarnation(group)
 
     def _end_host_wait(self, group: SupervisedGroup) -> None:
-        if self._placement.awaits_queue(group):
+        # ``launch.host_start_s`` limits the wait for a host that has just left the queue.
+        if self._placement.awaits(group, Outlook.QUEUED) or self._placement.awaits(group, Outlook.ARRIVING):
             self._enter(group, Phase.WAITING_FOR_HOST, self._host_wait_ms)
         else:
             self._give_up(group, f"found no host within {self._options.host_wait_s:g} s", lacks_hosts=True)
@@ -758,7 +759,7 @@ class RestartPolicy:
 
     def _queued_groups(self) -> list[SupervisedGroup]:
         waiting = (group for group in self.groups.values() if group.phase is Phase.WAITING_FOR_HOST)
-        return [group for group in waiting if self._placement.awaits_queue(group)]
+        return [group for group in waiting if self._placement.awaits(group, Outlook.QUEUED)]
 
     def _drain(self, group: SupervisedGroup) -> None:
         self._kill_standby(group)

@@ -166,13 +166,13 @@ class Placement:
             stranded_on=self._stranded_on(least_groups),
         )
 
-    def awaits_queue(self, group: SupervisedGroup) -> bool:
-        """Return whether a host that would help the group to start is in the scheduler's queue."""
+    def awaits(self, group: SupervisedGroup, outlook: Outlook) -> bool:
+        """Return whether a host that would help the group to start has this outlook."""
         absent = [host for host in group.hosts if host.state is not HostState.UP]
-        if any(host.outlook is Outlook.QUEUED for host in absent):
+        if any(host.outlook is outlook for host in absent):
             return True
         takes_spare = not group.hosts or any(host.state is HostState.LOST for host in absent)
-        return takes_spare and any(spare.outlook is Outlook.QUEUED for spare in self._spares)
+        return takes_spare and any(spare.outlook is outlook for spare in self._spares)
 
     def can_start(self, group: SupervisedGroup, now_ms: int) -> bool:
         """Return whether the group's hosts are up, or free spares can take the place of the others."""
