@@ -40,7 +40,7 @@ class Scheduler:
 
 @pytest.fixture
 def parts(monkeypatch):
-    monkeypatch.setattr(scheduler_thread, "_AFTER_ERROR_S", 0.01)
+    monkeypatch.setattr(scheduler_thread, "_ERROR_BACKOFF_S", 0.01)
     scheduler = Scheduler()
     thread = SchedulerThread(scheduler, (JOB,), 0.01)
     yield scheduler, thread

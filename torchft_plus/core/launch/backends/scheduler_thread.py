@@ -14,7 +14,7 @@ from torchft_plus.core.loggers import get_logger
 
 logger = get_logger("core.launch.backends.scheduler_thread")
 
-_AFTER_ERROR_S = 30.0
+_ERROR_BACKOFF_S = 30.0
 _RELEASED = HostStatus(HostPhase.RELEASED)
 _SUBMITTING = HostStatus(HostPhase.QUEUED)
 
@@ -124,7 +124,7 @@ class SchedulerThread:
                 if not has_warned:
                     logger.warning("The scheduler does not answer, and the launcher keeps trying: %s", error)
                 has_warned = True
-                if self._is_closing.wait(_AFTER_ERROR_S):
+                if self._is_closing.wait(_ERROR_BACKOFF_S):
                     return
 
     def _turn(self) -> None:

@@ -32,8 +32,8 @@ from torchft_plus.core.launch.policy.host_status import (
 from torchft_plus.core.launch.policy.interface import HostAdded, HostObserved
 from torchft_plus.core.launch.policy.placement import HostDemand
 
-_FIRST_DELAY_MS = 2_000
-_LONGEST_DELAY_MS = 600_000
+_FIRST_BACKOFF_MS = 2_000
+_LONGEST_BACKOFF_MS = 600_000
 _NO_STATUS = HostStatus(HostPhase.RUNNING)
 """A host of which the scheduler says nothing is taken to be there."""
 _RELEASE_ORDER = (HostPhase.RELEASED, HostPhase.GONE, HostPhase.QUEUED, HostPhase.STARTING, HostPhase.RUNNING)
@@ -180,7 +180,7 @@ class Provisioner:
         if status.cause is Cause.LOST:
             return 0
         self._count_failure(attempts, status.reason, now_ms)
-        return min(doubled(_FIRST_DELAY_MS, attempts.failures - 1), _LONGEST_DELAY_MS)
+        return min(doubled(_FIRST_BACKOFF_MS, attempts.failures - 1), _LONGEST_BACKOFF_MS)
 
     def _count_failure(self, attempts: _Attempts, reason: str, now_ms: int) -> None:
         if not attempts.failures:

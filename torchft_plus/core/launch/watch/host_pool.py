@@ -22,7 +22,7 @@ from torchft_plus.core.launch.policy.provisioning import (
 )
 from torchft_plus.core.launch.run_state import Decide, RunState
 
-_TURN_S = 0.25
+_TURN_EVERY_S = 0.25
 
 
 class HostPool:
@@ -71,7 +71,7 @@ class HostPool:
         """Observe the scheduler, compare its hosts with the run's needs, and act."""
         state = self._state
         elapsed_s = 0.0 if self._turned_s is None else now_s - self._turned_s
-        if self._turned_s is not None and elapsed_s < _TURN_S:
+        if self._turned_s is not None and elapsed_s < _TURN_EVERY_S:
             return
         self._turned_s = now_s
         statuses = state.fleet.observe()
