@@ -20,8 +20,10 @@ class Scheduler:
         self.answers = threading.Event()
         self.answers.set()
         self.times_out = False
+        self.is_waiting = False
 
     def look(self):
+        self.is_waiting = not self.answers.is_set()
         assert self.answers.wait(60)
         return self.statuses
 
@@ -73,3 +75,16 @@ def test_only_the_named_instance_is_replaced_and_a_release_ends_the_job(parts):
     thread.release(JOB)
     assert thread.observe()["a"].phase is HostPhase.RELEASED
     eventually(lambda: scheduler.calls == ["submit", "cancel", "submit", "cancel"])
+
+
+def test_a_job_that_is_requested_right_after_its_release_is_a_new_one(parts):
+    scheduler, thread = parts
+    thread.request(JOB)
+    eventually(lambda: thread.observe()["a"].instance == "1")
+    scheduler.answers.clear()
+    eventually(lambda: scheduler.is_waiting)
+    thread.release(JOB)
+    thread.request(JOB)
+    scheduler.answers.set()
+    eventually(lambda: thread.observe()["a"].phase is HostPhase.RUNNING)
+    assert scheduler.calls == ["submit", "cancel", "submit"]

@@ -127,8 +127,13 @@ class KubernetesBackend(Backend):
         except ApiError as error:
             raise ConfigError(f"the launcher cannot list the run's JobSets: {error}.") from error
         self._all_hosts = tuple(hosts)
+        self._group_hosts: dict[str, Allocation] = {}
+        for host in hosts:
+            self._group_hosts[_group_of(host)] = (*self._hosts_of(_group_of(host)), host)
         self._is_wanted = _on_demand(job_sets)
         """For each JobSet that runs on demand, whether it should."""
+        self._to_suspend: set[str] = set()
+        """Those that were released, even if they are wanted again. Their pods may be drained or faulty."""
         allocations = tuple(self._hosts_of(group) for group in sorted(self._is_wanted, key=int))
         super().__init__(
             [host for host in hosts if self._is_wanted.get(_group_of(host), True)],
@@ -160,6 +165,7 @@ class KubernetesBackend(Backend):
 
     def release(self, allocation: Allocation) -> None:
         self._is_wanted[_group_of(allocation[0])] = False
+        self._to_suspend.add(_group_of(allocation[0]))
         self._publish()
 
     def replace(self, host: str, instance: str) -> None:
@@ -172,7 +178,7 @@ class KubernetesBackend(Backend):
             self._run.end()
 
     def _hosts_of(self, group: str) -> Allocation:
-        return tuple(host for host in self._all_hosts if _group_of(host) == group)
+        return self._group_hosts.get(group, ())
 
     def _publish(self) -> None:
         with self._lock:
@@ -185,7 +191,8 @@ class KubernetesBackend(Backend):
             try:
                 self._review_pods()
                 job_sets = self._run.job_sets()
-                self._listed = {host: self._status_of(host, job_sets) for host in self._all_hosts}
+                suspended = _suspended(job_sets)
+                self._listed = {host: self._status_of(host, suspended) for host in self._all_hosts}
                 self._publish()
                 self._scale(_on_demand(job_sets))
                 has_warned = False
@@ -197,10 +204,13 @@ class KubernetesBackend(Backend):
                 has_warned = True
             self._closing.wait(_POLL_S)
 
-    def _status_of(self, host: str, job_sets: Sequence[Any]) -> HostStatus:
-        for job_set in job_sets:
-            if job_set["spec"].get("suspend") and _has_host(job_set, host):
-                return HostStatus(HostPhase.QUEUED, f"the JobSet {job_set['metadata']['name']} is suspended")
+    def _status_of(self, host: str, suspended: Mapping[str | None, str]) -> HostStatus:
+        group = _group_of(host)
+        name = suspended.get(group)
+        if name is None and group.isdecimal():
+            name = suspended.get(None)
+        if name is not None:
+            return HostStatus(HostPhase.QUEUED, f"the JobSet {name} is suspended")
         return self._pods.status_of(host)
 
     def _review_pods(self) -> None:
@@ -213,12 +223,14 @@ class KubernetesBackend(Backend):
             self._delete(pod)
 
     def _scale(self, is_running: Mapping[str, bool]) -> None:
-        wanted = {group for group, is_wanted in self._is_wanted.items() if is_wanted}
+        released = set(self._to_suspend)
+        wanted = {group for group, is_wanted in self._is_wanted.items() if is_wanted} - released
         hosts = sum(len(self._hosts_of(group)) for group in wanted)
         for group in is_running:
             if is_running[group] != (group in wanted):
                 self._run.set_running(group, group in wanted)
-                self._run.keep_available(hosts - len(self._hosts_of(group)))
+                self._run.keep_available(max(0, hosts - len(self._hosts_of(group))))
+        self._to_suspend.difference_update(released)
 
     def _delete(self, pod: Any) -> None:
         name, node = pod["metadata"]["name"], pod["spec"].get("nodeName")
@@ -240,12 +252,14 @@ def _on_demand(job_sets: Sequence[Any]) -> dict[str, bool]:
     }
 
 
-def _has_host(job_set: Any, host: str) -> bool:
-    """A JobSet whose pods name no group has the hosts of all groups."""
-    group = _group_of(host)
-    pod = job_set["spec"]["replicatedJobs"][0]["template"]["spec"]["template"]
-    own = pod["metadata"]["labels"].get(GROUP_LABEL)
-    return group.isdecimal() if own is None else own == group
+def _suspended(job_sets: Sequence[Any]) -> dict[str | None, str]:
+    """Return the names of the suspended JobSets by their groups. That of None has the hosts of all groups."""
+    names: dict[str | None, str] = {}
+    for job_set in job_sets:
+        if job_set["spec"].get("suspend"):
+            pod = job_set["spec"]["replicatedJobs"][0]["template"]["spec"]["template"]
+            names[pod["metadata"]["labels"].get(GROUP_LABEL)] = job_set["metadata"]["name"]
+    return names
 
 
 def make(context: BackendContext) -> Backend:

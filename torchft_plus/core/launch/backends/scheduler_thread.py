@@ -77,8 +77,11 @@ class SchedulerThread:
 
     def request(self, allocation: Allocation) -> None:
         """Submit the allocation, unless the scheduler holds all of it."""
-        if not self._is_held(allocation, self._statuses):
-            self._wish(allocation, _Wish(is_wanted=True))
+        if self._is_held(allocation, self._statuses):
+            return
+        # A release that is still open must not be undone, because its node may be drained or faulty.
+        released = self._listed[allocation[0]].instance if allocation in self._wishes else None
+        self._wish(allocation, _Wish(is_wanted=True, unwanted_instance=released))
 
     def release(self, allocation: Allocation) -> None:
         """Cancel the allocation."""
