@@ -11,13 +11,14 @@ from torchft_plus.core.config.restarts import RestartOptions
 from torchft_plus.core.launch.policy.budgets import HostState
 from torchft_plus.core.launch.policy.core import RestartPolicy
 from torchft_plus.core.launch.policy.groups import Phase
-from torchft_plus.core.launch.policy.host_status import Cause, HostPhase, HostStatus, Offer
+from torchft_plus.core.launch.policy.host_status import Cause, HostPhase, HostStatus, Offer, Outlook
 from torchft_plus.core.launch.policy.interface import (
     Drained,
     Emit,
     End,
     HostAdded,
     HostLost,
+    HostObserved,
     HostReleased,
     HostUp,
     Kill,
@@ -29,6 +30,7 @@ from torchft_plus.core.launch.policy.interface import (
     StopRequested,
     Terminate,
 )
+from torchft_plus.core.launch.policy.placement import Placement
 from torchft_plus.core.launch.policy.provisioning import (
     EndRun,
     HostHealth,
@@ -403,3 +405,26 @@ def test_a_group_that_was_left_out_returns_with_its_host():
         effects == [Say("b returns, because it has hosts again."), Start("b", ("n2",))]
         and not policy.ended_groups
     )
+
+
+def test_a_removed_group_trains_on_if_the_group_that_was_to_stay_loses_its_node():
+    policy, provisioner = fixed()
+    for event in (Progressed("a"), Progressed("b"), Scale("", 1)):
+        policy.handle(event, 1)
+    statuses = {"n1": HostStatus(HostPhase.GONE, "its node has failed")}
+    for event in (*provisioner.observe(statuses, 1), HostLost("n1"), gone("a")):
+        policy.handle(event, 1)
+    policy.tick(1)
+    assert provisioner.plan(policy.host_demand(1), HostHealth(["n2"], statuses, (), 0), 1) == []
+    policy.tick(HOUR_MS)
+    assert "b" in policy.wanted and not policy.is_ending
+
+
+def test_the_schedulers_word_on_one_host_concerns_only_its_group(monkeypatch):
+    """Otherwise a JobSet of 2,048 hosts that leaves the queue stalls the launcher for many seconds."""
+    run = Run(groups=4, room=0).settle()
+    asked = []
+    for method in ("awaits", "replace_lost"):
+        monkeypatch.setattr(Placement, method, lambda _, group, __: asked.append(group.replica_id) or [])
+    run.policy.handle(HostObserved("h10", Outlook.ARRIVING), run.now_ms)
+    assert asked == ["b"]

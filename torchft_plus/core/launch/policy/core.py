@@ -295,7 +295,7 @@ class RestartPolicy:
     def is_queued(self) -> bool:
         """Whether too few groups run for a step, and others wait in the scheduler's queue."""
         running = sum(group.phase in ACTIVE for group in self.groups.values())
-        return running < self._least_groups and bool(self._queued_groups())
+        return running < self._least_groups and bool(self._queued_groups(self.groups.values()))
 
     @property
     def _least_groups(self) -> int:
@@ -736,7 +736,7 @@ class RestartPolicy:
         """
         first = next(iter(self.groups.values()))
         is_run_new = not any(other.has_started or other.has_trained for other in self.groups.values())
-        if is_run_new and first is not group and first in self._queued_groups():
+        if is_run_new and first is not group and self._queued_groups([first]):
             self._placement.swap(first, group)
             self._enter(group, Phase.WAITING_FOR_HOST, self._host_wait_ms)
             group = first
@@ -751,14 +751,18 @@ class RestartPolicy:
 
     def _host_observed(self, event: HostObserved) -> None:
         """A group that has waited in the queue gets the full time for its agents to connect."""
-        if self._placement.hosts[event.host].outlook is Outlook.QUEUED:
-            for group in self._queued_groups():
+        host = self._placement.hosts[event.host]
+        if host.outlook is Outlook.QUEUED:
+            owner = self._placement.group_on(host)
+            for group in self._queued_groups(self.groups.values() if owner is None else [owner]):
                 group.until_ms = self._now_ms + self._host_wait_ms
         self._placement.observe(event, self._now_ms)
-        self._place_waiting()
+        # Only a spare can let a group start now, and one listing may change thousands of hosts.
+        if self._placement.has_spare(self._now_ms):
+            self._place_waiting()
 
-    def _queued_groups(self) -> list[SupervisedGroup]:
-        waiting = (group for group in self.groups.values() if group.phase is Phase.WAITING_FOR_HOST)
+    def _queued_groups(self, groups: Iterable[SupervisedGroup]) -> list[SupervisedGroup]:
+        waiting = (group for group in groups if group.phase is Phase.WAITING_FOR_HOST)
         return [group for group in waiting if self._placement.awaits(group, Outlook.QUEUED)]
 
     def _drain(self, group: SupervisedGroup) -> None:

@@ -385,7 +385,12 @@ class Placement:
 
     def _stranded_on(self, least_groups: int) -> str:
         """Return a hopeless host if fewer than ``least_groups`` could train even with all spares that may yet come."""
-        groups = [group for group in self.groups.values() if group.is_live or group.lacks_hosts]
+        # A removal is taken back if the groups that were to stay do not return.
+        groups = [
+            group
+            for group in self.groups.values()
+            if group.is_live or group.lacks_hosts or group.awaits_removal
+        ]
         hopeless = [
             host for group in groups if group.awaits_hosts for host in group.hosts if _is_hopeless(host)
         ]
