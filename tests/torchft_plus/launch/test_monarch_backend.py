@@ -6,6 +6,7 @@ import subprocess
 import sys
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,10 +14,11 @@ from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.backends import monarch_mesh
 from torchft_plus.core.launch.backends.monarch_function import JobFunction
 from torchft_plus.core.launch.backends.monarch_guard import JobGuard
-from torchft_plus.core.launch.backends.monarch_job import with_excluded
+from torchft_plus.core.launch.backends.monarch_job import SlurmSubmission, with_excluded
 from torchft_plus.core.launch.backends.monarch_jobs import allocations_of
 from torchft_plus.core.launch.backends.monarch_steps import dies_with_one_host, in_own_step, step_of
 from torchft_plus.core.launch.backends.slurm_status import ListedJob
+from torchft_plus.core.launch.policy.host_status import HostPhase
 
 IN_STEP = {
     "SLURM_JOB_ID": "7",
@@ -137,3 +139,14 @@ def test_the_guard_ends_the_jobs_that_are_left(tmp_path, monkeypatch):
     guard.remove(1)
     guard.close(60)
     assert [(tmp_path / name).exists() for name in ("ended", "left")] == [False, True]
+
+
+@pytest.mark.parametrize(("avoided", "reason"), [(["n1"], "Resources"), ([], "PartitionTimeLimit")])
+def test_a_job_that_was_given_up_in_the_queue_stays_gone_if_it_starts(monkeypatch, avoided, reason):
+    monkeypatch.setattr(SlurmSubmission, "_serve", lambda _: None)
+    submission = SlurmSubmission(SimpleNamespace(_slurm_args=[]), ("h",), None, avoided)
+    submission.id = "7"
+    submission._submitted_s -= 1e6
+    for listed in (ListedJob("7", "PENDING", reason=reason), ListedJob("7", "RUNNING", ("n2",))):
+        assert submission.statuses({"7": listed})["h"].phase is HostPhase.GONE
+        submission.retire()

@@ -227,6 +227,10 @@ class SlurmSubmission(Submission):
                 self.fail(
                     f"{self._subject} was requeued, as after a preemption or a node's failure", Cause.LOST
                 )
+        elif self._status.phase is HostPhase.GONE:
+            pass  # It has been retired, and would hold its nodes without workers if it counted as started.
+        elif status.phase is HostPhase.GONE:
+            self.fail(status.reason, status.cause)
         elif status.phase is HostPhase.RUNNING:
             self._started = listed
             self._status = HostStatus(HostPhase.STARTING, f"{self._subject} starts Monarch's workers")
