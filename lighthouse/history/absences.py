@@ -209,6 +209,7 @@ class Absences:
                 event,
                 f"{group} was {'left behind' if kind == 'catching_up' else 'asked to leave'}",
                 runs_on=True,
+                has_left=kind == "end",
             )
             self._timelines[group].comes_first = False
         if kind in ("start", "busy", "catching_up"):
@@ -242,6 +243,7 @@ class Absences:
             timeline.describe(what)
         timeline = self._timelines[group]
         timeline.names_rank = timeline.failure.what == what
+        timeline.has_left = False
         timeline.failure.message = event.text("last_line") or event.text("reason")
         if event.fields.get("out_of_memory"):
             timeline.memory_cause = manner_of(event)
@@ -298,9 +300,10 @@ class Absences:
         timeline = self._timelines.get(group)
         return timeline if timeline is not None and timeline.healed_step is None else None
 
-    def _fail(self, event: Event, what: str, runs_on: bool) -> None:
+    def _fail(self, event: Event, what: str, runs_on: bool, has_left: bool = False) -> None:
         self.failures.append(self._begin(event, what, runs_on))
         self.failure_count += 1
+        self._timelines[event.subject].has_left = has_left
         self._host_causes.watch(self._timelines[event.subject])
 
     def _begin(self, event: Event, what: str, runs_on: bool, is_planned: bool = False) -> Failure:

@@ -113,6 +113,8 @@ class Timeline:
         """The scheduler's reason for taking one of the group's hosts away."""
         self.names_rank = False
         """Whether ``failure.what`` says how a rank has died or was killed."""
+        self.has_left = False
+        """Whether the group was asked to leave, and no rank has failed since."""
         self.memory_cause = ""
         """Says where a rank has run out of memory, if one has."""
         self.healed_step: int | None = None
@@ -160,7 +162,8 @@ class Timeline:
         failure = self.failure
         # The rank may have failed first, for a reason of its own.
         subject = f"{failure.what}, and {failure.replica_id}" if self.names_rank else failure.replica_id
-        failure.what = f"{subject} lost its host {label}, because {reason}"
+        verb = "was asked to leave" if self.has_left and not self.has("restarted") else "lost"
+        failure.what = f"{subject} {verb} its host {label}, because {reason}"
         self.host_cause = reason
 
     def _of_suspect(self, event: Event) -> None:

@@ -132,6 +132,15 @@ def test_the_cause_may_come_after_the_group_has_healed_on_a_spare() -> None:
     assert failure.healed and failure.what == f"{LOST}, because {PREEMPTED}"
 
 
+@pytest.mark.parametrize("order", [[loss(11), GONE], [GONE, loss(13)], [GONE]])
+def test_a_group_that_left_in_good_order_has_not_lost_its_host(order: list[Event]) -> None:
+    left = event("b", 10, "end", done=False)
+    (failure,) = history_of(TRAINING, [left, *order]).summary().failures
+    assert failure.what == f"b was asked to leave its host h1 (n2), because {PREEMPTED}"
+    (failure,) = history_of(TRAINING, [left, death(10), *order]).summary().failures
+    assert failure.what.endswith(f"{LOST}, because {PREEMPTED}")
+
+
 def test_a_rank_that_died_first_is_still_named() -> None:
     assert f"b.0 died (SIGKILL), and {LOST}, because {PREEMPTED}" in summary_of([death(10), loss(11), GONE])
 
