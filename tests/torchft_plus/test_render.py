@@ -503,6 +503,23 @@ def test_an_allocation_that_contradicts_for_hosts_gets_a_message(
     assert (done.returncode, b"--two-jobs" in done.stderr) == (status, is_told)
 
 
+def test_a_site_that_hides_its_partitions_adds_nothing_to_the_output(call: Call) -> None:
+    script = call("slurm --no-check --for-hosts=--constraint=fast").removesuffix(ONE_JOB)
+    squeue = "squeue() { echo 'slurm_load_partitions: Access/permission denied' >&2; }"
+    done = subprocess.run(["bash", "-c", f"{squeue}\n{script}exit 0"], capture_output=True, timeout=60)
+    assert (done.returncode, done.stderr) == (0, b"")
+
+
+@pytest.mark.parametrize("is_over", [False, True])
+def test_no_step_is_missed_after_the_verdict(tmp_path: Path, is_over: bool) -> None:
+    (tmp_path / ("result" if is_over else "other")).touch()
+    step = ONE_JOB[ONE_JOB.index("step() {") : ONE_JOB.index("is_starting() {")]
+    stubs = 'say() { echo "$*"; }; setsid() { :; }; sleep() { :; }'
+    words = ["bash", "-c", f"files=$0; {stubs}\n{step}step agent n2", str(tmp_path)]
+    done = subprocess.run(words, capture_output=True, timeout=60)
+    assert (b"has not started on n2" in done.stdout) != is_over
+
+
 @pytest.mark.parametrize("words", ["", "--two-jobs", "--for-launcher=-pcpu", "--launch.max_replicas 3"])
 def test_a_run_is_one_job_unless_its_launcher_needs_its_own(call: Call, words: str) -> None:
     assert f"#SBATCH --nodes={1 if words else 2}\n" in call(f"slurm {words}")

@@ -24,7 +24,7 @@ _GRANTED = {
     "--account": "$SLURM_JOB_ACCOUNT",
     "--qos": "$SLURM_JOB_QOS",
     "--reservation": "$SLURM_JOB_RESERVATION",
-    "--constraint": '$(squeue -h --all -j "$job" -o %f)',
+    "--constraint": '$(squeue -h --all -j "$job" -o %f 2>/dev/null)',
     "--nodes": "$SLURM_JOB_NUM_NODES",
 }
 """How a batch script finds out what its job has got for these options."""

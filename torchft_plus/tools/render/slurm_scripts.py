@@ -68,7 +68,7 @@ step() {  # NAME NODE COMMAND. Start a step, wait for its first line, and end it
         --job-name="$1" --open-mode=append --output="${log//%/%%}.%t.log" "${@:3}" >>"$log.0.log" 2>&1 &
     disown
     while sleep $((1 + (SECONDS - began) / 10)); [[ $(grep -c "$line" "$log.0.log") -le $seen ]] && ((SECONDS - began < 1800)); do
-        kill -0 $! || { say "the $1's step has not started on $2: see $log.0.log"; return; }
+        kill -0 $! || { [ -e "$files/result" ] || say "the $1's step has not started on $2: see $log.0.log"; return; }
     done
     kill -STOP -- -$! && kill -KILL -- -$!
 } 2>/dev/null
