@@ -88,3 +88,19 @@ def test_a_job_that_is_requested_right_after_its_release_is_a_new_one(parts):
     scheduler.answers.set()
     eventually(lambda: thread.observe()["a"].phase is HostPhase.RUNNING)
     assert scheduler.calls == ["submit", "cancel", "submit"]
+
+
+def test_a_call_that_keeps_failing_holds_up_no_other_allocation(monkeypatch):
+    class Picky(Scheduler):
+        def submit(self, allocation):
+            if allocation != JOB:
+                raise ConfigError("sbatch has timed out")
+            super().submit(allocation)
+
+    monkeypatch.setattr(scheduler_thread, "_ERROR_BACKOFF_S", 0.01)
+    thread = SchedulerThread(Picky(), (("c",), JOB), 0.01)
+    thread.request(("c",))
+    thread.request(JOB)
+    eventually(lambda: thread.observe()["a"].phase is HostPhase.RUNNING)
+    assert thread.observe()["c"].phase is HostPhase.QUEUED
+    thread.close()

@@ -123,9 +123,11 @@ class SchedulerThread:
             try:
                 self._turn()
                 has_warned = False
-            except ConfigError as error:
+            except Exception as error:  # noqa: BLE001 - Without this thread, the run would never get a host again.
                 if not has_warned:
-                    logger.warning("The scheduler does not answer, and the launcher keeps trying: %s", error)
+                    logger.warning(
+                        "A call to the scheduler has failed, and the launcher keeps trying: %s", error
+                    )
                 has_warned = True
                 if self._is_closing.wait(_ERROR_BACKOFF_S):
                     return
@@ -134,17 +136,25 @@ class SchedulerThread:
         with self._lock:
             wishes = dict(self._wishes)
         listed = self._look()
+        errors: dict[Allocation, ConfigError] = {}
         for allocation, wish in wishes.items():
-            if not self._is_closing.is_set():
+            if self._is_closing.is_set():
+                return
+            try:
                 self._carry_out(allocation, wish, listed)
+            except ConfigError as error:  # The other allocations must not wait for this one.
+                errors[allocation] = error
         if wishes:
             listed = self._look()
         with self._lock:
             self._listed = listed
             for allocation, wish in wishes.items():
-                if self._wishes[allocation] is wish:  # Otherwise the launcher has changed its mind meanwhile.
+                # The launcher may have changed its mind meanwhile.
+                if self._wishes[allocation] is wish and allocation not in errors:
                     del self._wishes[allocation]
             self._publish()
+        if errors:
+            raise next(iter(errors.values()))
 
     def _carry_out(self, allocation: Allocation, wish: _Wish, listed: Mapping[str, HostStatus]) -> None:
         statuses = [listed[host] for host in allocation]
