@@ -317,6 +317,15 @@ def test_a_cancelled_job_is_replaced_unless_it_is_the_last():
     assert len(run.scheduler.submitted) == 3
 
 
+def test_a_request_that_vanishes_from_the_queue_is_not_repeated_for_ever():
+    run = Run(groups=4, room=0)
+    for _ in range(60):
+        run.turn()
+        for job in run.scheduler.held(HostPhase.QUEUED):
+            run.scheduler.end(job, Cause.LOST, "SLURM does not list it")
+    assert "SLURM does not list it" in run.end.reason and len(run.scheduler.submitted) == 4 * 4
+
+
 def test_a_request_that_has_never_worked_ends_the_run_soon_with_its_reason():
     run = Run(groups=4)
     run.scheduler.refuses = True

@@ -95,6 +95,8 @@ class _Attempts:
     is_hopeless: bool = False
     """Whether the run no longer counts on it. It is still requested, at long intervals."""
     reason: str = ""
+    was_granted: bool = True
+    """Whether it has had a node since its last request."""
     request_at_ms: int | None = None
     """Set while it is gone."""
 
@@ -169,6 +171,7 @@ class Provisioner:
         """Decide when an allocation that has just gone is requested again."""
         attempts = self._attempts_of(allocation)
         gone = [status for status in map(self._status, allocation) if status.phase is HostPhase.GONE]
+        attempts.was_granted |= any(self._status(host).has_node for host in allocation)
         if not gone:
             attempts.request_at_ms = None
         elif attempts.request_at_ms is None:
@@ -177,7 +180,8 @@ class Provisioner:
     def _delay_ms(self, attempts: _Attempts, status: HostStatus, now_ms: int) -> int:
         if status.cause is Cause.CANCELLED:
             return deadlines.CANCELLED_HOSTS.ms  # The user may be cancelling all of the run's jobs.
-        if status.cause is Cause.LOST:
+        # A request that vanishes before it is granted may do so every time.
+        if status.cause is Cause.LOST and attempts.was_granted:
             return 0
         self._count_failure(attempts, status.reason, now_ms)
         return min(doubled(_FIRST_BACKOFF_MS, attempts.failures - 1), _LONGEST_BACKOFF_MS)
@@ -268,6 +272,7 @@ class Provisioner:
                 attempts = self._attempts_of(allocation)
                 if attempts.request_at_ms is None or now_ms >= attempts.request_at_ms:
                     attempts.request_at_ms = None
+                    attempts.was_granted = False
                     requests.append(Request(allocation))
         return requests
 
