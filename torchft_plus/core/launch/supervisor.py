@@ -587,7 +587,7 @@ class Supervisor:
                 case Recheck(host):
                     self._hosts.checks.begin(host, now_s)
                 case ReplaceHost(host, reason):
-                    self._hosts.watch.condemn(host, reason)
+                    self._hosts.replace(host, reason)
                 case Say(text):
                     self._observer.say(text)
                 case Emit("killing", fields):

@@ -123,9 +123,16 @@ class HostWatch:
         for host in self._replaceable.intersection(silences):
             if self._is_up.get(host) is False and silences[host].for_s > self._patience.paused_s:
                 self._replace(host)
-        if all(self._is_up.get(host) is False for host in silences):
+        in_doubt = [host for host in silences if self._is_up.get(host) is not False]
+        if not in_doubt:
             return
-        heard_of, incarnations = self._is_up.keys() | self._hints.keys(), self._incarnations.current.values()
+        heard_of = self._is_up.keys() | self._hints.keys()
+        incarnations = self._incarnations.current.values()
+        placed = {host for incarnation in incarnations for host in incarnation.hosts}
+        if all(
+            silences[host].is_withdrawn and host not in heard_of and host not in placed for host in in_doubt
+        ):
+            return  # They have yet to leave the queue.
         needed = set(filter(is_needed, incarnations))
         for host, reason in lost_hosts(
             silences, incarnations, needed, heard_of, progress, self._patience

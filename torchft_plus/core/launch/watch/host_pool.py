@@ -98,6 +98,11 @@ class HostPool:
                 case EndRun(reason):
                     self._decide(StopRequested(reason), now_s)
 
+    def replace(self, host: str, reason: str) -> None:
+        """Have the scheduler replace a host that the restart policy has given up."""
+        self.watch.condemn(host, reason)
+        self._state.workers.lose(host)
+
     def _health(self) -> HostHealth:
         state = self._state
         # The policy also counts a host as lost that has failed its check.
