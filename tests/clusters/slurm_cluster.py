@@ -295,6 +295,8 @@ class SlurmCluster:
         python = map(Path, (sys.executable, sys.prefix, sys.base_prefix))
         logs = (Path(os.environ[name]) for name in _LOGS if name in os.environ)
         shown = [self.folder, self.home, self._installation, _ROOT, *_ROOT.glob(".venv*"), *python, *logs]
+        # With a closed folder on the PATH, a missing program raises PermissionError, which TorchTitan does not expect.
+        shown += (Path(entry) for entry in os.get_exec_path() if os.path.isabs(entry))
         addresses = {host: self.network.address(host) for host in (CONTROLLER, *NODES)}
         self._hosts.open(addresses, NODES, self.home, filter(Path.exists, shown))
 
