@@ -79,10 +79,10 @@ def reap_orphans() -> None:
                 os.waitpid(pid, os.WNOHANG)
 
 
-def _children(thread: str = "thread-self") -> list[int]:
-    """Return the children of a thread in /proc, if the kernel lists them."""
+def _children() -> list[int]:
+    """Return the children of this thread, if the kernel lists them."""
     try:
-        return [int(pid) for pid in Path(f"/proc/{thread}/children").read_bytes().split()]
+        return [int(pid) for pid in Path("/proc/thread-self/children").read_bytes().split()]
     except OSError:
         return []
 
@@ -149,14 +149,13 @@ class ChildProcess:
         return self.exit_status() in _KILLED and not self._is_killed_by_us
 
     def has_dying_process(self) -> bool:
-        """Return whether SIGKILL is ending this process or one of its descendants."""
-        pids = [] if self.reaped else [self.pid]
-        while pids:
-            pid = pids.pop()
+        """Return whether SIGKILL is ending this process or another in its session."""
+        if self.reaped:
+            return False
+        for pid in filter(str.isdecimal, os.listdir("/proc")):
             with contextlib.suppress(OSError, IndexError):
-                if _is_dying(Path(f"/proc/{pid}/stat").read_bytes()):
+                if os.getsid(int(pid)) == self.pid and _is_dying(Path(f"/proc/{pid}/stat").read_bytes()):
                     return True
-            pids += _children(f"{pid}/task/{pid}")
         return False
 
     def reap(self) -> bool:
