@@ -235,6 +235,16 @@ def test_signals_and_the_status_need_no_room(
     assert {path: path.stat().st_size for path in job.file("").glob("*") if path.suffix != ".log"} == before
 
 
+def test_a_launcher_dies_with_its_step_even_if_the_script_has_not_seen_that(submit: Submit) -> None:
+    job = submit(1)
+    step, launcher = job.launchers()[0]
+    job.script.send_signal(signal.SIGSTOP)
+    os.kill(step, signal.SIGKILL)
+    job.until(lambda: not _is_alive(launcher))
+    job.script.send_signal(signal.SIGCONT)
+    job.until(lambda: len(job.launchers()) == 2)
+
+
 def test_a_step_that_was_lost_after_the_runs_end_leaves_its_status(submit: Submit) -> None:
     job = submit(1)
     Path("run/7").mkdir()

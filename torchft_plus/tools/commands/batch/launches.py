@@ -20,6 +20,7 @@ from lighthouse.common.command_line import PROGRAM
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.paths import Expander, escape
 from torchft_plus.core.launch.backends.slurm_nodes import STARTED
+from torchft_plus.core.launch.host.process import dying_with_parent
 from torchft_plus.tools.commands import chain
 from torchft_plus.tools.commands.batch import decisions
 
@@ -73,13 +74,15 @@ class Launches:
     Args:
         options: The result of ``common_parser``.
         run: The run file and its overrides.
+        is_replaceable: Whether the script starts this program again if it dies. Its child then dies with it.
     """
 
-    def __init__(self, options: argparse.Namespace, run: Sequence[str]) -> None:
+    def __init__(self, options: argparse.Namespace, run: Sequence[str], is_replaceable: bool = False) -> None:
         self.folder = Path(Expander(os.environ).path(options.folder, "launch.folder")).absolute()
         self.signal = 0
         """The signal that ends the batch job. SIGTERM outranks the warning of the time limit."""
         self._options = options
+        self._is_replaceable = is_replaceable
         self._run = [*run, "--launch.backend=slurm"]
         self._chain = os.environ["TORCHFT_PLUS_CHAIN"]
         self._link = int(os.environ.get("TORCHFT_PLUS_LINK", "1"))
@@ -109,6 +112,8 @@ class Launches:
         if self.signal:
             return 128 + self.signal
         self._child_saves = saves
+        if self._is_replaceable:
+            words = dying_with_parent(words)
         self._child = subprocess.Popen(words, stdin=subprocess.DEVNULL)
         self._is_child_told = False
         if self.signal:

@@ -113,7 +113,7 @@ def main(words: list[str]) -> None:
     nodes: Path = options.nodes_folder.absolute()
     os.environ[FOLDER_VARIABLE] = str(nodes)
     export_start(Start.of_folder(nodes.name))
-    launches = Launches(options, words[split + 1 :])
+    launches = Launches(options, words[split + 1 :], is_replaceable=_MARK_VARIABLE in os.environ)
     signal.signal(signal.SIGUSR2, lambda *_: None)  # A notice for the agents reaches every step.
     with socket.socket(socket.AF_UNIX) as lock:
         if not claim_step(lock, nodes, "launcher"):
