@@ -181,8 +181,11 @@ class Placement:
 
     def swap(self, first: SupervisedGroup, second: SupervisedGroup) -> None:
         """Exchange the hosts of two groups that have never started."""
-        first.hosts, second.hosts = second.hosts, first.hosts
-        first.suspect, second.suspect = second.suspect, first.suspect
+        first_hosts = first.hosts
+        first.hosts = second.hosts
+        second.hosts = first_hosts
+        for group in (first, second):
+            group.suspect = group.hosts[0] if group.hosts else self._nowhere
 
     def shortage(self, added: Collection[SupervisedGroup], now_ms: int) -> int:
         """Return how many hosts the ``added`` groups would lack. If none, lift exclusions as far as they need that."""
