@@ -1,4 +1,4 @@
-"""An OOM kill is told from other kills: against a real cgroup, and against the files of other layouts."""
+"""Tests that the agent distinguishes OOM kills from other kills, in a real cgroup and with sample cgroup files."""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """A process that ends a run's Monarch jobs if the launcher dies without doing so. Idle workers would hold their nodes.
 
 It runs this file as a script, and imports Monarch only when it has a job to end.
+
+Only the user's job object knows how to end its job, so it is pickled. Promise P9 still holds: the bytes pass through an
+anonymous pipe from the launcher to its own child, and never come from the network or from a file.
 """
 
 from __future__ import annotations
