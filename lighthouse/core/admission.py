@@ -154,6 +154,8 @@ class Admission:
         peer = known or Peer(process, hello.address, now_ms, now_ms, predecessor=hello.predecessor)
         if known is None:
             roster.add(peer)
+        if peer.protocol is not None:  # This is not its first hello.
+            peer.reconnected_ms = now_ms
         if peer.connected:
             roster.close(peer, "the process opened a newer session")
         peer.liveness, peer.session, peer.address = new.liveness, new.session, hello.address

@@ -6,10 +6,18 @@ from collections import Counter, deque
 from collections.abc import Collection, Iterable, Sequence
 
 from lighthouse.common.messages import Process, Quorum
+from lighthouse.core.peer import Peer
 
 MAX_DELAY_MS = 600_000
 EVERYBODY = ""
 """Placeholder replica_id that is evicted when no member can be spared. It delays the next quorum."""
+
+
+def last_to_reconnect(peers: Iterable[Peer], now_ms: int) -> Process | None:
+    """Return the process whose stream to the Lighthouse was replaced last, unless that was long ago."""
+    times_ms = {peer.process: peer.reconnected_ms for peer in peers if peer.reconnected_ms is not None}
+    recent = [process for process, time_ms in times_ms.items() if now_ms - time_ms < MAX_DELAY_MS]
+    return max(recent, key=times_ms.__getitem__, default=None)
 
 
 class Blame:
@@ -99,15 +107,20 @@ class Blame:
     def _fail_alone(self, holders: Collection[Process]) -> bool:
         return len(holders) > 1 and self._holders_failed.count(frozenset(holders)) == 2
 
-    def most_blamed(self, members: Sequence[Process], candidates: Sequence[Process]) -> Process:
+    def most_blamed(
+        self, members: Sequence[Process], candidates: Sequence[Process], unsteady: Process | None = None
+    ) -> Process:
         """Return the candidate that explains most of the faults between ``members``.
 
         A fault shows that a link failed, but not at which end: an isolated group blames every peer. So choose the
         candidate that is on the most failed links. Those include links to groups that were evicted since the last
         commit: evicting them did not help, so the other end may be at fault. Ties go to a candidate that several
-        members blame, then to the one blamed most often, then to one that blames its accusers in turn, then to one
-        that alone has reported faults without a peer, and then to the last (candidates are ordered by oldest
-        membership first).
+        members blame, then to ``unsteady``, then to the one blamed most often, then to one that blames its accusers in
+        turn, then to one that alone has reported faults without a peer, and then to the last (candidates are ordered
+        by oldest membership first).
+
+        ``unsteady`` is the member that has most recently had to reconnect to the Lighthouse. If it is on a failed
+        link, it has had trouble with two others, and the link's other end only with one.
         """
         names = {m.replica_id for m in members}
         faults = Counter(
@@ -121,7 +134,10 @@ class Blame:
 
         def suspicion(candidate: Process) -> tuple[int, ...]:
             name = candidate.replica_id
-            return links[name], accusers[name] > 1, votes[name], mutual[name], name == sole_reporter
+            has_two_accusers = accusers[name] > 1
+            is_unsteady_end = candidate == unsteady and links[name] > 0
+            is_sole_reporter = name == sole_reporter
+            return links[name], has_two_accusers, is_unsteady_end, votes[name], mutual[name], is_sole_reporter
 
         return max(reversed(candidates), key=suspicion)
 

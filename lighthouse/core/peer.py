@@ -84,6 +84,8 @@ class Peer:
     reached: frozenset[Process] = frozenset()
     """While it is evicted: the members that its last probe reached (rule L8)."""
     unreached: tuple[Member, ...] = ()
+    reconnected_ms: int | None = None
+    """When it last replaced a stream to this Lighthouse, which is a sign of a bad network (rule L8)."""
 
     # The remaining fields belong to the newest session.
     session: int = -1

@@ -26,7 +26,7 @@ from lighthouse.common.messages import (
 )
 from lighthouse.core import forming, readmission, rounds, succession
 from lighthouse.core.admission import Admission
-from lighthouse.core.blame import EVERYBODY, Blame
+from lighthouse.core.blame import EVERYBODY, Blame, last_to_reconnect
 from lighthouse.core.clock import NEVER_MS, Timer
 from lighthouse.core.decision_log import DecisionLog
 from lighthouse.core.failure_detector import FailureDetector
@@ -557,7 +557,8 @@ class QuorumCore:
             return thinned
         # A holder that was not in the last quorum counts as the newest member.
         candidates.sort(key=lambda process: self._seniority.get(process, math.inf))
-        blamed = self._blame.most_blamed(members, candidates)
+        unsteady = last_to_reconnect(plan.members, self._timer.now_ms)
+        blamed = self._blame.most_blamed(members, candidates, unsteady)
         name = blamed.replica_id
         twice = self._blame.failures(members, plan.holders) > 1
         what = f"the same members failed {'twice' if twice else 'again'} to commit a step together"

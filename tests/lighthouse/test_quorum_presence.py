@@ -432,6 +432,18 @@ def test_the_most_blamed_member_is_evicted() -> None:
     assert driver.members == "b c"
 
 
+@pytest.mark.parametrize(("ago_ms", "members"), [(0, "a b"), (610_000, "a c")])
+def test_of_a_links_ends_the_one_that_had_to_reconnect_lately_is_evicted(ago_ms: int, members: str) -> None:
+    """c loses packets, so it blames b, and its stream to the Lighthouse breaks too."""
+    driver = trio()
+    driver.connect("c", driver.quorum, Position(0, driver.quorum.base, in_sync=True))
+    driver.wait(ago_ms, beats="a b c")
+    for _ in range(2):
+        driver.fault("c", "b")
+        driver.ask_fenced("a b c")
+    assert driver.members == members
+
+
 @pytest.mark.parametrize("named", ["ac", "ca", "aa", "cc"])
 def test_a_joiner_that_reaches_no_peer_is_evicted_instead_of_the_peers_it_blames(named: str) -> None:
     """F49. This happens after a partition heals, while the kernel still considers the neighbours unreachable."""
