@@ -103,7 +103,10 @@ class Actions:
         time.sleep(self._fault.seconds)
 
     def await_dead_link(self):
-        wait_until(lambda: launcher_events(self._probe.folder, "chaos"))
+        """The launcher's event is not enough: a small job can finish before the order arrives."""
+        from torchft_plus.core.manager.injected import faults
+
+        wait_until(lambda: faults._link._dead_until_s)
 
     def await_restart(self):
         wait_until(lambda: any(row["restarted"] for row in self._probe.rows("members")))

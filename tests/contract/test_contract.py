@@ -276,18 +276,24 @@ def test_a_job_that_resumes_from_its_last_step_writes_its_output(job, undisturbe
 
 @pytest.mark.front_ends("plain", "diloco", "titan", "trainer", "lightning")
 def test_a_job_without_a_usable_quorum_saves_its_last_step_and_asks_for_another_try(job):
-    """Neither group may train alone. The link is that of the group with the state, which no repair may restart."""
+    """Neither group may train alone. Both links are dead, because either group may become the suspect, whose restart
+    ends its injected fault. The other one keeps the state, so no repair may restart it.
+    """
+    links = ", ".join(f'{{at_step = {SAVE_EVERY + 1}, dead_link = "replica_{group}"}}' for group in (0, 1))
     keys = (
         "fault_tolerance.min_replica_size = 2\n"
         "fault_tolerance.timeout_ms = 12000\nfault_tolerance.busy_timeout_ms = 12000\n"
-        f'chaos = [{{at_step = {SAVE_EVERY + 1}, dead_link = "replica_0"}}]'
+        f"chaos = [{links}]"
     )
     run = job.launch(Fault("await_dead_link", "step", SAVE_EVERY + 1, group=0), keys=keys)
-    assert run.status == 75 and "replica_1" in run.summary["reason"], run
+    assert run.status == 75, run
+    [suspect] = {one["replica_id"] for one in launcher_events(run.folder, "repair")}
+    [holder] = {"replica_0", "replica_1"} - {suspect}
+    assert suspect in run.summary["reason"], run
     assert run.summary["saved_step"] == run.summary["steps"] > 0, run
-    exits = [one for one in launcher_events(run.folder, "exit") if one["replica_id"] == "replica_0"]
+    exits = [one for one in launcher_events(run.folder, "exit") if one["replica_id"] == holder]
     assert [(one["status"], one["first"]) for one in exits] == [(75, False)] * job.ranks, run
-    assert "can be started again" in run.logs["replica_0.0"].splitlines()[-1], run
+    assert "can be started again" in run.logs[f"{holder}.0"].splitlines()[-1], run
 
     resumed = job.launch()
     assert resumed.status == 0 and resumed.first_step() == run.summary["steps"] + 1, resumed
