@@ -22,7 +22,7 @@ from torchft_plus.core.config.paths import escape
 from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.launch.cluster.fleet import Loss
 from torchft_plus.core.launch.errands import errand
-from torchft_plus.core.launch.policy.host_status import Allocation, HostStatus, Offer
+from torchft_plus.core.launch.policy.host_status import Allocation, HostStatus, Offer, Protection
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,6 +136,9 @@ class Backend:
 
     def replace(self, host: str, instance: str) -> None:
         """End this instance of ``host``, and get another. Nothing happens if the host has another already."""
+
+    def protect(self, protection: Protection) -> None:
+        """Tell the scheduler which hosts planned maintenance must spare, if it has a way to know."""
 
     def start_agent(self, host: str, command: AgentCommand) -> bool:
         """Start an agent on a host that runs, unless one is already starting. Return whether one was started."""

@@ -17,7 +17,7 @@ from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.events.event_follower import EventFollower
 from torchft_plus.core.launch.host.agent import HostAgent
 from torchft_plus.core.launch.host.notices import NoticeWatch
-from torchft_plus.core.launch.policy.host_status import Allocation, HostStatus, Offer
+from torchft_plus.core.launch.policy.host_status import Allocation, HostStatus, Offer, Protection
 from torchft_plus.pb import host_pb2 as pb
 
 
@@ -137,6 +137,10 @@ class Fleet(Protocol):
         """Ask for another instance of a host, if the backend can. By default, that of its last agent is ended."""
         ...
 
+    def protect(self, protection: Protection) -> None:
+        """See ``Backend.protect``."""
+        ...
+
     def close(self, now_s: float, keep_ranks: bool = False) -> bool:
         """Stop all ranks and agents, or leave them to the next launcher. Call it repeatedly until it returns True."""
         ...
@@ -244,6 +248,8 @@ class LocalFleet:
     def release(self, allocation: Allocation) -> None: ...
 
     def replace(self, host: str, instance: str | None = None) -> None: ...
+
+    def protect(self, protection: Protection) -> None: ...
 
     def close(self, now_s: float, keep_ranks: bool = False) -> bool:
         is_closed = self._notices.close() & self._agent.close()

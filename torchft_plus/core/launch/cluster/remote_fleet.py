@@ -23,7 +23,7 @@ from torchft_plus.core.launch.errands import Lookout
 from torchft_plus.core.launch.events.event_follower import EventFollower
 from torchft_plus.core.launch.host.main import REPLACED, REPORT_EVERY_S
 from torchft_plus.core.launch.host.ports import PortPicker
-from torchft_plus.core.launch.policy.host_status import Allocation, HostPhase, HostStatus
+from torchft_plus.core.launch.policy.host_status import Allocation, HostPhase, HostStatus, Protection
 from torchft_plus.core.process import succession
 from torchft_plus.pb import host_pb2 as pb
 
@@ -235,6 +235,9 @@ class RemoteFleet:
             instance = agent.own_status.instance
         if instance is not None and self.offer.can_replace:
             self._backend.replace(host, instance)
+
+    def protect(self, protection: Protection) -> None:
+        self._backend.protect(protection)
 
     def close(self, now_s: float, keep_ranks: bool = False) -> bool:
         if self._leave_by_s is None:

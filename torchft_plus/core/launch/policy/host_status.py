@@ -86,3 +86,13 @@ class Offer:
     """Whether it can also give them back."""
     can_replace: bool = False
     """Whether it can end a host's instance and get another."""
+
+
+@dataclass(frozen=True, slots=True)
+class Protection:
+    """The hosts that planned maintenance, such as the drain of a node, must spare."""
+
+    hosts: frozenset[str] = frozenset()
+    """The hosts of the groups that train. Any other host may be taken."""
+    may_take_one: bool = True
+    """False while a group is on its way back, so that the next one leaves only when that one trains again."""
