@@ -30,6 +30,7 @@ from lighthouse.common.addresses import (
     publish,
 )
 from lighthouse.common.deadlines import launcher as deadlines
+from lighthouse.common.kubernetes import ADMITTED_FILE, POD_UID_VARIABLE
 from lighthouse.common.queued_logging import vital_thread
 from lighthouse.common.security import Security
 from lighthouse.common.spool import Spool
@@ -124,7 +125,10 @@ class _Service:
             machine=_machine(),
             pid=os.getpid(),
             hostname=socket.gethostname(),
+            instance=environment.get(POD_UID_VARIABLE, ""),
         )
+        self._admitted_file = folder.parents[1] / ADMITTED_FILE if self._hello.instance else None
+        """The file that makes this agent's pod ready. None outside a pod, and once it has been created."""
         self._follower = EventFollower(folder / "events", environment)
         self._events = self._follower.open_log("agent", f"agent {host}")
         self._agent = HostAgent(run, folder, self._follower.environment, self._events, folder.parents[1])
@@ -258,6 +262,7 @@ class _Service:
     def _take_state(self, state: pb.LauncherState) -> None:
         assert self._uplink is not None and self._uplink.route is not None
         self._agent.calm, address = state.calm, state.lighthouse
+        self._mark_admitted()
         if state.run_folder:
             self._agent.shelter.share(Path(state.run_folder))
         while self._lines and self._read_lines - len(self._lines) < state.lines_taken:
@@ -272,6 +277,13 @@ class _Service:
             address = join_address(self._uplink.route[0], parse_address(address)[1])
         if address != self._lighthouse and self._publisher.is_idle:
             self._publisher.submit(partial(self._publish, address))
+
+    def _mark_admitted(self) -> None:
+        if self._admitted_file is None:
+            return
+        with contextlib.suppress(OSError):  # The launcher's next answer is the next try.
+            self._admitted_file.touch()
+            self._admitted_file = None
 
     def _publish(self, address: str) -> None:
         try:
