@@ -4,6 +4,7 @@ runFile: ""                     # the text of the run file: --set-file runFile=m
 arguments: []                   # its overrides, such as --training.steps=1000
 
 groups: 2                       # launch.replicas, and the spares in whole groups
+minGroups: 1                    # fault_tolerance.min_replica_size: Kueue admits that many groups together
 maxGroups: 0                    # the same for launch.max_replicas, if that is set
 hostsPerGroup: 1                # launch.hosts_per_replica
 gpusPerHost: 0

@@ -268,6 +268,7 @@ def _kubernetes(options: argparse.Namespace) -> int:
         run_file="[launch]\n" if run.path == NO_FILE else toml_file.read_text(run.path),
         arguments=list(run.trainer_arguments),
         groups=-(-launch.host_count // size),
+        min_groups=max(run.fault_tolerance.min_replica_size, run.lighthouse.min_replicas or 1),
         max_groups=-(-launch.most_hosts // size) if launch.max_replicas else 0,
         hosts_per_group=size,
         gpus_per_host=layout.gpus_per_group_host,

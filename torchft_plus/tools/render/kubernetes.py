@@ -12,7 +12,13 @@ from posixpath import join, normpath
 from typing import Any, Literal
 
 from lighthouse.common.deadlines import launcher as deadlines
-from lighthouse.common.kubernetes import ON_DEMAND_LABEL, RUN_UID, RUN_VARIABLE
+from lighthouse.common.kubernetes import (
+    ADMITTED_FILE,
+    ON_DEMAND_LABEL,
+    POD_UID_VARIABLE,
+    RUN_UID,
+    RUN_VARIABLE,
+)
 from lighthouse.common.security import TOKEN_VARIABLE, VARIABLES
 from lighthouse.rpc import DEFAULT_PORT
 from torchft_plus.tools.render import LAUNCHER_PORT
@@ -38,6 +44,7 @@ class Values:
     run_file: str
     arguments: Sequence[str]
     groups: int
+    min_groups: int
     max_groups: int
     hosts_per_group: int
     gpus_per_host: int
@@ -68,22 +75,27 @@ class Values:
         """Whether the launcher suspends and resumes the JobSets. Under Kueue, only Kueue may do that."""
         return bool(self.max_groups) and not (self.queue or self.restart_job)
 
+    @property
+    def joint_groups(self) -> int:
+        """The number of groups, from group 0 on, that share the JobSet NAME-groups."""
+        if self.restart_job:
+            return self.all_groups
+        # Kueue admits each JobSet alone, and too few groups would hold quota with which they cannot train.
+        if self.queue and self.min_groups > 1:
+            return min(self.min_groups, self.all_groups)
+        return 0
+
 
 def manifests(values: Values) -> list[Object]:
     """Return all objects of a run, in the order in which they can be applied."""
     secret = _object(values, "v1", "Secret", "token", stringData={"token": values.token})
-    launcher_rules = [
-        _rule("", "pods", "list", "delete"),
-        _rule("jobset.x-k8s.io", "jobsets", "list", "deletecollection"),
-        _rule("batch", "jobs", "get", "patch") | {"resourceNames": [f"{values.name}-launcher"]},
-        _rule("", "configmaps", "get") | {"resourceNames": [f"{values.name}-run"]},
+    own_groups = range(values.joint_groups, values.all_groups)
+    job_sets = [
+        *([_job_set(values, None)] if values.joint_groups else []),
+        *(_job_set(values, group) for group in own_groups),
+        *(_worker_job_set(values, index, pool) for index, pool in enumerate(values.worker_pools)),
     ]
-    if values.is_on_demand:
-        job_sets = [f"{values.name}-g{group}" for group in range(values.all_groups)]
-        launcher_rules += [
-            _rule("jobset.x-k8s.io", "jobsets", "patch") | {"resourceNames": job_sets},
-            _rule("policy", "poddisruptionbudgets", "patch") | {"resourceNames": [f"{values.name}-hosts"]},
-        ]
+    launcher_rules = _launcher_rules(values, [job_set["metadata"]["name"] for job_set in job_sets])
     return [
         *([] if values.token_secret else [secret]),
         _object(values, "v1", "ConfigMap", "run", data={"run.toml": values.run_file}),
@@ -96,9 +108,25 @@ def manifests(values: Values) -> list[Object]:
         *([] if values.run_claim or values.data_claim else [_claim(values)]),
         _launcher(values),
         _disruption_budget(values),
-        *(_job_set(values, group) for group in ([None] if values.restart_job else range(values.all_groups))),
-        *(_worker_job_set(values, index, pool) for index, pool in enumerate(values.worker_pools)),
+        *job_sets,
     ]
+
+
+def _launcher_rules(values: Values, job_sets: list[str]) -> list[Object]:
+    """Return the launcher's permissions. RBAC cannot restrict those on pods and Workloads, whose names are generated."""
+    rules = [
+        _rule("", "pods", "list", "watch", "delete"),
+        _rule("", "events", "list"),
+        _rule("jobset.x-k8s.io", "jobsets", "list", "watch"),
+        _rule("jobset.x-k8s.io", "jobsets", "patch") | {"resourceNames": job_sets},
+        _rule("jobset.x-k8s.io", "jobsets/status", "patch") | {"resourceNames": job_sets},
+        _rule("batch", "jobs", "get", "patch") | {"resourceNames": [f"{values.name}-launcher"]},
+        _rule("", "configmaps", "get") | {"resourceNames": [f"{values.name}-run"]},
+        _rule("policy", "poddisruptionbudgets", "patch") | {"resourceNames": [f"{values.name}-hosts"]},
+    ]
+    if values.queue:
+        rules.append(_rule("kueue.x-k8s.io", "workloads", "list", "watch", "patch"))
+    return rules
 
 
 def _labels(values: Values, component: str = "") -> dict[str, str]:
@@ -152,9 +180,8 @@ def _claim(values: Values) -> Object:
 
 
 def _disruption_budget(values: Values) -> Object:
-    """Let a node drain evict only one group's number of pods at a time."""
-    least = ((values.groups if values.is_on_demand else values.all_groups) - 1) * values.hosts_per_group
-    spec = {"minAvailable": least, "selector": {"matchLabels": _labels(values, "host")}}
+    """Return a budget that selects no pod. The launcher sets ``selector`` and ``minAvailable`` as groups train."""
+    spec = {"unhealthyPodEvictionPolicy": "AlwaysAllow"}
     return _object(values, "policy/v1", "PodDisruptionBudget", "hosts", spec=spec)
 
 
@@ -236,14 +263,13 @@ def _lighthouse(values: Values) -> Object:
     return _object(values, "apps/v1", "Deployment", "lighthouse", spec=spec)
 
 
-def _job(pod: Object, backoff_limit: int, **spec: Any) -> Object:
+def _job(pod: Object, **spec: Any) -> Object:
     """Return the spec of a Job that replaces a pod as soon as it is evicted.
 
     A ``podFailurePolicy`` would make it wait for the phase Failed, which a pod on a dead node never reaches.
     """
     return {
         **spec,
-        "backoffLimit": backoff_limit,
         "podReplacementPolicy": "TerminatingOrFailed",
         "template": pod,
     }
@@ -270,7 +296,7 @@ def _launcher(values: Values) -> Object:
         "resources": {"requests": {"cpu": "1", "memory": "1Gi"}},
     }
     pod = _pod(values, "launcher", container, volumes, serviceAccountName=name, restartPolicy="Never")
-    return _object(values, "batch/v1", "Job", "launcher", spec=_job(pod, 100))
+    return _object(values, "batch/v1", "Job", "launcher", spec=_job(pod))
 
 
 def host_pod(values: Values, group: int | None) -> Object:
@@ -299,7 +325,15 @@ def _agent_pod(
         "env": [
             index if group is None else {"name": "GROUP", "value": str(group)},
             _field("HOST", "metadata.annotations['batch.kubernetes.io/job-completion-index']"),
+            _field(POD_UID_VARIABLE, "metadata.uid"),
         ],
+        # The pod is ready once a launcher has accepted its agent. That wait has no limit, so the probe never gives up.
+        "startupProbe": {
+            "exec": {"command": ["test", "-e", f"{_FOLDER}/{ADMITTED_FILE}"]},
+            "periodSeconds": 2,
+            "timeoutSeconds": 10,
+            "failureThreshold": _MAX_INT32,
+        },
         "resources": {"requests": {"cpu": str(cpus), "memory": memory}},
     }
     if gpus:
@@ -354,11 +388,12 @@ def lasting_mounts(values: Values) -> list[str]:
 
 def _job_set(values: Values, group: int | None) -> Object:
     """Return the JobSet of one group, or of all groups if ``group`` is None."""
-    suffix, jobs = ("groups", values.all_groups) if group is None else (f"g{group}", 1)
+    suffix, jobs = ("groups", values.joint_groups) if group is None else (f"g{group}", 1)
     job_set = _agents(values, suffix, host_pod(values, group), jobs, values.hosts_per_group)
     if group is not None and values.is_on_demand:
         job_set["metadata"]["labels"][ON_DEMAND_LABEL] = str(group)
-        job_set["spec"]["suspend"] = group >= values.groups
+        if group >= values.groups:
+            job_set["spec"]["suspend"] = True
     return job_set
 
 
@@ -375,7 +410,7 @@ def _agents(values: Values, suffix: str, pod: Object, jobs: int, size: int) -> O
     Its Jobs replace their own pods and never fail. JobSet could not restart a failed Job while a pod is stuck on a dead
     node, because it deletes the old Job in the foreground.
     """
-    job = _job(pod, _MAX_INT32, completionMode="Indexed", completions=size, parallelism=size)
+    job = _job(pod, backoffLimit=_MAX_INT32, completionMode="Indexed", completions=size, parallelism=size)
     spec = {"replicatedJobs": [{"name": "hosts", "replicas": jobs, "template": {"spec": job}}]}
     job_set = _object(values, "jobset.x-k8s.io/v1alpha2", "JobSet", suffix, spec=spec)
     job_set["metadata"]["labels"] |= {"kueue.x-k8s.io/queue-name": values.queue} if values.queue else {}
