@@ -17,9 +17,10 @@ from lighthouse.common.kubernetes import RUN_VARIABLE as RUN_VARIABLE
 from lighthouse.common.web_api import ApiError
 from torchft_plus.core.config import ConfigError
 from torchft_plus.core.launch.backends.base import Backend, BackendContext, numbered_hosts
+from torchft_plus.core.launch.backends.kubernetes_budget import DisruptionBudget
 from torchft_plus.core.launch.backends.kubernetes_pods import GROUP_LABEL, HostPods
 from torchft_plus.core.launch.cluster.fleet import Loss
-from torchft_plus.core.launch.policy.host_status import Allocation, HostPhase, HostStatus, Offer
+from torchft_plus.core.launch.policy.host_status import Allocation, HostPhase, HostStatus, Offer, Protection
 from torchft_plus.core.loggers import get_logger
 
 logger = get_logger("core.launch.backends.kubernetes", former="launch.backends.kubernetes")
@@ -49,7 +50,7 @@ class KubernetesRun:
             f"/apis/jobset.x-k8s.io/v1alpha2/{namespace}/jobsets?labelSelector={RUN_LABEL}={name}"
         )
         self._job = f"/apis/batch/v1/{namespace}/jobs/{name}-launcher"
-        self._name, self._budget = name, f"/apis/policy/v1/{namespace}/poddisruptionbudgets/{name}-hosts"
+        self._name = name
         self._config_map = f"/api/v1/{namespace}/configmaps/{name}-run"
 
     def uid(self) -> str:
@@ -69,10 +70,6 @@ class KubernetesRun:
         """Resume or suspend the JobSet of one group's hosts. Raises ApiError."""
         path = f"{self._job_sets.partition('?')[0]}/{self._name}-g{group}"
         self.api.call("PATCH", path, {"spec": {"suspend": not is_running}}, allowed=(404,))
-
-    def keep_available(self, pods: int) -> None:
-        """Set the number of host pods that the drain of a node must leave. Raises ApiError."""
-        self.api.call("PATCH", self._budget, {"spec": {"minAvailable": pods}}, allowed=(404,))
 
     def end(self) -> None:
         """Delete the JobSets, which frees their GPUs, and make this pod's exit status the result of its Job."""
@@ -149,6 +146,9 @@ class KubernetesBackend(Backend):
         self._publish()
         self._losses: queue.SimpleQueue[Loss] = queue.SimpleQueue()
         self._to_replace: queue.SimpleQueue[tuple[str, str]] = queue.SimpleQueue()
+        self._budget = DisruptionBudget(self._api, name)
+        self._protection: Protection | None = None
+        self._wake = threading.Event()
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="kubernetes", daemon=True)
         self._thread.start()
@@ -171,10 +171,17 @@ class KubernetesBackend(Backend):
     def replace(self, host: str, instance: str) -> None:
         self._to_replace.put((host, instance))
 
+    def protect(self, protection: Protection) -> None:
+        self._protection = protection
+        self._wake.set()
+
     def close(self, keep_agents: bool) -> None:
         self._closing.set()
+        self._wake.set()
         self._thread.join(_POLL_S)
         if not keep_agents:
+            if self._protection is not None:
+                _try("open the disruption budget", lambda: self._budget.keep(Protection(), {}, ()))
             self._run.end()
 
     def _hosts_of(self, group: str) -> Allocation:
@@ -195,6 +202,8 @@ class KubernetesBackend(Backend):
                 self._listed = {host: self._status_of(host, suspended) for host in self._all_hosts}
                 self._publish()
                 self._scale(_on_demand(job_sets))
+                if self._protection is not None:
+                    self._budget.keep(self._protection, self._job_of(job_sets), self._pods.ready_hosts())
                 has_warned = False
             except ApiError as error:  # A silent agent still reveals a loss, though not with certainty.
                 if not has_warned:
@@ -202,7 +211,18 @@ class KubernetesBackend(Backend):
                         "The launcher cannot watch or change the hosts' pods, and keeps trying: %s", error
                     )
                 has_warned = True
-            self._closing.wait(_POLL_S)
+            self._wake.wait(_POLL_S)
+            self._wake.clear()
+
+    def _job_of(self, job_sets: Sequence[Any]) -> dict[str, str]:
+        jobs: dict[str, str] = {}
+        for job_set in job_sets:
+            replicated = job_set["spec"]["replicatedJobs"][0]
+            label = replicated["template"]["spec"]["template"]["metadata"]["labels"].get(GROUP_LABEL)
+            for index in range(replicated.get("replicas", 1)):
+                name = f"{job_set['metadata']['name']}-hosts-{index}"
+                jobs |= dict.fromkeys(self._hosts_of(label or str(index)), name)
+        return jobs
 
     def _status_of(self, host: str, suspended: Mapping[str | None, str]) -> HostStatus:
         group = _group_of(host)
@@ -225,11 +245,9 @@ class KubernetesBackend(Backend):
     def _scale(self, is_running: Mapping[str, bool]) -> None:
         released = set(self._to_suspend)
         wanted = {group for group, is_wanted in self._is_wanted.items() if is_wanted} - released
-        hosts = sum(len(self._hosts_of(group)) for group in wanted)
         for group in is_running:
             if is_running[group] != (group in wanted):
                 self._run.set_running(group, group in wanted)
-                self._run.keep_available(max(0, hosts - len(self._hosts_of(group))))
         self._to_suspend.difference_update(released)
 
     def _delete(self, pod: Any) -> None:

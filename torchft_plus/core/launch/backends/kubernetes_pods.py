@@ -55,6 +55,15 @@ class HostPods:
         phase = HostPhase.RUNNING if "running" in _container_state(pod) else HostPhase.STARTING
         return HostStatus(phase, node=pod["spec"].get("nodeName", ""), instance=_uid(pod))
 
+    def ready_hosts(self) -> set[str]:
+        """Return the hosts whose current pod is ready."""
+        return {
+            host
+            for host, pod in self._current.items()
+            for condition in pod["status"].get("conditions", ())
+            if condition["type"] == "Ready" and condition["status"] == "True"
+        }
+
     def give_up(self, host: str, uid: str) -> None:
         """Have this pod of the host deleted. A later pod is not to blame, and may still be starting."""
         self._given_up[host] = uid
