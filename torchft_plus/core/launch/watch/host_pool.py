@@ -10,6 +10,7 @@ from torchft_plus.core.launch.cluster.host_checks import HostChecks
 from torchft_plus.core.launch.cluster.host_watch import HostWatch
 from torchft_plus.core.launch.cluster.incarnations import Incarnation
 from torchft_plus.core.launch.policy.budgets import HostState
+from torchft_plus.core.launch.policy.disruptions import Disruptions
 from torchft_plus.core.launch.policy.host_status import Allocation, HostPhase, HostStatus
 from torchft_plus.core.launch.policy.interface import HostAdded, HostLost, HostReleased, HostUp, StopRequested
 from torchft_plus.core.launch.policy.provisioning import (
@@ -39,6 +40,7 @@ class HostPool:
         self._provisioner = Provisioner(
             state.fleet.hosts, state.fleet.offer, launch.restarts, launch.cluster.host_start_s
         )
+        self._disruptions = Disruptions(launch.cluster.host_start_s, launch.restarts.host_wait_s)
         self._logged: dict[str, HostStatus] = {}
         self._turned_s: float | None = None
         self._reconnected_s = 0.0
@@ -97,6 +99,7 @@ class HostPool:
                     state.fleet.replace(host, instance)
                 case EndRun(reason):
                     self._decide(StopRequested(reason), now_s)
+        state.fleet.protect(self._disruptions.protection(state.policy.groups.values(), statuses, now_s))
 
     def replace(self, host: str, reason: str) -> None:
         """Have the scheduler replace a host that the restart policy has given up."""
