@@ -1,7 +1,11 @@
 """Which hosts a drain may take, and the PodDisruptionBudget that says so."""
 
+import time
+from types import SimpleNamespace
+
 import pytest
 
+from torchft_plus.core.launch.backends import kubernetes_budget
 from torchft_plus.core.launch.backends.kubernetes_budget import DisruptionBudget, budget_spec
 from torchft_plus.core.launch.policy.budgets import Budget, Host
 from torchft_plus.core.launch.policy.disruptions import Disruptions
@@ -127,10 +131,15 @@ class Api:
 
 
 @pytest.mark.parametrize("status", [200, 403])
-def test_the_budget_is_written_only_when_it_changes(status):
+def test_the_budget_is_written_when_it_changes_and_once_a_minute(status, monkeypatch):
     api = Api(status)
     budget = DisruptionBudget(api, "demo")
     for wanted in (only_a(True), only_a(True), Protection(), Protection()):
         budget.keep(wanted, JOB_OF, JOB_OF)
     assert [patch["minAvailable"] for patch in api.patches] == [1, 0]
     assert api.patches[-1]["selector"] is None
+    later_s = time.monotonic() + 60
+    monkeypatch.setattr(kubernetes_budget, "time", SimpleNamespace(monotonic=lambda: later_s))
+    for _ in range(2):
+        budget.keep(Protection(), JOB_OF, JOB_OF)
+    assert len(api.patches) == 3

@@ -6,6 +6,7 @@ host, and asks for all of their pods, or all but one. The manifests set neither 
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Mapping
 from typing import Any
 
@@ -16,6 +17,8 @@ from torchft_plus.core.loggers import get_logger
 logger = get_logger("core.launch.backends.kubernetes_budget")
 
 _JOB_NAME = "batch.kubernetes.io/job-name"
+_REWRITE_EVERY_S = 60.0
+"""Somebody may have replaced the budget, which the launcher does not watch."""
 
 
 def budget_spec(protection: Protection, job_of: Mapping[str, str], ready: Collection[str]) -> dict[str, Any]:
@@ -45,15 +48,18 @@ class DisruptionBudget:
         self._api = api
         self._path = f"/apis/policy/v1/namespaces/{api.namespace}/poddisruptionbudgets/{name}-hosts"
         self._written: dict[str, Any] | None = None
+        self._written_s = 0.0
         self._has_warned = False
 
     def keep(self, protection: Protection, job_of: Mapping[str, str], ready: Collection[str]) -> None:
-        """Write the result of ``budget_spec`` if it has changed. Raises ApiError."""
+        """Write the result of ``budget_spec`` if it has changed, and once a minute. Raises ApiError."""
         spec = budget_spec(protection, job_of, ready)
-        if spec == self._written:
+        now_s = time.monotonic()
+        if spec == self._written and now_s - self._written_s < _REWRITE_EVERY_S:
             return
         status, _ = self._api.call("PATCH", self._path, {"spec": spec}, allowed=(403, 404))
         self._written = spec
+        self._written_s = now_s
         if status == 403 and not self._has_warned:
             self._has_warned = True
             logger.warning(
