@@ -1,4 +1,13 @@
 # The release name is the run's name. `torchft-plus kubernetes FILE --values` prints these from a run file.
+#
+# Only lighthouseReplicas can change in an upgrade. For any other change, or another version of the chart, uninstall the
+# release and install it again. The chart refuses such an upgrade before it touches anything.
+#
+# Argo CD and `helm template` render the chart without seeing the cluster. With them:
+# - Set tokenSecret. Otherwise each rendering has a new token, which the immutable Secret refuses.
+# - With maxGroups, add the JobSets' /spec/suspend to ignoreDifferences, and set RespectIgnoreDifferences=true.
+#   Otherwise a sync suspends the groups that `scale` has added, until the launcher resumes them.
+# - A change is refused only by the API server, one object at a time.
 image: ""                       # with torch, this package and your code: see configs/Dockerfile
 runFile: ""                     # the text of the run file: --set-file runFile=my_run.toml
 arguments: []                   # its overrides, such as --training.steps=1000
@@ -18,7 +27,7 @@ workerPools: []                 # each [[launch.workers]] with hosts, as {name, 
 podPatches: []                  # the contents of files such as configs/kubernetes/rdma.yaml, applied in order
 
 lighthouseArguments: []         # such as --min-replicas=2
-lighthouseReplicas: 1           # additional replicas are standbys, which are not "ready"
+lighthouseReplicas: 1           # additional replicas are standbys
 
 token: ""                       # by default a random one, which an upgrade keeps
 tokenSecret: ""                 # or your own Secret with the key "token"

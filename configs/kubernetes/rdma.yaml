@@ -2,6 +2,8 @@
 #   torchft-plus kubernetes RUN.toml --image IMAGE --data-claim CLAIM --pod-patch configs/kubernetes/rdma.yaml
 # It assumes Multus and the RDMA shared device plugin. The two names marked "yours" differ between clusters, and the
 # image needs the NICs' user-space driver (libibverbs and its provider).
+# The run's NetworkPolicy covers only the pod network. Whatever is attached to these networks can reach the hosts'
+# unauthenticated gradient traffic, so use networks that only trusted jobs may attach to (docs/security.md).
 host:
   metadata:
     annotations:

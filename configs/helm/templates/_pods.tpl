@@ -8,6 +8,14 @@ metadata:
     torchft-plus/run: {{ (first .).Release.Name | quote }}
 {{- end }}
 
+{{/* A JobSet's header. Arguments: the root, the suffix of its name. */}}
+{{- define "jobSetHead" -}}
+{{ include "head" (list (first .) "jobset.x-k8s.io/v1alpha2" "JobSet" (last .)) }}
+    {{- with (first .).Values.queue }}
+    kueue.x-k8s.io/queue-name: {{ quote . }}
+    {{- end }}
+{{- end }}
+
 {{/* Arguments: the root, the component. */}}
 {{- define "labels" -}}
 torchft-plus/run: {{ (first .).Release.Name | quote }}
@@ -84,6 +92,8 @@ app.kubernetes.io/component: {{ last . }}
 {{- $volumes := index . 3 }}
 {{- $secret := $root.Values.tokenSecret | default (printf "%s-token" $root.Release.Name) }}
 {{- $env := list (dict "name" "TORCHFT_PLUS_TOKEN" "valueFrom" (dict "secretKeyRef" (dict "name" $secret "key" "token"))) }}
+{{- $digest := dict "name" (printf "%s-run" $root.Release.Name) "key" (print "settings-" (include "digest" $root)) }}
+{{- $env = append $env (dict "name" "MANIFEST_DIGEST" "valueFrom" (dict "configMapKeyRef" $digest)) }}
 {{- with $root.Values.tlsSecret }}
   {{- $tls := "/etc/torchft-plus/tls" }}
   {{- $volumes = append $volumes (list "tls" $tls (dict "secret" (dict "secretName" . "defaultMode" 288))) }}
@@ -105,7 +115,9 @@ app.kubernetes.io/component: {{ last . }}
 {{- $_ := set $container "env" (concat $env ($container.env | default list)) }}
 {{- $_ := set $container "volumeMounts" $mounts }}
 {{- $pod := dict
-  "metadata" (dict "labels" (include "labels" (list $root $component) | fromYaml))
+  "metadata" (dict
+    "labels" (set (include "labels" (list $root $component) | fromYaml) "sidecar.istio.io/inject" "false")
+    "annotations" (dict "linkerd.io/inject" "disabled"))
   "spec" (set (set (index . 4) "volumes" $sources) "tolerations" $tolerations)
   "container" (merge $container (dict
     "image" (required "image is not set: set it to an image with torch and torchft-plus" $root.Values.image)
@@ -123,20 +135,33 @@ app.kubernetes.io/component: {{ last . }}
     {{- include "merge" (list $pod $section) }}
   {{- end }}
 {{- end }}
-{{- $_ := set $pod.spec "containers" (prepend ($pod.spec.containers | default list) $pod.container) }}
+{{- range $pod.spec.containers }}
+  {{- $_ := set $pod.spec "initContainers" (append ($pod.spec.initContainers | default list) (set . "restartPolicy" "Always")) }}
+{{- end }}
+{{- $_ := set $pod.spec "containers" (list $pod.container) }}
 {{- if and $pod.spec.hostNetwork (not $pod.spec.dnsPolicy) }}
   {{- $_ := set $pod.spec "dnsPolicy" "ClusterFirstWithHostNet" }}
 {{- end }}
 {{- omit $pod "container" | toJson }}
 {{- end }}
 
-{{/* The hosts' pod template, as JSON. Arguments: the root, the group's number, or "" for all groups. */}}
+{{/* The hosts' pod template, as JSON. Arguments: the root, the group's number, or "" for NAME-groups. */}}
 {{- define "hostPod" -}}
 {{- $values := (first .).Values }}
 {{- $host := dict "name" (last .) "cpus" $values.hostCpus "memory" $values.hostMemory "gpus" $values.gpusPerHost }}
 {{- $pod := include "agentPod" (list (first .) "host" $host) | fromJson }}
+{{- if not (hasKey $pod.spec "topologySpreadConstraints") }}
+  {{- $selector := dict "matchLabels" (include "labels" (list (first .) "host") | fromYaml) }}
+  {{- $_ := set $pod.spec "topologySpreadConstraints" (list
+    (dict "maxSkew" 1 "topologyKey" "kubernetes.io/hostname" "whenUnsatisfiable" "ScheduleAnyway" "labelSelector" $selector)) }}
+{{- end }}
 {{- with $values.topology }}
-  {{- include "merge" (list $pod.metadata (dict "annotations" (dict "kueue.x-k8s.io/podset-preferred-topology" .))) }}
+  {{- $annotations := dict "kueue.x-k8s.io/podset-preferred-topology" . }}
+  {{- if eq (toString $host.name) "" }}
+    {{- $_ := set $annotations "kueue.x-k8s.io/podset-slice-required-topology" . }}
+    {{- $_ := set $annotations "kueue.x-k8s.io/podset-slice-size" (toString $values.hostsPerGroup) }}
+  {{- end }}
+  {{- include "merge" (list $pod.metadata (dict "annotations" $annotations)) }}
 {{- end }}
 {{- toJson $pod }}
 {{- end }}
@@ -151,10 +176,13 @@ app.kubernetes.io/component: {{ last . }}
   "--folder=/var/lib/torchft-plus" }}
 {{- $index := include "field" (list "GROUP" "metadata.annotations['jobset.sigs.k8s.io/job-index']") | fromJson }}
 {{- $host := include "field" (list "HOST" "metadata.annotations['batch.kubernetes.io/job-completion-index']") | fromJson }}
+{{- $uid := include "field" (list "TORCHFT_PLUS_POD_UID" "metadata.uid") | fromJson }}
 {{- $container := dict
   "name" "agent"
   "args" (concat (list "agent") (include "runArguments" $root | fromYamlArray) $own)
-  "env" (list (ternary $index (dict "name" "GROUP" "value" $group) (empty $group)) $host)
+  "env" (list (ternary $index (dict "name" "GROUP" "value" $group) (empty $group)) $host $uid)
+  "startupProbe" (dict "exec" (dict "command" (list "test" "-e" "/var/lib/torchft-plus/admitted"))
+    "periodSeconds" 2 "timeoutSeconds" 10 "failureThreshold" 2147483647)
   "resources" (dict "requests" (dict "cpu" (toString $size.cpus) "memory" $size.memory)) }}
 {{- if $size.gpus }}
   {{- $_ := set $container.resources "limits" (dict $values.gpuResource $size.gpus) }}

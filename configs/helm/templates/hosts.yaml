@@ -1,53 +1,42 @@
-{{- $all := max .Values.groups .Values.maxGroups }}
-{{- $onDemand := and (gt (int .Values.maxGroups) 0) (not .Values.queue) (not .Values.restartJob) }}
+{{- /* The launcher sets the budget's selector and minAvailable. */}}
 {{ include "head" (list . "policy/v1" "PodDisruptionBudget" "hosts") }}
 spec:
-  minAvailable: {{ mul (sub (ternary .Values.groups $all $onDemand) 1) .Values.hostsPerGroup }}
-  selector:
-    matchLabels: {{- include "labels" (list . "host") | nindent 6 }}
-{{- $one := .Values.restartJob }}
-{{- range $group := until (ternary 1 (int $all) $one) }}
+  unhealthyPodEvictionPolicy: AlwaysAllow
+{{- $existing := dict }}
+{{- if .Release.IsUpgrade }}
+  {{- range (lookup "jobset.x-k8s.io/v1alpha2" "JobSet" .Release.Namespace "").items }}
+    {{- $_ := set $existing .metadata.name . }}
+  {{- end }}
+{{- end }}
+{{- $onDemand := and (gt (int .Values.maxGroups) 0) (not .Values.queue) (not .Values.restartJob) }}
+{{- $joint := include "jointGroups" . | atoi }}
+{{- if $joint }}
+{{- $jobSet := get $existing (printf "%s-groups" .Release.Name) | default dict }}
 ---
-{{ include "head" (list $ "jobset.x-k8s.io/v1alpha2" "JobSet" (ternary "groups" (printf "g%d" $group) $one)) }}
-    {{- with $.Values.queue }}
-    kueue.x-k8s.io/queue-name: {{ quote . }}
-    {{- end }}
+{{ include "jobSetHead" (list . "groups") }}
+spec:
+  replicatedJobs: {{ include "replicatedJobs" (list $jobSet (include "hostPod" (list . "")) $joint .Values.hostsPerGroup) }}
+{{- end }}
+{{- range $group := untilStep $joint (int (max .Values.groups .Values.maxGroups)) 1 }}
+{{- $jobSet := get $existing (printf "%s-g%d" $.Release.Name $group) | default dict }}
+---
+{{ include "jobSetHead" (list $ (printf "g%d" $group)) }}
     {{- if $onDemand }}
     torchft-plus/on-demand: {{ quote $group }}
     {{- end }}
 spec:
-  {{- if $onDemand }}
-  suspend: {{ ge $group (int $.Values.groups) }}
+  {{- /* A reserve starts suspended, and an upgrade leaves it running once the launcher has resumed it. */}}
+  {{- $isResumed := and $jobSet (not (dig "spec" "suspend" false $jobSet)) }}
+  {{- if and $onDemand (ge $group (int $.Values.groups)) (not $isResumed) }}
+  suspend: true
   {{- end }}
-  replicatedJobs:
-    - name: hosts
-      replicas: {{ ternary $all 1 $one }}
-      template:
-        spec:
-          completionMode: Indexed
-          completions: {{ $.Values.hostsPerGroup }}
-          parallelism: {{ $.Values.hostsPerGroup }}
-          backoffLimit: 2147483647
-          podReplacementPolicy: TerminatingOrFailed
-          template: {{ include "hostPod" (list $ (ternary "" $group $one)) }}
+  replicatedJobs: {{ include "replicatedJobs" (list $jobSet (include "hostPod" (list $ $group)) 1 $.Values.hostsPerGroup) }}
 {{- end }}
 {{- range $index, $pool := .Values.workerPools }}
+{{- $jobSet := get $existing (printf "%s-w%d" $.Release.Name $index) | default dict }}
 ---
-{{ include "head" (list $ "jobset.x-k8s.io/v1alpha2" "JobSet" (printf "w%d" $index)) }}
+{{ include "jobSetHead" (list $ (printf "w%d" $index)) }}
     app.kubernetes.io/component: worker
-    {{- with $.Values.queue }}
-    kueue.x-k8s.io/queue-name: {{ quote . }}
-    {{- end }}
 spec:
-  replicatedJobs:
-    - name: hosts
-      replicas: 1
-      template:
-        spec:
-          completionMode: Indexed
-          completions: {{ $pool.hosts }}
-          parallelism: {{ $pool.hosts }}
-          backoffLimit: 2147483647
-          podReplacementPolicy: TerminatingOrFailed
-          template: {{ include "agentPod" (list $ "worker" $pool) }}
+  replicatedJobs: {{ include "replicatedJobs" (list $jobSet (include "agentPod" (list $ "worker" $pool)) 1 $pool.hosts) }}
 {{- end }}

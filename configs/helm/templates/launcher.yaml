@@ -29,6 +29,5 @@ spec:
   "resources" (dict "requests" (dict "cpu" "1" "memory" "1Gi")) }}
 {{ include "head" (list . "batch/v1" "Job" "launcher") }}
 spec:
-  backoffLimit: 100
   podReplacementPolicy: TerminatingOrFailed
   template: {{ include "pod" (list . "launcher" $container $volumes (dict "serviceAccountName" $name "restartPolicy" "Never")) }}

@@ -9,11 +9,22 @@ spec:
   "ports" (list (dict "name" "grpc" "containerPort" 29510) (dict "name" "http" "containerPort" 29511))
   "resources" (dict "requests" (dict "cpu" "500m" "memory" "512Mi"))
   "readinessProbe" (dict (ternary "grpc" "tcpSocket" (empty .Values.tlsSecret)) (dict "port" 29510) "periodSeconds" 1) }}
+{{- $terms := list }}
+{{- range list (list "host" 100) (list "lighthouse" 25) }}
+  {{- $selector := dict "matchLabels" (include "labels" (list $ (first .)) | fromYaml) }}
+  {{- $term := dict "labelSelector" $selector "topologyKey" "kubernetes.io/hostname" }}
+  {{- $terms = append $terms (dict "weight" (last .) "podAffinityTerm" $term) }}
+{{- end }}
+{{- $spec := dict
+  "serviceAccountName" (printf "%s-lighthouse" .Release.Name)
+  "affinity" (dict "podAntiAffinity" (dict "preferredDuringSchedulingIgnoredDuringExecution" $terms)) }}
+{{- $pod := include "pod" (list . "lighthouse" $container list $spec) | fromJson }}
+{{- $labels := set (include "labels" (list . "lighthouse") | fromYaml) "torchft-plus/digest" (include "digest" .) }}
+{{- include "merge" (list $pod.metadata.labels $labels) }}
 {{ include "head" (list . "apps/v1" "Deployment" "lighthouse") }}
 spec:
   replicas: {{ .Values.lighthouseReplicas }}
   strategy: {type: Recreate}
   selector:
-    matchLabels: {{- include "labels" (list . "lighthouse") | nindent 6 }}
-  {{- $spec := dict "serviceAccountName" (printf "%s-lighthouse" .Release.Name) }}
-  template: {{ include "pod" (list . "lighthouse" $container list $spec) }}
+    matchLabels: {{ toJson $labels }}
+  template: {{ toJson $pod }}

@@ -11,7 +11,7 @@ import re
 import secrets
 import shutil
 import sys
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +27,9 @@ from torchft_plus.core.launch.own_lighthouse.lighthouse_keeper import quorum_arg
 from torchft_plus.core.launch.run_paths import for_launcher
 from torchft_plus.tools.commands.running import file_parser
 from torchft_plus.tools.render import LAUNCHER_PORT, kubernetes, skypilot, slurm
+from torchft_plus.tools.render.kubernetes_pods import DATA, host_pod
+from torchft_plus.tools.render.kubernetes_storage import lasting_mounts, storage_of
+from torchft_plus.tools.render.kubernetes_values import MAX_NAME_CHARS, Object, Values
 from torchft_plus.tools.render.outputs import output_folders
 from torchft_plus.tools.render.pod_patch import MAX_PATCH_BYTES, parse_patch
 from torchft_plus.tools.runs.check import check, check_for_elsewhere
@@ -86,9 +89,9 @@ def _load(options: argparse.Namespace, backend: str) -> tuple[RunFile, str]:
             f"{run.path} has no [launch] table: add one with the number of replica groups to start."
         )
     name = options.name or re.sub("[^a-z0-9]+", "-", run.name.lower()).strip("-")
-    if not re.fullmatch(rf"(?=[a-z]){_LABEL}", name) or len(name) > kubernetes.MAX_NAME_CHARS:
+    if not re.fullmatch(rf"(?=[a-z]){_LABEL}", name) or len(name) > MAX_NAME_CHARS:
         raise ConfigError(
-            f"the run's name {name!r} must be a lowercase letter and up to {kubernetes.MAX_NAME_CHARS - 1} lowercase"
+            f"the run's name {name!r} must be a lowercase letter and up to {MAX_NAME_CHARS - 1} lowercase"
             " letters, digits or dashes: choose another with --name."
         )
     if run.path == NO_FILE and not run.worker_layout.most_gpus and options.gpus_per_rank is None:
@@ -263,7 +266,7 @@ def _kubernetes(options: argparse.Namespace) -> int:
     )
     vendor = "amd" if run.fault_tolerance.process_group.endswith("rccl") else "nvidia"
     layout = run.worker_layout
-    values = kubernetes.Values(
+    values = Values(
         name=name,
         run_file="[launch]\n" if run.path == NO_FILE else toml_file.read_text(run.path),
         arguments=list(run.trainer_arguments),
@@ -295,10 +298,7 @@ def _kubernetes(options: argparse.Namespace) -> int:
     _check_storage(run, values, thorough=not options.no_check)
     if not options.values:
         return _print_yaml(*objects)
-    camel = {
-        re.sub("_(.)", lambda found: found[1].upper(), key): value for key, value in asdict(values).items()
-    }
-    return _print_yaml({key: value for key, value in camel.items() if key != "name"})
+    return _print_yaml(values.for_helm())
 
 
 def _host_memory_gib(run: RunFile) -> int:
@@ -315,7 +315,7 @@ def _memory_gib(processes: int, gpus: int) -> int:
     return 8 * gpus or 2 * processes
 
 
-def _read_patch(path: Path) -> kubernetes.Object:
+def _read_patch(path: Path) -> Object:
     try:
         return parse_patch(decode(read_bounded(path, MAX_PATCH_BYTES)), f"the pod patch {path}")
     except (OSError, UnicodeDecodeError) as error:
@@ -324,20 +324,20 @@ def _read_patch(path: Path) -> kubernetes.Object:
         ) from error
 
 
-def _check_storage(run: RunFile, values: kubernetes.Values, thorough: bool) -> None:
+def _check_storage(run: RunFile, values: Values, thorough: bool) -> None:
     """Refuse checkpoints that would be deleted with a pod, and warn about other data that would."""
-    container = kubernetes.host_pod(values, 0)["spec"]["containers"][0]
+    container = host_pod(values, 0)["spec"]["containers"][0]
     variables = {
         variable["name"]: str(variable["value"])
         for variable in container.get("env", ())
         if {"name", "value"} <= variable.keys()
     }
-    fix = f"pass --data-claim and put dump_folder under {kubernetes.DATA}, or mount a shared volume with --pod-patch"
+    fix = f"pass --data-claim and put dump_folder under {DATA}, or mount a shared volume with --pod-patch"
     folders = output_folders(run, variables | run.launch.env, thorough) if run.launch.runs_titan else {}
     for what, folder in folders.items():
         if folder is None:
             _warn(f"cannot tell here where {what} are written: make sure that it is a shared volume.")
-        elif (storage := kubernetes.storage_of(values, folder)) == "unknown":
+        elif (storage := storage_of(values, folder)) == "unknown":
             _warn(
                 f"{what} are written to {folder}, on a volume that may belong to one node: a group on another node"
                 " cannot read them, unless every node mounts the same shared file system there."
@@ -357,18 +357,14 @@ def _check_storage(run: RunFile, values: kubernetes.Values, thorough: bool) -> N
         )
 
 
-def _warn_about_own_files(run: RunFile, values: kubernetes.Values) -> None:
+def _warn_about_own_files(run: RunFile, values: Values) -> None:
     """Warn about the files of an autosave and of a script, whose paths are not known here."""
-    kept = " and ".join(kubernetes.lasting_mounts(values))
-    fix = f"only {kept} will be kept" if kept else f"pass --data-claim, and write to {kubernetes.DATA}"
-    if not run.launch.runs_titan and kubernetes.storage_of(values, ".") == "pod":
+    kept = " and ".join(lasting_mounts(values))
+    fix = f"only {kept} will be kept" if kept else f"pass --data-claim, and write to {DATA}"
+    if not run.launch.runs_titan and storage_of(values, ".") == "pod":
         _warn(f"the script's working directory is deleted with its pod, also when the run ends: {fix}.")
     autosave = run.fault_tolerance.autosave
-    if (
-        run.fault_tolerance.names_autosave
-        and "$" not in autosave
-        and kubernetes.storage_of(values, autosave) == "pod"
-    ):
+    if run.fault_tolerance.names_autosave and "$" not in autosave and storage_of(values, autosave) == "pod":
         _warn(
             f"the autosave would be written to {autosave} inside a container, and be lost with its pod: {fix}."
         )

@@ -44,6 +44,13 @@ def parse_patch(text: str, source: str) -> Object:
                 f"{section}.spec.containers in {source} adds sidecars, and must be a list in which each has an image:"
                 f" to change the main container, use {section}.container."
             )
+        if not isinstance(parts.get("spec", {}).get("initContainers") or [], list):
+            raise ConfigError(f"{section}.spec.initContainers in {source} must be a list.")
+        if parts.get("metadata", {}).get("labels", {}) is None:
+            raise ConfigError(
+                f"{section}.metadata.labels in {source} deletes the labels by which the run finds its pods: set only"
+                " single labels to null."
+            )
     return cast("Object", patch)
 
 
