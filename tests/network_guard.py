@@ -2,7 +2,8 @@
 
 The refusal comes before the connection. It is also written to the file that ``TEST_NETWORK_LOG`` names, so that the test
 fails even if the program hides the error. gRPC and torch's store connect in native code, so their arguments are checked.
-Names are looked up in /etc/hosts alone, because a query would itself leave the machine.
+Names are looked up in /etc/hosts alone, because a query would itself leave the machine. The exception is a pod of
+the tests' Kubernetes cluster, which asks that cluster's name server.
 
 ``scripts/test`` links this module into each environment, where a ``.pth`` file calls ``install()``. It therefore needs only the
 standard library, and imports little until the process imports ``socket``.
@@ -15,6 +16,8 @@ import sys
 LOG_VARIABLE = "TEST_NETWORK_LOG"
 NAMESPACE_VARIABLE = "TEST_NETWORK_NAMESPACE"
 """Names the network namespace in which the test itself runs. Any other one has been made by the test."""
+NAME_SERVER_VARIABLE = "TEST_NETWORK_NAME_SERVER"
+"""Says that /etc/resolv.conf is the test's, and names a server that forwards no query."""
 _TEST_HOSTS = "10.0.0.0/8"
 """The tests give these addresses to the hosts in their namespaces."""
 _ROUTE_PROBE = ("192.0.2.1", 9)
@@ -56,6 +59,15 @@ def allows_unknown_name(name):
     """
     name = name.lower().removesuffix(".")
     return "." not in name or name.endswith(".invalid")
+
+
+def allows_name_server(servers, *, in_test_namespace):
+    """Return whether a process may look names up at ``servers``, the addresses in its /etc/resolv.conf."""
+    import ipaddress
+
+    if not (in_test_namespace and servers):
+        return False
+    return all(ipaddress.ip_address(server) in ipaddress.ip_network(_TEST_HOSTS) for server in servers)
 
 
 def hosts_of_target(target):
@@ -163,11 +175,20 @@ def _check_first(owner, name, check):
     setattr(owner, name, checked)
 
 
+def _has_test_name_server():
+    if NAME_SERVER_VARIABLE not in os.environ:
+        return False
+    with open("/etc/resolv.conf") as file:
+        servers = [line.split()[1] for line in file if line.startswith("nameserver")]
+    return allows_name_server(servers, in_test_namespace=current_namespace() != _home_namespace)
+
+
 def _guard_sockets(socket):
     import ctypes
 
-    # This holds for every library in the process. torch's store, for one, looks up the name of each peer.
-    ctypes.CDLL(None)["__nss_configure_lookup"](b"hosts", b"files")
+    if not _has_test_name_server():
+        # This holds for every library in the process. torch's store, for one, looks up the name of each peer.
+        ctypes.CDLL(None)["__nss_configure_lookup"](b"hosts", b"files")
 
     def check_address(connection, address):
         if connection.family in (socket.AF_INET, socket.AF_INET6) and isinstance(address, tuple) and address:

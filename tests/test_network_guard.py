@@ -8,7 +8,14 @@ import sys
 import forks
 import offline
 import pytest
-from network_guard import LOG_VARIABLE, allows_address, allows_unknown_name, hosts_of_target, is_route_probe
+from network_guard import (
+    LOG_VARIABLE,
+    allows_address,
+    allows_name_server,
+    allows_unknown_name,
+    hosts_of_target,
+    is_route_probe,
+)
 
 FORBIDDEN = "127.0.0.77"
 FORBID = f"""
@@ -89,6 +96,13 @@ def test_only_the_products_question_for_its_default_route_is_excepted():
 def test_only_a_made_up_name_may_be_unknown():
     assert all(map(allows_unknown_name, ["node-7", "no.invalid", "NO.INVALID."]))
     assert not any(map(allows_unknown_name, ["metadata.google.internal", "huggingface.co.", "invalid.org"]))
+
+
+def test_only_a_name_server_in_a_namespace_of_the_test_is_asked():
+    assert allows_name_server(["10.250.0.1"], in_test_namespace=True)
+    assert not allows_name_server(["10.250.0.1"], in_test_namespace=False)
+    for servers in ([], ["127.0.0.53"], ["10.250.0.1", "198.51.100.1"], ["2001:db8::1"]):
+        assert not allows_name_server(servers, in_test_namespace=True)
 
 
 @pytest.mark.parametrize(

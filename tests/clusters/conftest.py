@@ -9,7 +9,11 @@ import pytest
 sys.path.append(str(Path(__file__).parents[1] / "e2e"))  # For the network namespace helpers.
 
 from forked_run import ForkedRun
+from kube.add_ons import HAS_KUEUE
 from kube.cluster import cluster, server  # noqa: F401 - They are fixtures.
+
+# No package registry has Kueue, so its absence is not a failed installation, which is what a skip means in CI.
+collect_ignore = [] if HAS_KUEUE else ["test_kubernetes_kueue.py"]
 
 
 @pytest.fixture

@@ -13,6 +13,7 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 FOLDER = Path(sys.argv[1])
+HOARD = []
 
 
 def is_last(step):
@@ -23,6 +24,13 @@ def slow_fsync(descriptor, fsync=os.fsync):
     while (FOLDER / "slow storage").exists():
         time.sleep(0.1)
     fsync(descriptor)
+
+
+def leak_if_told():
+    """Take 4 GiB, once, in a pod that has the file /tmp/leak."""
+    if os.path.exists("/tmp/leak"):
+        os.remove("/tmp/leak")
+        HOARD.extend(b"x" * 2**24 for _ in range(256))
 
 
 def stock(model, optimizer, loader):
@@ -50,6 +58,8 @@ def ours(model, optimizer, loader):
         for inputs, targets in step:
             (replicated(inputs) - targets).square().mean().backward()
         optimizer.step()
+        print(f"the loop has done step {step.number + 1}", flush=True)
+        leak_if_told()
         if is_last(step.number + 1):
             break
         if (step.number + 1) % 50 == 0:

@@ -1,77 +1,33 @@
-"""Runs from the rendered manifests and the Helm chart. ``kube/__init__.py`` says which parts of the cluster are real."""
+"""Runs from the rendered manifests and the Helm chart, on real kubelets. ``kube/__init__.py`` describes the cluster.
+
+Each ``stage`` plays a row of the manual's table of failures.
+"""
 
 from __future__ import annotations
 
 import json
+import re
+import shutil
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import constant_titan
-import forks
 import pytest
 import trustme
-from cluster_run import ROOT, read_events
-from forked_run import ForkedRun
+import yaml
+from cluster_run import ROOT
 from kube.cluster import Cluster
 from kube.control_plane import PODS
+from kube.images import IMAGE
+from kube.job_sets import JOB_SETS
+from kube.pods import Pod
+from pod_run import LOOP_FILE, MOST_WRITES_PER_MINUTE, PATCHES, PodRun, stage
 from reference_experiment import KUBERNETES, Experiment
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
-PATCHES = ROOT / "configs/kubernetes"
-LOOP = str(Path(__file__).with_name("constant_loop.py"))
-
-
-class PodRun(ForkedRun):
-    """A run whose directory is the data claim. ``install`` starts ``constant_loop.py``."""
-
-    def __init__(self, kubernetes: Cluster) -> None:
-        super().__init__(kubernetes.data, 2)
-        self._cluster = kubernetes
-
-    def install(self, *options: str) -> None:
-        self._cluster.install(
-            self.directory / "run.toml",
-            f"--launch.command={json.dumps(['python', LOOP, '/data'])}",
-            f"--pod-patch={PATCHES}/outputs.yaml",
-            *options,
-        )
-        self.folder = self._cluster.run_folder()
-
-    def until(self, condition: Callable[[], object], what: str, timeout_s: float = 400) -> None:
-        self._cluster.until(lambda: condition() or (self.folder / "summary.json").exists(), what, timeout_s)
-        assert condition(), f"the run ended before {what}"
-
-    def await_launcher(self, since: float) -> None:
-        """Wait until a new launcher sees all groups train."""
-        self.until(lambda: self.events("launcher", "run", since), "the next launcher")
-        self.await_all(time.time())
-
-    def await_unsaved_steps(self) -> None:
-        """Wait until the newest checkpoint is a few steps old, and the next is not near."""
-
-        def age() -> int:
-            step = self.events("replica_0.0", "commit")[-1]["step"]
-            return step % 50 if step > 50 else 0
-
-        self.until(lambda: 5 < age() < 25, "steps that no checkpoint has")
-
-    def finish_as_stock(self) -> dict[str, Any]:
-        """Let the run finish, compare its weights with the stock job's, and return its summary."""
-        import torch
-
-        self.order_end()
-        status = self._cluster.await_end()
-        torchrun = ["python", forks.TORCHRUN, "--standalone", "--nproc-per-node=2", LOOP, "."]
-        forks.run(torchrun, preload=forks.TORCH, cwd=self.directory, check=True, timeout=400)
-        ours, stock = (torch.load(self.directory / f"{name}.pt") for name in ("outputs/ours", "stock"))
-        print("distance from stock:", max((ours[name] - stock[name]).abs().max().item() for name in stock))
-        torch.testing.assert_close(ours, stock, rtol=0, atol=1e-12)
-        summary = json.loads((self.folder / "summary.json").read_text())
-        assert summary["exit_code"] == status
-        assert summary["digests"]["compared"] > 20 and not summary["digests"]["unequal"]
-        return summary
+IDLE = ("sh", "-c", "until [ -e /tmp/broken ]; do sleep 1; done; exit 1")
+"""A group that needs no torch. It fails in a pod that has that file."""
 
 
 def create_tls_secret(cluster: Cluster) -> None:
@@ -88,6 +44,103 @@ def create_tls_secret(cluster: Cluster) -> None:
     )
 
 
+def await_titans_return(
+    run: PodRun, index: int, since: float, meanwhile: Callable[[], None] = lambda: None
+) -> None:
+    """Wait until the other group has trained alone, and until this one has joined it again."""
+    run.await_step(run.names[1 - index], since, groups=1)
+    (run.directory / "crawl").touch()
+    meanwhile()
+    started = run.events_of_start(run.names[index], since)
+    (run.directory / "crawl").unlink()
+    run.await_step(run.names[index], started, groups=2)
+    assert run.events(f"{run.names[index]}.0", "fetched", started), "its state came from the survivor"
+
+
+def check_that_applying_changes_nothing(cluster: Cluster) -> None:
+    def specs() -> dict[str, Any]:
+        items = json.loads(cluster.kubectl("get", "jobsets,jobs,deployments,pdb", "-o", "json"))["items"]
+        return {one["metadata"]["uid"]: one["spec"] for one in items}
+
+    before = specs()
+    cluster.apply_again()
+    assert specs() == before
+
+
+def check_that_roles_sufficed(cluster: Cluster) -> None:
+    refused = [one for one in cluster.server.requests() if one["responseStatus"]["code"] == 403]
+    assert not {(one["verb"], one["requestURI"]) for one in refused}
+
+
+def test_torchtitan_ends_with_the_stock_jobs_weights_after_a_drain_and_a_dead_node(cluster: Cluster) -> None:
+    def check_survivor_is_protected() -> None:
+        assert not cluster.evict(survivor, dry_run=True), (
+            "a drain must wait until the other group trains again"
+        )
+
+    run = PodRun(cluster)
+    run.use_torchtitan("evicted_timeout_s = 20")
+    run.apply()
+    run.await_step("replica_1", 0, groups=2)
+
+    since = stage("A group's node is drained")
+    drained = cluster.ready("g0")
+    survivor = cluster.ready("g1")
+    cluster.drain(drained)
+    await_titans_return(run, 0, since, meanwhile=check_survivor_is_protected)
+    assert drained.exit_status == 143, "it has left within its grace period"
+
+    since = stage("A node fails")
+    cluster.nodes.cut_power(survivor.node)
+    await_titans_return(run, 1, since)
+    assert len(run.events("launcher", "spawn")) == 4, "the survivors were not restarted"
+
+    constant_titan.hurry(run)
+    assert cluster.await_end(900) == 0
+    assert constant_titan.check_against_stock(run)["total_losses"] == []
+    assert f"step: {constant_titan.STEPS}" in cluster.pods("g0")[-1].log, (
+        "kubectl logs shows the trainer's output"
+    )
+    assert cluster.server.call("GET", JOB_SETS)["items"], "an apply would create deleted JobSets again"
+    check_that_roles_sufficed(cluster)
+
+
+@pytest.mark.long
+def test_torchtitan_loses_no_step_to_a_preemption_and_the_deletion_of_its_job(cluster: Cluster) -> None:
+    run = PodRun(cluster)
+    run.use_torchtitan()
+    run.apply()
+    run.await_step("replica_1", 0, groups=2)
+
+    since = stage("A group's pod is preempted")
+    preempted = cluster.ready("g1")
+    cluster.preempt(preempted)
+    await_titans_return(run, 1, since)
+    assert preempted.exit_status == 143, "it has left within its grace period"
+    assert len(run.events("launcher", "spawn")) == 3, "the survivor was not restarted"
+
+    cluster.remove()
+    # The launcher has ended first, so only the hosts' own logs have the last steps.
+    last_step = max(int(step) for pod in cluster.pods("g") for step in re.findall(r"step: +(\d+)", pod.log))
+    assert last_step < constant_titan.STEPS
+    assert (run.directory / f"ours/checkpoints/step-{last_step}/.metadata").exists()
+
+    constant_titan.hurry(run)
+    run.apply_text(cluster.manifests)
+    assert cluster.await_end(900) == 0
+    assert constant_titan.check_against_stock(run)["first_step"] == last_step
+
+
+@pytest.mark.long
+def test_the_reference_experiment_survives_a_dead_node(cluster: Cluster) -> None:
+    experiment = Experiment(cluster.data, KUBERNETES, mounted_at="/data", launch={"evicted_timeout_s": 20})
+    cluster.apply(experiment.file, f"--pod-patch={PATCHES}/rdma.yaml", "--no-check")
+    experiment.run(cluster)
+    assert len(cluster.pods("g1")) == 2
+    assert (cluster.run_folder() / "shelter/known").exists(), "the launcher could remove a lost pod's links"
+    assert not list(cluster.data.rglob(".torchft_plus-*"))
+
+
 @pytest.mark.long
 def test_a_restricted_helm_release_loses_no_step_when_each_pod_and_then_all_are_deleted(
     cluster: Cluster,
@@ -96,6 +149,11 @@ def test_a_restricted_helm_release_loses_no_step_when_each_pod_and_then_all_are_
         (job,) = cluster.until(lambda: json.loads(cluster.tool("status", "--json"))["jobs"], "the job")
         return int(job["epoch"])
 
+    def is_active(pod: Pod) -> bool:
+        leases = cluster.server.call("GET", "/apis/coordination.k8s.io/v1/namespaces/default/leases")
+        return pod.name in json.dumps(leases)
+
+    cluster.nodes.offer_devices(2)  # A new pod can start while its predecessor still saves.
     level = {"pod-security.kubernetes.io/enforce": "restricted"}
     cluster.server.patch("/api/v1/namespaces/default", {"metadata": {"labels": level}})
     create_tls_secret(cluster)
@@ -112,25 +170,28 @@ def test_a_restricted_helm_release_loses_no_step_when_each_pod_and_then_all_are_
     run.until(lambda: cluster.evict(first), "the eviction")
     assert not cluster.evict(second), "the disruption budget keeps one group"
     run.await_life("replica_0", since)
-    assert first.process.returncode == 143, "it has left within its grace period"
+    assert first.exit_status == 143, "it has left within its grace period"
     assert len(cluster.pods("g0")) == 2, "the replacement was left alone"
 
-    since = time.time()
-    cluster.kill(cluster.ready("launcher"))
+    since = stage("The launcher's pod fails")
+    cluster.ready("launcher").kill()
     run.await_launcher(since)
     assert not run.events("launcher", "spawn", since), "no group was restarted"
 
-    active = cluster.ready("lighthouse")
-    (standby,) = (pod for pod in cluster.running("lighthouse") if not pod.is_ready)
+    since = stage("The Lighthouse's pod fails")
     first_epoch = epoch()
-    since = time.time()
-    cluster.kill(active)
-    assert cluster.ready("lighthouse") is standby and epoch() > first_epoch
+    lighthouses = cluster.running("lighthouse")
+    (active,) = (pod for pod in lighthouses if is_active(pod))
+    (standby,) = set(lighthouses) - {active}
+    active.kill()
+    cluster.kubectl("delete", "pod", active.name, "--force")
+    cluster.until(lambda: is_active(standby), "the standby to take over")
+    assert epoch() > first_epoch
     run.await_all(time.time())
     assert not any(run.events(f"{name}.0", "catching_up", since) for name in run.names), "none was evicted"
 
     def is_waiting() -> bool:
-        logs = (pod.log.read_text() for pod in cluster.running("g") if pod not in hosts)
+        logs = (pod.log for pod in cluster.running("g") if pod not in hosts)
         return any("the launcher ended the stream" in log for log in logs)
 
     hosts = cluster.running("g")
@@ -147,7 +208,7 @@ def test_a_restricted_helm_release_loses_no_step_when_each_pod_and_then_all_are_
     (run.directory / "slow storage").unlink()
     run.until(lambda: run.events("replica_0.0", "saved", since), "the save")
     assert not (run.folder / "summary.json").exists(), "the run has not ended with its first launcher"
-    assert "Traceback" not in launcher.log.read_text()
+    assert "Traceback" not in launcher.log
     cluster.server.patch(deployment, {"spec": {"replicas": 1}})
     run.await_launcher(since)
     summary = run.finish_as_stock()
@@ -155,58 +216,148 @@ def test_a_restricted_helm_release_loses_no_step_when_each_pod_and_then_all_are_
 
 
 @pytest.mark.long
-def test_torchtitan_loses_no_step_to_a_drain_a_preemption_and_the_deletion_of_its_job(
-    cluster: Cluster,
-) -> None:
+def test_a_loop_ends_as_the_stock_job_after_an_apply_and_the_failures_of_its_pods(cluster: Cluster) -> None:
     run = PodRun(cluster)
-    constant_titan.prepare(run)
-    paths = {"name": "PYTHONPATH", "value": run.environment["PYTHONPATH"]}
-    pod = {"container": {"workingDir": "/data", "env": [paths]}}
-    (patch := run.directory / "patch.yaml").write_text(json.dumps({"host": pod, "launcher": pod}))
-    manifests = cluster.render(run.directory / "run.toml", f"--pod-patch={patch}", "--no-check")
+    run.apply(cluster.patch_option({"host": {"container": {"resources": {"limits": {"memory": "2Gi"}}}}}))
+    run.await_all()
 
-    def apply() -> None:
-        cluster.server.client("kubectl", "apply", "-f", "-", text=manifests)
-        run.folder = cluster.run_folder()
+    since = stage("The same manifests are applied again during the run")
+    check_that_applying_changes_nothing(cluster)
+    run.await_all(time.time())
+    assert not run.events("launcher", "spawn", since) and len(cluster.pods()) == 4
 
-    def await_step(name: str, since: float, groups: int) -> None:
-        run.until(
-            lambda: run.events(f"{name}.0", "commit", since, contributors=groups), f"a step of {name}", 900
-        )
+    since = stage("A host's pod fails")
+    cluster.ready("g0").kill()
+    run.await_life("replica_0", since)
+    assert len(cluster.pods("g0")) == 2 and len(run.events("launcher", "spawn", since)) == 1
 
-    apply()
-    await_step("replica_1", 0, groups=2)
-    for index, remove in enumerate((cluster.drain, cluster.preempt)):
-        since = time.time()
-        remove(removed := cluster.ready(f"g{index}"))
-        await_step(run.names[1 - index], since, groups=1)
-        (run.directory / "crawl").touch()
-        started = run.events_of_start(run.names[index], since)
-        (run.directory / "crawl").unlink()
-        await_step(run.names[index], started, groups=2)
-        assert removed.process.returncode == 143, "it has left within its grace period"
-        assert run.events(f"{run.names[index]}.0", "fetched", started), "its state came from the survivor"
-    assert len(run.events("launcher", "spawn")) == 4, "the survivors were not restarted"
+    since = stage("A rank exceeds its pod's memory limit")
+    cluster.ready("g1").execute("touch", "/tmp/leak")
+    run.await_life("replica_1", since)
+    assert re.search("memory|OOM", cluster.ready("launcher").log)
+    assert "the loop has done step" in cluster.kubectl("logs", cluster.ready("g1").name)
 
-    cluster.server.client("kubectl", "delete", "-f", "-", text=manifests)
-    cluster.until(lambda: not cluster.running(), "all pods to end")
-    cluster.server.client("kubectl", "delete", "leases", "-l", "torchft-plus/store=demo")
-    # The launcher has ended first, so only the hosts' own logs have the last steps.
-    logs = cluster.server.folder.glob("pods/*/volumes/**/replica_?.0.jsonl")
-    last_step = max(event["step"] for log in logs for event in read_events(log, "commit"))
-    assert last_step < constant_titan.STEPS
-    assert (run.directory / f"ours/checkpoints/step-{last_step}/.metadata").exists()
+    run.await_unsaved_steps()
+    since = stage("All pods fail")
+    for pod in cluster.running():
+        pod.kill()
+    newest = run.saved_steps()[-1]
+    run.await_launcher(since)
+    assert min(run.events(f"{name}.0", "commit", since + 5)[0]["step"] for name in run.names) == newest + 1
+    run.finish_as_stock()
+    for named in re.findall(r"/data/([^\s),]+)", cluster.pods("launcher")[-1].log):
+        assert (cluster.data / named.rstrip(".")).exists(), "the launcher's log names this file"
 
-    constant_titan.hurry(run)
-    apply()
-    assert cluster.await_end(900) == 0
-    assert constant_titan.check_against_stock(run)["first_step"] == last_step
+    stage("The same manifests are applied again after the end")
+    pods = cluster.pods()
+    check_that_applying_changes_nothing(cluster)
+    assert cluster.writes_per_minute() <= MOST_WRITES_PER_MINUTE
+    assert cluster.pods() == pods
+    check_that_roles_sufficed(cluster)
 
 
-def test_the_reference_experiment_survives_a_dead_node(cluster: Cluster) -> None:
-    experiment = Experiment(cluster.data, KUBERNETES, mounted_at="/data", launch={"evicted_timeout_s": 20})
-    cluster.apply(experiment.file, f"--pod-patch={PATCHES}/rdma.yaml", "--no-check")
-    experiment.run(cluster)
-    assert len(cluster.pods("g1")) == 2
-    assert (cluster.run_folder() / "shelter/known").exists(), "the launcher could remove a lost pod's links"
-    assert not list(cluster.data.rglob(".torchft_plus-*"))
+@pytest.mark.long
+def test_a_loop_loses_no_step_without_its_launcher(cluster: Cluster) -> None:
+    run = PodRun(cluster, fault_tolerance="outage_limit_ms = 70000")
+    run.apply()
+    run.await_all()
+
+    since = stage("The launcher's Job is deleted")
+    cluster.kubectl("delete", "job", "demo-launcher", "--cascade=foreground")
+    cluster.apply_again()
+    run.await_launcher(since)
+    assert not run.events("launcher", "spawn", since), "no group was restarted"
+
+    since = stage("There is no launcher for `outage_limit_ms`")
+    hosts = cluster.running("g")
+    cluster.kubectl("delete", "job", "demo-launcher", "--cascade=foreground")
+    cluster.until(lambda: not cluster.occupying(), "the agents to exit")
+    assert [pod.exit_status for pod in hosts] == [0, 0]
+    last_step = max(int(step) for pod in hosts for step in re.findall(r"has done step (\d+)", pod.log))
+    assert run.saved_steps()[-1] == last_step
+    cluster.until(
+        lambda: not cluster.server.call("GET", JOB_SETS)["items"], "the completed JobSets to vanish"
+    )
+    since = time.time()
+    cluster.apply_again()
+    run.await_launcher(since)
+    assert min(run.events(f"{name}.0", "commit", since)[0]["step"] for name in run.names) == last_step + 1
+    summary = run.finish_as_stock()
+    assert (summary["exit_code"], summary["lost_steps"]) == (0, [])
+
+
+@pytest.mark.long
+def test_idle_pods_write_little_and_are_replaced_whatever_else_runs_in_them(cluster: Cluster) -> None:
+    def await_replacement(pod: Pod, part: str) -> None:
+        cluster.until(lambda: not pod.holds_resources, f"the end of {pod.name}")
+        cluster.until(lambda: cluster.ready(part) is not pod, f"a replacement of {pod.name}")
+
+    side = {"name": "side", "image": IMAGE, "command": ["sh", "-c", "trap exit TERM; sleep 9999 & wait"]}
+    run = PodRun(cluster, "zygote = false\nmax_host_failures = 1", command=IDLE)
+    objects = list(
+        yaml.safe_load_all(run.render(cluster.patch_option({"all": {"spec": {"containers": [side]}}})))
+    )
+    # A service mesh's webhook adds its container where the manifests cannot make it a native sidecar.
+    (job,) = next(one for one in objects if one["metadata"]["name"] == "demo-g0")["spec"]["replicatedJobs"]
+    job["template"]["spec"]["template"]["spec"]["containers"].append(side | {"name": "injected"})
+    run.apply_text(yaml.safe_dump_all(objects))
+    run.await_spawns(2)
+    hosts = [cluster.ready("g0"), cluster.ready("g1")]
+    assert cluster.writes_per_minute() <= MOST_WRITES_PER_MINUTE
+
+    since = stage("A second container outlives the agent")
+    hosts[0].kill()
+    await_replacement(hosts[0], "g0")
+    run.await_spawns(1, since)
+
+    stage("The [budgets](../restarts.md#restart-budgets) exclude a host")
+    hosts[1].execute("touch", "/tmp/broken")
+    await_replacement(hosts[1], "g1")
+    run.await_log(hosts[1].node)
+
+    since = stage("A second container outlives the launcher")
+    launcher = cluster.ready("launcher")
+    launcher.kill()
+    await_replacement(launcher, "launcher")
+    run.until(lambda: run.events("launcher", "run", since), "the next launcher")
+    check_that_roles_sufficed(cluster)
+
+
+@pytest.mark.long
+def test_the_launcher_says_why_a_pod_cannot_be_scheduled(cluster: Cluster) -> None:
+    stage("A pod cannot be scheduled")
+    run = PodRun(cluster, "zygote = false", command=IDLE)
+    run.apply(cluster.patch_option({"host": {"container": {"resources": {"limits": {"amd.com/gpu": 8}}}}}))
+    cluster.until(lambda: cluster.pods("launcher"), "the launcher's pod")
+    run.await_log("Insufficient amd.com/gpu")
+
+    # The pods have stayed in the scheduler's queue, and start when a node has room.
+    room = {"status": {"capacity": {"amd.com/gpu": "8"}, "allocatable": {"amd.com/gpu": "8"}}}
+    for node in ("node1", "node2"):
+        cluster.server.patch(f"/api/v1/nodes/{node}/status", room)
+    run.await_spawns(2)
+    assert len(cluster.pods("g")) == 2
+
+
+@pytest.mark.long
+def test_the_manifests_of_0_6_0_run_with_this_image(cluster: Cluster) -> None:
+    run = PodRun(cluster)
+    shutil.copy(LOOP_FILE, cluster.data / "train.py")
+    run.apply_text((ROOT / "tests/compat/fixtures/0.6.0/kubernetes_manifests.yaml").read_text())
+    run.await_all()
+
+    since = time.time()
+    evicted = cluster.ready("g0")
+    run.until(lambda: cluster.evict(evicted), "the eviction")
+    run.await_life("replica_0", since)
+
+    since = time.time()
+    cluster.ready("launcher").kill()
+    run.await_launcher(since)
+    assert not run.events("launcher", "spawn", since), "no group was restarted"
+
+    since = time.time()
+    cluster.tool("scale", "3")
+    run.await_step("replica_2", since, groups=3)
+    summary = run.finish_as_stock(least_comparisons=0)
+    assert (summary["exit_code"], summary["lost_steps"]) == (0, [])

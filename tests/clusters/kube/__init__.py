@@ -1,10 +1,11 @@
-"""A Kubernetes cluster for one test, in network namespaces that have no route out. It needs root.
+"""A Kubernetes cluster for one test, with real kubelets. It needs root, and cgroups of version 1.
 
-- ``control_plane``: the real etcd, API server, controller manager, scheduler and kube-proxy.
-- ``nodes``, ``pod_spec`` and ``sandbox`` stand in for the kubelets and the container runtime, because a kubelet changes
-  the sysctls and cgroups of the whole machine.
-- ``job_sets`` stands in for the JobSet controller.
-- ``cluster`` connects them, and has the user's commands.
+- ``control_plane``: etcd, the API server, the controller manager and the scheduler.
+- ``nodes``: each node's kubelet, containerd, runc and kube-proxy, and CoreDNS. ``images`` has their images.
+- ``job_sets`` and ``add_ons``: the controllers of JobSet and Kueue where they are present, or else a stand-in for JobSet's.
+- ``cluster`` connects them, and has the user's commands and the faults. ``pods`` remembers the pods and their logs.
+- ``programs``, ``network`` and ``cgroups`` isolate it. Each program has its own namespaces, with no route out and with the
+  machine's kernel settings read-only, and dies with the test's process.
 
-Nothing enforces a NetworkPolicy, a resource limit or a seccomp profile. Service names come from /etc/hosts, not from DNS.
+Nothing enforces a NetworkPolicy, and there is no registry and no device plugin.
 """

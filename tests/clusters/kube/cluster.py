@@ -3,89 +3,95 @@
 from __future__ import annotations
 
 import contextlib
-import shutil
+import json
+import os
 import subprocess
-import threading
 import time
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 from cluster_run import PROGRAM, ROOT
 
-from kube import job_sets
+from kube import cgroups, job_sets
 from kube.control_plane import CORE, JOBS, PODS, ControlPlane
-from kube.nodes import Nodes, Pod
+from kube.images import IMAGE
+from kube.nodes import DEVICE, NAMES, Nodes
+from kube.pods import Pod, Pods
+from kube.programs import missing, tail
 
-_PROGRAMS = ("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy", "kubectl", "etcd")
+_ON_FIRST_NODE = {"spec": {"nodeSelector": {"kubernetes.io/hostname": NAMES[0]}}}
+_PLACEMENT = {
+    # All nodes share this machine's cores, of which there may be only two.
+    "all": {"container": {"resources": {"requests": {"cpu": "400m", "memory": "100Mi"}}}},
+    "host": {"container": {"resources": {"limits": {DEVICE: 1}}}},
+    "launcher": _ON_FIRST_NODE,
+    "lighthouse": _ON_FIRST_NODE,
+}
+"""A pod patch that gives each host its own node, so that a node's fault has the same effect in every run."""
 
 
 class Cluster:
-    """Eight nodes, and the ReadWriteMany claim "data", whose files are in the folder ``data``."""
+    """Four nodes, and the ReadWriteMany claim "data", whose files are in the folder ``data``. ``cleanup`` ends it."""
 
-    def __init__(self, server: ControlPlane, data: Path) -> None:
+    def __init__(self, server: ControlPlane, data: Path, cleanup: contextlib.ExitStack) -> None:
         self.server = server
+        self.until = server.until
         self.data = data
-        self.nodes = Nodes(server, 8)
+        self.manifests = ""
+        """What ``apply`` has last applied."""
+        self._pods = Pods(server)
         server.start_controllers()
+        self.nodes = Nodes(server, cleanup)
+        job_sets.start_controller(server)
+        server.repeat(self._pods.keep_logs)
+        self._create_claim()
+        self.nodes.await_ready()
+
+    def _create_claim(self) -> None:
+        self.data.chmod(0o777)  # A pod may run as any user.
         size = {"storage": "1Gi"}
         for kind, spec in (
-            ("PersistentVolume", {"capacity": size, "hostPath": {"path": str(data)}}),
+            ("PersistentVolume", {"capacity": size, "hostPath": {"path": str(self.data)}}),
             ("PersistentVolumeClaim", {"resources": {"requests": size}, "volumeName": "data"}),
         ):
             spec["accessModes"] = ["ReadWriteMany"]
-            server.create({"apiVersion": "v1", "kind": kind, "metadata": {"name": "data"}, "spec": spec})
-        self._closing = threading.Event()
-        self._thread = ThreadPoolExecutor(1)
-        self._loop = self._thread.submit(self._reconcile)
-        self.until(self._has_services, "kube-proxy")
+            self.server.create({"apiVersion": "v1", "kind": kind, "metadata": {"name": "data"}, "spec": spec})
 
-    def _has_services(self) -> bool:
-        with self.server.network.inside():
-            return b"DNAT" in subprocess.check_output(["iptables-save"], timeout=60)
+    def kubectl(self, *words: str, text: str = "") -> str:
+        return self.server.client("kubectl", *words, text=text)
 
-    def _reconcile(self) -> None:
-        current = self.server.watch(job_sets.JOB_SETS)
-        seen: dict[str, Any] = {}
-        while not self._closing.wait(0.2):
-            self.nodes.tick()
-            for uid, job_set in current.copy().items():
-                if seen.get(uid) is not job_set:
-                    seen[uid] = job_set
-                    job_sets.reconcile(self.server, job_set)
+    def patch_option(self, patch: dict[str, Any]) -> str:
+        """Write a pod patch to a file, and return the option that names it."""
+        file = self.server.folder / f"patch{len(list(self.server.folder.glob('patch*')))}.json"
+        file.write_text(json.dumps(patch))
+        return f"--pod-patch={file}"
 
-    def until(self, condition: Callable[[], Any], what: str, timeout_s: float = 400) -> Any:
-        """Return the first true result of ``condition``."""
-        end_s = time.monotonic() + timeout_s
-        while not (result := condition()):
-            if self._loop.done():
-                self._loop.result()
-            assert time.monotonic() < end_s, f"timed out waiting for {what}"
-            time.sleep(0.5)
-        return result
-
-    def render(self, *words: object) -> str:
-        command = [
-            *PROGRAM,
-            "kubernetes",
-            *map(str, words),
-            "--name=demo",
-            "--image=tests",
-            "--data-claim=data",
-        ]
+    def render(self, file: Path, *options: str) -> str:
+        """Return the output of ``torchft-plus kubernetes``."""
+        ours = ["--name=demo", f"--image={IMAGE}", "--data-claim=data", self.patch_option(_PLACEMENT)]
+        command = [*PROGRAM, "kubernetes", str(file), *ours, *options]
         return subprocess.check_output(command, cwd=ROOT, text=True, timeout=400)
 
-    def apply(self, *words: object) -> None:
+    def apply(self, file: Path, *options: str) -> None:
         """Pipe ``torchft-plus kubernetes`` into ``kubectl apply``."""
-        self.server.client("kubectl", "apply", "-f", "-", text=self.render(*words))
+        self.manifests = self.render(file, *options)
+        self.apply_again()
 
-    def install(self, *words: object) -> None:
+    def apply_again(self, *flags: str) -> str:
+        return self.kubectl("apply", *flags, "-f", "-", text=self.manifests)
+
+    def install(self, file: Path, *options: str) -> None:
         """Like ``apply``, through the Helm chart."""
-        self.server.client(
-            "helm", "install", "demo", f"{ROOT}/configs/helm", "-f", "-", text=self.render(*words, "--values")
-        )
+        values = self.render(file, *options, "--values")
+        self.server.client("helm", "install", "demo", f"{ROOT}/configs/helm", "-f", "-", text=values)
+
+    def remove(self) -> None:
+        """Remove an applied run as the manual says, so that its name can be used again."""
+        self.kubectl("delete", "--ignore-not-found", "-f", "-", text=self.manifests)
+        self.until(lambda: not any(pod.exists for pod in self.pods()), "all pods to be gone")
+        self.kubectl("delete", "leases", "-l", "torchft-plus/store=demo")
 
     def run_folder(self) -> Path:
         uid = self.server.call("GET", f"{CORE}/configmaps/demo-run")["metadata"]["uid"]
@@ -93,88 +99,127 @@ class Cluster:
 
     def pods(self, part: str = "") -> list[Pod]:
         """Return the pods so far of a part of the run, such as "launcher" or "g0", oldest first."""
-        return [pod for pod in self.nodes.pods.copy().values() if pod.name.startswith(f"demo-{part}")]
+        return [pod for pod in self._pods.all() if pod.name.startswith(f"demo-{part}")]
 
     def running(self, part: str = "") -> list[Pod]:
-        return [pod for pod in self.pods(part) if pod.is_running]
+        return [pod for pod in self.pods(part) if pod.is_running and self.nodes.has_power(pod.node)]
 
     def ready(self, part: str) -> Pod:
         return self.until(lambda: [pod for pod in self.running(part) if pod.is_ready], f"a pod of {part}")[-1]
+
+    def occupying(self) -> list[Pod]:
+        """Return the hosts' pods that occupy a living node, or wait for one."""
+        hosts = [pod for pod in self.pods("g") if pod.holds_resources]
+        return [pod for pod in hosts if pod.node is None or self.nodes.has_power(pod.node)]
 
     def tool(self, *words: str) -> str:
         """Run a torchft-plus command in the Lighthouse's pod, as the manual does."""
         return self.ready("lighthouse").execute("python", "-m", "torchft_plus", *words)
 
-    def evict(self, pod: Pod) -> bool:
-        """Ask for an eviction, as the drain of a node does. Return whether the disruption budget has allowed it."""
+    def evict(self, pod: Pod, dry_run: bool = False) -> bool:
+        """Ask once for an eviction, as the drain of a node does. Return whether the disruption budget has allowed it."""
         eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod.name}}
-        return self.server.call("POST", f"{PODS}/{pod.name}/eviction", eviction, (429,)) is not None
+        path = f"{PODS}/{pod.name}/eviction{'?dryRun=All' if dry_run else ''}"
+        return self.server.call("POST", path, eviction, (429,)) is not None
 
     def drain(self, pod: Pod) -> None:
-        """Drain the pod's node."""
-        self.server.client("kubectl", "drain", pod.node, "--delete-emptydir-data")
+        """Drain the pod's node, and return it to service."""
+        self.kubectl("drain", pod.node, "--delete-emptydir-data")
+        self.kubectl("uncordon", pod.node)
 
     def preempt(self, pod: Pod) -> None:
         """Let the scheduler take the pod's node for a short pod of a higher priority."""
+        main = {"name": "main", "image": IMAGE, "command": ["true"], "resources": {"limits": {DEVICE: 1}}}
         spec = {
             "priorityClassName": "system-cluster-critical",
             "nodeSelector": {"kubernetes.io/hostname": pod.node},
-            "serviceAccountName": "demo-lighthouse",
             "restartPolicy": "Never",
-            "containers": [{"name": "main", "image": "tests", "command": ["sleep"], "args": ["1"]}],
+            "containers": [main],
         }
         self.server.create({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "urgent"}, "spec": spec})
-
-    def kill(self, *pods: Pod) -> None:
-        """Kill the pods' processes, and delete the pods by force."""
-        for pod in pods:
-            pod.process.kill()
-        for pod in pods:
-            self.server.call("DELETE", f"{PODS}/{pod.name}?gracePeriodSeconds=0")
 
     def lose_host(self, host: str) -> None:
         """Cut the power of the node that has the host "host-G-N"."""
         _, group, index = host.split("-")
-        self.nodes.alive.remove(self.ready(f"g{group}-hosts-0-{index}").node)
+        self.nodes.cut_power(self.ready(f"g{group}-hosts-0-{index}").node)
+
+    def writes_per_minute(self) -> int:
+        """Count for half a minute how often the run's pods ask the API server to change something."""
+        since = time.time()
+        time.sleep(30)
+        return 2 * sum(one["verb"] not in ("get", "list", "watch") for one in self.server.requests(since))
 
     def exit_status(self) -> int | None:
         return self.await_end() if self.result() else None
 
     def result(self) -> str:
         """Return "Complete" or "Failed" once the launcher's Job has ended."""
-        conditions = self.server.call("GET", f"{JOBS}/demo-launcher")["status"].get("conditions", ())
-        return next((one["type"] for one in conditions if one["type"] in ("Complete", "Failed")), "")
+        end = job_sets.end_of(self.server.call("GET", f"{JOBS}/demo-launcher"))
+        return end["type"] if end else ""
 
     def await_end(self, timeout_s: float = 400) -> int:
         """Return the launcher's exit status. Its Job must agree, its log must be kept, and the hosts must be freed."""
         result = self.until(self.result, "the launcher's Job to end", timeout_s)
         launcher = self.pods("launcher")[-1]
-        assert (result == "Complete") == (launcher.process.returncode == 0)
-        self.until(lambda: self.running() == self.running("lighthouse"), "the hosts to be freed")
-        assert not self.server.call("GET", job_sets.JOB_SETS)["items"]
-        assert "deletionTimestamp" not in self.server.call("GET", f"{PODS}/{launcher.name}")["metadata"]
-        return launcher.process.returncode
+        self.until(lambda: launcher.exit_status is not None, "the launcher's exit status")
+        assert (result == "Complete") == (launcher.exit_status == 0)
+        self.until(lambda: not self.occupying(), "the hosts to be freed")
+        assert self.kubectl("logs", launcher.name, "-c", "launcher")
+        assert not launcher.is_being_deleted
+        return launcher.exit_status
 
-    def close(self) -> None:
-        self._closing.set()
-        self._thread.shutdown()
-        self.nodes.close()
+    def print_state(self) -> None:
         for pod in self.pods():
-            print(f"== {pod.name} on {pod.node}\n{pod.log.read_text(errors='replace')[-5000:]}")
-        self._loop.result()
+            print(f"== {pod}\n{pod.log[-5000:]}")
+        with contextlib.suppress(subprocess.SubprocessError):
+            print(self.kubectl("get", "nodes,jobsets,jobs,pods,pdb", "-o", "wide"))
+            print(self.kubectl("events", "--types=Warning")[-5000:])
+
+
+def _skip_without(source: str, *programs: str) -> None:
+    if absent := missing(*programs):
+        pytest.skip(f"needs {', '.join(absent)}, from {source}")
+
+
+@contextlib.contextmanager
+def running_control_plane(folder: Path) -> Iterator[ControlPlane]:
+    """Start a control plane that knows JobSets, and has neither controllers nor nodes."""
+    _skip_without("conda-forge's kubernetes-server and kubernetes-client", "kube-apiserver", "kubectl")
+    _skip_without("Debian", "etcd", "ip", "curl")
+    if os.geteuid() != 0:
+        pytest.skip("the cluster's namespaces need root")
+    with contextlib.ExitStack() as cleanup:
+        with _logs_on_failure(folder):
+            control_plane = ControlPlane(folder, cleanup)
+            job_sets.define(control_plane)
+        yield control_plane
+
+
+@contextlib.contextmanager
+def _logs_on_failure(folder: Path) -> Iterator[None]:
+    try:
+        yield
+    except BaseException:  # This includes pytest's timeout.
+        for log in sorted(folder.glob("*.log")):
+            print(tail(log))
+        raise
 
 
 @pytest.fixture
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
-    if not all(map(shutil.which, _PROGRAMS)):
-        pytest.skip("needs conda-forge's kubernetes-server and kubernetes-client, and etcd")
-    with contextlib.ExitStack() as cleanup:
-        control_plane = ControlPlane(tmp_path_factory.mktemp("kubernetes"), cleanup)
-        job_sets.define(control_plane)
+    with running_control_plane(tmp_path_factory.mktemp("kubernetes")) as control_plane:
         yield control_plane
 
 
 @pytest.fixture
 def cluster(server: ControlPlane, tmp_path: Path) -> Iterator[Cluster]:
-    with contextlib.closing(Cluster(server, tmp_path)) as made:
+    _skip_without("scripts/unpack-containerd", "containerd", "runc")
+    _skip_without("conda-forge", "kubelet", "coredns")
+    _skip_without("Debian", "iptables", "gcc")
+    if not cgroups.are_available():
+        pytest.skip("the nodes need writable cgroups of version 1")
+    with contextlib.ExitStack() as cleanup:
+        with _logs_on_failure(server.folder):
+            made = Cluster(server, tmp_path, cleanup)
         yield made
+        made.print_state()

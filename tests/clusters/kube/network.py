@@ -4,16 +4,23 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import itertools
 import os
 import subprocess
 from collections.abc import Iterator
-from pathlib import Path
 
-GATEWAY = "10.244.0.1"
+GATEWAY = "10.250.0.1"
+"""The address of the control plane and the name server."""
 SERVICES = "10.96.0.0/24"
-_FLAGS = {"net": 0x40000000, "pid": 0x20000000}
+_CLONE_NEWNET = 0x40000000
 _libc = ctypes.CDLL(None, use_errno=True)
+
+
+def node_address(index: int) -> str:
+    return f"10.250.0.{10 + index}"
+
+
+def pod_range(index: int) -> str:
+    return f"10.244.{index}.0/24"
 
 
 def _check(result: int) -> None:
@@ -22,26 +29,26 @@ def _check(result: int) -> None:
 
 
 @contextlib.contextmanager
-def in_namespace(kind: str, descriptor: int | None = None) -> Iterator[None]:
-    """Put what this thread creates into a namespace, by default a new one."""
-    with open(f"/proc/thread-self/ns/{kind}") as earlier:
-        _check(_libc.unshare(_FLAGS[kind]) if descriptor is None else _libc.setns(descriptor, _FLAGS[kind]))
+def _in_namespace(descriptor: int | None = None) -> Iterator[None]:
+    """Put what this thread creates into a network namespace, by default a new one."""
+    with open("/proc/thread-self/ns/net") as earlier:
+        _check(_libc.unshare(_CLONE_NEWNET) if descriptor is None else _libc.setns(descriptor, _CLONE_NEWNET))
         try:
             yield
         finally:
-            _check(_libc.setns(earlier.fileno(), _FLAGS[kind]))
+            _check(_libc.setns(earlier.fileno(), _CLONE_NEWNET))
 
 
 class Namespace:
     """A new network namespace."""
 
     def __init__(self) -> None:
-        with in_namespace("net"):
+        with _in_namespace():
             self.descriptor = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
         self.ip("link set lo up")
 
     def inside(self) -> contextlib.AbstractContextManager[None]:
-        return in_namespace("net", self.descriptor)
+        return _in_namespace(self.descriptor)
 
     def ip(self, *lines: str) -> None:
         with self.inside():
@@ -52,31 +59,28 @@ class Namespace:
 
 
 class Network(Namespace):
-    """The namespace of the bridge, in which the control plane runs."""
+    """The namespace of the bridge, in which the control plane runs. It has no default route."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._numbers = itertools.count(2)
-        with self.inside():  # Each namespace has its own copy of these settings.
-            settings = Path("/proc/sys/net/ipv4")
-            (settings / "ip_forward").write_text("1")
-            for interface in ("all", "default"):
-                (settings / f"conf/{interface}/send_redirects").write_text("0")
         self.ip(
-            "link add pods address 02:00:00:00:00:01 type bridge",
-            f"address add {GATEWAY}/24 dev pods",
-            "link set pods up",
-            f"route add {SERVICES} dev pods",
+            # A bridge without its own address changes it as ports are added, and earlier nodes would keep the old one.
+            "link add nodes address 02:00:00:00:00:01 type bridge",
+            f"address add {GATEWAY}/24 dev nodes",
+            "link set nodes up",
         )
 
-    def connect(self, pod: Namespace) -> str:
-        """Give a pod its eth0, and return its address, which no earlier pod has had."""
-        number = next(self._numbers)
-        address = f"{GATEWAY.rpartition('.')[0]}.{number}"
+    def connect(self, node: Namespace, index: int, count: int) -> None:
+        """Give one of ``count`` nodes its eth0, and the routes to the other nodes' pods."""
         self.ip(
-            f"link add pod{number} type veth peer name eth0 netns /proc/{os.getpid()}/fd/{pod.descriptor}",
-            f"link set pod{number} master pods up",
-            f"link set pod{number} type bridge_slave hairpin on",
+            f"link add node{index} type veth peer name eth0 netns /proc/{os.getpid()}/fd/{node.descriptor}",
+            f"link set node{index} master nodes up",
+            f"route add {pod_range(index)} via {node_address(index)}",
         )
-        pod.ip(f"address add {address}/24 dev eth0", "link set eth0 up", f"route add default via {GATEWAY}")
-        return address
+        others = [other for other in range(count) if other != index]
+        node.ip(
+            f"address add {node_address(index)}/24 dev eth0",
+            "link set eth0 up",
+            f"route add default via {GATEWAY}",
+            *(f"route add {pod_range(other)} via {node_address(other)}" for other in others),
+        )
