@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 import ssl
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any
 
 from lighthouse.common.addresses import join_address
 from lighthouse.common.deadlines import service
-from lighthouse.common.web_api import ApiError, call_json
+from lighthouse.common.web_api import ApiError, call_json, stream_json
 
 ACCOUNT_VARIABLE = "TORCHFT_PLUS_SERVICE_ACCOUNT"
 RUN_VARIABLE = "TORCHFT_PLUS_RUN"
@@ -51,16 +51,25 @@ class KubernetesApi:
         self, method: str, path: str, body: object = None, allowed: Collection[int] = ()
     ) -> tuple[int, Any]:
         """Send a request to ``path``. See ``call_json`` for the arguments and the result."""
-        try:
-            token = (self._account / "token").read_text().strip()  # The kubelet rotates it hourly.
-        except OSError as error:
-            raise ApiError(f"the token of the service account cannot be read: {error.strerror}") from error
         return call_json(
             method,
             self._server + path,
             body,
             timeout_s=self._timeout_s,
             context=self._context,
-            headers={"Authorization": f"Bearer {token}"} | (_MERGE_PATCH if method == "PATCH" else {}),
+            headers=self._authorization() | (_MERGE_PATCH if method == "PATCH" else {}),
             allowed=allowed,
         )
+
+    def stream(self, path: str, silence_s: float) -> Iterator[Any]:
+        """Follow a watch, which fails after ``silence_s`` without data. See ``stream_json`` for the result."""
+        return stream_json(
+            self._server + path, timeout_s=silence_s, context=self._context, headers=self._authorization()
+        )
+
+    def _authorization(self) -> dict[str, str]:
+        try:
+            token = (self._account / "token").read_text().strip()  # The kubelet rotates it hourly.
+        except OSError as error:
+            raise ApiError(f"the token of the service account cannot be read: {error.strerror}") from error
+        return {"Authorization": f"Bearer {token}"}

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import http.client
 import json
 import ssl
 import urllib.error
 import urllib.request
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Generator, Iterator, Mapping
 from typing import Any
 
 
@@ -42,6 +43,42 @@ def call_json(
     Raises:
         ApiError: The server did not answer, or returned an error status that is not in ``allowed``.
     """
+    try:
+        with _reply(method, url, body, timeout_s, context, headers) as reply:
+            return reply.status, json.load(reply)
+    except ApiError as error:
+        if error.status in allowed:
+            return error.status, None
+        raise
+
+
+def stream_json(
+    url: str,
+    *,
+    timeout_s: float,
+    context: ssl.SSLContext | None = None,
+    headers: Mapping[str, str] | None = None,
+) -> Iterator[Any]:
+    """Send a GET request, and yield each line of the response as it arrives, decoded. See ``call_json``.
+
+    The first item is None, and comes as soon as the server has accepted the request.
+    """
+    with _reply("GET", url, None, timeout_s, context, headers) as reply:
+        yield None
+        for line in reply:
+            yield json.loads(line)
+
+
+@contextlib.contextmanager
+def _reply(
+    method: str,
+    url: str,
+    body: object,
+    timeout_s: float,
+    context: ssl.SSLContext | None,
+    headers: Mapping[str, str] | None,
+) -> Generator[http.client.HTTPResponse, None, None]:
+    """Open a response. A failure to read or decode it within the block raises ApiError too."""
     data = None if body is None else json.dumps(body).encode()
     request = urllib.request.Request(
         url, data, {"Content-Type": "application/json", **(headers or {})}, method=method
@@ -52,14 +89,14 @@ def call_json(
     try:
         try:
             with opener.open(request, timeout=timeout_s) as reply:
-                return reply.status, json.load(reply)
+                yield reply
+                return
         except urllib.error.HTTPError as error:
             with error:
-                status, text = error.code, error.read(2_000).decode(errors="replace")
+                status = error.code
+                text = error.read(2_000).decode(errors="replace")
     except (OSError, ValueError, http.client.HTTPException) as error:
         raise ApiError(f"{url} did not answer: {getattr(error, 'reason', error)}") from error
-    if status not in allowed:
-        refusal = ApiError(f"{method} {url} was refused with {status}: {' '.join(text.split())[:300]}")
-        refusal.status = status
-        raise refusal
-    return status, None
+    refusal = ApiError(f"{method} {url} was refused with {status}: {' '.join(text.split())[:300]}")
+    refusal.status = status
+    raise refusal

@@ -149,7 +149,7 @@ OUTAGE = Configured(
     "`outage_limit_ms`",
     3600.0,
     "A launcher and an agent to hear each other",
-    "The host's ranks are killed.",
+    "The host's ranks leave and save, and the agent exits.",
     Cost.STATE,
 )
 NOTICE_COMMAND = Deadline(
@@ -197,6 +197,15 @@ HOST_POD = Deadline(
 )
 UNACCEPTED_POD = Deadline(
     60.0, "A Kubernetes node to take a host's new pod", "The launcher deletes the pod.", Cost.PROCESS
+)
+OTHER_CONTAINERS = Deadline(
+    30.0,
+    "The other containers of a pod whose agent or launcher has exited",
+    "Kubernetes kills them.",
+    Cost.PROCESS,
+)
+SILENT_WATCH = Deadline(
+    40.0, "Data on a watch of Kubernetes objects", "The launcher connects again.", Cost.NOTHING
 )
 SERVICE_POD = Deadline(
     15.0, "The unreachable node of a pod that runs no host", "Kubernetes replaces the pod.", Cost.PROCESS
