@@ -102,7 +102,7 @@ def numbered_hosts(run: RunFile, count: int = 0) -> list[str]:
 
 
 class Backend:
-    """The launcher's access to a scheduler. Only ``close`` may block, and every call may be repeated.
+    """The launcher's access to a scheduler. Only the last two calls may block, and every call may be repeated.
 
     A backend decides nothing. In each turn the launcher calls ``observe``, and ``policy.provisioning`` chooses what to
     request, release and replace. The defaults suit fixed hosts without a scheduler.
@@ -147,9 +147,16 @@ class Backend:
     def admit(self, host: str) -> None:
         """Note that an agent has connected under this name."""
 
+    def is_ending(self, instance: str) -> bool:
+        """Return whether the scheduler has begun to end the instance that an agent has named as its own."""
+        return False
+
     def poll(self) -> list[Loss]:
         """Return the agents that have exited, or may have, since the last call."""
         return []
+
+    def prepare_to_dismiss(self) -> None:
+        """Note that the run is over, before its agents are told to exit."""
 
     def close(self, keep_agents: bool) -> None:
         """Release the hosts, or with ``keep_agents`` leave their agents running for the next launcher."""

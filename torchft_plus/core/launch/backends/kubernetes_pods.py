@@ -1,143 +1,151 @@
-"""Decides from the listings of a run's pods what state each host is in, and which pods the launcher deletes. Pure.
+"""Follows the pods of a run's hosts: which one is each host's, which were lost, and which the launcher deletes. Pure.
 
 A host has several pods over time, and they overlap: a Job creates the next one as soon as the last is being deleted.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Collection, Sequence
 
 from lighthouse.common.deadlines import launcher as deadlines
+from lighthouse.history.units import first_few
+from torchft_plus.core.launch.backends.kubernetes_objects import Paths, Pod, Write, delete_pod
 from torchft_plus.core.launch.cluster.fleet import Loss
-from torchft_plus.core.launch.policy.host_status import HostPhase, HostStatus
-
-Pod = dict[str, Any]
-GROUP_LABEL = "torchft-plus/group"
-"""With one JobSet for all groups, JobSet's Job index is used instead."""
-_JOB_INDEX = "jobset.sigs.k8s.io/job-index"
-_POD_INDEX = "batch.kubernetes.io/job-completion-index"
 
 
 class HostPods:
-    """The pods of the hosts, as of the last listing."""
+    """The pods of the hosts, as the API server last described them."""
 
-    def __init__(self) -> None:
-        self._current: dict[str, Pod] = {}
+    def __init__(self, paths: Paths) -> None:
+        self._paths = paths
+        self._pods: dict[str, Pod] = {}
+        """By UID."""
+        self._pods_of: dict[str, dict[str, Pod]] = {}
+        """By host and UID."""
+        self.current: dict[str, Pod] = {}
         """Each host's pod that has not ended and is not being deleted."""
-        self._running: dict[str, Pod] = {}
-        """Each host's pod that was last seen running."""
-        self._seen_ended: set[str] | None = None
-        """The UIDs of the pods that have exited. None before the first listing."""
+        self._is_listed = False
         self._given_up: dict[str, str] = {}
         """For each host, the UID of the pod to delete."""
         self._unaccepted_since_s: dict[str, float] = {}
-        """Has the UID of each pod that is bound to a node whose kubelet has not taken it yet."""
+        """By UID."""
+        self._lingering: set[str] = set()
+        """The UIDs of the pods that other containers keep running after their agent has exited."""
+        self._losses: list[Loss] = []
+        self._troubles: dict[str, list[str]] = {}
+        """For each ``Pod.trouble`` that is yet to be logged, the pods that have it."""
 
-    def update(self, pods: Sequence[Pod], now_s: float) -> list[Loss]:
-        """Take a listing of all pods, and return the losses that it shows."""
-        self._current = {_host_of(pod): pod for pod in pods if _is_current(pod)}
-        self._unaccepted_since_s = {
-            _uid(pod): self._unaccepted_since_s.get(_uid(pod), now_s)
-            for pod in self._current.values()
-            if _is_unaccepted(pod)
-        }
-        return self._take_losses(pods)
+    def take_all(self, pods: Sequence[Pod], now_s: float) -> None:
+        """Take a listing of all pods."""
+        listed = {pod.uid for pod in pods}
+        # A successor comes first, because the exit of an earlier pod does not prove a loss while that one runs.
+        for pod in sorted(pods, key=lambda pod: not pod.agent_runs):
+            self.take(pod, False, now_s)
+        for pod in [pod for uid, pod in self._pods.items() if uid not in listed]:
+            self.take(pod, True, now_s)
+        if not self._is_listed:  # What ended before this launcher began is no news.
+            self._losses.clear()
+            self._troubles.clear()
+        self._is_listed = True
 
-    def status_of(self, host: str) -> HostStatus:
-        """Return the state of a host whose JobSet runs. Its Job replaces a pod that has ended."""
-        pod = self._current.get(host)
-        if pod is None:
-            return HostStatus(HostPhase.STARTING)
-        for condition in pod["status"].get("conditions", ()):
-            if condition["type"] == "PodScheduled" and condition["status"] == "False":
-                return HostStatus(HostPhase.QUEUED, condition.get("message", ""), instance=_uid(pod))
-        phase = HostPhase.RUNNING if "running" in _container_state(pod) else HostPhase.STARTING
-        return HostStatus(phase, node=pod["spec"].get("nodeName", ""), instance=_uid(pod))
+    def take(self, pod: Pod, is_removed: bool, now_s: float) -> None:
+        """Take a change of one pod."""
+        earlier = self._pods.get(pod.uid)
+        if pod == earlier and not is_removed:
+            return
+        self._store(pod, is_removed)
+        if pod.is_current and pod.is_unaccepted and not is_removed:
+            self._unaccepted_since_s.setdefault(pod.uid, now_s)
+        else:
+            self._unaccepted_since_s.pop(pod.uid, None)
+        if pod.agent_exit and pod.has_other_containers and not (pod.has_ended or is_removed):
+            self._lingering.add(pod.uid)
+        else:
+            self._lingering.discard(pod.uid)
+        if pod.trouble and not (earlier and earlier.trouble):
+            self._troubles.setdefault(pod.trouble, []).append(f"{pod.name} on {pod.node or 'no node'}")
+        self._note_loss(pod, earlier, is_removed)
 
-    def ready_hosts(self) -> set[str]:
-        """Return the hosts whose current pod is ready."""
-        return {
-            host
-            for host, pod in self._current.items()
-            for condition in pod["status"].get("conditions", ())
-            if condition["type"] == "Ready" and condition["status"] == "True"
-        }
+    def is_deleted(self, uid: str) -> bool:
+        """Return whether this pod is known, and is being deleted."""
+        pod = self._pods.get(uid)
+        return pod is not None and pod.is_deleted
+
+    def has_succeeded(self, host: str) -> bool:
+        """Return whether the host's agent has exited with status 0, after which its Job creates no other pod."""
+        return any(pod.has_succeeded and not pod.is_deleted for pod in self._pods_of.get(host, {}).values())
 
     def give_up(self, host: str, uid: str) -> None:
         """Have this pod of the host deleted. A later pod is not to blame, and may still be starting."""
         self._given_up[host] = uid
 
-    def to_delete(self, now_s: float) -> list[Pod]:
-        """Return the pods that were given up, and those that their node has not taken in time.
+    def deletions(self, hosts: Collection[str], now_s: float) -> list[Write]:
+        """Return the calls that delete the pods which block a host, so that its Job creates another.
 
-        The scheduler uses a dead node until that is marked as unreachable, and a host's pod would stay there for
-        ``HOST_POD``.
+        The scheduler uses a dead node until that is marked as unreachable, and a pod that such a node has not accepted
+        would stay there for ``HOST_POD``.
         """
-        return [
-            pod
-            for host, pod in self._current.items()
-            if _uid(pod) == self._given_up.get(host)
-            or now_s - self._unaccepted_since_s.get(_uid(pod), now_s) > deadlines.UNACCEPTED_POD.s
-        ]
-
-    def _take_losses(self, pods: Sequence[Pod]) -> list[Loss]:
-        losses: list[Loss] = []
-        by_uid = {_uid(pod): pod for pod in pods}
-        # An evicted pod on a dead node looks running for ever. Its replacement sorts after it, and so takes its place.
-        running = {
-            _host_of(pod): pod for pod in sorted(pods, key=_is_current) if "running" in _container_state(pod)
+        overdue = {
+            uid
+            for uid, since_s in self._unaccepted_since_s.items()
+            if now_s - since_s > deadlines.UNACCEPTED_POD.s
         }
-        exits = {uid: end for uid, pod in by_uid.items() if (end := _container_state(pod).get("terminated"))}
-        unreported: set[str] = set() if self._seen_ended is None else exits.keys() - self._seen_ended
-        for host, pod in list(self._running.items()):
-            uid = _uid(pod)
-            if uid not in by_uid or uid in exits:
-                del self._running[host]
-                unreported.discard(uid)
-                # A pod may still run if it was only deleted, or if the kubelet did not see it exit.
-                is_seen = uid in exits and exits[uid].get("reason") != "ContainerStatusUnknown"
-                losses.append(Loss(host, _describe(pod, exits.get(uid)), is_seen and host not in running))
-        # These pods failed at startup, which does not prove that their predecessors have exited.
-        losses += [
-            Loss(_host_of(by_uid[uid]), _describe(by_uid[uid], exits[uid]), False) for uid in unreported
-        ]
-        self._running |= running
-        self._seen_ended = set(exits)
+        writes: list[Write] = []
+        for uid in sorted(overdue.union(self._given_up.values()).difference(self._lingering)):
+            if (pod := self._pods.get(uid)) is not None and pod.is_current:
+                note = f"Deleted the pod {pod.name}. If its node is faulty, run: kubectl cordon {pod.node}"
+                writes.append(delete_pod(self._paths, pod.name, uid, note))
+        for pod in map(self._pods.__getitem__, sorted(self._lingering)):
+            is_about_to_go = pod.is_deleted and pod.grace_s <= deadlines.OTHER_CONTAINERS.s
+            # The agent of an unknown host is dismissed, and so would each of its successors be.
+            if pod.host in hosts and not is_about_to_go:
+                note = f"Deleted the pod {pod.name}, which other containers kept running after its agent had exited."
+                writes.append(delete_pod(self._paths, pod.name, pod.uid, note, has_exited=True))
+        return writes
+
+    def take_losses(self) -> list[Loss]:
+        """Return the losses since the last call."""
+        losses = self._losses
+        self._losses = []
         return losses
 
+    def take_notes(self) -> list[str]:
+        """Return a message for each way in which pods have failed or were evicted since the last call."""
+        notes = [
+            f"The pod {pods[0]} {trouble}"
+            if len(pods) == 1
+            else f"Each of the pods {first_few(pods)} {trouble}"
+            for trouble, pods in self._troubles.items()
+        ]
+        self._troubles.clear()
+        return notes
 
-def _uid(pod: Pod) -> str:
-    return pod["metadata"]["uid"]
+    def _store(self, pod: Pod, is_removed: bool) -> None:
+        siblings = self._pods_of.setdefault(pod.host, {})
+        if is_removed:
+            self._pods.pop(pod.uid, None)
+            siblings.pop(pod.uid, None)
+        else:
+            self._pods[pod.uid] = pod
+            siblings[pod.uid] = pod
+        if current := [sibling for sibling in siblings.values() if sibling.is_current]:
+            self.current[pod.host] = current[-1]
+        else:
+            self.current.pop(pod.host, None)
 
-
-def _is_current(pod: Pod) -> bool:
-    return "deletionTimestamp" not in pod["metadata"] and pod["status"]["phase"] not in (
-        "Succeeded",
-        "Failed",
-    )
-
-
-def _is_unaccepted(pod: Pod) -> bool:
-    """A kubelet sets ``startTime`` before it mounts volumes and pulls images."""
-    return (
-        "nodeName" in pod["spec"] and pod["status"]["phase"] == "Pending" and "startTime" not in pod["status"]
-    )
-
-
-def _describe(pod: Pod, end: Any) -> str:
-    subject = f"its pod {pod['metadata']['name']}"
-    if end is None:
-        return f"{subject} was deleted"
-    last_line = "".join(f": {line[-300:]}" for line in end.get("message", "").strip().splitlines()[-1:])
-    return f"{subject} exited ({end.get('reason')}, status {end.get('exitCode')}){last_line}"
-
-
-def _host_of(pod: Pod) -> str:
-    tags = pod["metadata"].get("annotations", {}) | pod["metadata"].get("labels", {})
-    return f"host-{tags.get(GROUP_LABEL, tags.get(_JOB_INDEX))}-{tags.get(_POD_INDEX)}"
-
-
-def _container_state(pod: Pod) -> dict[str, Any]:
-    statuses = pod["status"].get("containerStatuses", [])
-    return next((status.get("state", {}) for status in statuses if status.get("name") == "agent"), {})
+    def _note_loss(self, pod: Pod, earlier: Pod | None, is_removed: bool) -> None:
+        if earlier is not None and (earlier.agent_exit or earlier.has_ended):
+            return
+        has_run = earlier is not None and earlier.agent_runs
+        has_failed = pod.has_ended and bool(pod.trouble) and not pod.is_deleted
+        is_known_to_have_run = has_run or pod.is_exit_seen
+        if not (has_failed or (is_known_to_have_run and (pod.agent_exit or is_removed))):
+            return
+        siblings = [sibling for sibling in self._pods_of[pod.host].values() if sibling.uid != pod.uid]
+        # An evicted pod on a dead node looks running for ever. Its end says nothing of the successor's agent.
+        if has_run and any(sibling.agent_runs and sibling.is_current for sibling in siblings):
+            return
+        # A pod may still run if it was only deleted. One that failed at startup proves nothing of its predecessor.
+        is_certain = has_run and pod.is_exit_seen
+        cause = pod.eviction or pod.agent_exit or pod.failure or "was deleted"
+        self._losses.append(Loss(pod.host, f"its pod {pod.name} {cause}", is_certain))

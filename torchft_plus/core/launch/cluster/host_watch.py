@@ -140,11 +140,18 @@ class HostWatch:
             has_ranks = any(host in one.hosts and not one.is_gone for one in incarnations)
             if has_ranks and self._is_up.get(host) is not False and not silences[host].has_ended:
                 self._replace(host)
-            self._lose(Loss(host, self._scheduler_reason(host) or self._hints.get(host, reason)), now_s)
+            self._lose(Loss(host, self._best_reason(host, reason)), now_s)
 
-    def _scheduler_reason(self, host: str) -> str:
+    def _best_reason(self, host: str, own_reason: str) -> str:
+        """Return why a silent host is lost, in the scheduler's words if it has any."""
         status = self._fleet.observe().get(host)
-        return status.reason if status is not None and status.phase is HostPhase.GONE else ""
+        reason = self._hints.get(host, own_reason)
+        if status is None or not status.reason:
+            return reason
+        if status.phase is HostPhase.GONE:
+            return status.reason
+        has_never_started = status.phase is HostPhase.STARTING and host not in self._is_up
+        return f"{reason} ({status.reason})" if has_never_started else reason
 
     def _replace(self, host: str) -> None:
         """Ask for another host, because the scheduler waits much longer for a silent node."""

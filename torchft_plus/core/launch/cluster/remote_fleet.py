@@ -73,11 +73,27 @@ class _Agent:
     status: HostStatus | None = None
     """The scheduler's last word on the host."""
     own_status: HostStatus | None = None
-    """The first word that the host runs, since the agent of ``hello`` connected. It names that agent's instance."""
+    """The first word on the instance of the agent of ``hello``.
+
+    Unless that agent names its instance, this is the first word that the host runs, since the agent connected.
+    """
+
+    @property
+    def instance(self) -> str | None:
+        """The instance on which the agent of ``hello`` runs, if that is known."""
+        if self.hello is not None and self.hello.instance:
+            return self.hello.instance
+        return None if self.own_status is None else self.own_status.instance
 
     def note_instance(self) -> None:
         """Call while the agent is connected. It may have been faster than the scheduler's report."""
-        if self.own_status is None and self.status is not None and self.status.phase is HostPhase.RUNNING:
+        if self.own_status is not None or self.status is None:
+            return
+        if self.instance is None:
+            is_own = self.status.phase is HostPhase.RUNNING
+        else:
+            is_own = self.status.has_node and self.status.instance == self.instance
+        if is_own:
             self.own_status = self.status
 
 
@@ -202,7 +218,8 @@ class RemoteFleet:
 
     def node_of(self, host: str) -> str:
         agent = self._agents[host]
-        status = agent.own_status or agent.status
+        # If the agent's instance has no status, the host's status is that of another machine.
+        status = agent.status if agent.instance is None else agent.own_status
         if status is not None and status.node:
             return status.node
         return "" if agent.hello is None else agent.hello.hostname
@@ -211,7 +228,7 @@ class RemoteFleet:
         agent = self._agents[host]
         if agent.status is None:
             return False
-        has_successor = agent.own_status is not None and agent.own_status.instance != agent.status.instance
+        has_successor = agent.instance not in (None, agent.status.instance)
         return has_successor or not agent.status.has_node
 
     def add(self, host: str, now_s: float) -> None:
@@ -231,8 +248,8 @@ class RemoteFleet:
 
     def replace(self, host: str, instance: str | None = None) -> None:
         agent = self._agents.get(host)
-        if instance is None and agent is not None and agent.own_status is not None:
-            instance = agent.own_status.instance
+        if instance is None and agent is not None:
+            instance = agent.instance
         if instance is not None and self.offer.can_replace:
             self._backend.replace(host, instance)
 
@@ -241,8 +258,11 @@ class RemoteFleet:
 
     def close(self, now_s: float, keep_ranks: bool = False) -> bool:
         if self._leave_by_s is None:
-            self._leave_by_s = now_s + (0 if keep_ranks else deadlines.CLEAN_UP.s)
+            self._leave_by_s = now_s
             if not keep_ranks:
+                began_s = time.monotonic()
+                self._backend.prepare_to_dismiss()
+                self._leave_by_s += time.monotonic() - began_s + deadlines.CLEAN_UP.s
                 for host in self._agents:
                     self.send(host, pb.HostOrder(leave="the run is over"))
         silent = self.silences(now_s)
@@ -317,6 +337,12 @@ class RemoteFleet:
             del self._host_of[stream]
             agent.stream = None
             return
+        if self._has_come_too_late(agent, report):
+            stream.send(pb.HostOrder(leave="its pod is being deleted"))
+            stream.end()
+            del self._host_of[stream]
+            agent.stream = None
+            return
         agent.heard_s = now_s
         agent.clock.add(report.sent_s, time.time())
         updates.events += self._take_lines(agent, report, lambda name: runs(host, name))
@@ -330,6 +356,11 @@ class RemoteFleet:
         if report.HasField("hello") or now_s - agent.answered_s >= REPORT_EVERY_S / 2:
             agent.answered_s, self._state.lines_taken = now_s, agent.receipt.lines
             stream.send(pb.HostOrder(state=self._state))
+
+    def _has_come_too_late(self, agent: _Agent, report: pb.HostReport) -> bool:
+        """Return whether a new agent's instance is already being ended. Only its first full report shows if it has ranks."""
+        is_new_and_idle = report.all_incarnations and not (agent.has_arrived or report.incarnations)
+        return is_new_and_idle and agent.instance is not None and self._backend.is_ending(agent.instance)
 
     def _greet(self, stream: Stream, hello: pb.HostHello, now_s: float) -> None:
         agent = self._agents.get(hello.host)
@@ -351,7 +382,6 @@ class RemoteFleet:
             agent.stream.end()
         if agent.hello is None or agent.hello.session != hello.session:
             agent.own_status = None
-        agent.note_instance()
         if agent.hello is None:
             agent.certain = agent.is_added or not self._adopts
         elif agent.hello.session != hello.session:
@@ -360,6 +390,7 @@ class RemoteFleet:
             agent.certain &= agent.hello.machine == hello.machine
             agent.lines_taken, agent.receipt, agent.clock = 0, _Receipt(), ClockOffset()
         agent.stream, agent.hello, self._host_of[stream] = stream, hello, hello.host
+        agent.note_instance()
 
     def _must_wait(self, hello: pb.HostHello, agent: _Agent, now_s: float) -> bool:
         """Return whether a new agent must connect again later, because replacing ``agent`` would end its ranks."""
