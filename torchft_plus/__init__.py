@@ -5,6 +5,9 @@ The public names are loaded on first use, so importing this package does not imp
 
 from __future__ import annotations
 
+from torchft_plus.compat import first_process as _first  # noqa: F401  # pyright: ignore[reportUnusedImport]
+
+# isort: split
 from typing import TYPE_CHECKING
 
 from torchft_plus.compat import name_clash as _name_clash  # noqa: F401  # pyright: ignore[reportUnusedImport]
