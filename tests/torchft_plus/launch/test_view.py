@@ -14,6 +14,8 @@ from lighthouse.history.progress import Activity, ReplicaProgress
 from lighthouse.history.report import report_of
 from lighthouse.history.run import RunHistory
 from lighthouse.history.summary import End
+from torchft_plus.core.config.backends import BACKENDS, BackendName
+from torchft_plus.core.launch.display.titan import LogPlace
 from torchft_plus.core.launch.display.view import View, message_of
 from torchft_plus.core.launch.supervisor import RunResult
 from torchft_plus.tools.commands.watching import _glance
@@ -338,3 +340,34 @@ def test_a_scripts_own_refusal_keeps_its_context(tmp_path: Path) -> None:
 def test_a_refusal_after_the_first_step_has_the_whole_report(tmp_path: Path) -> None:
     text = refused_run(tmp_path, commits("ab"), ["torchft-plus: no tokenizer"])
     assert "NOT FINISHED (no tokenizer)" in text and "Failure 2" in text and "last lines of b.0" in text
+
+
+@pytest.mark.parametrize(
+    ("backend", "is_seen", "place"),
+    [
+        ("slurm", True, "{folder}/hosts/h/logs/a.0.log"),
+        ("ssh", True, "{folder}/hosts/h/logs/a.0.log"),
+        ("ssh", False, "hosts/h/logs/a.0.log in the run folder on h"),
+        ("agents", False, "hosts/h/logs/a.0.log in the run folder on h"),
+        ("monarch", False, "hosts/h/logs/a.0.log in the run folder on h"),
+        ("kubernetes", False, "the lines with [a.0] in the output of h, if your cluster collects logs"),
+    ],
+)
+def test_the_summary_names_a_hosts_log_where_it_is(
+    tmp_path: Path, backend: BackendName, is_seen: bool, place: str
+) -> None:
+    if is_seen:
+        (tmp_path / "hosts/h/logs").mkdir(parents=True)
+        (tmp_path / "hosts/h/logs/a.0.log").touch()
+    output = io.StringIO()
+    console = Console(file=output)
+    result = RunResult(RunHistory().summary(End(False, "")), {"hosts/h/logs/a.0": ["oops"]}, False)
+    _conclude(tmp_path, result, console, View(console, None), True, traits=BACKENDS[backend])
+    assert f"last lines of a.0 (full log: {place.format(folder=tmp_path)}):\n  oops" in output.getvalue()
+
+
+def test_torchtitans_log_is_named_by_the_command_that_shows_it() -> None:
+    place = LogPlace(Path("/run"), False, "kubectl logs demo")
+    message = place.add(event("launcher", "run", groups=["a"], placed={"a": ["h"]}))
+    assert message == "TorchTitan's own log (one for each rank): kubectl logs demo | grep -F '[a.0]'"
+    assert place.add(event("launcher", "spawn", replica_id="a", hosts=["other"])) is None

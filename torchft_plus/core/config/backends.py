@@ -30,6 +30,11 @@ class BackendTraits:
     """Whether the agents are started by hand, so that the launcher cannot pass them a token."""
     restarts_agents: bool = False
     """Whether the scheduler starts an agent again if it fails, and may do so while the last one is still saving."""
+    log_command: str = ""
+    """The command that shows the agents' standard output, if the scheduler keeps that and deletes a host's files with it.
+
+    The agents then copy their logs there. ``$NAME`` stands for a variable of the launcher.
+    """
     moves_launcher: bool = False
     """Whether SIGTERM means that the scheduler starts the launcher elsewhere, so that the groups must train on."""
     deploys_lighthouse: bool = False
@@ -57,6 +62,9 @@ BACKENDS: dict[BackendName, BackendTraits] = {
         wrapper="torchft_plus.tools.runs.kubernetes_launcher:launch",
         announces_run_folder=True,
         restarts_agents=True,
+        log_command=(
+            "kubectl logs --tail=-1 -l torchft-plus/run=$TORCHFT_PLUS_RUN,app.kubernetes.io/component=host"
+        ),
         moves_launcher=True,
         deploys_lighthouse=True,
     ),

@@ -9,6 +9,7 @@ import os
 import pkgutil
 import secrets
 import stat
+import string
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -26,7 +27,7 @@ from lighthouse.history.summary import ExitCode, Summary
 from lighthouse.history.summary_text import summary_lines
 from lighthouse.tools import TOKEN_FILE
 from torchft_plus.core.config import ConfigError, RunFile
-from torchft_plus.core.config.backends import BACKENDS
+from torchft_plus.core.config.backends import BACKENDS, BackendTraits
 from torchft_plus.core.config.paths import escape
 from torchft_plus.core.launch import open_mounts
 from torchft_plus.core.launch.cluster.exit_cause import ends_with_our_message
@@ -219,8 +220,10 @@ def supervise(
         if not is_stock_job:
             console.print(Text(text), soft_wrap=True)
         view.echo(folder, run_file.launch.is_local)
+    traits = run_file.launch.cluster.traits
     if run_file.launch.runs_titan:
-        view.name_titan_log(folder, run_file.launch.is_local)
+        log_command = string.Template(traits.log_command).safe_substitute(environment)
+        view.name_titan_log(folder, run_file.launch.is_local, log_command)
     try:
         with view:
             outcome = supervisor.run()
@@ -232,7 +235,9 @@ def supervise(
 
         for line in clean_up(run_file, folders, has_succeeded=outcome.summary.exit_code == ExitCode.GOOD):
             console.print(Text(line), soft_wrap=True)
-    _conclude(folder, outcome, console, view, with_verdict=chaos is None, is_stock_job=is_stock_job)
+    _conclude(
+        folder, outcome, console, view, with_verdict=chaos is None, is_stock_job=is_stock_job, traits=traits
+    )
     return outcome.summary
 
 
@@ -251,6 +256,7 @@ def _conclude(
     view: View,
     with_verdict: bool,
     is_stock_job: bool = False,
+    traits: BackendTraits = BACKENDS["local"],
 ) -> None:
     summary = outcome.summary
     try:
@@ -261,12 +267,11 @@ def _conclude(
     is_explained = summary.is_refused_start and view.has_shown_refusal(summary.reason)
     last_lines = _one_for_each_cause(outcome.last_lines) if is_explained else outcome.last_lines
     for log, lines in last_lines.items():
+        place = _place_of(log, folder, traits)
         if is_explained and ends_with_our_message(lines):
-            console.print(Text(f"\nfull log of {Path(log).name}: {folder / log}.log"), soft_wrap=True)
+            console.print(Text(f"\nfull log of {Path(log).name}: {place}"), soft_wrap=True)
             continue
-        console.print(
-            Text(f"\nlast lines of {Path(log).name} (full log: {folder / log}.log):"), soft_wrap=True
-        )
+        console.print(Text(f"\nlast lines of {Path(log).name} (full log: {place}):"), soft_wrap=True)
         for line in lines:
             console.print(Text(f"  {line}"), soft_wrap=True)
     console.print()
@@ -277,6 +282,17 @@ def _conclude(
     headline, *rest = summary_lines(summary, with_verdict=with_verdict)
     for line in rest if is_explained else [headline, *rest]:
         console.print(Text(line), soft_wrap=True)
+
+
+def _place_of(log: str, folder: Path, traits: BackendTraits) -> str:
+    """Say where a log is. ``log`` is a key of ``RunResult.last_lines``, on a cluster "hosts/HOST/logs/NAME"."""
+    path = folder / f"{log}.log"
+    if traits.shares_run_folder or os.path.exists(path):
+        return str(path)
+    host = Path(log).parts[1]
+    if traits.log_command:  # That command no longer works once the run has ended.
+        return f"the lines with [{Path(log).name}] in the output of {host}, if your cluster collects logs"
+    return f"{log}.log in the run folder on {host}"
 
 
 def _one_for_each_cause(last_lines: Mapping[str, list[str]]) -> dict[str, list[str]]:

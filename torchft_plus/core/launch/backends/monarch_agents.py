@@ -21,7 +21,8 @@ from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.core.launch.backends.base import AgentCommand
 from torchft_plus.core.launch.backends.monarch_steps import WorkerStep, step_of
 from torchft_plus.core.launch.cluster.fleet import Loss
-from torchft_plus.core.launch.host.main import DUPLICATE, proves_end
+from torchft_plus.core.launch.host.departure import DUPLICATE
+from torchft_plus.core.launch.host.main import proves_end
 from torchft_plus.core.loggers import get_logger
 
 logger = get_logger("core.launch.backends.monarch", former="launch.backends.monarch")

@@ -80,9 +80,11 @@ class LogPlace:
     Args:
         folder: the run folder.
         is_local: whether the groups run on this machine.
+        log_command: the command that shows the hosts' output, if the scheduler keeps that.
     """
 
-    def __init__(self, folder: Path, is_local: bool) -> None:
+    def __init__(self, folder: Path, is_local: bool, log_command: str = "") -> None:
+        self._log_command = log_command
         self._folder = folder
         self._is_local = is_local
         self._group = ""
@@ -106,5 +108,7 @@ class LogPlace:
         log = f"logs/{self._group}.0.log"
         if self._is_local:
             return str(self._folder / log)
+        if self._log_command:
+            return f"{self._log_command} | grep -F '[{self._group}.0]'"
         # An agent may have another run folder than the launcher.
         return f"hosts/{host}/{log} in the run folder on {host}"

@@ -261,9 +261,9 @@ class View:
         """Also show the script's own output, from the logs in this run folder."""
         self._echo = Echo(folder, is_local, self.say)
 
-    def name_titan_log(self, folder: Path, is_local: bool) -> None:
+    def name_titan_log(self, folder: Path, is_local: bool, log_command: str = "") -> None:
         """Also say where in this run folder TorchTitan's log is, once the groups have their hosts."""
-        self._log_place = LogPlace(folder, is_local)
+        self._log_place = LogPlace(folder, is_local, log_command)
 
     def has_shown_refusal(self, reason: str) -> bool:
         """Return whether a message has said that a trainer rejects its configuration for this reason."""

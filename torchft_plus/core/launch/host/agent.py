@@ -15,6 +15,7 @@ from pathlib import Path
 
 from lighthouse.common import ownership
 from lighthouse.common.events import EventLog
+from lighthouse.common.log_file import limit_of
 from lighthouse.common.spool import Spool
 from lighthouse.history.stacks import RankName
 from torchft_plus.core.config import ConfigError, RunFile
@@ -130,6 +131,12 @@ class HostAgent:
             for descriptor in incarnation.descriptors
         ]
 
+    @property
+    def unkilled(self) -> list[ChildProcess]:
+        """The ranks and workers that have been neither killed nor reaped."""
+        children = (child for incarnation in self._incarnations.values() for child in incarnation.children())
+        return [child for child in children if not (child.reaped or child.is_killed)]
+
     def open(self, now_s: float) -> None:
         """Start the zygote. Until ``close``, this process adopts orphans and reaps them."""
         spare_children()
@@ -170,6 +177,14 @@ class HostAgent:
                 incarnation.signal(signal.SIGKILL)
             case _:
                 pass
+
+    def ask_all_to_leave(self) -> None:
+        """Send SIGTERM to all ranks and workers, and forget the starts that have not been carried out."""
+        self._held = [order for order in self._held if not is_start(order)]
+        for name, incarnation in self._incarnations.items():
+            # A stopped process cannot exit.
+            for signal_name in ("SIGKILL",) if incarnation.is_standby else ("SIGTERM", "SIGCONT"):
+                self.execute(pb.HostOrder(signal=pb.SignalIncarnation(incarnation=name, signal=signal_name)))
 
     def _prepare(self, order: pb.HostOrder) -> bool:
         """Begin to read the files that an order needs, and return whether it can be carried out now."""
@@ -273,7 +288,7 @@ class HostAgent:
         try:
             program = self._program(order.version)
         except ConfigError as error:
-            incarnation.fail(str(error), numbers[0])
+            incarnation.fail(str(error), limit_of(self._environment), numbers[0])
             return
         for number in numbers:
             log = logs[number] if order.number else self._waiting_log
@@ -330,7 +345,7 @@ class HostAgent:
         try:
             command, environment = self._worker_processes.pop(order.incarnation).result()
         except ValueError as error:
-            incarnation.fail(str(error))
+            incarnation.fail(str(error), limit_of(self._environment))
             return
         incarnation.begin(order.number)
         incarnation.add(0, Rank(ChildProcess(command, environment, log)), stands_by=False)
@@ -347,6 +362,11 @@ class HostAgent:
 
     def _log_zygote(self, pid: int, state: str, reason: str) -> None:
         self._events.emit("zygote", pid=pid, state=state, reason=reason)
+
+
+def is_start(order: pb.HostOrder) -> bool:
+    """Return whether the order starts ranks or a worker."""
+    return order.WhichOneof("body") in ("start", "start_worker")
 
 
 def _subjects(order: pb.HostOrder) -> set[str]:

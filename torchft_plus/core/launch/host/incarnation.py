@@ -13,6 +13,7 @@ from pathlib import Path
 from torchft_plus.core.launch.cluster.exit_cause import SEARCHED_LINES, explaining_lines
 from torchft_plus.core.launch.host import activity
 from torchft_plus.core.launch.host.oom_kills import OomKills
+from torchft_plus.core.launch.host.output import write_note
 from torchft_plus.core.launch.host.process import ChildProcess
 from torchft_plus.core.process import standby
 from torchft_plus.pb import host_pb2 as pb
@@ -58,6 +59,11 @@ class HostIncarnation:
         """The pidfds of the ranks that have not been reaped. Each is readable once its process has exited."""
         return [rank.child.pidfd for rank in self.ranks.values() if not rank.child.reaped]
 
+    @property
+    def is_standby(self) -> bool:
+        """Whether it only waits to take over, and so holds no state."""
+        return self._stands_by and not self._heading
+
     def add(self, number: int, rank: Rank, stands_by: bool) -> None:
         """Add a newly started rank."""
         self.ranks[number], self._stands_by = rank, stands_by
@@ -66,8 +72,9 @@ class HostIncarnation:
         elif self._heading:
             rank.child.output.move_to(self._logs[number], self._heading)
 
-    def fail(self, message: str, rank: int = 0) -> None:
+    def fail(self, message: str, log_limit_bytes: int, rank: int = 0) -> None:
         """Report that the processes could not be started."""
+        write_note(self._logs[rank], log_limit_bytes, message)  # The summary names that log.
         self._exits[rank] = pb.RankExit(rank=rank, status=2, last_lines=[message])
 
     def keep(self, number: int, rank: Rank, variables: Mapping[str, str]) -> None:

@@ -1,6 +1,7 @@
 """``torchft-plus agent``: the agent of one cluster host, as a separate process.
 
-It connects to the launcher, and keeps its ranks running while the launcher is unreachable. If the agent dies, so do its ranks.
+It connects to the launcher, and keeps its ranks running while the launcher is unreachable. If the agent is killed, so are its
+ranks. Before any other end, they leave and save (``departure``).
 """
 
 from __future__ import annotations
@@ -37,8 +38,10 @@ from lighthouse.common.spool import Spool
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.clock import LoopClock
 from torchft_plus.core.launch.events.event_follower import EventFollower
-from torchft_plus.core.launch.host.agent import HostAgent
+from torchft_plus.core.launch.host.agent import HostAgent, is_start
+from torchft_plus.core.launch.host.departure import DUPLICATE, LEFT, ORPHANED, REFUSED, SIGNALLED, Departure
 from torchft_plus.core.launch.host.notices import NoticeWatch
+from torchft_plus.core.launch.host.output import copying_to_stdout
 from torchft_plus.core.launch.host.uplink import Uplink
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.process import version
@@ -53,8 +56,6 @@ KEPT_LINES = 200_000
 """Number of events that are buffered for an unreachable launcher. Older ones are dropped and counted."""
 _BYTES_IN_A_REPORT = 1 << 20
 _POLL_MS, _COMPLAIN_EVERY_S = 10, 30.0
-LEFT, ORPHANED, REFUSED, DUPLICATE = 0, 1, 2, 3
-"""The agent's exit statuses."""
 REPLACED = "another agent has replaced it"
 """The launcher's reason for dismissing an agent whose host has a newer one."""
 
@@ -70,7 +71,7 @@ def serve(run: RunFile, folder: Path, host: str, launcher: str, environment: Map
         environment: the environment, with the run's token and certificates.
 
     Returns:
-        ``LEFT``, ``ORPHANED``, ``REFUSED`` (wrong token), or ``DUPLICATE`` if this host already has an agent for this run.
+        ``LEFT``, ``ORPHANED``, ``SIGNALLED``, ``REFUSED`` (wrong token), or ``DUPLICATE`` if this host has another agent.
         On Kubernetes an orphaned agent returns ``LEFT``, because its Job would replace a failed pod for ever.
     """
     with socket.socket(socket.AF_UNIX) as lock:
@@ -83,7 +84,8 @@ def serve(run: RunFile, folder: Path, host: str, launcher: str, environment: Map
             run = replace(run, launch=replace(run.launch, zygote=False))
         signal.signal(signal.SIGHUP, lambda *_: None)  # Outlive the connection that started the agent.
         environment = {**environment, version.FINGERPRINTS_VARIABLE: str(folder.absolute() / "events")}
-        return _Service(run, folder / "hosts" / host, host, launcher, environment).run()
+        with copying_to_stdout() if run.launch.cluster.traits.log_command else contextlib.nullcontext():
+            return _Service(run, folder / "hosts" / host, host, launcher, environment).run()
 
 
 def proves_end(status: int) -> bool:
@@ -92,7 +94,7 @@ def proves_end(status: int) -> bool:
     Other statuses can also be those of a shell, an import or a run file that failed before the lock was tried, and an
     earlier agent may still hold that.
     """
-    return status <= LEFT or status == 128 + signal.SIGTERM
+    return status <= LEFT or status == SIGNALLED
 
 
 def longest_shutdown_s(run: RunFile) -> float:
@@ -149,38 +151,64 @@ class _Service:
         self._clock = LoopClock()
         self._heard_s = self._dialled_s = self._reported_s = self._clock.now_s()
         self._quiet_until_s = 0.0
-        self._status: int | None = None
-        self._end_by_s = float("inf")
+        orphaned_status = LEFT if run.launch.cluster.traits.restarts_agents else ORPHANED
+        self._departure = Departure(leave_grace_s(run), orphaned_status)
+        self._is_signalled = False
+        self._ranks_are_leaving = False
 
     def run(self) -> int:
         signal.signal(signal.SIGTERM, self._on_sigterm)
         signal.signal(signal.SIGUSR1, self._on_sigterm)
         signal.signal(signal.SIGUSR2, self._notices.on_signal)
         try:
-            self._agent.open(self._clock.now_s())
-            with vital_thread():
-                while self._status is None:
-                    self._wait()
-                    self._turn(self._clock.now_s())
-            return self._status
+            status = self._serve()
+        except BaseException as error:
+            self._outlast(error)
+            raise
         finally:
-            deadline_s = self._clock.now_s() + deadlines.KILLED_RANK.s
-            while not (self._notices.close() & self._agent.close()) and self._clock.now_s() < deadline_s:
+            self._close()
+        # This comes after the ranks' last output, because a scheduler shows the end of the log as the cause.
+        logger.info("the agent exits with status %d: %s", status, self._departure.reason)
+        return status
+
+    def _serve(self) -> int:
+        self._agent.open(self._clock.now_s())
+        with vital_thread():
+            while True:
                 self._wait()
-            if self._uplink is not None:
-                self._uplink.close()
-            self._events.close()
-            self._follower.close()
+                now_s = self._clock.now_s()
+                self._turn(now_s)
+                if (status := self._departure.poll(bool(self._agent.unkilled), now_s)) is not None:
+                    return status
+
+    def _outlast(self, error: BaseException) -> None:
+        """Let the ranks leave and save although the agent has failed, or got Ctrl-C. Another Ctrl-C ends the wait."""
+        if not self._agent.unkilled:
+            return
+        logger.error("the ranks leave and save, because the agent cannot continue: %r", error)
+        deadline_s = self._clock.now_s() + leave_grace_s(self._run)
+        self._agent.ask_all_to_leave()
+        while any(child.exit_status() is None for child in self._agent.unkilled):
+            if self._clock.tick() > deadline_s:
+                return
+            time.sleep(_POLL_MS / 1000)
+            with contextlib.suppress(Exception):  # The error may recur in every turn.
+                self._exchange(self._clock.now_s(), is_new=False)
+
+    def _close(self) -> None:
+        deadline_s = self._clock.now_s() + deadlines.KILLED_RANK.s
+        while not (self._notices.close() & self._agent.close()) and self._clock.now_s() < deadline_s:
+            self._wait()
+        if self._uplink is not None:
+            if self._sent_lines is not None:  # The last report has the ranks' exits, and their save.
+                self._uplink.finish()
+            self._uplink.close()
+        self._events.close()
+        self._follower.close()
 
     def _on_sigterm(self, *_: object) -> None:
-        """Drain the host: give its ranks the grace period to exit gracefully, and start no new ones."""
-        if self._end_by_s < float("inf"):  # A wrapper has forwarded the signal too.
-            return
-        self._end_by_s = self._clock.now_s() + leave_grace_s(self._run)
-        for state in self._agent.poll(self._clock.now_s(), everything=True):
-            self._agent.execute(
-                pb.HostOrder(signal=pb.SignalIncarnation(incarnation=state.incarnation, signal="SIGTERM"))
-            )
+        """The loop acts on it, because a handler may run in the middle of any other call."""
+        self._is_signalled = True
 
     def _wait(self) -> None:
         poller = select.poll()
@@ -192,9 +220,30 @@ class _Service:
             os.eventfd_read(self._wake)
 
     def _turn(self, now_s: float) -> None:
+        if self._is_signalled:
+            self._is_signalled = False
+            self._departure.on_signal(now_s)
         self._keep_uplink(now_s)
         self._notices.poll(now_s)
         is_new = self._take_orders(now_s)
+        if now_s - self._heard_s > self._run.fault_tolerance.outage_limit_ms / 1000:
+            self._on_outage(now_s)
+        if self._departure.has_begun and not self._ranks_are_leaving:
+            self._agent.ask_all_to_leave()
+            if self._agent.unkilled:
+                logger.info("the ranks leave and save: %s", self._departure.reason)
+        self._ranks_are_leaving = self._departure.has_begun
+        self._exchange(now_s, is_new)
+
+    def _on_outage(self, now_s: float) -> None:
+        if not self._departure.has_begun:
+            self._departure.on_outage(
+                f"no launcher has answered at {self._launcher} for outage_limit_ms", now_s
+            )
+            self._hang_up()
+
+    def _exchange(self, now_s: float, is_new: bool) -> None:
+        """Watch the processes, and report to the launcher. With ``is_new`` it gets the whole state."""
         incarnations = self._agent.poll(now_s, everything=is_new)
         # The logs are read after the exits, so that a rank's last events are known when its exit is judged.
         for log, line in self._follower.read_lines():
@@ -206,38 +255,38 @@ class _Service:
             report = pb.HostReport(first_line=self._sent_lines, sent_s=time.time())
             report.checks.extend(result for _, result in checks)
             self._uplink.send(report)
-        if now_s - self._heard_s > self._run.fault_tolerance.outage_limit_ms / 1000:
-            logger.error(
-                "no launcher has answered at %s for outage_limit_ms: stopping the ranks", self._launcher
-            )
-            self._status = LEFT if self._run.launch.cluster.traits.restarts_agents else ORPHANED
-        if self._end_by_s < float("inf") and (now_s > self._end_by_s or not self._agent.descriptors):
-            self._status = self._status or 128 + signal.SIGTERM
 
     def _keep_uplink(self, now_s: float) -> None:
         uplink = self._uplink
         if uplink is not None and uplink.orders.empty():
             is_silent = now_s - max(self._heard_s, self._dialled_s) > self._silence_s
             if uplink.refused and not self._was_heard:
-                logger.error("the launcher at %s cannot be used: %s", self._launcher, uplink.error)
-                self._status = REFUSED
+                reason = f"the launcher at {self._launcher} cannot be used: {uplink.error}"
+                self._departure.on_dismissal(REFUSED, reason, now_s)
             elif uplink.error or is_silent:
                 if self._sent_lines is not None or (not self._was_heard and now_s >= self._quiet_until_s):
                     self._quiet_until_s = now_s + _COMPLAIN_EVERY_S
                     logger.info("no launcher at %s: %s", self._launcher, uplink.error or "it is silent")
                 if is_silent:
                     self._silence_s = min(2 * self._silence_s, 4 * SILENCE_S)
-                uplink.close()
-                self._uplink, self._sent_lines, self._greeted = None, None, False
+                self._hang_up()
         # The first ranks wait for the zygote, whose imports each of them would otherwise repeat.
         is_ready = self._was_heard or not self._agent.importing
-        if self._uplink is None and is_ready and now_s - self._dialled_s >= REPORT_EVERY_S:
+        is_due = self._uplink is None and now_s - self._dialled_s >= REPORT_EVERY_S
+        if is_due and is_ready and self._departure.may_connect(bool(self._agent.unkilled)):
             self._uplink = Uplink(self._launcher, next(self._attempts), self._security, self._wake)
             self._dialled_s = now_s
         if self._uplink is not None and self._uplink.route is not None and not self._greeted:
             self._hello.address = self._own_address or self._uplink.route[1]
             self._uplink.send(pb.HostReport(hello=self._hello, sent_s=time.time()))
             self._greeted = True
+
+    def _hang_up(self) -> None:
+        if self._uplink is not None:
+            self._uplink.close()
+        self._uplink = None
+        self._sent_lines = None
+        self._greeted = False
 
     def _take_orders(self, now_s: float) -> bool:
         """Carry out the pending orders. Return True if the launcher has just answered on a new stream."""
@@ -248,20 +297,20 @@ class _Service:
             if order.HasField("state"):
                 self._take_state(order.state)
             elif order.HasField("leave"):
-                logger.info("the agent exits: %s", order.leave)
-                self._status = DUPLICATE if order.leave == REPLACED else LEFT
+                self._departure.on_dismissal(
+                    DUPLICATE if order.leave == REPLACED else LEFT, order.leave, now_s
+                )
             elif order.inject.action == "kill_host":
                 os.kill(os.getpid(), signal.SIGKILL)
                 os._exit(128 + signal.SIGKILL)  # PID 1, as in a container, cannot kill itself.
-            elif not (
-                order.WhichOneof("body") in ("start", "start_worker") and self._end_by_s < float("inf")
-            ):
+            elif not (is_start(order) and self._departure.has_begun):
                 self._agent.execute(order)
         return self._sent_lines is not None and not was_open
 
     def _take_state(self, state: pb.LauncherState) -> None:
         assert self._uplink is not None and self._uplink.route is not None
         self._agent.calm, address = state.calm, state.lighthouse
+        self._departure.on_admission()
         self._mark_admitted()
         if state.run_folder:
             self._agent.shelter.share(Path(state.run_folder))

@@ -2,19 +2,76 @@
 
 from __future__ import annotations
 
+import contextlib
+import logging
 import os
 import select
+import sys
 import threading
+from collections.abc import Generator
 from pathlib import Path
 
+from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.log_file import QueuedLog
 from lighthouse.common.spool import Spool
+from torchft_plus.core.launch.host.output_copy import CopyHandler, Lines, OutputCopy
 
 _TAIL_BYTES = 1 << 15
 _PIPE_BYTES = 1 << 16
 _LOOK_MS = 1_000
 _spool = Spool("output writer", 64 << 20)
 """One for all children, since a process and its successor write to the same log."""
+_copies: list[OutputCopy] = []
+"""The copy to this process's standard output, within ``copying_to_stdout``."""
+
+
+@contextlib.contextmanager
+def copying_to_stdout() -> Generator[None]:
+    """Copy all logs to the standard output, with their names. This process's own messages go there too."""
+    if sys.stdout is None:  # It was closed at the start, so its descriptor may belong to another file.
+        yield
+        return
+    copy = OutputCopy(sys.stdout.fileno())
+    handler = CopyHandler(copy)
+    root = logging.getLogger()
+    earlier_handlers = root.handlers
+    handler.setFormatter(earlier_handlers[0].formatter if earlier_handlers else None)
+    root.handlers = [handler]
+    _copies.append(copy)
+    try:
+        yield
+    finally:
+        _copies.remove(copy)
+        root.handlers = earlier_handlers
+        copy.close(deadlines.CLEAN_UP.s)
+
+
+def write_note(path: Path, limit_bytes: int, text: str) -> None:
+    """Append a line to the log of a process that could not be started. Never blocks."""
+    log = _Log(path, limit_bytes)
+    log.append(f"{text}\n".encode(errors="replace"))
+    log.close()
+
+
+class _Log:
+    """A log file and its copy. Not thread-safe."""
+
+    def __init__(self, path: Path, limit_bytes: int) -> None:
+        self._file = QueuedLog(path, limit_bytes, _spool)
+        self._lines = Lines(path.stem)
+
+    def append(self, data: bytes) -> None:
+        self._file.append(data)
+        for copy in _copies:
+            copy.put(self._lines.feed(data))
+
+    def finish_line(self) -> None:
+        for copy in _copies:
+            copy.put(self._lines.finish())
+
+    def close(self) -> None:
+        self.finish_line()
+        self._file.close()
 
 
 class Output:
@@ -33,7 +90,7 @@ class Output:
         self._pipe = pipe
         self._limit_bytes = limit_bytes
         self._lock = threading.RLock()
-        self._file = QueuedLog(path, limit_bytes, _spool)
+        self._file = _Log(path, limit_bytes)
         self._file.append(b"")
         self._tail = b""
         self.read_bytes = 0
@@ -45,7 +102,7 @@ class Output:
         """Write ``heading`` and all further output to the log ``path``."""
         with self._lock:
             self._file.close()
-            self._file = QueuedLog(path, self._limit_bytes, _spool)
+            self._file = _Log(path, self._limit_bytes)
             self._file.append(heading.encode())
 
     def add(self, text: str) -> None:
@@ -53,6 +110,7 @@ class Output:
         with self._lock:
             self._copy()
             if self._open:
+                self._file.finish_line()
                 self._file.append(text.encode(errors="replace"))
 
     def last_lines(self, count: int) -> list[str]:
@@ -85,6 +143,7 @@ class Output:
                 return
             if not data:
                 self._open = False
+                self._file.finish_line()
                 return
             self.read_bytes += len(data)
             self._tail = (self._tail + data)[-_TAIL_BYTES:]

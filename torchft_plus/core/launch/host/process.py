@@ -148,6 +148,11 @@ class ChildProcess:
         """Return whether it has died of a SIGKILL that ``signal`` has not sent."""
         return self.exit_status() in _KILLED and not self._is_killed_by_us
 
+    @property
+    def is_killed(self) -> bool:
+        """Whether ``signal`` has ended it with SIGKILL. It may yet be stuck in a driver."""
+        return self._is_killed_by_us
+
     def has_dying_process(self) -> bool:
         """Return whether SIGKILL is ending this process or another in its session."""
         if self.reaped:

@@ -19,7 +19,7 @@ SERVICE = "torchft_plus.v1.Launcher"
 
 
 class Uplink:
-    """One connection attempt and its stream, on a separate thread. Only ``close`` blocks.
+    """One connection attempt and its stream, on a separate thread. Only ``finish`` and ``close`` block.
 
     Args:
         address: the launcher's address, in any form that ``candidates`` accepts. It is resolved again for each stream.
@@ -47,6 +47,11 @@ class Uplink:
     def send(self, report: pb.HostReport) -> None:
         """Send a report. It is lost if the stream breaks."""
         self._to_send.put(report.SerializeToString())
+
+    def finish(self) -> None:
+        """Wait briefly until the launcher has all reports. It ends the stream when it has read the last one."""
+        self._to_send.put(None)
+        self._thread.join(deadlines.CLEAN_UP.s / 5)
 
     def close(self) -> None:
         """End the stream and its thread."""
