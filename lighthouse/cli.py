@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import logging
 import os
 import signal
@@ -14,7 +15,7 @@ from pathlib import Path
 
 from lighthouse import manual, tools
 from lighthouse.calls import LighthouseRefused
-from lighthouse.common.addresses import join_address, parse_address
+from lighthouse.common.addresses import is_wildcard, join_address, parse_address
 from lighthouse.common.command_line import (
     BAD_USE,
     FAILED,
@@ -29,6 +30,7 @@ from lighthouse.common.command_line import (
     version,
     whole,
 )
+from lighthouse.common.deadlines import service
 from lighthouse.common.events import EventLog
 from lighthouse.common.queued_logging import say, vital_thread
 from lighthouse.common.security import Security
@@ -38,7 +40,9 @@ from lighthouse.core.interface import CoreConfig
 from lighthouse.page.door import Door
 from lighthouse.rpc import DEFAULT_PORT
 from lighthouse.server.daemon import DEFAULT_TICK_MS, BindError, LighthouseDaemon, require_guard
+from lighthouse.server.election import Offer
 from lighthouse.server.registers import SCHEMES, open_registers
+from lighthouse.server.relay import Relay
 from lighthouse.server.shared_storage import SharedStorage
 from lighthouse.server.storage import (
     MemoryStorage,
@@ -178,18 +182,18 @@ def _serve(options: argparse.Namespace) -> int:
         restart_timeout_ms=options.restart_timeout_ms,
         timeouts=timeouts,
     )
-    if str(options.store).startswith("kubernetes://"):
+    if _has_lease_store(options):
         # A Service may have sent a member's last attempt to the old pod, where it hangs for the heartbeat timeout.
         config = replace(config, restart_grace_ms=config.restart_grace_ms + timeouts.heartbeat_timeout_ms)
-    _, port = parse_address(options.bind)
     security = Security.resolve()
+    require_guard(options.bind, security, options.insecure)  # A standby may listen too.
     if options.http_bind not in ("", OFF):
         require_guard(options.http_bind, security, options.insecure)
     logging.basicConfig(level=level, format="%(asctime)s %(levelname)s lighthouse: %(message)s")
     for name in sorted(name for name in os.environ if name.startswith(PREFIX)):
         logger.warning("using %s=%s from the environment, unless a flag overrides it", name, os.environ[name])
     raise_descriptor_limit()
-    storage = _open_store(options.store, port)
+    storage = _open_store(options, security)
     events = EventLog.from_environment("lighthouse", "lighthouse")
     try:
         with vital_thread():
@@ -200,12 +204,20 @@ def _serve(options: argparse.Namespace) -> int:
     return 0
 
 
-def _open_store(store: str | None, port: int) -> Storage:
+def _has_lease_store(options: argparse.Namespace) -> bool:
+    return str(options.store).startswith("kubernetes://")
+
+
+def _open_store(options: argparse.Namespace, security: Security) -> Storage:
+    store: str | None = options.store
+    port = parse_address(options.bind)[1]
     if store == MEMORY or (store is None and port == 0):
         return MemoryStorage()
     if store is not None and store.startswith(SCHEMES):
         shared = SharedStorage(open_registers(store), store)
-        shared.await_turn()
+        # Claims in etcd name no address, so there a standby does not listen.
+        with contextlib.closing(Relay(options.bind, _http_bind(options), security)) as relay:
+            shared.await_turn(relay.follow)
         return shared
     path = Path(store) if store is not None else default_path(port)
     logger.info("the store is %s", path)
@@ -216,14 +228,19 @@ async def _run(
     config: CoreConfig, storage: Storage, events: EventLog, options: argparse.Namespace, security: Security
 ) -> None:
     daemon = LighthouseDaemon(config, storage, events, options.quorum_tick_ms, security)
-    server = await daemon.start(options.bind, insecure=options.insecure)
+    # Standbys connect over the cluster's network. In an IPv6 cluster, the default route of IPv4 is not on it.
+    neighbor = os.environ["KUBERNETES_SERVICE_HOST"] if _has_lease_store(options) else ""
+    server = await daemon.start(options.bind, insecure=options.insecure, neighbor=neighbor)
     door = _open_door(daemon, options, security)
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, daemon.stop)
     if isinstance(storage, SharedStorage):
         taken = "the Lighthouse {} has taken over: this one stops"
-        storage.hold(lambda name: loop.call_soon_threadsafe(daemon.stop, Superseded(taken.format(name))))
+        storage.hold(
+            lambda name: loop.call_soon_threadsafe(daemon.stop, Superseded(taken.format(name))),
+            lambda: _offer_of(daemon, _http_bind(options)),
+        )
     say(f"listening on http://{daemon.address}", sys.stdout)
     try:
         await daemon.serve(server)
@@ -232,12 +249,25 @@ async def _run(
             await door.close()
 
 
+def _offer_of(daemon: LighthouseDaemon, http_bind: str) -> Offer:
+    host = parse_address(daemon.address)[0]
+    has_dashboard_there = bool(http_bind) and (is_wildcard(http_bind) or parse_address(http_bind)[0] == host)
+    term = service.IDLE_LEASE_TERM if daemon.is_idle else service.LEASE_TERM
+    return Offer(daemon.address, daemon.http_port if has_dashboard_there else 0, term.s)
+
+
+def _http_bind(options: argparse.Namespace) -> str:
+    """Return the dashboard's address, or an empty string if it is switched off."""
+    if options.http_bind == OFF:
+        return ""
+    host, port = parse_address(options.bind)
+    return options.http_bind or join_address(host, port and (port + 1) % 65_536)
+
+
 def _open_door(daemon: LighthouseDaemon, options: argparse.Namespace, security: Security) -> Door | None:
     """Start the dashboard. If its port is taken, warn and continue, so that a restart of the Lighthouse cannot fail."""
-    if options.http_bind == OFF:
+    if not (bind := _http_bind(options)):
         return None
-    host, port = parse_address(options.bind)
-    bind = options.http_bind or join_address(host, port and (port + 1) % 65_536)
     try:
         door = Door(bind, daemon, security)
     except OSError as error:

@@ -17,7 +17,7 @@ import grpc
 
 from lighthouse.calls import LighthouseRefused, refusal, why
 from lighthouse.common import wire
-from lighthouse.common.addresses import IN_FILE, candidates, parse_address
+from lighthouse.common.addresses import IN_FILE, candidates, is_address, parse_address
 from lighthouse.common.deadlines import service
 from lighthouse.common.forks import drop_in_children
 from lighthouse.common.messages import Down, Heartbeat, Hello, Process, Progress, Retired, Up
@@ -48,7 +48,7 @@ class _Stream:
     one of them is closed, and a process may hold several clients and a Lighthouse.
     """
 
-    def __init__(self, connect: Callable[[], grpc.Channel], name: str, security: Security) -> None:
+    def __init__(self, connect: Callable[[str], grpc.Channel], name: str, security: Security) -> None:
         self._loop = asyncio.get_running_loop()
         self._received: asyncio.Queue[bytes | Exception] = asyncio.Queue()
         self._ended = asyncio.Event()
@@ -85,13 +85,12 @@ class _Stream:
 
     def _read_all(self) -> None:
         try:
-            self._channel = self._connect()
-            if self._is_closed:
-                self._channel.close()
-            login = Login(self._channel, self._security, HANDSHAKE_DEADLINE_S, protocol=PROTOCOL)
-            call = self._channel.stream_stream(SESSION)(
-                iter(self._to_send.get, None), metadata=login.metadata
-            )
+            channel = self._connect("")
+            self._use(channel)
+            login = Login(channel, self._security, HANDSHAKE_DEADLINE_S, protocol=PROTOCOL)
+            if is_address(login.direct_address):
+                channel, login = self._bypass_standby(channel, login)
+            call = channel.stream_stream(SESSION)(iter(self._to_send.get, None), metadata=login.metadata)
             for data in call:
                 login.check(call)
                 self._loop.call_soon_threadsafe(self._received.put_nowait, data)
@@ -101,6 +100,23 @@ class _Stream:
             error = failure
         self._loop.call_soon_threadsafe(self._received.put_nowait, error)
         self._loop.call_soon_threadsafe(self._ended.set)
+
+    def _use(self, channel: grpc.Channel) -> None:
+        self._channel = channel
+        if self._is_closed:
+            channel.close()
+
+    def _bypass_standby(self, forwarded: grpc.Channel, login: Login) -> tuple[grpc.Channel, Login]:
+        """Connect directly if possible. A broken stream evicts its group, so it should not depend on a standby."""
+        direct = self._connect(login.direct_address)
+        try:
+            direct_login = Login(direct, self._security, service.DIRECT_CALL.s, protocol=PROTOCOL)
+        except (grpc.RpcError, Unproved):
+            direct.close()
+            return forwarded, login
+        self._use(direct)
+        forwarded.close()
+        return direct, direct_login
 
 
 _Route = tuple[list[str], Callable[[str], grpc.Channel]]
@@ -135,8 +151,11 @@ class Dialer:
         """
         return _Stream(self._connect, name, self._security)
 
-    def _connect(self) -> grpc.Channel:
-        """Runs on the stream's thread. While storage does not answer, the files' last contents are used."""
+    def _connect(self, address: str) -> grpc.Channel:
+        """Open a channel to ``address``, or to the next candidate if it is empty.
+
+        Runs on the stream's thread. While storage does not answer, the files' last contents are used.
+        """
         if self._security.tls is None and not self._address.startswith(IN_FILE):
             self._find_route()
         elif self._reader.is_idle:
@@ -145,7 +164,7 @@ class Dialer:
         if isinstance(route := self._route, OSError):
             raise OSError(str(route))
         targets, open_channel = route
-        self.dialled = targets[next(self._attempts) % len(targets)]
+        self.dialled = target_of(address) if address else targets[next(self._attempts) % len(targets)]
         drop_in_children(parse_address(self.dialled)[1])
         return open_channel(self.dialled)
 

@@ -27,6 +27,8 @@ WEIGHTS = f"/{SERVICE}/Weights"
 BOARD = f"/{SERVICE}/Board"
 CHALLENGE = f"/{SERVICE}/Challenge"
 DEFAULT_PORT = 29510
+DIRECT_ADDRESS = "direct-address"
+"""In the metadata of a challenge that has passed through a standby: the active Lighthouse's own address."""
 
 _SIZES = [
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
@@ -116,10 +118,13 @@ class Login:
         self._response: Response | None = None
         self.metadata: tuple[tuple[str, str], ...] = ()
         """The metadata to send with the call."""
+        self.direct_address = ""
+        """See ``DIRECT_ADDRESS``. Like the channel's address, it may lead to a server that does not have the token."""
         if not (security.token or protocol):
             return
         try:
-            data = channel.unary_unary(f"/{service}/Challenge")(b"", timeout=timeout_s, wait_for_ready=wait)
+            ask = channel.unary_unary(f"/{service}/Challenge")
+            data, call = ask.with_call(b"", timeout=timeout_s, wait_for_ready=wait)
             reply = pb.ChallengeReply.FromString(data)
         except DecodeError as error:
             raise Unproved("the server at this address is not a torchft-plus server") from error
@@ -131,6 +136,8 @@ class Login:
             raise
         if (theirs := reply.protocol or 2) < protocol:
             raise TooOld(lighthouse_too_old(PROTOCOL, theirs))
+        headers: Any = call.initial_metadata() or ()
+        self.direct_address = str(dict(headers).get(DIRECT_ADDRESS, ""))
         if security.token:
             self._response = respond(security.token, service, reply.challenge)
             self.metadata = (("authorization", self._response.text),)

@@ -63,6 +63,15 @@ def is_wildcard(address: str) -> bool:
     return address.startswith(("0.0.0.0:", "[::]:"))
 
 
+def open_listener(bind: str) -> socket.socket:
+    """Listen on "host:port". The host "::" stands for all IPv4 and IPv6 addresses. Raises OSError."""
+    host, port = parse_address(bind)
+    is_both = host == "::" and socket.has_dualstack_ipv6()
+    host = "0.0.0.0" if host == "::" and not is_both else host
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    return socket.create_server((host, port), family=family, dualstack_ipv6=is_both)
+
+
 def candidates(address: str) -> list[str]:
     """Return the addresses at which a service may currently be listening.
 

@@ -8,10 +8,9 @@ from __future__ import annotations
 import asyncio
 import importlib
 import logging
-import socket
 from typing import Any
 
-from lighthouse.common.addresses import join_address, parse_address
+from lighthouse.common.addresses import join_address, open_listener, parse_address
 from lighthouse.common.deadlines import service
 from lighthouse.common.security import Security
 from lighthouse.page.source import DashboardSource
@@ -33,11 +32,8 @@ class Door:
     """
 
     def __init__(self, bind: str, source: DashboardSource, security: Security) -> None:
-        host, port = parse_address(bind)
-        is_both = host == "::" and socket.has_dualstack_ipv6()
-        host = "0.0.0.0" if host == "::" and not is_both else host
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self._socket = socket.create_server((host, port), family=family, dualstack_ipv6=is_both)
+        host = parse_address(bind)[0]
+        self._socket = open_listener(bind)
         self.port: int = self._socket.getsockname()[1]
         self._task = asyncio.create_task(self._serve(host, source, security))
         logger.info("serving the dashboard at %s", join_address(host, self.port))

@@ -16,7 +16,6 @@ from typing import Any
 
 import grpc
 import grpc.aio
-from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from lighthouse.common import wire
 from lighthouse.common.addresses import is_name, join_address, parse_address, route_to
@@ -52,9 +51,10 @@ from lighthouse.core.interface import (
 from lighthouse.core.quorum_core import QuorumCore
 from lighthouse.history.report import report_of
 from lighthouse.pb import lighthouse_pb2 as pb
-from lighthouse.rpc import SERVER_OPTIONS, SERVICE, is_loopback, server_credentials
+from lighthouse.rpc import DIRECT_ADDRESS, SERVER_OPTIONS, SERVICE, is_loopback, server_credentials
 from lighthouse.server.board import BoardService
 from lighthouse.server.guard import Context, TokenGuard
+from lighthouse.server.health import Health
 from lighthouse.server.histories import fold_forever
 from lighthouse.server.job import Job, Session
 from lighthouse.server.legacy import LegacyTrainers
@@ -121,6 +121,9 @@ class LighthouseDaemon:
         """"host:port" under which others can reach it, once it listens."""
         self.http_port = 0
         """The dashboard's port, reported in the status; 0 if there is no dashboard."""
+        self.is_idle = False
+        """Whether it is elected, and no group has used it for a while. It then leaves the store alone."""
+        self._used_ms = 0
         self._config = config
         self._storage = storage
         self._events = events
@@ -146,7 +149,8 @@ class LighthouseDaemon:
         self._store_thread = Spool("store")
         self._turns = Turns(self._start_store_call, self._begin_batch, self.stop)
         self._instance = uuid.uuid4().hex
-        self._health: Any = None
+        holder = storage.candidate_name if isinstance(storage, SharedStorage) else ""
+        self._health = Health((SERVICE, TORCHFT_SERVICE), holder)
         self._traces = Traces()
         self._loop = asyncio.get_running_loop()
         self._wake = asyncio.Event()
@@ -155,8 +159,8 @@ class LighthouseDaemon:
         hold_ms = 2 * config.timeouts.heartbeat_interval_ms
         self._torchft = TorchftService(self._torchft_job, self._handle_torchft, hold_ms, self._stopping)
 
-    async def start(self, bind: str, *, insecure: bool = False) -> grpc.aio.Server:
-        """Listen on ``bind`` ("host:port", port 0 chooses one).
+    async def start(self, bind: str, *, insecure: bool = False, neighbor: str = "") -> grpc.aio.Server:
+        """Listen on ``bind`` ("host:port", port 0 chooses one). See ``reachable_host`` for ``neighbor``.
 
         Raises:
             ValueError: ``bind`` is invalid, or is not loopback without token or TLS, unless ``insecure`` allows that.
@@ -171,7 +175,7 @@ class LighthouseDaemon:
         idle = [("grpc.max_connection_idle_ms", round(1000 * OPENING_DEADLINE_S))] if security.token else []
         server = grpc.aio.server(options=[*SERVER_OPTIONS, most, *idle])
         handlers = {
-            "Challenge": grpc.unary_unary_rpc_method_handler(guard.challenge),
+            "Challenge": grpc.unary_unary_rpc_method_handler(partial(self._challenge, guard)),
             "Session": grpc.stream_stream_rpc_method_handler(guard.protect(self._session)),
             "Status": grpc.unary_unary_rpc_method_handler(guard.protect(self._status)),
             "ReportExit": grpc.unary_unary_rpc_method_handler(guard.protect(self._report_exit)),
@@ -185,10 +189,8 @@ class LighthouseDaemon:
         }
         own = grpc.method_handlers_generic_handler(SERVICE, handlers)
         server.add_generic_rpc_handlers((own, self._torchft.handlers(guard)))
-        aio_health: Any = health.aio  # pyright: ignore[reportAttributeAccessIssue]
-        self._health = aio_health.HealthServicer()
-        health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
-        await self._set_health(is_serving=True)
+        self._health.add_to(server)
+        await self._health.set_serving(is_serving=True)
         try:
             if security.tls is None:
                 port = server.add_insecure_port(join_address(host, port))
@@ -199,7 +201,7 @@ class LighthouseDaemon:
                 f"cannot listen on {bind}: {error}; is another Lighthouse using this port?"
             ) from error
         await server.start()
-        self.address = join_address(reachable_host(host), port)
+        self.address = join_address(reachable_host(host, neighbor), port)
         self._events.emit("listening", address=self.address)
         place = join_address(host, port)
         logger.info("listening on %s, reachable at http://%s (%s)", place, self.address, security.describe())
@@ -344,7 +346,10 @@ class LighthouseDaemon:
         checked_ms, every_ms = 0, min(OWNER_CHECK_EVERY_MS, margin_ms // 2)
         while True:
             now_ms = self._now_ms()
-            check = now_ms - checked_ms >= every_ms
+            if any(job.sessions for job in self._jobs.values()):
+                self._note_use()
+            self.is_idle = self._is_elected and now_ms - self._used_ms >= service.FIRST_GROUP.ms
+            check = not self.is_idle and now_ms - checked_ms >= every_ms
             checked_ms = now_ms if check else checked_ms
             for job in list(self._jobs.values()):
                 if check:
@@ -372,6 +377,14 @@ class LighthouseDaemon:
             self._checked.add(job)
             self._turns.use_store(job.check_owner)
 
+    def _note_use(self) -> None:
+        """Call this before answering a group. An idle Lighthouse may have been replaced without noticing (rule L5)."""
+        self._used_ms = self._now_ms()
+        if self.is_idle:
+            self.is_idle = False
+            for job in list(self._jobs.values()):
+                self._turns.add(partial(self._check_owner, job))
+
     def _turn(self) -> asyncio.Future[None]:
         """Return a future that is done when all steps so far are. It must not be cancelled."""
         reached: asyncio.Future[None] = self._loop.create_future()
@@ -385,7 +398,9 @@ class LighthouseDaemon:
 
     async def _await_election(self) -> None:
         """An elected Lighthouse that cannot reach its store may have a successor, so it must not act until it can."""
-        if self._is_elected and self._is_stalled(self._now_ms()):
+        was_idle = self.is_idle
+        self._note_use()
+        if was_idle or (self._is_elected and self._is_stalled(self._now_ms())):
             await self._await_turn()
             if self._stopping.done():
                 raise ValueError("the Lighthouse is shutting down")
@@ -404,12 +419,12 @@ class LighthouseDaemon:
             if self._is_stalled(now_ms) and not is_reported:
                 is_reported = True
                 logger.warning("waiting for the store: training continues, but no new quorum can form")
-                await self._set_health(is_serving=not self._is_elected)
+                await self._health.set_serving(is_serving=not self._is_elected)
             if now_ms - self._batch_ms > service.STORE.ms:
                 raise StorageError(f"the store has not answered for {service.STORE.s:g} s")
         if is_reported and reached.done():
             logger.info("the store answers again")
-            await self._set_health(is_serving=True)
+            await self._health.set_serving(is_serving=True)
 
     def _reassure(self, now_ms: int) -> None:
         if now_ms - self._reassured_ms >= self._config.timeouts.heartbeat_interval_ms:
@@ -417,12 +432,6 @@ class LighthouseDaemon:
             for job in self._jobs.values():
                 for session in job.sessions.values():
                     session.send_limits()
-
-    async def _set_health(self, is_serving: bool) -> None:
-        states = health_pb2.HealthCheckResponse
-        if self._health is not None:
-            for name in ("", SERVICE, TORCHFT_SERVICE):
-                await self._health.set(name, states.SERVING if is_serving else states.NOT_SERVING)
 
     # --- jobs ---------------------------------------------------------------------------------------------------
 
@@ -435,6 +444,7 @@ class LighthouseDaemon:
             self._handle(job, event)
 
     def _handle_torchft(self, job: TorchftJob, event: TorchftEvent) -> None:
+        self._note_use()
         self._turns.add(partial(self._note_and_schedule, job, partial(job.note_torchft, event)))
 
     def _note_and_schedule(self, job: Job, note: Callable[[int], None]) -> None:
@@ -508,6 +518,11 @@ class LighthouseDaemon:
 
     # --- sessions -----------------------------------------------------------------------------------------------
 
+    async def _challenge(self, guard: TokenGuard, request: bytes, context: Context) -> bytes:
+        if self._health.is_standby(context):
+            await context.send_initial_metadata(((DIRECT_ADDRESS, self.address),))
+        return await guard.challenge(request, context)
+
     async def _session(self, _requests: object, context: Context) -> None:
         opening = await self._opening(context)
         if opening.job_id == TORCHFT_JOB:
@@ -537,6 +552,7 @@ class LighthouseDaemon:
                 _retrieve_exception
             )  # A broken stream may cancel this call too, while it awaits the tasks.
         try:
+            self._note_use()
             self._handle(job, Connected(*key, opening.hello))
             self._turns.add(partial(job.answer, session))
             await asyncio.wait({reader, writer, self._stopping}, return_when=asyncio.FIRST_COMPLETED)
@@ -650,6 +666,7 @@ class LighthouseDaemon:
         except wire.WireError as error:
             return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
         self._board.exited(job_id, process)
+        self._note_use()
         # No receipt while the store does not answer: the launcher repeats the report, perhaps to a successor.
         await self._step_or_abort(partial(self._open_job, job_id, only_stored=True), context)
         if (job := self._jobs.get(job_id)) is None:
@@ -735,11 +752,14 @@ def _retrieve_exception(task: asyncio.Task[None]) -> None:
         task.exception()
 
 
-def reachable_host(host: str) -> str:
-    """Return ``host``, or for a wildcard the address of the default route's interface (loopback if there is none)."""
+def reachable_host(host: str, neighbor: str = "") -> str:
+    """Return ``host``, or for a wildcard the address of the interface that leads to ``neighbor``.
+
+    Without a neighbor that is the default route's interface. If there is no route, the result is loopback.
+    """
     if host not in ("0.0.0.0", "::"):
         return host
     try:
-        return route_to("192.0.2.1", 9)  # This is TEST-NET, which has the default route.
+        return route_to(neighbor or "192.0.2.1", 9)  # This is TEST-NET, which has the default route.
     except OSError:
         return "127.0.0.1"

@@ -8,7 +8,6 @@ import os
 import re
 import ssl
 import time
-import uuid
 from typing import Any, Protocol
 
 from lighthouse.common.addresses import join_address, parse_address
@@ -23,7 +22,7 @@ _ETCD_LOGIN_S = service.ETCD_LOGIN.s
 _ETCD_LEASE_S = round(service.ETCD_TERM.s)
 """The shortest lease that etcd grants with its default election timeout."""
 EXPIRES = " leased"
-"""The suffix of a claim that the store itself removes when it is no longer renewed."""
+"""The suffix of a claim that may stay unchanged while its holder lives. etcd removes it when it is no longer renewed."""
 _ETCD_HINTS = {
     "user name is empty": "set ETCDCTL_USER to user:password",
     "authentication failed": "correct the user or password in ETCDCTL_USER",
@@ -46,13 +45,6 @@ class Registers(Protocol):
 
     def put(self, key: str, value: str, version: str) -> bool:
         """Write the value if the key's version is still ``version``. Return whether it was written."""
-        ...
-
-    def claim(self, key: str, name: str, current: tuple[str, str]) -> bool:
-        """Claim ``key`` for ``name``, or renew the claim, if ``current`` is still its value and version.
-
-        The value starts with ``name`` and a space. It either ends in ``EXPIRES`` or changes with every renewal.
-        """
         ...
 
 
@@ -110,7 +102,10 @@ class Etcd:
         return bool(self._call("kv/txn", transaction).get("succeeded"))
 
     def claim(self, key: str, name: str, current: tuple[str, str]) -> bool:
-        """Attach the key to a lease. Writing it at each renewal would fill etcd, which keeps every revision by default."""
+        """Claim ``key`` for ``name``, or renew the claim, if ``current`` is still its value and version.
+
+        The key is attached to a lease. Writing it at each renewal would fill etcd, which keeps every revision by default.
+        """
         if current[0] == name + EXPIRES:
             renewal = self._call("lease/keepalive", {"ID": self._lease})
             if "result" not in renewal:  # This is a stream, which reports errors in its body.
@@ -184,10 +179,6 @@ class Leases:
             return self._api.call("POST", self._path, lease, allowed=(409,))[0] != 409
         metadata["resourceVersion"] = version
         return self._api.call("PUT", f"{self._path}/{name}", lease, allowed=(409,))[0] != 409
-
-    def claim(self, key: str, name: str, current: tuple[str, str]) -> bool:
-        # Kubernetes gives an unchanged object no new version.
-        return self.put(key, f"{name} {uuid.uuid4().hex[:8]}", current[1])
 
     def _name_of(self, key: str) -> str:
         return f"{self._name}-{hashlib.sha256(key.encode()).hexdigest()[:16]}"

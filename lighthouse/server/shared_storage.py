@@ -2,7 +2,7 @@
 
 Safety does not depend on the election: each write is conditional on the stored epoch (rule L1).
 
-A standby takes over when the renewal of the active Lighthouse is late, or at once after that one has had SIGTERM. A
+A standby takes over when the active Lighthouse shows no sign of life, or at once after that one has had SIGTERM. A
 Lighthouse that finds that it was replaced exits with status 1, and training continues.
 """
 
@@ -25,22 +25,15 @@ from lighthouse.common.messages import Process
 from lighthouse.common.web_api import ApiError
 from lighthouse.core.interface import Record
 from lighthouse.pb import lighthouse_pb2 as pb
-from lighthouse.server.registers import EXPIRES, AccessDenied, Registers
+from lighthouse.server.election import KEY, RENEW_EVERY_S, WATCH_EVERY_S, Candidate, Claim, Holder, Offer
+from lighthouse.server.registers import AccessDenied, Registers
 from lighthouse.server.storage import StorageError, finished_in, finished_out
 
 logger = logging.getLogger("lighthouse.server.shared_storage")
 
 T = TypeVar("T")
-RENEW_EVERY_S = 0.25
-TERM_S = service.LEASE_TERM.s
-"""A standby takes over after it has watched the store for this long without a renewal, unless the claim expires itself."""
 _WARN_EVERY_S = 30.0
 RECORD_FORMAT = 1
-_HOLDER = "holder"
-
-
-def _name_in(holder: tuple[str, str]) -> str:
-    return holder[0].partition(" ")[0]
 
 
 class SharedStorage:
@@ -52,44 +45,49 @@ class SharedStorage:
     """
 
     def __init__(self, registers: Registers, name: str) -> None:
-        self._registers, self._name = registers, name
-        self._me = f"{socket.gethostname()}/{uuid.uuid4().hex[:8]}"
+        self.candidate_name = f"{socket.gethostname()}/{uuid.uuid4().hex[:8]}"
+        """This process's name in the election."""
+        self._registers = registers
+        self._name = name
         self._closing = threading.Event()
         self._renewer: threading.Thread | None = None
         """None or started, because ``close`` may join it from another thread at any time."""
         self._quiet_until_s = 0.0
 
-    def await_turn(self) -> None:
+    def await_turn(self, has_answered: Callable[[Claim], bool] = lambda claim: False) -> None:
         """Block until no other Lighthouse is active, without a deadline.
+
+        Args:
+            has_answered: Returns at once whether the holder of a claim has answered at its address since the last call.
 
         Raises:
             StorageError: The store rejects the credentials, or does not answer the first read.
         """
-        seen, since_s, is_logged = (
-            self._retrying(lambda: self._registers.get(_HOLDER)),
-            time.monotonic(),
-            False,
-        )
+        first = self._retrying(lambda: self._registers.get(KEY))
+        candidate = Candidate(self._registers, self.candidate_name, first, time.monotonic)
+        logged = ""
         while True:
+            if has_answered(candidate.claim):
+                candidate.note_answer()
             try:
-                if (holder := self._registers.get(_HOLDER)) != seen:
-                    seen, since_s = holder, time.monotonic()
-                is_stale = not seen[0].endswith(EXPIRES) and time.monotonic() - since_s >= TERM_S
-                # The last case is an earlier attempt whose reply was lost.
-                is_free = not seen[0] or is_stale or _name_in(seen) == self._me
-                if is_free and self._registers.claim(_HOLDER, self._me, seen):
+                if candidate.step():
                     return
             except ApiError as error:
                 self._warn("cannot take part in the election", error)
-                since_s = time.monotonic()  # The holder could not renew meanwhile either.
-            if seen[0] and not is_logged:
-                is_logged = True
-                logger.info("standing by for the Lighthouse %s", _name_in(seen))
-            time.sleep(RENEW_EVERY_S / 2)
+                candidate.note_outage()
+            if candidate.claim.name not in ("", logged):
+                logged = candidate.claim.name
+                logger.info("standing by for the Lighthouse %s", logged)
+            time.sleep(WATCH_EVERY_S)
 
-    def hold(self, on_lost: Callable[[str], object]) -> None:
-        """Renew the claim until ``close``. ``on_lost`` is called on another thread, with the name of a successor."""
-        renewer = threading.Thread(target=self._renew, args=(on_lost,), name="election", daemon=True)
+    def hold(self, on_lost: Callable[[str], object], offer: Callable[[], Offer] = Offer) -> None:
+        """Keep the claim until ``close``. Both functions are called on another thread.
+
+        Args:
+            on_lost: Receives the name of a successor.
+            offer: Returns what the standbys need to know at present.
+        """
+        renewer = threading.Thread(target=self._renew, args=(on_lost, offer), name="election", daemon=True)
         renewer.start()
         self._renewer = renewer
 
@@ -130,23 +128,22 @@ class SharedStorage:
         """Release the claim, so that a standby takes over at once."""
         self._closing.set()
         if self._renewer is not None:
-            self._renewer.join(2 * TERM_S)
+            self._renewer.join(2 * service.LEASE_TERM.s)
 
-    def _renew(self, on_lost: Callable[[str], object]) -> None:
-        is_last = False
-        while not is_last:
-            is_last = self._closing.wait(RENEW_EVERY_S)
+    def _renew(self, on_lost: Callable[[str], object], offer: Callable[[], Offer]) -> None:
+        holder = Holder(self._registers, self.candidate_name, time.monotonic)
+        while not self._closing.is_set():
             try:
-                holder = self._registers.get(_HOLDER)
-                if (name := _name_in(holder)) not in ("", self._me):
-                    on_lost(name)
+                if successor := holder.step(offer()):
+                    on_lost(successor)
                     return
-                if is_last:
-                    self._registers.put(_HOLDER, "", holder[1])
-                else:
-                    self._registers.claim(_HOLDER, self._me, holder)
             except ApiError as error:
                 self._warn("cannot renew its claim", error)
+            self._closing.wait(RENEW_EVERY_S)
+        try:
+            holder.release()
+        except ApiError as error:
+            logger.warning("this Lighthouse cannot release its claim in the store %s: %s", self._name, error)
 
     def _warn(self, problem: str, error: ApiError) -> None:
         if time.monotonic() >= self._quiet_until_s:
@@ -173,7 +170,7 @@ class SharedStorage:
         return json.dumps(
             {
                 "format": RECORD_FORMAT,
-                "writer": self._me,
+                "writer": self.candidate_name,
                 "epoch": record.epoch,
                 "quorum": None if quorum is None else base64.b64encode(quorum).decode(),
                 "ended": record.ended,

@@ -200,3 +200,21 @@ async def test_a_store_that_is_only_slow_excuses_no_silent_member(stage: Stage) 
         assert ("was paused" in str(job.core.view(stage.now_ms).story)) == is_excused
     stage.daemon.stop()
     await stage.serving
+
+
+@staged
+async def test_an_elected_daemon_without_groups_reads_its_store_only_before_it_answers(stage: Stage) -> None:
+    stage.daemon._is_elected = True
+    for now_ms in range(1_000, 31_000, 1_000):
+        await stage.tick(now_ms)
+    assert stage.daemon.is_idle
+    stage.storage.checks = 0
+    for now_ms in range(31_000, 91_000, 1_000):
+        await stage.tick(now_ms)
+    assert stage.storage.checks == 0
+    epoch = stage.storage.epoch("job")
+    stage.storage.store("job", epoch, Record(epoch + 1, None))
+    with pytest.raises(ValueError, match="shutting down"):
+        await stage.daemon.act("job", "stop", "")
+    with pytest.raises(Superseded):
+        await stage.serving

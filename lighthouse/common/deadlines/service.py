@@ -32,7 +32,34 @@ ETCD_TERM = Deadline(
     2.0, "The active Lighthouse's renewal in etcd", "A standby Lighthouse takes over.", Cost.PROCESS
 )
 LEASE_TERM = Deadline(
-    1.5, "The active Lighthouse's renewal of a Lease", "A standby Lighthouse takes over.", Cost.PROCESS
+    1.5,
+    "A sign of life from the active Lighthouse, on Kubernetes",
+    "A standby Lighthouse takes over.",
+    Cost.PROCESS,
+)
+IDLE_LEASE_TERM = Deadline(
+    12.0,
+    "A sign of life from an active Lighthouse without groups, on Kubernetes",
+    "A standby Lighthouse takes over.",
+    Cost.PROCESS,
+)
+FIRST_GROUP = Deadline(
+    30.0,
+    "A group, in an elected Lighthouse that has none",
+    "It reads its store less often until a group connects.",
+    Cost.NOTHING,
+)
+HOLDER_ANSWER = Deadline(
+    1.5,
+    "The active Lighthouse's answer to a standby",
+    "The standby forwards no new connections until it answers again.",
+    Cost.NOTHING,
+)
+DIRECT_CALL = Deadline(
+    0.5,
+    "The active Lighthouse at its own address, for a group that has reached a standby",
+    "The group stays connected through the standby.",
+    Cost.NOTHING,
 )
 KUBERNETES_CALL = Deadline(10.0, "A reply of the Kubernetes API", "The call fails.", Cost.CALL)
 
