@@ -1,18 +1,21 @@
-"""What a launcher's pod deletes and reports when it refuses to start."""
+"""What a launcher's pod ends and reports when it refuses to start."""
 
 from pathlib import Path
 
 import pytest
 import yaml
+from kubernetes_stand_ins import Api, job_set
 
 from lighthouse.common.events import EventLog
-from lighthouse.common.web_api import ApiError
+from lighthouse.common.kubernetes import RUN_VARIABLE
 from torchft_plus.cli import main
-from torchft_plus.core.launch.backends import kubernetes
+from torchft_plus.core.launch.backends import kubernetes_run
+from torchft_plus.core.launch.backends.kubernetes_objects import read_job_set
+from torchft_plus.tools.runs.kubernetes_launcher import launch
 
 
 @pytest.mark.parametrize(
-    ("earlier_run", "failed_pods", "status", "deletes"),
+    ("earlier_run", "failed_pods", "status", "ends"),
     [
         ("none", 0, 2, True),
         ("none", 1, 2, False),
@@ -24,23 +27,16 @@ from torchft_plus.core.launch.backends import kubernetes
     ],
 )
 def test_a_refusal_ends_no_training_run_and_repeats_only_its_own_verdict(
-    earlier_run, failed_pods, status, deletes, tmp_path, monkeypatch, capsys
+    earlier_run, failed_pods, status, ends, tmp_path, monkeypatch, capsys
 ):
-    methods, folder = [], tmp_path / "runs/demo-7a"
-
-    class Api:
-        namespace = "default"
-
-        def call(self, method, path, body=None):
-            methods.append(method)
-            if path == "/api/v1/namespaces/default/configmaps/demo-run":
-                if earlier_run == "unknown":
-                    raise ApiError("no answer")
-                return 200, {"metadata": {"uid": "7a"}}
-            return 200, {"status": {"failed": failed_pods}}
-
-    monkeypatch.setattr(kubernetes, "KubernetesApi", Api)
-    monkeypatch.setenv(kubernetes.RUN_VARIABLE, "demo")
+    folder = tmp_path / "runs/demo-7a"
+    api = Api(jobsets=[job_set(0)], configmaps=[{"metadata": {"name": "demo-run", "uid": "7a"}}])
+    launcher_job = api.objects["jobs"]["demo-launcher"]
+    launcher_job["status"] = {"failed": failed_pods}
+    if earlier_run == "unknown":
+        api.refusals["configmaps"] = 0
+    monkeypatch.setattr(kubernetes_run, "KubernetesApi", lambda: api)
+    monkeypatch.setenv(RUN_VARIABLE, "demo")
     monkeypatch.chdir(tmp_path)
     Path("run.toml").write_text(
         '[fault_tolerance]\nenable = true\n[launch]\nreplicas = 2\ncommand = ["python", "train.py"]\n'
@@ -59,4 +55,15 @@ def test_a_refusal_ends_no_training_run_and_repeats_only_its_own_verdict(
         log.close()
     here = [word.replace("/data/", "").replace("demo-lighthouse:29510", "127.0.0.1:1") for word in arguments]
     assert main(["run", "run.toml", *here]) == status
-    assert ("DELETE" in methods, "PATCH" in methods) == (deletes, deletes)
+    assert read_job_set(api.objects["jobsets"]["demo-g0"]).ending == ("completed" if ends else "")
+    assert api.objects["jobs"]["demo-launcher"]["spec"]["backoffLimit"] == (failed_pods if ends else 100)
+
+
+@pytest.mark.parametrize("others", [[], ["istio-proxy"]])
+def test_a_launcher_that_fails_is_replaced_despite_an_injected_container(others, monkeypatch):
+    containers = [{"name": name} for name in ("launcher", *others)]
+    api = Api(pods=[{"metadata": {"name": "own", "uid": "own"}, "spec": {"containers": containers}}])
+    monkeypatch.setattr(kubernetes_run, "KubernetesApi", lambda: api)
+    with pytest.raises(ZeroDivisionError):
+        launch(["--launch.adopt=true"], {RUN_VARIABLE: "demo"}, lambda _: 1 / 0)
+    assert ("own" not in api.objects["pods"]) == bool(others)

@@ -228,6 +228,7 @@ def read_workload(workload: Json) -> Workload:
     causes = [finished, evicted, pending] if is_active else [evicted]
     causes += [check for check in checks if check.get("state") != "Ready"]
     messages = dict.fromkeys(_short(cause.get("message", "")) for cause in causes if cause)
+    messages.pop("The workload is deactivated", None)  # It adds nothing, and outlasts the deactivation.
     return Workload(
         uid=metadata["uid"],
         name=metadata["name"],

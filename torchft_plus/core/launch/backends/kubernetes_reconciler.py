@@ -89,8 +89,8 @@ class Reconciler:
         """By group. One that has been removed stays here as deleted, until another takes its place."""
         self._workloads: dict[str, Workload] | None = None
         """By UID. None unless they can be read."""
-        self._left_by_agents: set[str] = set()
-        """The UIDs of the JobSets in which an agent has exited for good. Deleting such a one is a repair."""
+        self._in_need_of_repair: set[str] = set()
+        """The UIDs of the JobSets that will never give some host a pod. Deleting such a one cancels nothing."""
         self._unwanted: set[str] = set()
         self._to_empty: set[str] = set()
         """The groups that were released and still have their pods, which may be drained or faulty."""
@@ -224,11 +224,12 @@ class Reconciler:
         for index, host in enumerate(hosts):
             pod = self.pods.current.get(host)
             if pod is None and index >= job_set.size:
+                self._in_need_of_repair.add(job_set.uid)
                 reason = f"the JobSet {job_set.name} has too few pods in each Job: delete it, and {_APPLY}"
                 plan.statuses[host] = self._awaited(host, reason, now_s)
                 continue
             if pod is None and self.pods.has_succeeded(host):
-                self._left_by_agents.add(job_set.uid)
+                self._in_need_of_repair.add(job_set.uid)
                 reason = f"its agent has left for good: delete the JobSet {job_set.name}, and {_APPLY}"
                 plan.statuses[host] = self._awaited(host, reason, now_s)
                 continue
@@ -270,7 +271,7 @@ class Reconciler:
         if job_set.ending:
             return self._awaited(host, f"the JobSet {job_set.name} has {job_set.ending}: {_APPLY}", now_s)
         reason = f"the JobSet {job_set.name} was deleted"
-        if job_set.uid in self._left_by_agents:
+        if job_set.uid in self._in_need_of_repair:
             return self._awaited(host, f"{reason}: {_APPLY}", now_s)
         # The launcher cannot create it, so its further requests for these hosts fail.
         is_recent = now_s - self._absent_since_s.setdefault(host, now_s) < deadlines.CANCELLED_HOSTS.s

@@ -1,0 +1,205 @@
+"""What the launcher concludes from a run's JobSets and Workloads, and how it changes them."""
+
+import pytest
+from kubernetes_stand_ins import DELETED, PULLING, condition, containers, exited, job_set, pod, workload
+
+from torchft_plus.core.launch.backends.kubernetes_events import Subject
+from torchft_plus.core.launch.backends.kubernetes_objects import Paths, read_job_set, read_pod, read_workload
+from torchft_plus.core.launch.backends.kubernetes_reconciler import Needs, Reconciler
+from torchft_plus.core.launch.policy.host_status import Cause, HostPhase, HostStatus
+
+TWO = ["host-0-0", "host-1-0"]
+THREE = [*TWO, "host-2-0"]
+NO_QUOTA = condition("QuotaReserved", "False", message="insufficient quota for amd.com/gpu")
+
+
+class Run:
+    def __init__(self, hosts, job_sets, pods=(), workloads=None, **needs):
+        self.core = Reconciler(hosts, Paths("default", "demo"), Needs(**needs))
+        self.show(job_sets, pods, workloads)
+        self.allocations = self.core.choose_allocations()
+
+    def show(self, job_sets=None, pods=None, workloads=None):
+        if job_sets is not None:
+            self.core.take_job_sets([read_job_set(one) for one in job_sets])
+        if pods is not None:
+            self.core.pods.take_all([read_pod(one) for one in pods], 0)
+        if workloads is not None:
+            self.core.take_workloads([read_workload(one) for one in workloads])
+
+    def status(self, host, now_s=0):
+        return self.core.plan(now_s, True).statuses[host]
+
+    def changes(self):
+        return {write.path.rpartition("/")[2]: write.body["spec"] for write in self.core.plan(0, True).writes}
+
+
+def test_the_layout_comes_from_the_job_sets():
+    hosts = [f"host-{group}-{index}" for group in ("0", "1", "2", "roll-out") for index in range(2)]
+    job_sets = [job_set(range(2), size=2), job_set(2, size=2), job_set("roll-out", size=2)]
+    pods = [pod("a", host="1-1"), pod("b", host="roll-out-0"), pod("c", host="2-0", **DELETED)]
+    plan = Run(hosts, job_sets, pods).core.plan(0, True)
+    jobs = ["demo-groups-hosts-0", "demo-groups-hosts-1", "demo-g2-hosts-0", "demo-groll-out-hosts-0"]
+    assert [plan.job_of[host] for host in hosts] == [job for job in jobs for _ in range(2)]
+    running = {host for host, status in plan.statuses.items() if status.phase is HostPhase.RUNNING}
+    assert plan.ready == running == {"host-1-1", "host-roll-out-0"}
+    assert plan.writes == []
+
+
+def test_a_job_set_is_awaited_then_used_then_gone_then_used_again():
+    run = Run(TWO, [job_set(0)], wait_s=100)
+    assert run.status("host-1-0").phase is HostPhase.QUEUED
+    assert "does not exist" in run.status("host-1-0").reason
+    run.show([job_set(0), job_set(1)])
+    assert run.status("host-1-0", 50) == HostStatus(HostPhase.STARTING)
+    run.show([job_set(0)])
+    gone = HostStatus(HostPhase.GONE, "the JobSet demo-g1 was deleted", cause=Cause.CANCELLED)
+    assert run.status("host-1-0", 60) == run.status("host-1-0", 1000) == gone
+    run.show([job_set(0), job_set(1, uid="second")], [pod("p", host="1-0")])
+    run.core.take_job_set(read_job_set(job_set(1)), True)
+    assert run.status("host-1-0", 1001).phase is HostPhase.RUNNING
+
+
+def test_requests_for_a_deleted_job_set_fail():
+    run = Run(TWO, [job_set(0, on_demand=True), job_set(1, on_demand=True)])
+    run.show([job_set(0, on_demand=True)])
+    assert [run.status("host-1-0", now_s).cause for now_s in (0, 11)] == [Cause.CANCELLED, Cause.FAILED]
+
+
+@pytest.mark.parametrize(
+    ("job_sets", "pods", "text"),
+    [
+        ([], [], "does not exist"),
+        ([job_set(0, size=2, ending="Completed")], [], "demo-g0 has completed"),
+        ([job_set(0, size=1)], [], "too few pods"),
+        ([job_set(0, size=2)], [pod("p", containers("Succeeded", agent=exited(0)), "0-1")], "left for good"),
+    ],
+)
+def test_a_new_launcher_says_at_once_what_only_an_apply_can_repair(job_sets, pods, text):
+    run = Run(["host-0-0", "host-0-1"], job_sets, pods, wait_s=100, adopts=True)
+    status = run.status("host-0-1")
+    assert status.phase is HostPhase.QUEUED and text in status.reason and "apply" in status.reason
+    assert "host-0-1" in [loss.host for loss in run.core.take_losses()]
+    run.show([])
+    assert run.status("host-0-1", 99).phase is HostPhase.QUEUED, "it must vanish before it is created again"
+    assert run.status("host-0-1", 100).phase is HostPhase.GONE
+    assert "host-0-1" not in [loss.host for loss in run.core.take_losses()]
+
+
+def test_finished_job_sets_are_made_to_vanish_as_the_role_allows():
+    core = Run(TWO, [job_set(0, ttl=False), job_set(1, ttl=False, ending="Completed")]).core
+    assert core.plan(0, None).writes == []
+    assert [write.body["spec"] for write in core.plan(0, True).writes] == [{"ttlSecondsAfterFinished": 0}] * 2
+    (write,) = core.plan(0, False).writes
+    assert write.method == "DELETE"
+    assert write.path.endswith("labelSelector=torchft-plus/run=demo&fieldSelector=metadata.name=demo-g1")
+
+
+def test_a_job_set_that_an_apply_has_suspended_is_resumed():
+    applied = [job_set(0, on_demand=True), job_set(1, on_demand=True, suspend=True)]
+    run = Run(TWO, applied)
+    assert run.status("host-1-0").phase is HostPhase.RELEASED and run.changes() == {}
+    run.core.request(("host-1-0",))
+    for _ in range(2):
+        assert run.changes() == {"demo-g1": {"suspend": False}}
+        run.show([job_set(0, on_demand=True), job_set(1, on_demand=True)])
+        assert run.changes() == {}
+        run.show(applied)
+
+
+def test_a_job_set_that_is_requested_right_after_its_release_gets_new_pods():
+    run = Run(["host-0-0"], [job_set(0, on_demand=True)], [pod("old")])
+    run.core.release(("host-0-0",))
+    run.core.request(("host-0-0",))
+    assert run.changes() == {"demo-g0": {"suspend": True}}
+    assert run.status("host-0-0").phase is HostPhase.QUEUED
+    run.show([job_set(0, on_demand=True, suspend=True)])
+    assert run.changes() == {}, "the controllers have yet to see the suspension"
+    run.show(pods=[pod("old", **DELETED)])
+    assert run.changes() == {"demo-g0": {"suspend": False}}
+
+
+def test_a_fixed_job_set_that_the_user_has_suspended_stays_so():
+    run = Run(["host-0-0"], [job_set(0, suspend=True)])
+    assert run.status("host-0-0", 1e9) == HostStatus(HostPhase.QUEUED, "the JobSet demo-g0 is suspended")
+    assert run.changes() == {} and run.allocations == ()
+
+
+def test_no_quota_is_held_while_the_first_groups_are_queued():
+    def job_sets(is_first_queued, is_rest_queued):
+        rest = [job_set(group, queue=True, suspend=is_rest_queued) for group in (2, "pool")]
+        return [job_set(range(2), queue=True, suspend=is_first_queued), *rest]
+
+    rest = ["demo-g2", "demo-gpool"]
+    workloads = [workload("demo-groups", NO_QUOTA), *map(workload, rest), workload("other")]
+    run = Run([*THREE, "host-pool-0"], job_sets(True, False), [], workloads, least_groups=2)
+    assert run.changes() == {f"jobset-{name}": {"active": False} for name in rest}
+    assert run.status("host-0-0").reason.endswith("demo-groups: insufficient quota for amd.com/gpu")
+
+    held = [workload(name, active=False, held=True) for name in rest]
+    run.show(job_sets(True, True), workloads=[workloads[0], *held])
+    assert run.changes() == {}
+    assert run.status("host-2-0", 1e9) == HostStatus(
+        HostPhase.QUEUED, "its JobSet stays out of Kueue's queue until demo-groups is admitted"
+    )
+    run.show(job_sets(False, True))
+    assert run.changes() == {f"jobset-{name}": {"active": True} for name in rest}
+
+
+def test_groups_that_suffice_train_on_without_the_first_ones():
+    job_sets = [job_set(range(2), queue=True, suspend=True), job_set(2, queue=True), job_set(3, queue=True)]
+    workloads = [workload(name) for name in ("demo-groups", "demo-g2", "demo-g3")]
+    assert Run([*THREE, "host-3-0"], job_sets, [], workloads, least_groups=2).changes() == {}
+
+
+def test_queued_groups_stay_in_the_queue_if_any_one_can_train():
+    job_sets = [job_set(group, queue=True, suspend=True) for group in range(2)]
+    assert Run(TWO, job_sets, [], [workload("demo-g0"), workload("demo-g1")]).changes() == {}
+
+
+def test_a_workload_that_somebody_else_has_deactivated_is_only_reported():
+    evicted = condition("Evicted", message="exceeding the maximum number of re-queuing retries")
+    workloads = [workload("demo-g0", evicted, active=False)]
+    run = Run(["host-0-0"], [job_set(0, queue=True, suspend=True)], [], workloads)
+    assert run.changes() == {}
+    assert "jobset-demo-g0 was deactivated (exceeding the maximum" in run.status("host-0-0").reason
+    run.core.release(("host-0-0",))
+    assert run.changes() == {}
+    run.core.request(("host-0-0",))
+    assert run.changes() == {}
+
+
+@pytest.mark.parametrize("version", ["v1beta2", "v1beta1"])
+def test_the_reserve_and_released_groups_hold_no_quota(version):
+    job_sets = [job_set(group, queue=True) for group in range(3)]
+    workloads = [workload(f"demo-g{group}", version=version) for group in range(3)]
+    run = Run(THREE, job_sets, [], workloads, reserve={"host-2-0"})
+    assert run.allocations == tuple((host,) for host in THREE)
+    run.core.release(("host-1-0",))
+    assert run.changes() == {"jobset-demo-g1": {"active": False}, "jobset-demo-g2": {"active": False}}
+    for write in run.core.plan(0, True).writes:
+        assert f"/{version}/" in write.path and write.body["metadata"]["resourceVersion"] == "1"
+    adopted = Run(THREE, job_sets, [], workloads, reserve={"host-2-0"}, adopts=True)
+    assert adopted.changes() == {}, "the earlier launcher may have scaled the run up"
+
+
+def test_without_its_workloads_a_queued_job_set_is_left_to_kueue():
+    run = Run(["host-0-0"], [job_set(0, queue=True, on_demand=True, suspend=True)])
+    assert run.allocations == () and run.changes() == {}
+
+
+def test_events_explain_what_is_stuck_at_a_rate_that_the_run_does_not_raise():
+    hosts = [f"host-0-{index}" for index in range(500)]
+    pods = [pod(f"p{index}", PULLING, f"0-{index}") for index in range(1, 500)]
+    run = Run(hosts, [job_set(0, size=500)], pods)
+    asked = []
+    for now_s in range(60):
+        run.core.plan(now_s, True)
+        if subject := run.core.inquiries.take_due(now_s):
+            asked.append(subject)
+            run.core.inquiries.answer(subject, f"warning of {subject.name}")
+    assert asked[:2] == [Subject("Job", "demo-g0-hosts-0"), Subject("Pod", "p1")] and len(asked) <= 20
+    assert run.status("host-0-0", 60).reason == "warning of demo-g0-hosts-0"
+    assert run.status("host-0-1", 60) == HostStatus(HostPhase.STARTING, "warning of p1", "a", "p1")
+    run.show(pods=[pod("p1", host="0-1")])
+    assert run.status("host-0-1", 61).reason == ""
