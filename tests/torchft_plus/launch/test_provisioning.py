@@ -437,3 +437,20 @@ def test_the_schedulers_word_on_one_host_concerns_only_its_group(monkeypatch):
         monkeypatch.setattr(Placement, method, lambda _, group, __: asked.append(group.replica_id) or [])
     run.policy.handle(HostObserved("h10", Outlook.ARRIVING), run.now_ms)
     assert asked == ["b"]
+
+
+@pytest.mark.parametrize("status", [0, -15, 143])
+def test_preemptions_before_the_first_step_use_up_no_budget(status):
+    run = Run(groups=1, max_run_failures=1, max_restarts=1, host_wait_s=40)
+    run.least = 2  # So the group never takes a step.
+    for _ in range(5):
+        run.scheduler.room = 1
+        job = run.settle().job_of("a")
+        run.scheduler.room = 0
+        run.scheduler.statuses[job] = QUEUED
+        run.provision()
+        del run.running["a"]
+        run.decide(exited("a", 0, status))
+        run.decide(gone("a"))
+        run.settle(after_ms=HOUR_MS)
+        assert run.end is None and run.policy.is_queued and not run.policy.groups["a"].failures

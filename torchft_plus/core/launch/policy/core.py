@@ -33,6 +33,7 @@ The policy knows all groups up to ``launch.max_replicas``. Those that are not pa
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from lighthouse.common import exit_status
@@ -122,6 +123,8 @@ GROUP_WIDE = (
     *ENDS_THE_RUN,
 )
 """Exit statuses that concern the whole group, so that replacing one rank would not help."""
+_TERMINATED = (-signal.SIGTERM, 128 + signal.SIGTERM)
+"""The statuses of a rank that has got SIGTERM before it could handle that."""
 KILL_DEADLINE_MS = deadlines.KILLED_RANK.ms
 """How long a killed process may take to disappear (freeing memory takes about 0.2 s per GB)."""
 
@@ -376,7 +379,8 @@ class RestartPolicy:
             return
         group.suspect = group.hosts[event.rank * len(group.hosts) // self._ranks]
         # How a group takes SIGTERM says nothing about its health or its configuration.
-        if group.phase is Phase.RUNNING and not event.injected:
+        is_preempted = event.status in _TERMINATED and self._is_back_in_queue(group.hosts)
+        if group.phase is Phase.RUNNING and not (event.injected or is_preempted):
             self._charge(group)
             group.refused = event.status == exit_status.REFUSED and group.incarnation.progressed
             if event.status == exit_status.REFUSED:
@@ -441,7 +445,10 @@ class RestartPolicy:
         elif group.phase in ACTIVE:
             # It has left early with status 0. That is free only if it has trained or was made to leave:
             # otherwise a script that returns at once would be restarted for ever.
-            if not (group.incarnation.progressed or injected or group.phase is Phase.STOPPING):
+            was_made_to_leave = (
+                injected or group.phase is Phase.STOPPING or self._is_back_in_queue(group.hosts)
+            )
+            if not (group.incarnation.progressed or was_made_to_leave):
                 self._charge(group)
             self._restart_or_give_up(group)
 
@@ -761,6 +768,11 @@ class RestartPolicy:
         if self._placement.has_spare(self._now_ms):
             self._place_waiting()
 
+    @staticmethod
+    def _is_back_in_queue(hosts: Iterable[Host]) -> bool:
+        """Return whether the scheduler is taking one of these hosts away, to grant it again later."""
+        return any(host.outlook is Outlook.QUEUED for host in hosts)
+
     def _queued_groups(self, groups: Iterable[SupervisedGroup]) -> list[SupervisedGroup]:
         waiting = (group for group in groups if group.phase is Phase.WAITING_FOR_HOST)
         return [group for group in waiting if self._placement.awaits(group, Outlook.QUEUED)]
@@ -807,7 +819,9 @@ class RestartPolicy:
         group.forget_faults()  # The ranks on its other hosts may have crashed before the loss was known.
         if group.phase in ACTIVE:
             group.suspect = host
-            if not injected:
+            # A group that has left for a preemption is restarted at once, on hosts that are about to go.
+            was_doomed = not group.incarnation.progressed and self._is_back_in_queue([host])
+            if not (injected or was_doomed):
                 for budget in (host.budget, self._budget):
                     budget.charge(self._now_ms)
             self._kill(group)
