@@ -2,6 +2,9 @@ all:
   spec:
     imagePullSecrets: [{name: registry}]
 worker:
+  metadata:
+    labels: {sidecar.istio.io/inject: "true"}
+    annotations: {linkerd.io/inject: null}
   spec:
     nodeSelector: {example.org/pool: rollout}
 host:
@@ -19,6 +22,8 @@ host:
     volumes:
       - {name: shm, emptyDir: {sizeLimit: 64Gi}}
       - {name: shared, nfs: {server: nfs.example.org, path: /export}}
+    initContainers:
+      - {name: setup, image: example.org/setup}
     containers:
       - {name: exporter, image: example.org/exporter}
   container:

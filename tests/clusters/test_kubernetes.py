@@ -21,7 +21,7 @@ from lighthouse.cli import COMMANDS
 from torchft_plus.cli import main
 from torchft_plus.core.launch.backends.kubernetes import KubernetesBackend
 from torchft_plus.core.launch.cluster.fleet import Loss
-from torchft_plus.core.launch.policy.host_status import HostPhase, HostStatus
+from torchft_plus.core.launch.policy.host_status import HostPhase, HostStatus, Protection
 
 FILE = str(ROOT / "configs/llama3_debug_cpu_fsdp.toml")
 PATCHES = ROOT / "configs/kubernetes"
@@ -33,6 +33,8 @@ VARIANTS = {
     "workers": f"{PLAIN} --queue q --pod-patch {Path(__file__).with_name('pod_patch.yaml')} --launch.gpus_per_rank 1"
     ' --launch.workers [{name="judge",count=2,gpus=1,command=["true"]},'
     '{name="roll_out",count=5,hosts=2,gpus=2,command=["true"]}]',
+    "least": f"{PLAIN} --queue q --topology example.org/rack --launch.replicas 3 --fault_tolerance.min_replica_size 2"
+    " --launch.hosts_per_replica 2 --job.description <größer&>",
     "restricted": f"{PLAIN} --pod-patch {PATCHES}/restricted.yaml --launch.max_replicas 4",
     "all": f"{PLAIN} --tls-secret tls --data-claim data --queue q --topology example.org/rack --launch.gpus_per_rank 4"
     " --launch.hosts_per_replica 2 --launch.spare_hosts 1 --fault_tolerance.process_group rccl"
@@ -95,10 +97,7 @@ def test_the_pod_commands_are_valid_for_our_command_line(render: Render) -> None
         "requests": {"cpu": "1", "memory": "32Gi"},
         "limits": {"amd.com/gpu": 4, "rdma/rdma_shared_device_a": 1},
     }
-    assert (
-        objects["JobSet"]["metadata"]["name"] == "demo-g2"
-        and objects["PodDisruptionBudget"]["spec"]["minAvailable"] == 4
-    )
+    assert objects["JobSet"]["metadata"]["name"] == "demo-g2"
     arguments = objects["Deployment"]["spec"]["template"]["spec"]["containers"][0]["args"]
     assert COMMANDS["lighthouse"].parser().read(arguments[1:]).expected_replicas == 2
     launcher = objects["Job"]["spec"]["template"]["spec"]["containers"][0]["args"]
@@ -127,8 +126,12 @@ def test_workers_are_requested_beside_the_groups_or_in_their_own_job_set(render:
 def test_a_patch_merges_appends_and_deletes(render: Render) -> None:
     objects = {made["kind"]: made for made in render(VARIANTS["one"])}
     hosts = objects["JobSet"]["spec"]["replicatedJobs"][0]["template"]["spec"]["template"]["spec"]
-    agent, sidecar = hosts["containers"]
-    assert agent["resources"] == {"requests": {"cpu": "96"}} and sidecar["name"] == "exporter"
+    (agent,) = hosts["containers"]
+    assert agent["resources"] == {"requests": {"cpu": "96"}}
+    assert hosts["initContainers"] == [
+        {"name": "setup", "image": "example.org/setup"},
+        {"name": "exporter", "image": "example.org/exporter", "restartPolicy": "Always"},
+    ]
     assert {one["mountPath"] for one in agent["volumeMounts"]} >= {"/dev/shm", "/a", "/b"}
     assert {"name": "shm", "emptyDir": {"medium": "Memory", "sizeLimit": "64Gi"}} in hosts["volumes"]
     assert [one.get("tolerationSeconds") for one in hosts["tolerations"]] == [0, 1800, *[None] * 4]
@@ -138,11 +141,102 @@ def test_a_patch_merges_appends_and_deletes(render: Render) -> None:
         ("training", "NoSchedule"),
     ]
     assert hosts["dnsPolicy"] == "ClusterFirstWithHostNet"
-    assert {"port": "grpc"} in objects["NetworkPolicy"]["spec"]["ingress"][1]["ports"]
+    assert objects["NetworkPolicy"]["spec"]["ingress"] == [{"ports": [{"port": "grpc", "protocol": "TCP"}]}]
     lighthouse = objects["Deployment"]["spec"]["template"]["spec"]
     assert lighthouse["imagePullSecrets"] == hosts["imagePullSecrets"] and "hostNetwork" not in lighthouse
     assert lighthouse["containers"][0]["env"][-1] == {"name": "OTEL_SDK_DISABLED", "value": "no"}
     assert "PersistentVolumeClaim" not in objects
+
+
+def pod_templates(objects: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return the pod templates by the names of their objects."""
+    templates = {}
+    for made in objects:
+        if made["kind"] == "JobSet":
+            templates[made["metadata"]["name"]] = made["spec"]["replicatedJobs"][0]["template"]["spec"][
+                "template"
+            ]
+        elif made["kind"] in ("Job", "Deployment"):
+            templates[made["metadata"]["name"]] = made["spec"]["template"]
+    return templates
+
+
+@pytest.mark.parametrize(
+    ("options", "jobs"),
+    [
+        ("", {"demo-g0": 1, "demo-g1": 1, "demo-g2": 1}),
+        ("--fault_tolerance.min_replica_size 2", {"demo-g0": 1, "demo-g1": 1, "demo-g2": 1}),
+        ("--queue q", {"demo-g0": 1, "demo-g1": 1, "demo-g2": 1}),
+        ("--queue q --fault_tolerance.min_replica_size 2", {"demo-groups": 2, "demo-g2": 1}),
+        ("--queue q --lighthouse.min_replicas 3", {"demo-groups": 3}),
+        ("--one-job-set", {"demo-groups": 3}),
+    ],
+)
+def test_kueue_admits_the_least_number_of_groups_together(
+    render: Render, options: str, jobs: dict[str, int]
+) -> None:
+    objects = render(f"{PLAIN} --launch.replicas 3 {options}")
+    job_sets = {made["metadata"]["name"]: made["spec"] for made in objects if made["kind"] == "JobSet"}
+    assert {name: spec["replicatedJobs"][0]["replicas"] for name, spec in job_sets.items()} == jobs
+    rules = [rule for made in objects if made["kind"] == "Role" for rule in made["rules"]]
+    changing = [
+        rule for rule in rules if "jobsets" in rule["resources"][0] and rule["verbs"] != ["list", "watch"]
+    ]
+    assert [(rule["verbs"], rule["resourceNames"]) for rule in changing] == [(["patch"], list(jobs))] * 2
+
+
+def test_each_group_of_a_shared_job_set_is_a_slice_of_the_topology(render: Render) -> None:
+    pods = pod_templates(render(VARIANTS["least"]))
+    own = {"linkerd.io/inject": "disabled", "kueue.x-k8s.io/podset-preferred-topology": "example.org/rack"}
+    assert pods["demo-g2"]["metadata"]["annotations"] == own
+    assert pods["demo-groups"]["metadata"]["annotations"] == own | {
+        "kueue.x-k8s.io/podset-slice-required-topology": "example.org/rack",
+        "kueue.x-k8s.io/podset-slice-size": "2",
+    }
+
+
+def test_pods_opt_out_of_meshes_unless_a_patch_opts_in(render: Render) -> None:
+    choices = {
+        name: (
+            pod["metadata"]["labels"]["sidecar.istio.io/inject"],
+            pod["metadata"]["annotations"].get("linkerd.io/inject"),
+        )
+        for name, pod in pod_templates(render(VARIANTS["workers"])).items()
+    }
+    assert choices.pop("demo-w0") == ("true", None)
+    assert list(choices.values()) == [("false", "disabled")] * 4
+
+
+def test_the_lighthouse_prefers_a_node_without_hosts_or_standbys(render: Render) -> None:
+    pods = pod_templates(render(PLAIN))
+    ((kind, terms),) = pods["demo-lighthouse"]["spec"]["affinity"]["podAntiAffinity"].items()
+    assert kind.startswith("preferred"), "a cluster with few nodes must still run it"
+    weights = {
+        name: term["weight"]
+        for term in terms
+        for name, pod in pods.items()
+        if term["podAffinityTerm"]["labelSelector"]["matchLabels"].items()
+        <= pod["metadata"]["labels"].items()
+    }
+    assert weights == {"demo-g0": 100, "demo-g1": 100, "demo-lighthouse": 25}
+
+
+def test_a_pod_of_other_manifests_lacks_its_key_in_the_runs_config_map(render: Render) -> None:
+    def needed_keys(options: str) -> set[str]:
+        return {
+            variable["valueFrom"]["configMapKeyRef"]["key"]
+            for pod in pod_templates(render(options)).values()
+            for variable in pod["spec"]["containers"][0]["env"]
+            if variable["name"] == "MANIFEST_DIGEST"
+        }
+
+    (data,) = (made["data"] for made in render(PLAIN) if made["kind"] == "ConfigMap")
+    for same in ("", "--lighthouse-replicas 2"):
+        (key,) = needed_keys(f"{PLAIN} {same}")
+        assert key in data
+    for other in ("--image other", "--optimizer.lr 1e-5", f"--pod-patch {PATCHES}/rdma.yaml"):
+        (key,) = needed_keys(f"{PLAIN} {other}")
+        assert key not in data
 
 
 needs_helm = pytest.mark.skipif(
@@ -195,6 +289,17 @@ def test_the_chart_renders_the_same_objects_as_the_command(
         return {(made["kind"], made["metadata"]["name"]): made for made in objects if made}
 
     assert by_name(yaml.safe_load_all(done.stdout)) == by_name(ours)
+
+
+@pytest.mark.slow
+@needs_helm
+def test_values_of_0_6_0_give_the_least_number_of_groups_through_the_lighthouses_flag(tmp_path: Path) -> None:
+    values = yaml.safe_load((ROOT / "tests/compat/fixtures/0.6.0/kubernetes_values.yaml").read_text())
+    values["lighthouseArguments"][0] = "--min-replicas=2"
+    done = helm(values | {"queue": "q"}, tmp_path)
+    assert done.returncode == 0, done.stderr
+    pods = pod_templates([made for made in yaml.safe_load_all(done.stdout) if made])
+    assert pods.keys() == {"demo-groups", "demo-g2", "demo-launcher", "demo-lighthouse"}
 
 
 def set_state(server: ControlPlane, name: str, **state: object) -> None:
@@ -292,11 +397,15 @@ def check_worker_pods(
 
 
 def check_scaling(server: ControlPlane, monkeypatch: pytest.MonkeyPatch) -> None:
+    def job_sets() -> list[Any]:
+        return [server.call("GET", f"{JOB_SETS}/restricted-g{index}") for index in range(4)]
+
     def await_groups(count: int) -> None:
+        wanted = [index < count for index in range(4)]
+        eventually(lambda: [not one["spec"].get("suspend") for one in job_sets()] == wanted)
+        backend.protect(Protection(frozenset(hosts[:count]), may_take_one=True))
         budget = "/apis/policy/v1/namespaces/default/poddisruptionbudgets/restricted-hosts"
-        eventually(lambda: server.call("GET", budget)["spec"]["minAvailable"] == count - 1)
-        job_sets = [server.call("GET", f"{JOB_SETS}/restricted-g{index}") for index in range(4)]
-        assert [not one["spec"].get("suspend") for one in job_sets] == [index < count for index in range(4)]
+        eventually(lambda: server.call("GET", budget)["spec"].get("minAvailable") == count - 1)
 
     for name, value in server.pod_variables("restricted-launcher").items():
         monkeypatch.setenv(name, value)
@@ -308,4 +417,5 @@ def check_scaling(server: ControlPlane, monkeypatch: pytest.MonkeyPatch) -> None
     await_groups(4)
     backend.release((hosts[3],))
     await_groups(3)
-    backend.close(keep_agents=True)
+    backend.close(keep_agents=False)
+    assert [one["status"]["terminalState"] for one in job_sets()] == ["Completed"] * 4

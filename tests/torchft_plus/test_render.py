@@ -267,6 +267,11 @@ def test_paths_are_left_for_the_cluster_to_expand(call: Call, line: str) -> None
         ("host: {metadata: {labels: {day: 2026-01-01}}}", "is not one YAML document"),
         ("host: {container: {env: {A: b}}}", "host.container.env in a pod patch must be a list"),
         ("all: {spec: {containers: [{name: agent}]}}", "use all.container"),
+        (
+            "all: {spec: {initContainers: {name: a}}}",
+            "all.spec.initContainers in the pod patch patch.yaml must be",
+        ),
+        ("host: {metadata: {labels: null}}", "set only single labels to null"),
         pytest.param(
             "a0: &a0 [1]\n" + "".join(f"a{n + 1}: &a{n + 1} [{f'*a{n},' * 10}]\n" for n in range(9)),
             "with its aliases expanded",

@@ -11,6 +11,7 @@ metadata:
 {{/* A JobSet's header. Arguments: the root, the suffix of its name. */}}
 {{- define "jobSetHead" -}}
 {{ include "head" (list (first .) "jobset.x-k8s.io/v1alpha2" "JobSet" (last .)) }}
+    torchft-plus/digest: {{ include "digest" (first .) | quote }}
     {{- with (first .).Values.queue }}
     kueue.x-k8s.io/queue-name: {{ quote . }}
     {{- end }}
@@ -92,8 +93,9 @@ app.kubernetes.io/component: {{ last . }}
 {{- $volumes := index . 3 }}
 {{- $secret := $root.Values.tokenSecret | default (printf "%s-token" $root.Release.Name) }}
 {{- $env := list (dict "name" "TORCHFT_PLUS_TOKEN" "valueFrom" (dict "secretKeyRef" (dict "name" $secret "key" "token"))) }}
-{{- $digest := dict "name" (printf "%s-run" $root.Release.Name) "key" (print "settings-" (include "digest" $root)) }}
-{{- $env = append $env (dict "name" "MANIFEST_DIGEST" "valueFrom" (dict "configMapKeyRef" $digest)) }}
+{{- $digest := include "digest" $root }}
+{{- $key := dict "name" (printf "%s-run" $root.Release.Name) "key" (print "settings-" $digest) }}
+{{- $env = append $env (dict "name" "MANIFEST_DIGEST" "valueFrom" (dict "configMapKeyRef" $key)) }}
 {{- with $root.Values.tlsSecret }}
   {{- $tls := "/etc/torchft-plus/tls" }}
   {{- $volumes = append $volumes (list "tls" $tls (dict "secret" (dict "secretName" . "defaultMode" 288))) }}
@@ -116,7 +118,8 @@ app.kubernetes.io/component: {{ last . }}
 {{- $_ := set $container "volumeMounts" $mounts }}
 {{- $pod := dict
   "metadata" (dict
-    "labels" (set (include "labels" (list $root $component) | fromYaml) "sidecar.istio.io/inject" "false")
+    "labels" (merge (include "labels" (list $root $component) | fromYaml)
+      (dict "torchft-plus/digest" $digest "sidecar.istio.io/inject" "false"))
     "annotations" (dict "linkerd.io/inject" "disabled"))
   "spec" (set (set (index . 4) "volumes" $sources) "tolerations" $tolerations)
   "container" (merge $container (dict

@@ -47,7 +47,7 @@ the number of Jobs, and the number of pods in each. */}}
 {{- $pod := index . 1 | fromJson }}
 {{- $job := dict "completionMode" "Indexed" "completions" (last .) "parallelism" (last .) "backoffLimit" 2147483647
   "podReplacementPolicy" "TerminatingOrFailed" "template" $pod }}
-{{- $jobs := list (dict "name" "hosts" "replicas" (index . 2) "template" (dict "spec" $job)) }}
+{{- $jobs := list (dict "name" "hosts" "replicas" (index . 2) "template" (dict "metadata" dict "spec" $job)) }}
 {{- /* Kueue adds to these two when it admits a JobSet. Each has one owner, so our version would be a conflict. */}}
 {{- with dig "spec" "replicatedJobs" list (first .) }}
   {{- $existing := pick (first .).template.spec.template.spec "nodeSelector" "tolerations" }}

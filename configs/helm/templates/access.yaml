@@ -47,7 +47,7 @@ spec:
   policyTypes: [Ingress]
   ingress:
     - from: [{podSelector: {{ $own }}}]
-    - ports: [{port: http}]
+    - ports: [{port: http, protocol: TCP}]
 {{- if (include "hostPod" (list . 0) | fromJson).spec.hostNetwork }}
 ---
 {{ include "head" (list . "networking.k8s.io/v1" "NetworkPolicy" "host-network") }}
@@ -55,5 +55,5 @@ spec:
   podSelector: {{ $own }}
   policyTypes: [Ingress]
   ingress:
-    - ports: [{port: grpc}]
+    - ports: [{port: grpc, protocol: TCP}]
 {{- end }}

@@ -18,13 +18,11 @@ spec:
 {{- $spec := dict
   "serviceAccountName" (printf "%s-lighthouse" .Release.Name)
   "affinity" (dict "podAntiAffinity" (dict "preferredDuringSchedulingIgnoredDuringExecution" $terms)) }}
-{{- $pod := include "pod" (list . "lighthouse" $container list $spec) | fromJson }}
 {{- $labels := set (include "labels" (list . "lighthouse") | fromYaml) "torchft-plus/digest" (include "digest" .) }}
-{{- include "merge" (list $pod.metadata.labels $labels) }}
 {{ include "head" (list . "apps/v1" "Deployment" "lighthouse") }}
 spec:
   replicas: {{ .Values.lighthouseReplicas }}
   strategy: {type: Recreate}
   selector:
     matchLabels: {{ toJson $labels }}
-  template: {{ toJson $pod }}
+  template: {{ include "pod" (list . "lighthouse" $container list $spec) }}

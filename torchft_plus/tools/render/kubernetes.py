@@ -17,11 +17,10 @@ from torchft_plus.tools.render.kubernetes_pods import (
     MAX_INT32,
     host_pod,
     launcher_pod,
-    lighthouse_labels,
     lighthouse_pod,
     worker_pod,
 )
-from torchft_plus.tools.render.kubernetes_values import Object, Values, digest_of
+from torchft_plus.tools.render.kubernetes_values import DIGEST_LABEL, Object, Values, digest_of
 
 
 def manifests(values: Values) -> list[Object]:
@@ -109,10 +108,13 @@ def _network_policies(values: Values) -> list[Object]:
         spec = {"podSelector": own, "policyTypes": ["Ingress"], "ingress": list(ingress)}
         return _object(values, "networking.k8s.io/v1", "NetworkPolicy", suffix, spec=spec)
 
-    policies = [policy("own-pods", {"from": [{"podSelector": own}]}, {"ports": [{"port": "http"}]})]
+    # A rule is replaced as a whole, so without the default protocol it would differ from the stored one.
+    policies = [
+        policy("own-pods", {"from": [{"podSelector": own}]}, {"ports": [{"port": "http", "protocol": "TCP"}]})
+    ]
     if host_pod(values, 0)["spec"].get("hostNetwork"):
         # A pod selector does not match these hosts. In a policy of its own, other manifests cannot remove the rule.
-        policies.append(policy("host-network", {"ports": [{"port": "grpc"}]}))
+        policies.append(policy("host-network", {"ports": [{"port": "grpc", "protocol": "TCP"}]}))
     return policies
 
 
@@ -135,10 +137,12 @@ def _disruption_budget(values: Values) -> Object:
 
 
 def _lighthouse(values: Values) -> Object:
+    # The selector is immutable, so its digest keeps the pods from rolling to another image or other arguments.
+    selector = values.labels("lighthouse") | {DIGEST_LABEL: values.digest}
     spec = {
         "replicas": values.lighthouse_replicas,
         "strategy": {"type": "Recreate"},
-        "selector": {"matchLabels": lighthouse_labels(values)},
+        "selector": {"matchLabels": selector},
         "template": lighthouse_pod(values),
     }
     return _object(values, "apps/v1", "Deployment", "lighthouse", spec=spec)
@@ -185,7 +189,11 @@ def _agents(values: Values, suffix: str, pod: Object, jobs: int, size: int) -> O
     node, because it deletes the old Job in the foreground.
     """
     job = _job(pod, backoffLimit=MAX_INT32, completionMode="Indexed", completions=size, parallelism=size)
-    spec = {"replicatedJobs": [{"name": "hosts", "replicas": jobs, "template": {"spec": job}}]}
+    # JobSet's webhook adds the empty metadata, so a second apply without it would be a change.
+    template = {"metadata": {}, "spec": job}
+    spec = {"replicatedJobs": [{"name": "hosts", "replicas": jobs, "template": template}]}
     job_set = _object(values, "jobset.x-k8s.io/v1alpha2", "JobSet", suffix, spec=spec)
-    job_set["metadata"]["labels"] |= {"kueue.x-k8s.io/queue-name": values.queue} if values.queue else {}
+    job_set["metadata"]["labels"][DIGEST_LABEL] = values.digest
+    if values.queue:
+        job_set["metadata"]["labels"]["kueue.x-k8s.io/queue-name"] = values.queue
     return job_set

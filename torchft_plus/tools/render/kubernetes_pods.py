@@ -9,7 +9,7 @@ from lighthouse.common.kubernetes import ADMITTED_FILE, POD_UID_VARIABLE, RUN_UI
 from lighthouse.common.security import TOKEN_VARIABLE, VARIABLES
 from lighthouse.rpc import DEFAULT_PORT
 from torchft_plus.tools.render import LAUNCHER_PORT
-from torchft_plus.tools.render.kubernetes_values import Object, Values
+from torchft_plus.tools.render.kubernetes_values import DIGEST_LABEL, Object, Values
 from torchft_plus.tools.render.pod_patch import apply_patches
 
 DATA = "/data"
@@ -19,11 +19,6 @@ _RUN_FILE = "/etc/torchft-plus/run/run.toml"
 _FOLDER = "/var/lib/torchft-plus"
 _TLS = "/etc/torchft-plus/tls"
 _NODE = "kubernetes.io/hostname"
-
-
-def lighthouse_labels(values: Values) -> dict[str, str]:
-    """Return the selector of the Lighthouse's Deployment. It is immutable, so its digest refuses other settings."""
-    return values.labels("lighthouse") | {"torchft-plus/digest": values.digest}
 
 
 def lighthouse_pod(values: Values) -> Object:
@@ -45,9 +40,7 @@ def lighthouse_pod(values: Values) -> Object:
     terms = [_avoid(values, "host", weight=100), _avoid(values, "lighthouse", weight=25)]
     affinity = {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": terms}}
     account = f"{values.name}-lighthouse"
-    pod = _pod(values, "lighthouse", container, {}, serviceAccountName=account, affinity=affinity)
-    pod["metadata"]["labels"] |= lighthouse_labels(values)
-    return pod
+    return _pod(values, "lighthouse", container, {}, serviceAccountName=account, affinity=affinity)
 
 
 def _avoid(values: Values, component: str, weight: int) -> Object:
@@ -185,7 +178,8 @@ def _pod(
     spec |= {"volumes": listed, "tolerations": tolerations}
     # A mesh's injected proxy may outlive the main container, and would carry the gradients.
     metadata = {
-        "labels": values.labels(component) | {"sidecar.istio.io/inject": "false"},
+        "labels": values.labels(component)
+        | {DIGEST_LABEL: values.digest, "sidecar.istio.io/inject": "false"},
         "annotations": {"linkerd.io/inject": "disabled"},
     }
     pod = apply_patches(
