@@ -16,7 +16,7 @@ from launching import DEADLINE_S, ROOT, eventually
 from lighthouse.common.kubernetes import ADMITTED_FILE, POD_UID_VARIABLE
 from lighthouse.common.security import Security
 from torchft_plus.core.launch.cluster.agent_server import AgentServer, Stream
-from torchft_plus.core.launch.host.main import REPLACED
+from torchft_plus.core.launch.host.main import BEING_DELETED, REPLACED
 from torchft_plus.pb import host_pb2 as pb
 
 pytestmark = pytest.mark.slow
@@ -151,6 +151,13 @@ def test_the_ranks_save_before_the_agent_exits(host: Host, cause: str, status: i
     assert agent.wait(DEADLINE_S) == status
     assert not [line for line in host.output() if "has saved" in line], "this backend has log files"
     assert not (host.folder / "run" / ADMITTED_FILE).exists()
+
+
+def test_an_agent_that_has_missed_its_sigterm_does_not_complete_its_pod(host: Host) -> None:
+    agent = host.start("--launch.backend=kubernetes")
+    host.await_arrival()
+    host.send(pb.HostOrder(leave=BEING_DELETED))
+    assert agent.wait(DEADLINE_S) == 143
 
 
 def test_the_ranks_save_if_the_agent_fails_and_its_error_ends_the_output(host: Host) -> None:

@@ -58,6 +58,10 @@ _BYTES_IN_A_REPORT = 1 << 20
 _POLL_MS, _COMPLAIN_EVERY_S = 10, 30.0
 REPLACED = "another agent has replaced it"
 """The launcher's reason for dismissing an agent whose host has a newer one."""
+BEING_DELETED = "its pod is being deleted"
+"""The launcher's reason for dismissing an agent that has missed its SIGTERM, as PID 1 does before it has a handler."""
+_STATUS_FOR = {REPLACED: DUPLICATE, BEING_DELETED: SIGNALLED}
+"""With ``LEFT``, a Job would count these hosts as done, and never start them again."""
 
 
 def serve(run: RunFile, folder: Path, host: str, launcher: str, environment: Mapping[str, str]) -> int:
@@ -297,9 +301,7 @@ class _Service:
             if order.HasField("state"):
                 self._take_state(order.state)
             elif order.HasField("leave"):
-                self._departure.on_dismissal(
-                    DUPLICATE if order.leave == REPLACED else LEFT, order.leave, now_s
-                )
+                self._departure.on_dismissal(_STATUS_FOR.get(order.leave, LEFT), order.leave, now_s)
             elif order.inject.action == "kill_host":
                 os.kill(os.getpid(), signal.SIGKILL)
                 os._exit(128 + signal.SIGKILL)  # PID 1, as in a container, cannot kill itself.
