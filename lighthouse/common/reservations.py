@@ -111,6 +111,7 @@ class Code(StrEnum):
 
     # Time and operation
     STALL = "stall"
+    STANDSTILL = "standstill"
     SLOW_GROUP = "slow_group"
     STEPS_RECOMPUTED = "steps_recomputed"
     RESUMED = "resumed"
@@ -147,6 +148,7 @@ class Code(StrEnum):
 
 _CONCERNS = {
     Code.STALL: Concern.TIME,
+    Code.STANDSTILL: Concern.TIME,
     Code.SLOW_GROUP: Concern.TIME,
     Code.STEPS_RECOMPUTED: Concern.TIME,
     Code.RESUMED: Concern.TIME,

@@ -97,6 +97,15 @@ class Absences:
         has_never_started = group not in self._host_causes.hosts
         return self._nodes.why_lacking(()) if has_never_started else ""
 
+    def open_failure(self, group: str) -> Failure | None:
+        """Return the failure or the planned absence from which a group has not returned."""
+        timeline = self._open(group)
+        return None if timeline is None else timeline.failure
+
+    def open_failures(self) -> dict[str, Failure]:
+        """Return ``open_failure`` for each group that has one."""
+        return {group: failure for group in self._timelines if (failure := self.open_failure(group))}
+
     def _not_contributing(self) -> set[str]:
         failed = {
             name

@@ -21,6 +21,7 @@ from lighthouse.history.programs import Programs
 from lighthouse.history.saves import Saves
 from lighthouse.history.shares import OwnShares
 from lighthouse.history.stack_text import REQUESTED, Finding, finding_of
+from lighthouse.history.standstills import Standstills
 from lighthouse.history.step_unit import StepUnit
 from lighthouse.history.stock_comparison import StockComparison
 from lighthouse.history.stragglers import slow_message
@@ -71,6 +72,7 @@ class RunRecord:
         self.unit = StepUnit(steps_per_commit)
         self.nodes = Nodes()
         self.absences = Absences(self.unit, self.nodes)
+        self.standstills = Standstills(self.absences, self.nodes)
         self.communicator_failures = CommunicatorFailures()
         self.contributions = Contributions()
         self.digests = Digests()
@@ -141,6 +143,11 @@ class RunRecord:
         return "launcher" in self._writers
 
     @property
+    def last_time(self) -> float:
+        """The time of the newest event, other than the Lighthouse's."""
+        return (self._began or 0.0) + self.seconds
+
+    @property
     def unsaved(self) -> bool:
         """Whether a final save was requested, and no group has completed it."""
         return self.saves.final_is_missing(self.step)
@@ -167,6 +174,7 @@ class RunRecord:
         self.nodes.add(event)
         if not self.workers.add(event):  # A worker takes no steps, so it cannot be absent from one.
             self.absences.add(event)
+            self.standstills.add(event)
         self.communicator_failures.add(event, self.step)
         if self.unit.is_sync or event.kind != "commit":
             self.contributions.add(event)

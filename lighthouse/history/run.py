@@ -125,8 +125,8 @@ class RunHistory:
         reasons += [f"{', '.join(replica.replica_id for replica in failed)} failed"] if failed else []
         return End(False, "; ".join(reasons) or "all groups have left", status)
 
-    def summary(self, end: End | None = None, signal: int = 0) -> Summary:
-        """Return the summary and verdict. ``end`` defaults to the end that the events show."""
+    def summary(self, end: End | None = None, signal: int = 0, ended_at: float = 0.0) -> Summary:
+        """Return the summary and verdict. ``end`` defaults to the end that the events show. See ``summarise``."""
         has_digests = bool(self.description and self.description.fields.get("digests_expected"))
         has_digests = has_digests and not self.record.output.is_seed
         summary = summarise(
@@ -136,6 +136,7 @@ class RunHistory:
             # A run that has resumed from a checkpoint of its last step, and begun no step, has nothing to compare.
             digests_expected=has_digests and not (self._was_alone or self.record.output.resumed_at_end),
             signal=signal,
+            ended_at=ended_at,
             stragglers=self.charts.stragglers,
         )
         if (

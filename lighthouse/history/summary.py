@@ -16,6 +16,7 @@ from lighthouse.history.progress import loss_of
 from lighthouse.history.record import Incident, RunRecord
 from lighthouse.history.stack_text import Finding
 from lighthouse.history.stalls import Stall
+from lighthouse.history.standstills import Standstill
 from lighthouse.history.stock_comparison import StockComparison
 from lighthouse.history.stragglers import Stragglers
 from lighthouse.history.timeline import Failure
@@ -122,6 +123,8 @@ class Summary:
     """Whether the script has passed a comparison with its stock job. None for TorchTitan, and without a launcher."""
     lost_folder: str = ""
     """If the run is unfinished and another launch has its checkpoint folder, "folder_in_use" or "folder_taken_over"."""
+    standstills: list[Standstill] = field(default_factory=list[Standstill])
+    """The periods in which too few groups were present to train, in order."""
 
     @property
     def is_refused_start(self) -> bool:
@@ -151,6 +154,7 @@ def summarise(
     digests_expected: bool,
     signal: int = 0,
     stragglers: Stragglers | None = None,
+    ended_at: float = 0.0,
 ) -> Summary:
     """Compute a run's summary and exit status.
 
@@ -161,9 +165,11 @@ def summarise(
         digests_expected: Whether the run file enables digests and there is more than one replica.
         signal: The signal that ended the run, or 0.
         stragglers: The groups that delayed the others, if known.
+        ended_at: The Unix time of the end, if that may be later than the last event.
     """
     absences, stragglers = record.absences, stragglers or Stragglers()
     missed = absences.without_effect
+    unfinished_at = None if end.finished else max(ended_at, record.last_time)
     summary = Summary(
         exit_code=0,
         finished=end.finished,
@@ -194,6 +200,7 @@ def summarise(
         stalls=[_with_cause(stall, stragglers) for stall in absences.stalls.longest],
         hangs=list(record.hangs),
         stall_count=absences.stalls.count,
+        standstills=record.standstills.listed(unfinished_at),
         incidents=list(record.incidents.values()),
         rolled_back_step_count=record.rolled_back_steps,
         stragglers=stragglers.delays_s(),
@@ -210,7 +217,10 @@ def summarise(
             *(f'the injected fault "{failure.what}" had no effect' for failure in missed),
         ],
     )
-    summary.set_reservations([*recorded(record, is_over=True), *_of_the_end(summary, record)])
+    of_standstills = record.standstills.reservations(unfinished_at, record.unit)
+    summary.set_reservations(
+        [*recorded(record, is_over=True), *of_standstills, *_of_the_end(summary, record)]
+    )
     summary.exit_code = 128 + signal if signal else _exit_code(summary, end, record)
     return summary
 
