@@ -40,7 +40,7 @@ def pod(name, status=RUNNING, host="0-0", **metadata):
 def job_set(group, *, size=1, suspend=False, queue=False, on_demand=False, ttl=True, ending="", uid=""):
     """``group`` is a group or a pool, or the range of the groups that share the JobSet."""
     is_shared = isinstance(group, range)
-    name = "demo-groups" if is_shared else f"demo-g{group}"
+    name = "demo-groups" if is_shared else "demo-w0" if isinstance(group, str) else f"demo-g{group}"
     labels = {"kueue.x-k8s.io/queue-name": "gpus"} if queue else {}
     labels |= {ON_DEMAND_LABEL: str(group)} if on_demand else {}
     template = {"metadata": {"labels": {} if is_shared else {GROUP_LABEL: str(group)}}}

@@ -96,6 +96,26 @@ def test_a_watch_continues_from_its_bookmark_and_lists_again_only_if_it_must(sta
         eventually(lambda count=count: len(calls(api, "WATCH", "/pods")) == 3 + count)
 
 
+def test_it_lists_while_no_watch_works(start, monkeypatch):
+    monkeypatch.setattr(kubernetes_watch, "_LONGEST_BACKOFF_S", 0.04)
+    api = Api(jobsets=[job_set(0)])
+    api.refusals["watch=true"] = 502
+    backend = start(api)
+    api.put("pods", pod("first"))
+    await_instance(backend, "first")
+    assert len(calls(api, "GET", "/pods")) > 1
+
+
+def test_a_job_set_that_only_has_the_label_of_the_run_is_left_alone(start):
+    foreign = job_set(range(1), ttl=False)
+    foreign["metadata"] |= {"name": "demo-evaluation", "uid": "foreign"}
+    api = Api(jobsets=[job_set(0, suspend=True), foreign])
+    backend = start(api)
+    assert backend.observe()[HOST].reason == "the JobSet demo-g0 is suspended"
+    backend.close(keep_agents=False)
+    assert calls(api, "PATCH", "demo-g0/status") and not calls(api, "PATCH", "demo-evaluation")
+
+
 def test_with_the_old_role_it_lists_and_deletes(start):
     api = Api(is_old_role=True, jobsets=[job_set(0, ttl=False)], pods=[pod("first")])
     backend = start(api)

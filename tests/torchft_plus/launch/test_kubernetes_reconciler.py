@@ -39,7 +39,7 @@ def test_the_layout_comes_from_the_job_sets():
     job_sets = [job_set(range(2), size=2), job_set(2, size=2), job_set("roll-out", size=2)]
     pods = [pod("a", host="1-1"), pod("b", host="roll-out-0"), pod("c", host="2-0", **DELETED)]
     plan = Run(hosts, job_sets, pods).core.plan(0, True)
-    jobs = ["demo-groups-hosts-0", "demo-groups-hosts-1", "demo-g2-hosts-0", "demo-groll-out-hosts-0"]
+    jobs = ["demo-groups-hosts-0", "demo-groups-hosts-1", "demo-g2-hosts-0", "demo-w0-hosts-0"]
     assert [plan.job_of[host] for host in hosts] == [job for job in jobs for _ in range(2)]
     running = {host for host, status in plan.statuses.items() if status.phase is HostPhase.RUNNING}
     assert plan.ready == running == {"host-1-1", "host-roll-out-0"}
@@ -130,7 +130,7 @@ def test_no_quota_is_held_while_the_first_groups_are_queued():
         rest = [job_set(group, queue=True, suspend=is_rest_queued) for group in (2, "pool")]
         return [job_set(range(2), queue=True, suspend=is_first_queued), *rest]
 
-    rest = ["demo-g2", "demo-gpool"]
+    rest = ["demo-g2", "demo-w0"]
     workloads = [workload("demo-groups", NO_QUOTA), *map(workload, rest), workload("other")]
     run = Run([*THREE, "host-pool-0"], job_sets(True, False), [], workloads, least_groups=2)
     assert run.changes() == {f"jobset-{name}": {"active": False} for name in rest}

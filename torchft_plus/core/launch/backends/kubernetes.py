@@ -34,7 +34,7 @@ from torchft_plus.core.launch.backends.kubernetes_reconciler import (
     Plan,
     Reconciler,
 )
-from torchft_plus.core.launch.backends.kubernetes_run import KubernetesRun, attempt
+from torchft_plus.core.launch.backends.kubernetes_run import KubernetesRun, attempt, persist
 from torchft_plus.core.launch.backends.kubernetes_watch import Receiver, Watch
 from torchft_plus.core.launch.cluster.fleet import Loss
 from torchft_plus.core.launch.policy.host_status import Allocation, HostStatus, Offer, Protection
@@ -94,11 +94,11 @@ class KubernetesBackend(Backend):
         self._workloads = Watch(api, paths.workloads, workloads, self._closing)
         self._can_read_workloads = True
         try:
-            self._job_sets.list()
-            self._pods.list()
-            self._list_workloads()
+            persist(self._job_sets.list)
+            persist(self._pods.list)
         except ApiError as error:
             raise ConfigError(f"the launcher cannot list the run's objects: {error}.") from error
+        self._list_workloads()
         offer = Offer(core.choose_allocations(), can_release=True, can_replace=True)
         super().__init__([host for host in hosts if core.is_wanted(host)], offer)
         self._statuses = core.plan(time.monotonic(), None).statuses
@@ -184,10 +184,10 @@ class KubernetesBackend(Backend):
         if not self._core.has_queue:
             return
         try:
-            self._workloads.list()
+            persist(self._workloads.list)
         except ApiError as error:
             if error.status not in (403, 404):
-                raise
+                return  # The watch keeps trying, and says so.
             self._can_read_workloads = False
             logger.warning(
                 "The launcher cannot read Kueue's Workloads, so it can neither say why a group waits nor give unused"

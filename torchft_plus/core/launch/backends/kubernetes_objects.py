@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -69,6 +70,10 @@ class Paths:
             f"/apis/kueue.x-k8s.io/{version}/namespaces/{self.namespace}/workloads?{selector}"
             for version in ("v1beta2", "v1beta1")
         ]
+
+    def is_own(self, job_set: JobSet) -> bool:
+        """Return whether the manifests have made this JobSet. The user may have given another the run's label."""
+        return re.fullmatch(rf"{re.escape(self.name)}-(groups|[gw]\d+)", job_set.name) is not None
 
     def events(self, kind: str, name: str) -> str:
         selector = f"involvedObject.kind={kind},involvedObject.name={name}"

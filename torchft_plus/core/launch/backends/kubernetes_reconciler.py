@@ -111,6 +111,8 @@ class Reconciler:
 
     def take_job_set(self, job_set: JobSet, is_removed: bool) -> None:
         """Take a change of one JobSet."""
+        if not self._paths.is_own(job_set):
+            return
         if is_removed:
             job_set = replace(job_set, is_deleted=True)
         for group in job_set.groups:

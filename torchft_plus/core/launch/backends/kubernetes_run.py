@@ -124,7 +124,9 @@ class KubernetesRun:
         """
         for _ in range(_MOST_PASSES):
             listed, _ = list_all(self.api, self.paths.own_job_sets, read_job_set)
-            job_sets = [one for one in listed if not (one.is_deleted or one.uid in done)]
+            job_sets = [
+                one for one in filter(self.paths.is_own, listed) if not (one.is_deleted or one.uid in done)
+            ]
             if not job_sets:
                 return
             for job_set in job_sets:
@@ -169,7 +171,16 @@ class KubernetesRun:
 
 
 def attempt(action: str, call: Callable[[], _Result]) -> _Result | None:
-    """Return the result of ``call``, which is repeated while the API server fails. At the deadline, log the error."""
+    """Like ``persist``, but log the error and return None."""
+    try:
+        return persist(call)
+    except ApiError as error:
+        logger.error("Could not %s: %s", action, error)
+        return None
+
+
+def persist(call: Callable[[], _Result]) -> _Result:
+    """Return the result of ``call``, which is repeated for some time while the API server fails. Raises ApiError."""
     deadline_s: float | None = None
     while True:
         try:
@@ -178,6 +189,5 @@ def attempt(action: str, call: Callable[[], _Result]) -> _Result | None:
             # The time counts from the first failure, because the calls for a large run may take longer by themselves.
             deadline_s = deadline_s or time.monotonic() + deadlines.RELEASE_HOSTS.s
             if error.status in (403, 404) or time.monotonic() >= deadline_s:
-                logger.error("Could not %s: %s", action, error)
-                return None
+                raise
         time.sleep(_RETRY_PAUSE_S)

@@ -102,7 +102,7 @@ class Watch(Generic[_Item]):
             try:
                 self._follow()
                 has_warned = False
-            except ApiError as error:
+            except (ApiError, LookupError, TypeError) as error:  # The last two come from a malformed reply.
                 # A single broken connection is normal, for example while an API server is upgraded.
                 if backoff_s > _FIRST_BACKOFF_S and not has_warned:
                     has_warned = True
@@ -114,6 +114,8 @@ class Watch(Generic[_Item]):
                 if not self.is_allowed or time.monotonic() - began_s > _FIRST_BACKOFF_S:
                     backoff_s = _FIRST_BACKOFF_S
                     continue
+            if backoff_s == _LONGEST_BACKOFF_S:  # A proxy may let listings pass, but no watch.
+                self._version = ""
             self._closing.wait(backoff_s)
             backoff_s = min(2 * backoff_s, _LONGEST_BACKOFF_S)
 
