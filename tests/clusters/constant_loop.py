@@ -26,8 +26,9 @@ def slow_fsync(descriptor, fsync=os.fsync):
     fsync(descriptor)
 
 
-def leak_if_told():
-    """Take 4 GiB, once, in a pod that has the file /tmp/leak."""
+def fail_if_told():
+    """Fail in a pod that has the file /tmp/broken. Take 4 GiB, once, in one that has /tmp/leak."""
+    assert not os.path.exists("/tmp/broken")
     if os.path.exists("/tmp/leak"):
         os.remove("/tmp/leak")
         HOARD.extend(b"x" * 2**24 for _ in range(256))
@@ -48,6 +49,7 @@ def stock(model, optimizer, loader):
 def ours(model, optimizer, loader):
     import torchft_plus as ft
 
+    fail_if_told()
     os.fsync = slow_fsync
     manager = ft.Manager()
     replicated, optimizer, loader = ft.prepare(manager, model, optimizer, loader, batch="constant")
@@ -59,7 +61,7 @@ def ours(model, optimizer, loader):
             (replicated(inputs) - targets).square().mean().backward()
         optimizer.step()
         print(f"the loop has done step {step.number + 1}", flush=True)
-        leak_if_told()
+        fail_if_told()
         if is_last(step.number + 1):
             break
         if (step.number + 1) % 50 == 0:

@@ -26,8 +26,8 @@ from pod_run import LOOP_FILE, MOST_WRITES_PER_MINUTE, PATCHES, PodRun, stage
 from reference_experiment import KUBERNETES, Experiment
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
-IDLE = ("sh", "-c", "until [ -e /tmp/broken ]; do sleep 1; done; exit 1")
-"""A group that needs no torch. It fails in a pod that has that file."""
+IDLE = ("sleep", "9999")
+"""The command of a group that needs no torch."""
 
 
 def create_tls_secret(cluster: Cluster) -> None:
@@ -150,8 +150,7 @@ def test_a_restricted_helm_release_loses_no_step_when_each_pod_and_then_all_are_
         return int(job["epoch"])
 
     def is_active(pod: Pod) -> bool:
-        leases = cluster.server.call("GET", "/apis/coordination.k8s.io/v1/namespaces/default/leases")
-        return pod.name in json.dumps(leases)
+        return "job opened" in pod.log
 
     cluster.nodes.offer_devices(2)  # A new pod can start while its predecessor still saves.
     level = {"pod-security.kubernetes.io/enforce": "restricted"}
@@ -237,13 +236,21 @@ def test_a_loop_ends_as_the_stock_job_after_an_apply_and_the_failures_of_its_pod
     assert re.search("memory|OOM", cluster.ready("launcher").log)
     assert "the loop has done step" in cluster.kubectl("logs", cluster.ready("g1").name)
 
+    stage("The [budgets](../restarts.md#restart-budgets) exclude a host")
+    broken = cluster.ready("g1")
+    broken.execute("touch", "/tmp/broken")
+    run.until(lambda: not broken.exists, "the deletion of the pod")
+    run.await_life("replica_1", time.time())
+    assert re.search(f"{broken.node}.*the launcher replaces it", cluster.ready("launcher").log)
+
     run.await_unsaved_steps()
-    since = stage("All pods fail")
+    stage("All pods fail")
     for pod in cluster.running():
         pod.kill()
+    since = time.time()
     newest = run.saved_steps()[-1]
     run.await_launcher(since)
-    assert min(run.events(f"{name}.0", "commit", since + 5)[0]["step"] for name in run.names) == newest + 1
+    assert min(run.events(f"{name}.0", "commit", since)[0]["step"] for name in run.names) == newest + 1
     run.finish_as_stock()
     for named in re.findall(r"/data/([^\s),]+)", cluster.pods("launcher")[-1].log):
         assert (cluster.data / named.rstrip(".")).exists(), "the launcher's log names this file"
@@ -293,7 +300,7 @@ def test_idle_pods_write_little_and_are_replaced_whatever_else_runs_in_them(clus
         cluster.until(lambda: cluster.ready(part) is not pod, f"a replacement of {pod.name}")
 
     side = {"name": "side", "image": IMAGE, "command": ["sh", "-c", "trap exit TERM; sleep 9999 & wait"]}
-    run = PodRun(cluster, "zygote = false\nmax_host_failures = 1", command=IDLE)
+    run = PodRun(cluster, "zygote = false", command=IDLE)
     objects = list(
         yaml.safe_load_all(run.render(cluster.patch_option({"all": {"spec": {"containers": [side]}}})))
     )
@@ -302,18 +309,13 @@ def test_idle_pods_write_little_and_are_replaced_whatever_else_runs_in_them(clus
     job["template"]["spec"]["template"]["spec"]["containers"].append(side | {"name": "injected"})
     run.apply_text(yaml.safe_dump_all(objects))
     run.await_spawns(2)
-    hosts = [cluster.ready("g0"), cluster.ready("g1")]
+    host = cluster.ready("g0")
     assert cluster.writes_per_minute() <= MOST_WRITES_PER_MINUTE
 
     since = stage("A second container outlives the agent")
-    hosts[0].kill()
-    await_replacement(hosts[0], "g0")
+    host.kill()
+    await_replacement(host, "g0")
     run.await_spawns(1, since)
-
-    stage("The [budgets](../restarts.md#restart-budgets) exclude a host")
-    hosts[1].execute("touch", "/tmp/broken")
-    await_replacement(hosts[1], "g1")
-    run.await_log(hosts[1].node)
 
     since = stage("A second container outlives the launcher")
     launcher = cluster.ready("launcher")

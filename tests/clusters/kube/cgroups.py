@@ -12,8 +12,8 @@ from pathlib import Path
 
 _PREFIX = "torchft-plus-kubernetes-"
 _NEEDED = {"cpu", "cpuacct", "cpuset", "memory", "devices", "freezer", "pids"}
-_CPU_SHARES = 4096
-"""The scheduler weighs a group like one process. The cluster's pods would fall behind the other tests' processes."""
+_CPU_SHARES = 2048
+"""The nodes together weigh as much as two processes or sessions. With much more, they starve the other tests."""
 
 
 def _own_groups() -> dict[str, Path]:

@@ -66,6 +66,8 @@ class Daemons:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
+                # Linux may share the cores among sessions. In the tests' own, the API server can starve.
+                start_new_session=True,
             )
 
     def until(self, condition: Callable[[], Any], what: str, timeout_s: float = 400) -> Any:
