@@ -39,11 +39,11 @@ class _Probe:
         call = self._call
         if call is not None and not call.done():
             return False
-        has_replied = call is not None and call.code() is grpc.StatusCode.OK
-        if not has_replied:
+        reply = call.result() if call is not None and call.code() is grpc.StatusCode.OK else None
+        if reply is None:
             self.close()  # A new channel connects at once, without gRPC's backoff.
         self._ask()
-        return has_replied and call.result().status == health_pb2.HealthCheckResponse.SERVING
+        return reply is not None and reply.status == health_pb2.HealthCheckResponse.SERVING
 
     def close(self) -> None:
         """End the connection."""
@@ -57,8 +57,8 @@ class _Probe:
             self._channel = self._channel or open_channel(self._target, self._security)
         except OSError:  # The TLS files are being replaced. The holder can still answer through the store.
             return
-        check: Any = health_pb2_grpc.HealthStub(self._channel).Check
-        self._call = check.future(self._request, timeout=service.HOLDER_ANSWER.s)
+        stub: Any = health_pb2_grpc.HealthStub(self._channel)
+        self._call = stub.Check.future(self._request, timeout=service.HOLDER_ANSWER.s)
 
 
 def routes_to(offer: Offer, bind: str, http_bind: str) -> dict[str, str]:
