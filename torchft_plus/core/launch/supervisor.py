@@ -304,13 +304,14 @@ class Supervisor:
         assert self._end is not None
         end = self._job_end.judge(self._end)
         if self._leaves_ranks:  # The groups keep their state, so it does not matter what is on disk.
-            return replace(self._history.summary(end, number), saved_step=None, stock_comparison=None)
+            summary = self._history.summary(end, number, ended_at=time.time())
+            return replace(summary, saved_step=None, stock_comparison=None)
         self._backlog.work(math.inf)
         self._poll(self._clock.now_s())
         if not end.finished:
             self._report_gone_checkpoints()
         self._faults.excuse_past_faults()
-        summary = self._history.summary(end, number)
+        summary = self._history.summary(end, number, ended_at=time.time())
         if self._notice is not None:
             summary.stock_comparison = self._notice.update()
         unfired = list(self._history.record.unfired_chaos)
