@@ -168,3 +168,4 @@ def test_a_warning_counts_until_a_later_event():
     pulling = {"type": "Normal", "lastTimestamp": "2027-01-01T00:00:06Z"}
     assert newest_warning([failed, scheduled]) == "FailedMount: no"
     assert newest_warning([failed, pulling, scheduled]) == newest_warning([]) == ""
+    assert newest_warning([failed | {"reason": "Unhealthy"}]) == ""

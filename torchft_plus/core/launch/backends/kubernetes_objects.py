@@ -255,7 +255,8 @@ def newest_warning(events: Sequence[Json]) -> str:
         time = observed or event.get("lastTimestamp") or event.get("eventTime") or ""
         return time[:19], event.get("type") == "Warning"  # Only some times have a fraction of a second.
 
-    event = max(events, key=time_of, default={})
+    # The startup probe fails until the launcher has accepted the agent.
+    event = max((one for one in events if one.get("reason") != "Unhealthy"), key=time_of, default={})
     return _explain(event) if event.get("type") == "Warning" else ""
 
 
