@@ -89,8 +89,8 @@ class PodRun(ForkedRun):
 
     def saved_steps(self) -> list[int]:
         """Return the steps of the loop's checkpoints, in ascending order."""
-        folders = (self.directory / "checkpoints").glob("step-*")
-        return sorted(int(one.name.removeprefix("step-")) for one in folders if one.name[-1].isdigit())
+        files = self.directory.glob("checkpoints/step-*/rank-0.safetensors")
+        return sorted(int(file.parent.name.split("-")[1]) for file in files)
 
     def await_unsaved_steps(self) -> None:
         """Wait until the newest checkpoint is a few steps old, and the next is not near."""
