@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -108,7 +109,10 @@ def stack_lines(event: Event, in_full: bool, nodes: Nodes | None = None) -> list
     if (rest := event.integer("rank_count") - sum(len(stack.ranks) for stack in shown)) > 0:
         lines.append(f"{rest} more {'rank is' if rest == 1 else 'ranks are'} at other places")
     if folder := event.text("flight_recorder"):
-        lines.append(f"torch's flight recorder was dumped into {printable(folder)}")
+        # On a cluster this is a host's own folder, which the reader's machine may not see.
+        host = re.search(r"/hosts/([^/]+)/events/flight_recorder$", folder)
+        place = f"{folder} on {(nodes or Nodes()).label(host[1])}" if host else folder
+        lines.append(f"torch's flight recorder was dumped into {printable(place)}")
     return lines
 
 

@@ -104,6 +104,13 @@ def test_a_deep_stack_keeps_the_users_frame() -> None:
     assert deep.place == Frame(*LOAD) and len(deep.frames) < 100
 
 
+@pytest.mark.parametrize(("parent", "suffix"), [("/run", ""), ("/run/hosts/host-1-0", " on host-1-0")])
+def test_a_dump_in_a_hosts_own_folder_is_named_with_its_host(parent: str, suffix: str) -> None:
+    folder = f"{parent}/events/flight_recorder"
+    event = Event("launcher", 0, 0.0, "stacks", fields={"flight_recorder": folder})
+    assert stack_lines(event, in_full=False) == [f"torch's flight recorder was dumped into {folder}{suffix}"]
+
+
 def test_the_event_of_a_large_run_fits_into_a_message() -> None:
     stacks = [stack(f"g{n}.0", [(f"/{'x' * 200}.py", n, "f")] * 60) for n in range(500)]
     fields = event_fields(by_suspicion(stacks, ["g499"]), "overdue", 3, "late")
