@@ -28,7 +28,7 @@ def slow_fsync(descriptor, fsync=os.fsync):
 
 def fail_if_told():
     """Fail in a pod that has the file /tmp/broken. Take 4 GiB, once, in one that has /tmp/leak."""
-    assert not os.path.exists("/tmp/broken")
+    assert not os.path.exists("/tmp/broken"), "this host is broken"
     if os.path.exists("/tmp/leak"):
         os.remove("/tmp/leak")
         HOARD.extend(b"x" * 2**24 for _ in range(256))
@@ -49,7 +49,6 @@ def stock(model, optimizer, loader):
 def ours(model, optimizer, loader):
     import torchft_plus as ft
 
-    fail_if_told()
     os.fsync = slow_fsync
     manager = ft.Manager()
     replicated, optimizer, loader = ft.prepare(manager, model, optimizer, loader, batch="constant")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import contextlib
+import glob
 import os
 import re
 import subprocess
@@ -69,9 +70,9 @@ def test_a_pod_is_guarded_and_has_the_clusters_names_but_no_route_out(cluster: C
 def test_a_killed_test_leaves_no_process_and_the_next_cluster_removes_its_cgroups(tmp_path: Path) -> None:
     def descendants(pid: int) -> set[int]:
         children = set()
-        for file in Path(f"/proc/{pid}/task").glob("*/children"):
-            with contextlib.suppress(OSError):
-                children.update(map(int, file.read_text().split()))
+        for file in glob.glob(f"/proc/{pid}/task/*/children"):
+            with contextlib.suppress(OSError):  # It has just ended.
+                children.update(map(int, Path(file).read_text().split()))
         return children.union(*map(descendants, children))
 
     def is_alive(pid: int) -> bool:
