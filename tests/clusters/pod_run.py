@@ -101,13 +101,20 @@ class PodRun(ForkedRun):
 
         self.until(lambda: 5 < age() < 25, "steps that no checkpoint has")
 
-    def finish_as_stock(self, least_comparisons: int = 21) -> dict[str, Any]:
+    def finish_as_stock(self, stock_ranks: int = 2, least_comparisons: int = 21) -> dict[str, Any]:
         """Let the run finish, compare its weights with the stock job's, and return its summary."""
         import torch
 
         self.order_end()
         status = self._cluster.await_end()
-        torchrun = ["python", forks.TORCHRUN, "--standalone", "--nproc-per-node=2", str(LOOP_FILE), "."]
+        torchrun = [
+            "python",
+            forks.TORCHRUN,
+            "--standalone",
+            f"--nproc-per-node={stock_ranks}",
+            str(LOOP_FILE),
+            ".",
+        ]
         forks.run(torchrun, preload=forks.TORCH, cwd=self.directory, check=True, timeout=400)
         ours, stock = (torch.load(self.directory / f"{name}.pt") for name in ("outputs/ours", "stock"))
         print("distance from stock:", max((ours[name] - stock[name]).abs().max().item() for name in stock))

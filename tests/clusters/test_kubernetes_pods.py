@@ -362,5 +362,6 @@ def test_the_manifests_of_0_6_0_run_with_this_image(cluster: Cluster) -> None:
     since = time.time()
     cluster.tool("scale", "3")
     run.await_step("replica_2", since, groups=3)
-    summary = run.finish_as_stock(least_comparisons=0)
+    # The batch is that of max_replicas groups, and this run file does not compare the weights in every step.
+    summary = run.finish_as_stock(stock_ranks=3, least_comparisons=1)
     assert (summary["exit_code"], summary["lost_steps"]) == (0, [])
