@@ -88,8 +88,8 @@ class PodRun(ForkedRun):
         self.until(lambda: text in self._cluster.pods("launcher")[-1].log, f"{text!r} in the launcher's log")
 
     def saved_steps(self) -> list[int]:
-        """Return the steps of the loop's checkpoints, in ascending order."""
-        files = self.directory.glob("checkpoints/step-*/rank-0.safetensors")
+        """Return the steps of the loop's checkpoints and of its saves on leaving, in ascending order."""
+        files = self.directory.glob("checkpoints/**/step-*/rank-0.safetensors")
         return sorted(int(file.parent.name.split("-")[1]) for file in files)
 
     def await_unsaved_steps(self) -> None:
