@@ -122,6 +122,8 @@ class Standstills:
                 self._incarnations[group] = event.text("incarnation")
             else:  # A killed process logs nothing.
                 self._present.discard(group)
+        elif event.kind == "fixed_split":
+            self._needed = max(self._needed, event.integer("needed_groups"))
         elif event.kind == "in_sync":
             self._present.add(group)
         elif event.kind == "quorum" and event.integer("quorum_id") > self._quorum_id:
@@ -152,7 +154,7 @@ class Standstills:
         if self._shortage is None and present < min(self._needed, were_present):
             # An evaluation or a checkpoint before the groups' departure is no part of the standstill.
             since = event.time if self._was_working else self._last_commit.time
-            too_few = f"only {present} of the {self._needed} groups of min_replica_size remained"
+            too_few = f"only {present} of the {self._needed} groups that a step needs remained"
             self._shortage = _Shortage(since, event.time, too_few if present else "", self._is_ending)
             self._shortage.failures = self._absences.open_failures()
             self._shortage.why_queued = self._nodes.why_lacking(())
@@ -202,8 +204,7 @@ class Standstills:
         shortage = self._shortage
         if time is None or shortage is None or self._last_commit is None:
             return []
-        is_waiting = bool(shortage.why_queued) or not shortage.is_intended
-        if not is_waiting or time - shortage.departed_at <= END_NOISE_S:
+        if shortage.is_intended or time - shortage.departed_at <= END_NOISE_S:
             return []
         return [
             Standstill(self._last_commit.integer("step"), time - shortage.departed_at, _cause_of(shortage))

@@ -87,7 +87,21 @@ def test_a_run_that_ends_in_the_queue_states_that_time() -> None:
 def test_too_few_groups_for_min_replica_size() -> None:
     events = [*training(needed=2), *is_killed("b", 110.5), *steps(11, 12, 141, 2)]
     (text,) = texts(judge(events))
-    assert "30.0 s" in text and "SIGKILL" in text and "only 1 of the 2 groups of min_replica_size" in text
+    assert "30.0 s" in text and "SIGKILL" in text and "only 1 of the 2 groups that a step needs" in text
+
+
+def test_too_few_groups_for_a_loader_that_waits_for_all() -> None:
+    waits = event("a.0", 110.2, "fixed_split", reason="it waits", needed_groups=2)
+    (text,) = texts(judge([*training(), waits, *is_killed("b", 110.5), *steps(11, 12, 141, 2)]))
+    assert "30.0 s" in text
+
+
+def test_the_save_of_a_stopped_run_is_no_standstill_although_a_spare_is_queued() -> None:
+    queued = event("launcher", 110.05, "scheduler", phase="queued", hosts=["spare"], reason="no quota")
+    stop = event("launcher", 110.06, "stopping", reason="SIGTERM")
+    events = [*training(), queued, stop, *leaves("a", 110.1), *leaves("b", 110.1)]
+    summary = summary_of(events, End(False, "stopped"), steps_wanted=20, digests_expected=False, ended_at=170)
+    assert not texts(summary)
 
 
 @pytest.mark.parametrize(
