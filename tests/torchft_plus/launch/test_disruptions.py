@@ -81,6 +81,19 @@ def test_a_group_without_a_prospect_of_training_blocks_nothing(other, status):
     assert protection(group("a", trains=True), other, b0=status) == only_a(True)
 
 
+def test_a_group_that_cannot_train_without_a_queued_one_blocks_nothing():
+    groups = [group("a", trains=True), group("b"), group("c", Phase.WAITING_FOR_HOST)]
+    disruptions = Disruptions(START_S, WAIT_S)
+    assert disruptions.protection(groups, {"c0": UNADMITTED}, 0, least_groups=2) == only_a(False)
+    assert disruptions.protection(groups, {"c0": UNADMITTED}, 0, least_groups=3) == only_a(True)
+
+
+@pytest.mark.parametrize("trains", [False, True])
+def test_without_a_checkpoint_the_groups_that_train_have_the_only_copy(trains):
+    found = Disruptions(START_S, WAIT_S).protection([group("a", trains=trains)], {}, 0, has_checkpoint=False)
+    assert found.has_only_copy == trains
+
+
 def test_a_group_with_a_dead_link_blocks_nothing():
     suspect = group("b", trains=True)
     suspect.incarnation.suspect(Suspicion((), is_dispensable=True, needs_host=False))

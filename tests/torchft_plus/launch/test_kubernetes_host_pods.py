@@ -169,3 +169,14 @@ def test_a_warning_counts_until_a_later_event():
     assert newest_warning([failed, scheduled]) == "FailedMount: no"
     assert newest_warning([failed, pulling, scheduled]) == newest_warning([]) == ""
     assert newest_warning([failed | {"reason": "Unhealthy"}]) == ""
+
+
+def test_an_agent_that_has_outlived_a_ranks_oom_kill_has_not_failed():
+    assert not read_pod(pod("p", containers("Succeeded", agent=exited(0, "OOMKilled")))).failure
+
+
+def test_only_the_objects_of_the_runs_own_manifests_are_listed():
+    paths = Paths("default", "demo", "abc")
+    for path in (paths.agent_pods, paths.own_job_sets):
+        assert "labelSelector=torchft-plus/run=demo,torchft-plus/digest=abc" in path
+    assert "digest" not in Paths("default", "demo").own_job_sets

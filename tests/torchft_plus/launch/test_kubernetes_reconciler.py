@@ -3,10 +3,11 @@
 import pytest
 from kubernetes_stand_ins import DELETED, PULLING, condition, containers, exited, job_set, pod, workload
 
+from torchft_plus.cli import main
 from torchft_plus.core.launch.backends.kubernetes_events import Subject
 from torchft_plus.core.launch.backends.kubernetes_objects import Paths, read_job_set, read_pod, read_workload
 from torchft_plus.core.launch.backends.kubernetes_reconciler import Needs, Reconciler
-from torchft_plus.core.launch.policy.host_status import Cause, HostPhase, HostStatus
+from torchft_plus.core.launch.policy.host_status import Cause, HostPhase, HostStatus, Protection
 
 TWO = ["host-0-0", "host-1-0"]
 THREE = [*TWO, "host-2-0"]
@@ -146,6 +147,23 @@ def test_no_quota_is_held_while_the_first_groups_are_queued():
     assert run.changes() == {f"jobset-{name}": {"active": True} for name in rest}
 
 
+def test_a_group_with_the_only_copy_of_the_model_keeps_its_quota():
+    job_sets = [job_set(range(2), queue=True, suspend=True), job_set(2, queue=True)]
+    run = Run(THREE, job_sets, [], [workload("demo-groups", NO_QUOTA), workload("demo-g2")], least_groups=2)
+    run.core.protect(Protection(frozenset({"host-2-0"}), has_only_copy=True))
+    assert run.changes() == {}
+    run.core.protect(Protection(frozenset({"host-2-0"})))
+    assert run.changes() == {"jobset-demo-g2": {"active": False}}
+
+
+def test_deleting_a_job_set_that_kueue_has_given_up_cancels_nothing():
+    finished = workload("demo-groups", condition("Finished", message="failed to start"))
+    run = Run(TWO, [job_set(range(2), queue=True, suspend=True)], [], [finished])
+    assert "delete it" in run.status("host-0-0").reason
+    run.show([], workloads=[])
+    assert run.status("host-0-0").phase is HostPhase.QUEUED
+
+
 def test_groups_that_suffice_train_on_without_the_first_ones():
     job_sets = [job_set(range(2), queue=True, suspend=True), job_set(2, queue=True), job_set(3, queue=True)]
     workloads = [workload(name) for name in ("demo-groups", "demo-g2", "demo-g3")]
@@ -203,3 +221,13 @@ def test_events_explain_what_is_stuck_at_a_rate_that_the_run_does_not_raise():
     assert run.status("host-0-1", 60) == HostStatus(HostPhase.STARTING, "warning of p1", "a", "p1")
     run.show(pods=[pod("p1", host="0-1")])
     assert run.status("host-0-1", 61).reason == ""
+
+
+@pytest.mark.parametrize(("keys", "groups"), [("", 1), ("min_replica_size = 2", 2), ('batch = "wait"', 3)])
+def test_the_groups_that_a_step_needs_are_admitted_together(tmp_path, capsys, keys, groups):
+    file = tmp_path / "run.toml"
+    file.write_text(
+        f'[fault_tolerance]\nenable = true\n{keys}\n[launch]\nreplicas = 3\ncommand = ["sleep", "1"]\n'
+    )
+    assert main(["kubernetes", str(file), "--image=train", "--no-check", "--queue=gpus", "--values"]) == 0
+    assert f"minGroups: {groups}\n" in capsys.readouterr().out

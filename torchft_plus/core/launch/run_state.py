@@ -108,6 +108,11 @@ def least_groups(run: RunFile) -> int:
     return max(run.fault_tolerance.min_replica_size, run.lighthouse.min_replicas)
 
 
+def groups_to_admit(run: RunFile) -> int:
+    """Return how many groups a queue must admit before any of them is of use."""
+    return run.launch.replicas if run.fault_tolerance.batching.batch == "wait" else least_groups(run)
+
+
 def _limits(run: RunFile, offer: Offer) -> Limits:
     return Limits(
         restarts=run.launch.restarts,

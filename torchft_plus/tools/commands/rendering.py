@@ -25,7 +25,7 @@ from torchft_plus.core.config.run_file import NO_FILE
 from torchft_plus.core.launch.host.main import longest_shutdown_s
 from torchft_plus.core.launch.own_lighthouse.lighthouse_keeper import quorum_arguments
 from torchft_plus.core.launch.run_paths import for_launcher
-from torchft_plus.core.launch.run_state import least_groups
+from torchft_plus.core.launch.run_state import groups_to_admit
 from torchft_plus.tools.commands.running import file_parser
 from torchft_plus.tools.render import LAUNCHER_PORT, kubernetes, skypilot, slurm
 from torchft_plus.tools.render.kubernetes_pods import DATA, host_pod
@@ -272,7 +272,7 @@ def _kubernetes(options: argparse.Namespace) -> int:
         run_file="[launch]\n" if run.path == NO_FILE else toml_file.read_text(run.path),
         arguments=list(run.trainer_arguments),
         groups=-(-launch.host_count // size),
-        min_groups=least_groups(run),
+        min_groups=groups_to_admit(run),
         max_groups=-(-launch.most_hosts // size) if launch.max_replicas else 0,
         hosts_per_group=size,
         gpus_per_host=layout.gpus_per_group_host,

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from lighthouse.common.kubernetes import ON_DEMAND_LABEL
+from lighthouse.common.kubernetes import DIGEST_LABEL, ON_DEMAND_LABEL
 from lighthouse.rpc import DEFAULT_PORT
 from torchft_plus.tools.render import LAUNCHER_PORT
 from torchft_plus.tools.render.kubernetes_pods import (
@@ -20,7 +20,7 @@ from torchft_plus.tools.render.kubernetes_pods import (
     lighthouse_pod,
     worker_pod,
 )
-from torchft_plus.tools.render.kubernetes_values import DIGEST_LABEL, Object, Values, digest_of
+from torchft_plus.tools.render.kubernetes_values import Object, Values, digest_of
 
 
 def manifests(values: Values) -> list[Object]:

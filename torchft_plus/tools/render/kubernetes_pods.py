@@ -5,11 +5,18 @@ from __future__ import annotations
 from typing import Any
 
 from lighthouse.common.deadlines import launcher as deadlines
-from lighthouse.common.kubernetes import ADMITTED_FILE, POD_UID_VARIABLE, RUN_UID, RUN_VARIABLE
+from lighthouse.common.kubernetes import (
+    ADMITTED_FILE,
+    DIGEST_LABEL,
+    DIGEST_VARIABLE,
+    POD_UID_VARIABLE,
+    RUN_UID,
+    RUN_VARIABLE,
+)
 from lighthouse.common.security import TOKEN_VARIABLE, VARIABLES
 from lighthouse.rpc import DEFAULT_PORT
 from torchft_plus.tools.render import LAUNCHER_PORT
-from torchft_plus.tools.render.kubernetes_values import DIGEST_LABEL, Object, Values
+from torchft_plus.tools.render.kubernetes_values import Object, Values
 from torchft_plus.tools.render.pod_patch import apply_patches
 
 DATA = "/data"
@@ -149,7 +156,7 @@ def _pod(
     # The API server cannot refuse an object that does not exist yet. If that comes from other manifests than the
     # run's, this key is missing, and the kubelet does not start the container.
     digest = {"configMapKeyRef": {"name": f"{values.name}-run", "key": values.digest_key}}
-    environment.append({"name": "MANIFEST_DIGEST", "valueFrom": digest})
+    environment.append({"name": DIGEST_VARIABLE, "valueFrom": digest})
     if values.tls_secret:
         files = {"tls_cert": "tls.crt", "tls_key": "tls.key", "tls_ca": "ca.crt"}
         environment += [{"name": VARIABLES[key], "value": f"{_TLS}/{file}"} for key, file in files.items()]

@@ -15,8 +15,6 @@ from lighthouse import __version__
 Object = dict[str, Any]
 MAX_NAME_CHARS = 36
 """A pod's name has at most 63 characters, and JobSet appends to the run's name."""
-DIGEST_LABEL = "torchft-plus/digest"
-"""Has ``Values.digest`` on JobSets and pods, which tells the run's own from those that other manifests have added."""
 _NOT_IN_DIGEST = ("lighthouseReplicas", "token")
 """Standbys may come and go during a run. The token is secret, and its own Secret is immutable."""
 

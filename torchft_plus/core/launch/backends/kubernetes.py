@@ -38,7 +38,7 @@ from torchft_plus.core.launch.backends.kubernetes_run import KubernetesRun, atte
 from torchft_plus.core.launch.backends.kubernetes_watch import Receiver, Watch
 from torchft_plus.core.launch.cluster.fleet import Loss
 from torchft_plus.core.launch.policy.host_status import Allocation, HostStatus, Offer, Protection
-from torchft_plus.core.launch.run_state import least_groups
+from torchft_plus.core.launch.run_state import groups_to_admit
 from torchft_plus.core.loggers import get_logger
 
 logger = get_logger("core.launch.backends.kubernetes", former="launch.backends.kubernetes")
@@ -142,6 +142,8 @@ class KubernetesBackend(Backend):
     def protect(self, protection: Protection) -> None:
         if protection != self._protection:
             self._protection = protection
+            with self._lock:
+                self._core.protect(protection)
             self._wake.set()
 
     def is_ending(self, instance: str) -> bool:
@@ -281,7 +283,7 @@ def make(context: BackendContext) -> Backend:
     run = context.run
     hosts = numbered_hosts(run, run.launch.most_hosts)
     needs = Needs(
-        least_groups=least_groups(run),
+        least_groups=groups_to_admit(run),
         reserve=frozenset(hosts).difference(numbered_hosts(run)),
         wait_s=run.launch.restarts.host_wait_s,
         adopts=context.adopts,

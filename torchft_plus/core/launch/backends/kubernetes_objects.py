@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
+import signal
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from lighthouse.common.deadlines import launcher as deadlines
-from lighthouse.common.kubernetes import ON_DEMAND_LABEL
+from lighthouse.common.kubernetes import DIGEST_LABEL, ON_DEMAND_LABEL
 from torchft_plus.core.launch.policy.host_status import HostPhase, HostStatus
 
 Json = dict[str, Any]
@@ -43,6 +44,12 @@ class Paths:
 
     namespace: str
     name: str
+    digest: str = ""
+    """That of the run's manifests, if they have one. An apply of others is refused, but may have added JobSets."""
+
+    @property
+    def _selector(self) -> str:
+        return f"{RUN_LABEL}={self.name}" + (f",{DIGEST_LABEL}={self.digest}" if self.digest else "")
 
     @property
     def pods(self) -> str:
@@ -50,9 +57,7 @@ class Paths:
 
     @property
     def agent_pods(self) -> str:
-        return (
-            f"{self.pods}?labelSelector={RUN_LABEL}={self.name},app.kubernetes.io/component+in+(host,worker)"
-        )
+        return f"{self.pods}?labelSelector={self._selector},app.kubernetes.io/component+in+(host,worker)"
 
     @property
     def job_sets(self) -> str:
@@ -60,7 +65,7 @@ class Paths:
 
     @property
     def own_job_sets(self) -> str:
-        return f"{self.job_sets}?labelSelector={RUN_LABEL}={self.name}"
+        return f"{self.job_sets}?labelSelector={self._selector}"
 
     @property
     def workloads(self) -> list[str]:
@@ -301,7 +306,8 @@ def _eviction(pod: Json) -> str:
 
 def _failure(pod: Json, end: Json | None) -> str:
     status = pod.get("status", {})
-    if end is not None and end.get("reason") == "OOMKilled":
+    # containerd gives this reason to a container in which any process was killed, such as a rank that was restarted.
+    if end is not None and end.get("reason") == "OOMKilled" and end.get("exitCode") == 128 + signal.SIGKILL:
         return "ran out of memory (OOMKilled)"
     if "deletionTimestamp" in pod["metadata"]:
         return ""

@@ -10,7 +10,8 @@ No call is remembered. One that was lost, or that ``kubectl apply`` has undone, 
     runs                                      as its pod is
 
 Under Kueue, the JobSets of single groups and of workers stay out of the queue while too few groups are admitted for a step.
-Otherwise they would hold quota idle, and might take the very quota for which the first groups wait.
+Otherwise they would hold quota idle, and might take the very quota for which the first groups wait. A group that has the
+only copy of the model keeps its quota, because its program may be unable to save.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from torchft_plus.core.launch.backends.kubernetes_objects import (
 )
 from torchft_plus.core.launch.backends.kubernetes_pods import HostPods
 from torchft_plus.core.launch.cluster.fleet import Loss
-from torchft_plus.core.launch.policy.host_status import Allocation, Cause, HostPhase, HostStatus
+from torchft_plus.core.launch.policy.host_status import Allocation, Cause, HostPhase, HostStatus, Protection
 
 RELEASED = HostStatus(HostPhase.RELEASED)
 REQUESTED = HostStatus(HostPhase.QUEUED)
@@ -92,6 +93,7 @@ class Reconciler:
         self._in_need_of_repair: set[str] = set()
         """The UIDs of the JobSets that will never give some host a pod. Deleting such a one cancels nothing."""
         self._unwanted: set[str] = set()
+        self._with_only_copy: set[str] = set()
         self._to_empty: set[str] = set()
         """The groups that were released and still have their pods, which may be drained or faulty."""
         self._absent_since_s: dict[str, float] = {}
@@ -173,6 +175,10 @@ class Reconciler:
         """Give these hosts back. They get new pods, even if they are requested again at once."""
         self._unwanted.add(group_of(allocation[0]))
         self._to_empty.add(group_of(allocation[0]))
+
+    def protect(self, protection: Protection) -> None:
+        """Note which groups must keep their quota."""
+        self._with_only_copy = set(map(group_of, protection.hosts)) if protection.has_only_copy else set()
 
     # --- the comparison -------------------------------------------------------------------------------------
 
@@ -262,6 +268,7 @@ class Reconciler:
             cause = f" ({workload.reason})" if workload.reason else ""
             reason = f"the Workload {workload.name} was deactivated{cause}: set its spec.active to continue"
         elif workload.is_finished:
+            self._in_need_of_repair.add(job_set.uid)
             reason = f"Kueue has given up the JobSet {name} ({workload.reason}): delete it, and {_APPLY}"
         else:
             reason = ": ".join(filter(None, (f"Kueue has not admitted the JobSet {name}", workload.reason)))
@@ -318,7 +325,8 @@ class Reconciler:
         if workload is None or workload.is_finished:
             return []
         # Without a JobSet of the first groups, the single ones have to add up to enough.
-        if obstacle and (not group.isdecimal() or self._has_shared_job_set()):
+        is_of_no_use = bool(obstacle) and (not group.isdecimal() or self._has_shared_job_set())
+        if is_of_no_use and group not in self._with_only_copy:
             should_run = False
         is_ours_to_change = workload.is_active or workload.is_held
         is_as_wanted = workload.is_active == should_run and workload.is_held != should_run

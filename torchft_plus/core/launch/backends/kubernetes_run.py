@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import time
 from collections.abc import Callable
@@ -10,7 +11,7 @@ from functools import partial
 from typing import TypeVar
 
 from lighthouse.common.deadlines import launcher as deadlines
-from lighthouse.common.kubernetes import KubernetesApi
+from lighthouse.common.kubernetes import DIGEST_VARIABLE, KubernetesApi
 from lighthouse.common.web_api import ApiError
 from torchft_plus.core.config import ConfigError
 from torchft_plus.core.launch.backends.kubernetes_objects import (
@@ -50,7 +51,7 @@ class KubernetesRun:
                 f'launch.backend is "kubernetes", but {error}: apply the manifests from'
                 " `torchft-plus kubernetes FILE`."
             ) from error
-        self.paths = Paths(self.api.namespace, name)
+        self.paths = Paths(self.api.namespace, name, os.environ.get(DIGEST_VARIABLE, ""))
         self._job = f"/apis/batch/v1/namespaces/{self.api.namespace}/jobs/{name}-launcher"
         self._config_map = f"/api/v1/namespaces/{self.api.namespace}/configmaps/{name}-run"
         self.has_ended = False

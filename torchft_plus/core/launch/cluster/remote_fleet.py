@@ -21,7 +21,7 @@ from torchft_plus.core.launch.cluster.agent_server import AgentServer, Stream
 from torchft_plus.core.launch.cluster.fleet import Arrival, Runs, Updates
 from torchft_plus.core.launch.errands import Lookout
 from torchft_plus.core.launch.events.event_follower import EventFollower
-from torchft_plus.core.launch.host.main import REPLACED, REPORT_EVERY_S
+from torchft_plus.core.launch.host.main import BEING_DELETED, REPLACED, REPORT_EVERY_S
 from torchft_plus.core.launch.host.ports import PortPicker
 from torchft_plus.core.launch.policy.host_status import Allocation, HostPhase, HostStatus, Protection
 from torchft_plus.core.process import succession
@@ -338,7 +338,7 @@ class RemoteFleet:
             agent.stream = None
             return
         if self._has_come_too_late(agent, report):
-            stream.send(pb.HostOrder(leave="its pod is being deleted"))
+            stream.send(pb.HostOrder(leave=BEING_DELETED))
             stream.end()
             del self._host_of[stream]
             agent.stream = None

@@ -288,7 +288,7 @@ class RestartPolicy:
 
     def host_demand(self, now_ms: int) -> HostDemand:
         """Return the run's need for hosts."""
-        return self._placement.demand(now_ms, self._repairs.wanted_hosts(), self._least_groups)
+        return self._placement.demand(now_ms, self._repairs.wanted_hosts(), self.least_groups)
 
     def hosts_in(self, state: HostState) -> set[str]:
         """Return the names of the hosts in this state."""
@@ -298,10 +298,11 @@ class RestartPolicy:
     def is_queued(self) -> bool:
         """Whether too few groups run for a step, and others wait in the scheduler's queue."""
         running = sum(group.phase in ACTIVE for group in self.groups.values())
-        return running < self._least_groups and bool(self._queued_groups(self.groups.values()))
+        return running < self.least_groups and bool(self._queued_groups(self.groups.values()))
 
     @property
-    def _least_groups(self) -> int:
+    def least_groups(self) -> int:
+        """The number of groups without which no step is taken."""
         return max(self._limits.min_replicas, self.needed_groups)
 
     @property
@@ -1014,7 +1015,7 @@ class RestartPolicy:
         )
         if not self._ending and self._status:
             self._stop(f"The run ends: {group.replica_id} {why}.")
-        elif not self._ending and left < (least := self._least_groups):
+        elif not self._ending and left < (least := self.least_groups):
             self._stop(
                 f"The run ends: it needs {count_of(least, 'group')}, and has {left} of {len(wanted)} left."
             )

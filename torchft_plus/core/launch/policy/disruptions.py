@@ -9,6 +9,7 @@ Nothing may block a cluster's maintenance for ever, so a group that has no prosp
     has lost its node, and waits for another      for ``launch.host_start_s``, because one may be booting
     has never run, or waits for its admission     not at all
     is left out because it fails its link tests   not at all
+    cannot train, because too many are queued     not at all
 """
 
 from __future__ import annotations
@@ -31,9 +32,23 @@ class Disruptions:
         """For each group that is meant to train and does not."""
 
     def protection(
-        self, groups: Collection[SupervisedGroup], statuses: Mapping[str, HostStatus], now_s: float
+        self,
+        groups: Collection[SupervisedGroup],
+        statuses: Mapping[str, HostStatus],
+        now_s: float,
+        *,
+        least_groups: int = 1,
+        has_checkpoint: bool = True,
     ) -> Protection:
-        """Return what must be spared now. ``statuses`` is the scheduler's last report."""
+        """Return what must be spared now.
+
+        Args:
+            groups: All groups of the run.
+            statuses: The scheduler's last report.
+            now_s: The time.
+            least_groups: The number of groups without which no step is taken.
+            has_checkpoint: Whether the run could resume from storage.
+        """
         hosts_of = {
             group.replica_id: [statuses.get(host, _NO_STATUS) for host in group.host_names]
             for group in groups
@@ -43,17 +58,22 @@ class Disruptions:
             group for group in groups if group.phase is Phase.RUNNING and _all_run(hosts_of[group.replica_id])
         ]
         # Before the first step, the groups that run have the most work to lose.
-        protected = [group for group in running if group.trains] or running
+        training = [group for group in running if group.trains]
+        protected = training or running
         names = {group.replica_id for group in protected}
         absent = [group for group in groups if group.is_live and group.replica_id not in names]
         self._absent_since_s = {
             group.replica_id: self._absent_since_s.get(group.replica_id, now_s) for group in absent
         }
-        is_one_returning = any(
-            self._is_returning(group, hosts_of[group.replica_id], now_s) for group in absent
+        returning = [
+            group for group in absent if self._is_returning(group, hosts_of[group.replica_id], now_s)
+        ]
+        can_train_again = len(protected) + len(returning) >= least_groups
+        return Protection(
+            hosts=frozenset(host for group in protected for host in group.host_names),
+            may_take_one=not (returning and can_train_again),
+            has_only_copy=bool(training) and not has_checkpoint,
         )
-        hosts = frozenset(host for group in protected for host in group.host_names)
-        return Protection(hosts, may_take_one=not is_one_returning)
 
     def _is_returning(self, group: SupervisedGroup, hosts: list[HostStatus], now_s: float) -> bool:
         if group.is_left_out or not group.has_started or not hosts:

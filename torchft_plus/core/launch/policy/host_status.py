@@ -96,3 +96,5 @@ class Protection:
     """The hosts of the groups that train. Any other host may be taken."""
     may_take_one: bool = True
     """False while a group is on its way back, so that the next one leaves only when that one trains again."""
+    has_only_copy: bool = False
+    """Whether these hosts have trained, and no checkpoint is known. The run then never gives them up of its own accord."""

@@ -99,7 +99,14 @@ class HostPool:
                     state.fleet.replace(host, instance)
                 case EndRun(reason):
                     self._decide(StopRequested(reason), now_s)
-        state.fleet.protect(self._disruptions.protection(state.policy.groups.values(), statuses, now_s))
+        protection = self._disruptions.protection(
+            state.policy.groups.values(),
+            statuses,
+            now_s,
+            least_groups=state.policy.least_groups,
+            has_checkpoint=state.history.record.saves.resumable.step > 0,
+        )
+        state.fleet.protect(protection)
 
     def replace(self, host: str, reason: str) -> None:
         """Have the scheduler replace a host that the restart policy has given up."""
