@@ -42,7 +42,7 @@ class _Shortage:
     too_few: str
     """Describes the shortage if some groups were still present."""
     is_intended: bool
-    """The groups were finishing, or were told to stop."""
+    """The groups were finishing, or the run was being stopped."""
     failures: dict[str, Failure] = field(default_factory=dict[str, Failure])
     why_queued: str = ""
 

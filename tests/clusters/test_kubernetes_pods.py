@@ -265,8 +265,7 @@ def test_a_loop_ends_as_the_stock_job_after_an_apply_and_the_failures_of_its_pod
 
 @pytest.mark.long
 def test_a_loop_loses_no_step_without_its_launcher(cluster: Cluster) -> None:
-    # An agent's clock also runs while its zygote loads, which on a busy machine takes longer than this limit.
-    run = PodRun(cluster, "zygote = false", "outage_limit_ms = 90000")
+    run = PodRun(cluster, "", "outage_limit_ms = 90000")
     run.apply()
     run.await_all()
 

@@ -229,6 +229,13 @@ def test_an_agent_ends_on_sigterm_as_pid_1_while_its_zygote_imports(host: Host) 
     assert agent.wait(DEADLINE_S) == 143
 
 
+def test_the_imports_of_the_zygote_are_no_outage_of_the_launcher(host: Host) -> None:
+    (host.folder / "slow.py").write_text("import time\ntime.sleep(4)")
+    agent = host.start(*SHORT_OUTAGE, launch='command = ["python", "slow.py"]\npreload = ["slow"]')
+    eventually(lambda: host.answer() or host.reports or agent.poll() is not None)
+    assert host.reports, (host.folder / "output").read_text()
+
+
 @needs_root
 def test_a_program_that_imports_the_package_as_pid_1_keeps_its_handlers(tmp_path: Path) -> None:
     (tmp_path / "mine").mkdir()

@@ -156,7 +156,7 @@ class Backend:
         return []
 
     def prepare_to_dismiss(self) -> None:
-        """Note that the run is over, before its agents are told to exit."""
+        """Note that the run is over, before its agents are dismissed."""
 
     def close(self, keep_agents: bool) -> None:
         """Release the hosts, or with ``keep_agents`` leave their agents running for the next launcher."""

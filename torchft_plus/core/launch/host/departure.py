@@ -43,7 +43,7 @@ class Departure:
     def on_signal(self, now_s: float) -> None:
         """Note SIGTERM. A repeated one, as from a wrapper that forwards it, does not extend the grace period."""
         self._is_signalled = True
-        self._begin("it was told to end by a signal", now_s)
+        self._begin("it has received a signal", now_s)
 
     def on_dismissal(self, status: int, reason: str, now_s: float) -> None:
         """Note that the launcher has sent the agent away, or cannot be used."""

@@ -276,6 +276,8 @@ class _Service:
                 self._hang_up()
         # The first ranks wait for the zygote, whose imports each of them would otherwise repeat.
         is_ready = self._was_heard or not self._agent.importing
+        if not is_ready:  # No launcher can answer an agent that has not called yet.
+            self._heard_s = now_s
         is_due = self._uplink is None and now_s - self._dialled_s >= REPORT_EVERY_S
         if is_due and is_ready and self._departure.may_connect(bool(self._agent.unkilled)):
             self._uplink = Uplink(self._launcher, next(self._attempts), self._security, self._wake)
