@@ -81,6 +81,7 @@ def test_a_late_group_joins_and_a_preempted_run_saves_waits_and_continues(cluste
 
     summary = run.finish_as_stock()
     assert (summary["exit_code"], summary["lost_steps"]) == (0, [])
-    cluster.apply_again()
+    # A client-side apply would remove what Kueue has added to the pod template, which JobSet refuses.
+    cluster.apply_again("--server-side")
     cluster.until(lambda: admitted_workloads(cluster) == 0, "the quota to be free")
     assert not cluster.occupying()
