@@ -37,13 +37,15 @@ class Pods(Backend):
 
 
 class Launcher:
-    def __init__(self, folder):
+    def __init__(self, folder, earlier_hosts=()):
         (path := folder / "run.toml").write_text(
             '[launch]\nreplicas = 1\ncommand = ["true"]\nbackend = "agents"\naddress = "127.0.0.1"\n'
         )
         self.run = RunFile.load(path)
         self.pods = Pods()
-        self.fleet = remote_fleet.RemoteFleet(self.run, folder, {}, Mock(), self.pods, Mock(read=list))
+        self.fleet = remote_fleet.RemoteFleet(
+            self.run, folder, {}, Mock(), self.pods, Mock(read=list), earlier_hosts
+        )
         self.fleet.open(0)
 
     def poll(self, *received):
@@ -86,6 +88,16 @@ def test_an_agent_that_names_none_belongs_to_the_first_instance_that_runs(launch
         launcher.poll()
     launcher.fleet.replace(HOST)
     assert launcher.pods.calls == [("replace", "first")]
+
+
+@pytest.mark.parametrize("earlier_hosts", [[], [HOST]])
+def test_the_instance_whose_node_died_with_the_last_launcher_is_replaced(launcher, tmp_path, earlier_hosts):
+    successor = Launcher(tmp_path, earlier_hosts)
+    for instance in ("on the dead node", "later"):
+        successor.pods.status = running(instance)
+        successor.poll()
+    successor.fleet.replace(HOST)
+    assert successor.pods.calls == [("replace", "on the dead node")] * len(earlier_hosts)
 
 
 @pytest.mark.parametrize("incarnations", [(), ("saving",)])

@@ -77,6 +77,8 @@ class _Agent:
 
     Unless that agent names its instance, this is the first word that the host runs, since the agent connected.
     """
+    adopted_instance: str | None = None
+    """The instance that ran when this launcher took the run over. Its node may have died with the last launcher."""
 
     @property
     def instance(self) -> str | None:
@@ -249,7 +251,7 @@ class RemoteFleet:
     def replace(self, host: str, instance: str | None = None) -> None:
         agent = self._agents.get(host)
         if instance is None and agent is not None:
-            instance = agent.instance
+            instance = agent.adopted_instance if agent.hello is None else agent.instance
         if instance is not None and self.offer.can_replace:
             self._backend.replace(host, instance)
 
@@ -288,6 +290,9 @@ class RemoteFleet:
         agent.status = status
         if status is None or not status.has_node:
             return
+        is_adopted = self._adopts and not agent.is_added
+        if is_adopted and earlier is None and status.phase is HostPhase.RUNNING:
+            agent.adopted_instance = status.instance
         if agent.stream is not None:
             agent.note_instance()
         if earlier is not None and (not earlier.has_node or earlier.instance != status.instance):
