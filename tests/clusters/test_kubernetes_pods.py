@@ -145,8 +145,9 @@ def test_the_reference_experiment_survives_a_dead_node(cluster: Cluster) -> None
 def test_a_restricted_helm_release_loses_no_step_when_each_pod_and_then_all_are_deleted(
     cluster: Cluster,
 ) -> None:
-    def epoch() -> int:
-        (job,) = cluster.until(lambda: json.loads(cluster.tool("status", "--json"))["jobs"], "the job")
+    def epoch(lighthouse: Pod) -> int:
+        status = ("python", "-m", "torchft_plus", "status", "--json")
+        (job,) = cluster.until(lambda: json.loads(lighthouse.execute(*status))["jobs"], "the job")
         return int(job["epoch"])
 
     def is_active(pod: Pod) -> bool:
@@ -178,14 +179,14 @@ def test_a_restricted_helm_release_loses_no_step_when_each_pod_and_then_all_are_
     assert not run.events("launcher", "spawn", since), "no group was restarted"
 
     since = stage("The Lighthouse's pod fails")
-    first_epoch = epoch()
     lighthouses = cluster.running("lighthouse")
     (active,) = (pod for pod in lighthouses if is_active(pod))
     (standby,) = set(lighthouses) - {active}
+    first_epoch = epoch(standby)  # It forwards the call.
     active.kill()
     cluster.kubectl("delete", "pod", active.name, "--force")
     cluster.until(lambda: is_active(standby), "the standby to take over")
-    assert epoch() > first_epoch
+    assert epoch(standby) > first_epoch
     run.await_all(time.time())
     assert not any(run.events(f"{name}.0", "catching_up", since) for name in run.names), "none was evicted"
 
