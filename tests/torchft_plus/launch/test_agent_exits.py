@@ -88,6 +88,8 @@ class Host:
                 env={**os.environ, "PYTHONPATH": paths, "TORCHFT_PLUS_TOKEN": TOKEN, **variables},
                 stdout=output,
                 stderr=output,
+                # A shell's background job ignores SIGINT, and so would its children.
+                preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
             )
         return self.process
 
