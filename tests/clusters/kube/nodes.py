@@ -132,7 +132,7 @@ class Nodes:
         return name in self._networks
 
     def cut_power(self, name: str) -> None:
-        """End the node's processes, if it still has power. Nobody is told, not even by the reset of a connection."""
+        """End the node's processes, if it still has power. Its peers receive nothing, not even a TCP reset."""
         if network := self._networks.pop(name, None):
             network.ip("link set eth0 down")
             self._server.daemons.kill(name)
