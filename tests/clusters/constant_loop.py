@@ -26,11 +26,11 @@ def slow_fsync(descriptor, fsync=os.fsync):
     fsync(descriptor)
 
 
-def fail_if_told():
-    """Fail in a pod that has the file /tmp/broken. Take 4 GiB, once, in one that has /tmp/leak."""
-    assert not os.path.exists("/tmp/broken"), "this host is broken"
-    if os.path.exists("/tmp/leak"):
-        os.remove("/tmp/leak")
+def inject_faults():
+    """Fail if the working directory, which belongs to one pod, has the file "broken". Take 4 GiB once for "leak"."""
+    assert not os.path.exists("broken"), "this host is broken"
+    if os.path.exists("leak"):
+        os.remove("leak")
         HOARD.extend(b"x" * 2**24 for _ in range(256))
 
 
@@ -60,7 +60,7 @@ def ours(model, optimizer, loader):
             (replicated(inputs) - targets).square().mean().backward()
         optimizer.step()
         print(f"the loop has done step {step.number + 1}", flush=True)
-        fail_if_told()
+        inject_faults()
         if is_last(step.number + 1):
             break
         if (step.number + 1) % 50 == 0:

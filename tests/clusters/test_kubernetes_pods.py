@@ -232,14 +232,14 @@ def test_a_loop_ends_as_the_stock_job_after_an_apply_and_the_failures_of_its_pod
     assert len(cluster.pods("g0")) == 2 and len(run.events("launcher", "spawn", since)) == 1
 
     since = stage("A rank exceeds its pod's memory limit")
-    cluster.ready("g1").execute("touch", "/tmp/leak")
+    cluster.ready("g1").execute("touch", "leak")
     run.await_life("replica_1", since)
     assert re.search("memory|OOM", cluster.ready("launcher").log)
     assert "the loop has done step" in cluster.kubectl("logs", cluster.ready("g1").name)
 
     stage("The [budgets](../restarts.md#restart-budgets) exclude a host")
     broken = cluster.ready("g1")
-    broken.execute("touch", "/tmp/broken")
+    broken.execute("touch", "broken")
     run.until(lambda: not broken.exists, "the deletion of the pod")
     run.await_life("replica_1", time.time())
     assert re.search(f"{broken.node}.*the launcher replaces it", cluster.ready("launcher").log)
