@@ -266,6 +266,7 @@ LAUNCHER_EVENTS: Mapping[str, Fields] = {
     "run": {
         "groups": list,
         "max_replicas": int | None,
+        "min_replicas": int | None,
         "ranks_per_replica": int | None,
         "hosts": list,
         "backend": str,

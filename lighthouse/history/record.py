@@ -130,6 +130,10 @@ class RunRecord:
         self._began: float | None = None
         self._open_loss: tuple[int, int] | None = None
         """From a total loss until the next quorum: the last step before it, and the lost steps counted so far."""
+        self._committed: dict[str, int] = {}
+        """The last step that each group has committed."""
+        self._left_after: dict[str, int] = {}
+        """The step after which each group has last left in order."""
         self._writers: set[str] = set()
         """Which of "launcher" and "lighthouse" have logged anything."""
         self._asked_to_leave: set[str] = set()
@@ -190,6 +194,8 @@ class RunRecord:
         match event.kind:
             case "commit":
                 self._commit(event)
+            case "left" if event.replica_id in self._committed:
+                self._left_after[event.replica_id] = self._committed[event.replica_id]
             case "end":
                 self.step = max(self.step, event.integer("step"))
             case "announce" if event.text("cause") == "total_loss":
@@ -331,6 +337,11 @@ class RunRecord:
         if self._open_loss is not None:
             (step, counted), self._open_loss = self._open_loss, None
             self.step = max(self.step, base_step)
+            if counted == 0 and base_step == step and self._have_all_left_at(step):
+                # The Lighthouse was away while the groups saved and left, so it could not tell that from a failure.
+                self.total_losses.pop()
+                self.unrepaired_losses -= 1
+                return
             self.unrepaired_losses -= base_step == self._autoresumed_step
             if base_step < self.saves.resumable.step:
                 newest = self.saves.resumable.checkpoints[0]
@@ -346,6 +357,13 @@ class RunRecord:
                     f" training resumes from step {self.unit.steps(base_step)},"
                     f" {self.unit.steps(lost_steps)} steps are lost"
                 )
+
+    def _have_all_left_at(self, step: int) -> bool:
+        """Return whether every contributor to ``step`` has left after it, so that none can have taken an unlogged step."""
+        if self.last_commit is None:
+            return False
+        leavers = sum(last == step for last in self._left_after.values())
+        return leavers >= max(1, self.last_commit.integer("contributors"))
 
     def _reload(self, quorum: Event) -> None:
         """The log of an external Lighthouse is unavailable, so infer a total loss from a quorum that reloads an older state."""
@@ -389,6 +407,7 @@ class RunRecord:
     def _commit(self, event: Event) -> None:
         step, quorum_id = event.integer("step"), event.integer("quorum_id")
         self.groups.add(event.replica_id)
+        self._committed[event.replica_id] = step
         self.has_short_steps |= bool(event.fields.get("short"))
         self.first_step = step - 1 if self.first_step is None else min(self.first_step, step - 1)
         if step >= self.step:

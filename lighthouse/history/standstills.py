@@ -122,6 +122,8 @@ class Standstills:
                 self._incarnations[group] = event.text("incarnation")
             else:  # A killed process logs nothing.
                 self._present.discard(group)
+        elif event.kind == "run":
+            self._needed = max(self._needed, event.integer("min_replicas"))
         elif event.kind == "fixed_split":
             self._needed = max(self._needed, event.integer("needed_groups"))
         elif event.kind == "in_sync":

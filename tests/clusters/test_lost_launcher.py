@@ -65,9 +65,10 @@ def test_a_script_continues_from_its_save_under_a_launcher_that_returns_meanwhil
     slow_storage.unlink()
     run.until(lambda: all(run.life(name)["life"] > 1 for name in run.names), "both groups to restart")
     run.order_end()
-    assert run.launcher.wait(300) == 4, "the new Lighthouse finds no group that holds the state"
+    assert run.launcher.wait(300) == 0
     assert [agent.wait(60) for agent in agents] == [0, 0]
     # The launcher's copy may repeat an event that its predecessor had written but not yet acknowledged.
     steps = [event["step"] for event in on_hosts(run, "commit") if event["process"] == "replica_0.0"]
     assert steps == list(range(1, steps[-1] + 1)), "no step was computed twice"
-    assert json.loads((run.folder / "summary.json").read_text())["lost_steps"] == []
+    summary = json.loads((run.folder / "summary.json").read_text())
+    assert (summary["lost_steps"], summary["total_losses"]) == ([], [])

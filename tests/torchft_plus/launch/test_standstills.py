@@ -90,6 +90,29 @@ def test_too_few_groups_for_min_replica_size() -> None:
     assert "30.0 s" in text and "SIGKILL" in text and "only 1 of the 2 groups that a step needs" in text
 
 
+def test_too_few_groups_for_the_lighthouses_min_replicas() -> None:
+    run = event("launcher", 0, "run", min_replicas=2)
+    (text,) = texts(judge([run, *training(), *is_killed("b", 110.5), *steps(11, 12, 141, 2)]))
+    assert "30.0 s" in text and "only 1 of the 2 groups that a step needs" in text
+
+
+@pytest.mark.parametrize(
+    ("end_of_b", "base_step", "status"), [(leaves, 10, 0), (leaves, 8, 4), (is_killed, 10, 4)]
+)
+def test_groups_that_saved_and_left_without_a_lighthouse_have_lost_nothing(
+    end_of_b, base_step, status
+) -> None:
+    """A killed group may have committed a step that no log shows."""
+    events = [*training(), *leaves("a", 110.1), *end_of_b("b", 110.1), *restarts("a", 130)]
+    events += restarts("b", 130)
+    events.append(event("lighthouse", 139, "announce", cause="total_loss", lost_steps=0, text="total loss"))
+    events.append(event("lighthouse", 139.1, "formed", quorum_id=2, base_step=base_step))
+    summary = judge([*events, *steps(base_step + 1, 12, 141, 2)])
+    assert summary.exit_code == status
+    assert bool(summary.total_losses) == (status != 0)
+    assert texts(summary) or status
+
+
 def test_too_few_groups_for_a_loader_that_waits_for_all() -> None:
     waits = event("a.0", 110.2, "fixed_split", reason="it waits", needed_groups=2)
     (text,) = texts(judge([*training(), waits, *is_killed("b", 110.5), *steps(11, 12, 141, 2)]))

@@ -285,6 +285,7 @@ class Supervisor:
             "run",
             groups=list(run.replica_ids),
             max_replicas=run.launch.most_replicas,
+            min_replicas=least_groups(run),
             ranks_per_replica=run.launch.ranks_per_replica,
             hosts=list(self._fleet.hosts),
             backend=run.launch.cluster.backend,
