@@ -95,7 +95,7 @@ def test_the_pod_commands_are_valid_for_our_command_line(render: Render) -> None
     hosts = objects["JobSet"]["spec"]["replicatedJobs"][0]["template"]["spec"]["template"]["spec"]
     assert hosts["containers"][0]["resources"] == {
         "requests": {"cpu": "1", "memory": "32Gi"},
-        "limits": {"amd.com/gpu": 4, "rdma/rdma_shared_device_a": 1},
+        "limits": {"amd.com/gpu": "4", "rdma/rdma_shared_device_a": "1"},
     }
     assert objects["JobSet"]["metadata"]["name"] == "demo-g2"
     arguments = objects["Deployment"]["spec"]["template"]["spec"]["containers"][0]["args"]
@@ -116,7 +116,7 @@ def test_workers_are_requested_beside_the_groups_or_in_their_own_job_set(render:
     pod = jobs["demo-w0"]["template"]["spec"]
     assert pod["containers"][0]["resources"] == {
         "requests": {"cpu": "3", "memory": "48Gi"},
-        "limits": {"nvidia.com/gpu": 6},
+        "limits": {"nvidia.com/gpu": "6"},
     }
     assert pod["nodeSelector"] == {"example.org/pool": "rollout"} and "hostNetwork" not in pod
     (values,) = render(f"{VARIANTS['workers']} --values")

@@ -142,6 +142,14 @@ app.kubernetes.io/component: {{ last . }}
   {{- $_ := set $pod.spec "initContainers" (append ($pod.spec.initContainers | default list) (set . "restartPolicy" "Always")) }}
 {{- end }}
 {{- $_ := set $pod.spec "containers" (list $pod.container) }}
+{{- /* Kueue turns 8 into "8" when it admits a JobSet. A later server-side apply of the number would conflict with that. */}}
+{{- range concat ($pod.spec.initContainers | default list) $pod.spec.containers }}
+  {{- range $quantities := pick (.resources | default dict) "requests" "limits" }}
+    {{- range $name, $quantity := $quantities }}
+      {{- if regexMatch "^[0-9]+$" (toJson $quantity) }}{{ $_ := set $quantities $name (toJson $quantity) }}{{ end }}
+    {{- end }}
+  {{- end }}
+{{- end }}
 {{- if and $pod.spec.hostNetwork (not $pod.spec.dnsPolicy) }}
   {{- $_ := set $pod.spec "dnsPolicy" "ClusterFirstWithHostNet" }}
 {{- end }}

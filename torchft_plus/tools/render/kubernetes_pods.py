@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from typing import Any
 
 from lighthouse.common.deadlines import launcher as deadlines
@@ -197,9 +198,20 @@ def _pod(
     if sidecars:
         pod["spec"]["initContainers"] = [*pod["spec"].get("initContainers", []), *sidecars]
     pod["spec"]["containers"] = [pod.pop("container")]
+    for key in pod["spec"].keys() & {"initContainers", "containers"}:
+        pod["spec"][key] = [_with_quantities_as_text(container) for container in pod["spec"][key]]
     if pod["spec"].get("hostNetwork"):  # Otherwise the names of the Services would not resolve.
         pod["spec"].setdefault("dnsPolicy", "ClusterFirstWithHostNet")
     return pod
+
+
+def _with_quantities_as_text(container: Object) -> Object:
+    """Kueue turns 8 into "8" when it admits a JobSet. A later server-side apply of the number would conflict with that."""
+    container = copy.deepcopy(container)  # Parts of it belong to the user's patches.
+    for kind in ("requests", "limits"):
+        quantities = (container.get("resources") or {}).get(kind) or {}
+        quantities.update({name: str(number) for name, number in quantities.items() if type(number) is int})
+    return container
 
 
 def _run_volumes(values: Values) -> dict[str, tuple[str, Object]]:
