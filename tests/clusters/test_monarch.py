@@ -49,6 +49,7 @@ def test_the_groups_outlive_the_controllers_link_and_two_controllers(
     await_hosts(run, 3)
     run.await_all()
     lives = [run.life(name) for name in run.names]
+    cluster.await_no_starter()  # A call that is under way in the cut can make Monarch abort its client.
 
     cluster.network.unplug("head")
     time.sleep(CUT_S)
