@@ -147,10 +147,16 @@ def tell_events_of(
             left.popleft()
 
 
-def fetch_report(address: str, job_id: str = "", *, security: Security | None = None) -> dict[str, Any]:
+def fetch_report(
+    address: str,
+    job_id: str = "",
+    *,
+    security: Security | None = None,
+    timeout_s: float = service.ORDER_CALL.s,
+) -> dict[str, Any]:
     """Return a job's report (docs/monitoring.md). ``job_id`` may be empty if the Lighthouse has only one job."""
     request = pb.StatusRequest(job_id=job_id).SerializeToString()
-    reply = _call(address, REPORT, request, service.ORDER_CALL.s, security or Security(), wait=False)
+    reply = _call(address, REPORT, request, timeout_s, security or Security(), wait=False)
     return json.loads(zlib.decompress(pb.ReportReply.FromString(reply).deflated_json))
 
 

@@ -197,6 +197,8 @@ class Hello:
     identity: Identity = field(default_factory=Identity)
     link_tests: LinkTestInfo | None = None
     """None if the member must not be sent a ``LinkTest`` or ``GiveUp``."""
+    starting_groups: int = 0
+    """How many groups the run starts with (rule R3); 0 if unknown."""
 
 
 @dataclass(frozen=True, slots=True)

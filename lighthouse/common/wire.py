@@ -480,6 +480,7 @@ def _hello_out(hello: Hello) -> pb.Hello:
         build_ahead_ms=hello.build_ahead_ms,
         identity=_identity_out(hello.identity) if hello.identity.traits else None,
         link_tests=_link_tests_out(hello.link_tests) if hello.link_tests is not None else None,
+        starting_groups=hello.starting_groups,
     )
 
 
@@ -555,6 +556,7 @@ def _open_in(message: pb.Open) -> Open:
             number_in(hello.build_ahead_ms, "hello.build_ahead_ms"),
             _identity_in(hello.identity),
             _link_tests_in(hello.link_tests) if hello.HasField("link_tests") else None,
+            hello.starting_groups,
         ),
     )
 

@@ -163,6 +163,7 @@ class Admission:
         peer.protocol, peer.timeout_ms, peer.probe_ms = hello.protocol, hello.timeout_ms, 0
         peer.build_ahead_ms = hello.build_ahead_ms
         peer.link_tests = hello.link_tests
+        peer.starting_groups = hello.starting_groups
         peer.had_quorum |= bool(hello.quorum or hello.position.fenced_id)
         self._detector.on_position(peer, hello.position)
         if known is None:

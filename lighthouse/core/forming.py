@@ -140,12 +140,16 @@ def _first(view: View, roster: Roster, stayers: list[Peer]) -> Plan | Wait:
     config = view.config
     if (ready := count_groups(stayers)) < config.min_replicas:
         return Wait(f"for {config.min_replicas} replicas (min_replicas), {ready} ready")
+    silent = [p.replica_id for p in roster.peers.values() if p.connected and p.request is None]
     if config.expected_replicas is not None:
         complete = len(stayers) >= config.expected_replicas
         missing = f"for {config.expected_replicas} replicas (expected_replicas), {len(stayers)} ready"
+    elif ready < (announced := _starting_groups(stayers)):
+        complete = False
+        missing = f"for {announced} replicas (group_size), {ready} ready"
     else:
-        silent = [p.replica_id for p in roster.peers.values() if p.connected and p.request is None]
-        complete = (config.min_replicas >= 2 or config.alone_at_once) and not silent
+        are_enough = announced > 0 or config.min_replicas >= 2 or config.alone_at_once
+        complete = are_enough and not silent
         missing = f"for {', '.join(silent) or 'more replicas'}, {len(stayers)} ready"
     if not complete and roster.timer.now_ms < view.join_by_ms:
         return Wait(f"{missing}; for at most join_timeout_ms ({config.join_timeout_ms})", view.join_by_ms)
@@ -158,6 +162,11 @@ def _first(view: View, roster: Roster, stayers: list[Peer]) -> Plan | Wait:
         more = f"; total loss: at least {lost} steps are lost" if lost > 0 else ""
         plan = replace(plan, announce=text + more, lost_steps=lost if lost > 0 else None)
     return plan
+
+
+def _starting_groups(peers: Iterable[Peer]) -> int:
+    """Return how many groups the run starts with according to ``peers``, or 0 if none of them knows."""
+    return max((peer.starting_groups for peer in peers), default=0)
 
 
 def _next(

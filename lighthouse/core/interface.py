@@ -36,7 +36,10 @@ class CoreConfig:
     min_replicas: int = 1
     """The minimum number of members in a quorum."""
     expected_replicas: int | None = None
-    """The first quorum forms as soon as this many replicas have asked. Default: ``min_replicas``, if 2 or more."""
+    """The first quorum forms as soon as this many replicas have asked.
+
+    Default: the ``starting_groups`` of their hellos, or else ``min_replicas``, if 2 or more.
+    """
     join_timeout_ms: int = 60_000
     """How long a round waits for the requests of connected processes, counted from the first quorum request."""
     restart_timeout_ms: int = 60_000

@@ -81,6 +81,8 @@ class Peer:
     """See ``Hello``."""
     link_tests: LinkTestInfo | None = None
     """See ``Hello``."""
+    starting_groups: int = 0
+    """See ``Hello``."""
     reached: frozenset[Process] = frozenset()
     """While it is evicted: the members that its last probe reached (rule L8)."""
     unreached: tuple[Member, ...] = ()

@@ -121,7 +121,7 @@ class Identity(_message.Message):
     def __init__(self, traits: _Optional[_Mapping[str, str]] = ..., launch: _Optional[str] = ..., attempt: _Optional[int] = ..., is_named: bool = ..., command: _Optional[str] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("position", "address", "group_world_size", "quorum", "protocol", "timeout_ms", "predecessor", "build_ahead_ms", "identity", "link_tests")
+    __slots__ = ("position", "address", "group_world_size", "quorum", "protocol", "timeout_ms", "predecessor", "build_ahead_ms", "identity", "link_tests", "starting_groups")
     POSITION_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     GROUP_WORLD_SIZE_FIELD_NUMBER: _ClassVar[int]
@@ -132,6 +132,7 @@ class Hello(_message.Message):
     BUILD_AHEAD_MS_FIELD_NUMBER: _ClassVar[int]
     IDENTITY_FIELD_NUMBER: _ClassVar[int]
     LINK_TESTS_FIELD_NUMBER: _ClassVar[int]
+    STARTING_GROUPS_FIELD_NUMBER: _ClassVar[int]
     position: Position
     address: str
     group_world_size: int
@@ -142,7 +143,8 @@ class Hello(_message.Message):
     build_ahead_ms: int
     identity: Identity
     link_tests: LinkTestInfo
-    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., address: _Optional[str] = ..., group_world_size: _Optional[int] = ..., quorum: _Optional[_Union[Quorum, _Mapping]] = ..., protocol: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., predecessor: _Optional[str] = ..., build_ahead_ms: _Optional[int] = ..., identity: _Optional[_Union[Identity, _Mapping]] = ..., link_tests: _Optional[_Union[LinkTestInfo, _Mapping]] = ...) -> None: ...
+    starting_groups: int
+    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., address: _Optional[str] = ..., group_world_size: _Optional[int] = ..., quorum: _Optional[_Union[Quorum, _Mapping]] = ..., protocol: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., predecessor: _Optional[str] = ..., build_ahead_ms: _Optional[int] = ..., identity: _Optional[_Union[Identity, _Mapping]] = ..., link_tests: _Optional[_Union[LinkTestInfo, _Mapping]] = ..., starting_groups: _Optional[int] = ...) -> None: ...
 
 class LinkTestInfo(_message.Message):
     __slots__ = ("least_groups", "give_up_ms", "hosts")

@@ -36,6 +36,42 @@ def test_first_quorum_forms_with_the_present_replicas_after_the_join_timeout() -
     assert driver.members == "a"
 
 
+@pytest.mark.parametrize("min_replicas", [1, 2])
+@pytest.mark.parametrize("announcers", ["abc", "a"], ids=["all", "beside groups of 0.6.0"])
+def test_first_quorum_forms_as_soon_as_the_announced_groups_have_requested_it(
+    min_replicas: int, announcers: str
+) -> None:
+    driver = Driver(min_replicas=min_replicas)
+    for name in announcers:
+        driver.hellos[name] = {"starting_groups": 3}
+    for name in "ab":
+        driver.connect(name)
+        driver.ask(name)
+    assert driver.core.q_last is None and "3 replicas (group_size), 2 ready" in driver.waiting
+    driver.connect("c")
+    driver.ask("c")
+    assert driver.members == "a b c"
+
+
+def test_announced_groups_that_never_come_are_awaited_until_the_join_timeout() -> None:
+    driver = Driver(join_timeout_ms=2_000)
+    driver.hellos["a"] = {"starting_groups": 2}
+    driver.connect("a")
+    driver.ask("a")
+    driver.wait(1_999, beats="a")
+    assert driver.core.q_last is None
+    driver.wait(1, beats="a")
+    assert driver.members == "a"
+
+
+def test_expected_replicas_overrides_the_announced_groups() -> None:
+    driver = Driver(expected_replicas=1)
+    driver.hellos["a"] = {"starting_groups": 2}
+    driver.connect("a")
+    driver.ask("a")
+    assert driver.members == "a"
+
+
 def test_without_expected_replicas_the_first_quorum_waits_for_every_connected_replica() -> None:
     driver = Driver(min_replicas=2)
     for name in "abc":

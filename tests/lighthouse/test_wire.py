@@ -107,7 +107,13 @@ def test_the_messages_of_link_tests_round_trip() -> None:
     process = Process("a", "1")
     for order in (LinkTest(7, (Member(process, "h:1", False),), 4), EndLinkTest(7), GiveUp("no link")):
         assert wire.decode_down(wire.encode_down(order)) == order
-    hello = Hello(Position(0, Head(digest="ab")), "h:1", 2, link_tests=LinkTestInfo(3, 900, ("n1", "")))
+    hello = Hello(
+        Position(0, Head(digest="ab")),
+        "h:1",
+        2,
+        link_tests=LinkTestInfo(3, 900, ("n1", "")),
+        starting_groups=4,
+    )
     for message in (
         wire.Open("job", process, 1, hello),
         LinkTested(7, "broken", (1,)),

@@ -42,6 +42,16 @@ def a_second_boundary_report_crosses_the_answer(m: pytest.MonkeyPatch) -> None:
     assert crossed and not run.events("fault") and not run.events("replay_rejected")
 
 
+def groups_without_a_seed_start_an_elastic_batch(m: pytest.MonkeyPatch, ranks: int = 1) -> None:
+    """The Lighthouse is not told how many to expect, and the download takes many steps' time (F111)."""
+    slow = {"transfer_ms": (300, 500), "compute_ms": (40, 50), "chaos_ms": 1_000}
+    run = Scripted(3, ranks=ranks, expected_replicas=None, announces_groups=True, equal_start=False, **slow)
+    run.run()
+    first = [one for one in run.events("commit") if one.fields["step"] == 1]
+    assert [one.fields["contributors"] for one in first] == [3, 3, 3]
+    assert first[0].at_ms < run.world.settings.lighthouse.join_timeout_ms
+
+
 def a_script_waits_for_the_joiner_that_needs_its_state(m: pytest.MonkeyPatch) -> None:
     """A standby takes over in the middle of the holder's step, and needs the base before it can post anything."""
     run = Scripted(timeouts=SHORT, operations=8, standbys=True, compute_ms=(200, 200), chaos_ms=5_000)

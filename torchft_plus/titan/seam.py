@@ -53,6 +53,7 @@ def connect(config: TitanConfig) -> Manager:
     Raises:
         SettingsError: torchrun's environment is missing.
     """
+    from torchft_plus.core.manager.job.services import job_of
     from torchft_plus.core.manager.settings import SettingsError
     from torchft_plus.titan.training.manager import TitanManager
 
@@ -61,7 +62,11 @@ def connect(config: TitanConfig) -> Manager:
         chosen = backend(config.fault_tolerance.process_group)
     except ValueError as error:
         raise SettingsError(str(error)) from error
-    return TitanManager(chosen, settings, config.replica_index, config.group_size)
+    manager = TitanManager(chosen, settings, config.replica_index, config.group_size)
+    job = job_of(manager)
+    job.starting_groups = config.batch_groups
+    job.prints_verdict = True
+    return manager
 
 
 @contextmanager

@@ -99,6 +99,18 @@ LATE_RESTART = Deadline(
 FINISH_REPORT = Deadline(
     5.0, "The Lighthouse to learn that a script has succeeded", "A late group trains again.", Cost.CHECKPOINT
 )
+VERDICT = Deadline(
+    10.0,
+    "The last events of all groups, in a writer that has finished training without a launcher",
+    "It prints what is known instead of the verdict.",
+    Cost.REPORT,
+)
+EARLY_VERDICT = Deadline(
+    2.0,
+    "The end of the run, in a writer that leaves early without a launcher",
+    "It prints no verdict.",
+    Cost.REPORT,
+)
 
 STATUS_CALL = Deadline(
     5.0, "The Lighthouse's status, or its receipt for an exit", "The call fails.", Cost.CALL

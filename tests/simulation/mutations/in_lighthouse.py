@@ -256,3 +256,11 @@ def every_reported_member_is_awaited(m: pytest.MonkeyPatch) -> None:
             original(self)
 
     m.setattr(QuorumCore, "_adopt_reported", adopt)
+
+
+@mutation(
+    "F111: the announced groups start at once",
+    schedule=schedules.groups_without_a_seed_start_an_elastic_batch,
+)
+def announced_groups_are_ignored(m: pytest.MonkeyPatch) -> None:
+    m.setattr(forming, "_starting_groups", lambda peers: 0)

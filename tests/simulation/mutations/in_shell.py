@@ -226,3 +226,10 @@ def slice_by_a_local_counter(m: pytest.MonkeyPatch) -> None:
 )
 def outage_is_not_timed(m: pytest.MonkeyPatch) -> None:
     m.setattr(LeaderAgent, "_advance_clock", lambda self: int(1000 * self._system.now_s()))
+
+
+@mutation(
+    "F111: a joiner takes part in step 1", schedule=schedules.groups_without_a_seed_start_an_elastic_batch
+)
+def first_step_leaves_out_the_joiners(m: pytest.MonkeyPatch) -> None:
+    m.setattr(LeaderAgent, "_owes_part_of_first_step", lambda self, report: False)

@@ -126,6 +126,8 @@ class Group(Processes):
             # Each process has flags of its own, as after an update. Rule L14 must refuse none.
             traits = dict.fromkeys((kinship.COMMAND, kinship.OPTIMIZER), str(self.process))
             runtime.agent.identity = Identity({**traits, kinship.LAUNCHER: "simulator"})
+            if self.world.settings.announces_groups:
+                runtime.agent.starting_groups = self.world.settings.groups
         view = self.view.ranks[rank] = RankView(life.name, self.view, runtime.loop.core, replica)
         self.trainers.append(trainer := Trainer(cluster, life, view, runtime, partial(self._meet, life)))
         try:

@@ -23,6 +23,8 @@ FIRST_SEED_WITH_SPIKES = 100_000
 """Tests rely on what the seeds below this one do."""
 FIRST_SEED_WITH_CARRIERS = 200_000
 """From this seed on, the communicator may carry the state (rule M32)."""
+FIRST_SEED_WITH_ANNOUNCED_GROUPS = 300_000
+"""From this seed on, the groups may know how many they are (rule R3)."""
 _ONLY_BY_NAME = ("successors", "waits", "nics", "fabric")
 """No seed chooses these profiles, so that known seeds keep theirs."""
 
@@ -77,6 +79,8 @@ def settings_of(seed: int, profile: str | None = None, **changes: Any) -> Settin
         settings = settings.but(store_ms=slow.choice((None, (1, 3), (1, 40))))
     if seed >= FIRST_SEED_WITH_CARRIERS:
         settings = settings.but(state_transport=slow.choice(("auto", "auto", "communicator", "http")))
+    if seed >= FIRST_SEED_WITH_ANNOUNCED_GROUPS:
+        settings = settings.but(announces_groups=slow.random() < 0.7)
     if profile is not None:
         changes["profile"] = profile
     settings = _fit(settings.but(**changes))

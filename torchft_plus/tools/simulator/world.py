@@ -76,6 +76,8 @@ class Settings:
     """The watchdog's long limit; None for its default."""
     equal_start: bool = True
     """If True, all groups start from the same initial state. Otherwise each has its own."""
+    announces_groups: bool = False
+    """If True, the groups know how many they are, and so take the first step together (rule R3)."""
     disk: str = "none"
     """Checkpoints: "none", "own" (each replica group reads its own only) or "shared"."""
     reports_exits: bool = True

@@ -114,6 +114,8 @@ class LeaderAgent(Agent):
         """True while this group is a standby for its predecessor (rule L9). Set like ``has_state``."""
         self.identity = Identity()
         """Set like ``has_state``."""
+        self.starting_groups = 0
+        """See ``JobServices``. Set like ``has_state``."""
         self._dismissal = ""
         """Why this group is dismissed (rule L15), while the leader waits for the other ranks to exit."""
         self._min_replicas: int | None = None
@@ -355,7 +357,9 @@ class LeaderAgent(Agent):
             else 0
         )
         return [
-            replace(message, build_ahead_ms=build_ms, identity=self.identity)
+            replace(
+                message, build_ahead_ms=build_ms, identity=self.identity, starting_groups=self.starting_groups
+            )
             if isinstance(message, Hello)
             else message
             for message in messages
@@ -560,8 +564,18 @@ class LeaderAgent(Agent):
     def _report(self, frame: pb.RankFrame) -> None:
         self._on_report(0, frame)
 
+    def _owes_part_of_first_step(self, report: pb.RankBoundary) -> bool:
+        """Return whether this joiner only lacks the initial state of a run whose groups start together (rule R3).
+
+        If it let the others take that step without it, the step would lack its batch although nothing has failed.
+        """
+        is_windowed = self.core is not None and self.core.group.windowed
+        return self.starting_groups > 0 and report.step == 0 and not is_windowed
+
     def _on_report(self, rank: int, frame: pb.RankFrame) -> None:
         body = frame.WhichOneof("body")
+        if body == "boundary" and self._owes_part_of_first_step(frame.boundary):
+            frame.boundary.whole = True
         if body == "heartbeat":
             # A late heartbeat must not make a finished rank look stuck again.
             if self.core is not None and rank not in self._finished_ranks:

@@ -66,6 +66,8 @@ _sigterm: list[Callable[[int, FrameType | None], Any]] = []
 """The handler that was installed here."""
 _last_acts: list[Callable[[], int]] = []
 """The argument of ``fail_at_exit``, if any."""
+_last_speakers: list[Callable[[], None]] = []
+"""The argument of ``say_last``, if any."""
 
 
 def end_with_process(ending: Ending) -> None:
@@ -81,6 +83,11 @@ def fail_at_exit(last_act: Callable[[], int] | None) -> None:
     An unhandled exception takes precedence. None withdraws the request.
     """
     _last_acts[:] = [] if last_act is None else [last_act]
+
+
+def say_last(speak: Callable[[], None]) -> None:
+    """Call ``speak`` once all components have ended, unless the process ends by an exception. It replaces an earlier one."""
+    _last_speakers[:] = [speak]
 
 
 def handle_sigterm(handler: Callable[[int, FrameType | None], Any]) -> None:
@@ -126,7 +133,9 @@ def _end_all() -> None:
     error = unhandled_exception()
     reason = None if error is None else f"{type(error).__name__}: {error}".splitlines()[0][:1_000]
     end_managers(reason)
-    if error is not None and _used.is_set():
+    if error is None and _last_speakers:
+        _last_speakers.pop()()
+    elif error is not None and _used.is_set():
         _end_later(error)
     elif reason is not None:
         last_words.report(exit_status.REFUSED if isinstance(error, SettingsError) else EXIT_EXCEPTION, reason)
@@ -185,6 +194,7 @@ def _forked() -> None:
     _living.clear()
     _used.clear()
     _last_acts.clear()
+    _last_speakers.clear()
     with contextlib.suppress(ValueError):  # the fork was not on the main thread
         release_sigterm()
 

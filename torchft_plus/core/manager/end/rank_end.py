@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lighthouse.common.messages import Finish
 from torchft_plus.core.device.usage import peak_usage
-from torchft_plus.core.manager.end import finish_report, given_up, process_end
+from torchft_plus.core.manager.end import closing_verdict, finish_report, given_up, process_end
 from torchft_plus.core.manager.job.exits.exits import Exits
 from torchft_plus.core.manager.job.services import JobServices
 from torchft_plus.core.manager.runtime import Runtime
@@ -35,6 +35,7 @@ class RankEnd:
         self._log_end()
         self._fail_if_given_up()
         finish = None if self._job.is_unwinding or unsaved is not None else self._final_state()
+        self._prepare_verdict(has_finished=finish is not None)
         timeout_ms = self._runtime.timeouts.current.shutdown_ms if wait else 0
         self._job.get(Stepper).compare_last_state()
         self._job.left()
@@ -55,6 +56,7 @@ class RankEnd:
         self._log_end(reason, at_exit=True)
         if reason is None:
             self._fail_if_given_up()
+            self._prepare_verdict(has_finished=False)
         finish = self._final_state() if reason is None and self._job.script_writes_output else None
         if process_end.is_refusal(process_end.unhandled_exception()):
             # The other ranks are about to raise the same. They must not exit first with "a rank was lost".
@@ -70,6 +72,14 @@ class RankEnd:
         # A group that has not left has taken its last step all the same.
         if self._runtime.mailbox.failure and self._loop.core.ended:
             given_up.fail_at_exit(self._runtime.mailbox.failure, self._job.get(Exits).ranks_at_exit)
+
+    def _prepare_verdict(self, has_finished: bool) -> None:
+        role = self._job.role
+        # Before its first step, group 0 only presumes that it is the writer.
+        if self._job.prints_verdict and role.head is not None and role.is_writer_group:
+            settings = self._runtime.settings
+            end = closing_verdict.WriterEnd(settings.replica_id, self._loop.core.head.step, has_finished)
+            closing_verdict.print_at_exit(settings, end)
 
     def _final_state(self) -> Finish | None:
         """Return what to report if the script succeeds. None if this group was made to leave, or lacks the state."""

@@ -110,6 +110,10 @@ class JobServices:
         self.checkpoints = Checkpoints(member, self._meetings, self.saved_files)
         self.script_writes_output = True
         """False if all output goes through ``saving``, so that nothing depends on how the writer's process ends."""
+        self.starting_groups = 0
+        """How many groups the run starts with, or 0 if that is unknown. The first step waits for them (rule R3)."""
+        self.prints_verdict = False
+        """Without a launcher, the writer prints the verdict when its process ends."""
         self.finished = False
         """``finish`` was called: the group attends the board until its process exits."""
         self.is_cut_off: Callable[[], bool] = lambda: False

@@ -58,6 +58,7 @@ def report_ready(job: JobServices, runtime: Runtime, data_groups: Callable[[], i
         runtime.agent.identity = identity.describe(
             runtime.settings, job.state.optimizers(), data_groups(), job.status.windowed
         )
+        runtime.agent.starting_groups = job.starting_groups
     if standby.is_waiting():
         runtime.stand_by(ready, standby.wait)
     else:
