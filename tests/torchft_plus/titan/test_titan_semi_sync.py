@@ -82,6 +82,7 @@ def test_a_killed_group_heals_and_the_survivor_loses_no_inner_step(runs: Runs) -
     assert list(tags[LOSS]) == list(range(1, steps + 1))
     assert tags["ft/syncs"] == {step: step // window for step in range(window, steps + 1)}
     assert tags["ft/batches_lost"][steps] == 0
+    assert [tags["n_tokens_seen"][step] for step in (1, window, steps)] == [64, 64 * window, one["tokens"]]
     if runs.wandb:
         assert [step for step, _ in runs.wandb.points(LOSS)] == list(tags[LOSS])
         assert runs.wandb.finished == [run.name for run in runs.folder.glob("dump/tb/*")]

@@ -62,6 +62,10 @@ class Windows:
         """torchtitan's ``ntokens_seen`` as of the last sync."""
         self._own_tokens = 0
         """Tokens that this rank has processed since it last contributed to a sync or received the other groups' state."""
+        self._window_tokens = 0
+        """Tokens that this rank has processed in the running window."""
+        self._groups = context.virtual_group.size
+        """The number of groups that are expected at the next sync: the contributors of the last."""
         self._losses: list[torch.Tensor] = []
         """Losses since the last sync."""
         self._steps = 0
@@ -164,7 +168,7 @@ class Windows:
             self._reader.seek()
         self._partial = self.loop.joined
         self._own_tokens = 0
-        self._clear_losses()
+        self._clear_window()
         self._port.set_schedule_step(self._step())
 
     def _step(self) -> int:
@@ -186,10 +190,16 @@ class Windows:
     def step_schedulers(self, step: Callable[[], object]) -> None:
         """Step the schedulers, which ends the inner step, and synchronize if a sync is due."""
         step()
+        self._end_inner_step()
+        # torchtitan logs this next. The other groups' tokens are known only at a sync, so assume that they keep pace.
+        self._port.tokens = self._tokens + self._window_tokens * self._groups
+
+    def _end_inner_step(self) -> None:
         self._losses += self._context.losses
         self._steps += 1
         tokens = self._context.tokens_of(self._reader.batches.given)
         self._own_tokens += tokens
+        self._window_tokens += tokens
         self._reader.batches.commit()
         positions = {self._reader.name: self._reader.batches.position}
         began = time.monotonic()
@@ -213,7 +223,7 @@ class Windows:
             # The window did not count, so its batches are read again.
             self._take_over()
         self._partial = False
-        self._clear_losses()
+        self._clear_window()
         self._port.set_schedule_step(self._step())
 
     def _scalars(self, positions: Mapping[str, int]) -> Mapping[str, float]:
@@ -222,14 +232,16 @@ class Windows:
         batches = sum(position - before.get(name, 0) for name, position in positions.items())
         return self.metrics.with_report({**loss, "tokens": float(self._own_tokens)}, batches)
 
-    def _clear_losses(self) -> None:
+    def _clear_window(self) -> None:
         self._losses.clear()
+        self._window_tokens = 0
         self._steps = 0
 
     def _committed(self, outcome: StepOutcome) -> None:
         """Handle a committed sync. Called before any later command that could make this group's ranks diverge."""
         self._head = outcome.head
         self._tokens += round(outcome.scalars.get("tokens", 0.0) / dist.get_world_size())
+        self._groups = max(outcome.contributors, 1)
         self.metrics.finished(outcome, self._context.manager.quorum_id())
         if outcome.contributed:
             self._own_tokens = 0
@@ -238,7 +250,7 @@ class Windows:
             self.loop.reset()  # all groups end with the same parameters
 
     def end(self) -> None:
-        """See ``StepMode``."""
+        """See ``StepMode``. A checkpoint resumes at the last sync, so it must have the tokens of that."""
         self._port.completed_steps = self._step()
         self._port.tokens = self._tokens
 
