@@ -121,6 +121,7 @@ class Code(StrEnum):
     UPDATE_NOT_APPLIED = "update_not_applied"
     FAULT_NOT_INJECTED = "fault_not_injected"
     VALIDATION_DIFFERS = "validation_differs"
+    METRICS_LOST = "metrics_lost"
 
     UNKNOWN = "unknown"
     """Never raised. Another release has stored the reservation without a code, or with one that is not listed here."""
@@ -158,6 +159,7 @@ _CONCERNS = {
     Code.UPDATE_NOT_APPLIED: Concern.TIME,
     Code.FAULT_NOT_INJECTED: Concern.TIME,
     Code.VALIDATION_DIFFERS: Concern.TIME,
+    Code.METRICS_LOST: Concern.TIME,
     Code.UNKNOWN: Concern.UNKNOWN,
 }
 _SUSPECTED = {

@@ -18,7 +18,8 @@ from titan_runs import shown
 
 from lighthouse.common.messages import Head
 from torchft_plus.core.manager.training.outcome import Speed, StepOutcome
-from torchft_plus.titan.metrics.curve import Curve, Row, Term
+from torchft_plus.titan.metrics.curve import Curve
+from torchft_plus.titan.metrics.handover import Row, Term
 from torchft_plus.titan.metrics.ledger import BATCHES, CLOCK, Ledger
 from torchft_plus.titan.metrics.tensorboard_sink import TensorBoardSink
 from torchft_plus.titan.metrics.throughput import Throughput

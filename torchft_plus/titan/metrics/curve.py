@@ -5,45 +5,29 @@ from __future__ import annotations
 import atexit
 import threading
 import time
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from numbers import Real
-from typing import Any, NamedTuple, Protocol
+from collections.abc import Callable, Mapping, Sequence
+from numbers import Integral, Real
+from typing import Any, Protocol
 
 from lighthouse.common.deadlines import storage as deadlines
 from torchft_plus.core.loggers import get_logger
+from torchft_plus.titan.metrics.handover import Handover, Row, Term
 
 logger = get_logger("titan.metrics.curve")
 
 KEPT_ROWS = 1000
-_SAVED_ROWS = 8
-"""A checkpoint holds this many rows, because the sink's thread may lag behind."""
+_SAVED_ROWS = 64
+"""A checkpoint holds this many rows, because the sink may lag behind. wandb sends its rows only every 15 s."""
 CLOSE_TIMEOUT_S = deadlines.LAST_METRICS.s
 _RETRY_PAUSE_S = 30.0
 
 
-class Row(NamedTuple):
-    """The values that were logged for one of torchtitan's steps."""
-
-    step: int
-    wall_time: float
-    values: dict[str, Any]
-
-
-@dataclass(frozen=True, slots=True)
-class Term:
-    """One group's period as the writer. The ids come from the ``Ledger``, and the steps are torchtitan's."""
-
-    run_id: str
-    start_id: str
-    start_step: int
-    """Rows that earlier starts of the run wrote beyond this step were rolled back."""
-    from_step: int
-    """The previous writer was responsible for the rows before this step."""
-
-
 class Sink(Protocol):
     """A destination for rows. Its methods are called on one thread, and may block or raise."""
+
+    name: str
+    first_missing: int | None
+    """The step after the last one that earlier writers have left, or None if that is unknown. Valid after a ``write``."""
 
     def open(self, term: Term) -> int:
         """Start writing, and return the first step that still needs to be written."""
@@ -67,11 +51,12 @@ class Curve:
     Args:
         sink: The destination for rows.
         tag: torchtitan's prefix for all metric names.
-        is_saved: Whether checkpoints hold the last rows. That needs a sink that always knows which steps it has.
     """
 
-    def __init__(self, sink: Sink, tag: str | None = None, is_saved: bool = False) -> None:
-        self.is_saved = is_saved
+    def __init__(self, sink: Sink, tag: str | None = None) -> None:
+        self.sink_name = sink.name
+        self.on_handover: list[Callable[[Handover], None]] = []
+        """Called on the sink's thread."""
         self._sink = sink
         self._prefix = "" if tag is None else f"{tag}/"
         self._pending: list[Row] = []
@@ -81,6 +66,9 @@ class Curve:
         self._rows: list[Row] = []
         self._term: Term | None = None
         self._has_update = self._closing = self._done = False
+        self._is_awaited = False
+        """Set by ``settle``, until the sink's thread has made a new try."""
+        self._has_failed = False
         self._thread = threading.Thread(target=self._run, name="torchft_plus-metrics", daemon=True)
         self._thread.start()
         atexit.register(self.close)  # torchtitan does not close its loggers when a group is asked to leave.
@@ -111,7 +99,7 @@ class Curve:
                 self._rows = self._rows[-KEPT_ROWS:] + ready
             if term != self._term or (ready and term is not None):
                 self._has_update = True
-                self._changed.notify()
+                self._changed.notify_all()
             self._committed_step, self._term, self._done = step, term, done
 
     def to_save(self, step: int) -> list[Row]:
@@ -124,6 +112,16 @@ class Curve:
         with self._changed:
             self._rows = [Row(*row) for row in rows]
 
+    def settle(self) -> bool:
+        """Wait at most ``CLOSE_TIMEOUT_S``, and return whether the sink has taken the rows that are complete."""
+        with self._changed:
+            if self._term is None or self._closing:
+                return True
+            self._has_update = self._is_awaited = True
+            self._changed.notify_all()
+            has_tried = self._changed.wait_for(lambda: not self._is_awaited, CLOSE_TIMEOUT_S)
+            return has_tried and not self._has_failed
+
     def close(self) -> None:
         """Flush the committed rows, waiting at most ``CLOSE_TIMEOUT_S``. Idempotent."""
         with self._changed:
@@ -131,7 +129,7 @@ class Curve:
                 return
             self.committed(self._committed_step, self._term, self._done)
             self._has_update = self._closing = True
-            self._changed.notify()
+            self._changed.notify_all()
         self._thread.join(CLOSE_TIMEOUT_S)
         if self._thread.is_alive():
             logger.warning("the last metrics were not written in %.0f s, and are dropped", CLOSE_TIMEOUT_S)
@@ -140,26 +138,34 @@ class Curve:
         opened: Term | None = None
         failed_at: float | None = None
         wanted, closing = 0, False
+        has_written = False
         while not closing:
             with self._changed:
                 self._changed.wait_for(lambda: self._has_update)
                 self._has_update = False
                 rows, term, closing, done = self._rows, self._term, self._closing, self._done
+                is_awaited = self._is_awaited
             has_just_failed = failed_at is not None and time.monotonic() < failed_at + _RETRY_PAUSE_S
-            # The rows are kept, so a later try writes them. Closing is the last chance.
-            if term and has_just_failed and not closing:
+            # The rows are kept, so a later try writes them. The end of training and closing are the last chances.
+            if term and has_just_failed and not (is_awaited or closing):
                 continue
             try:
                 if term is None or term != opened:
                     self._sink.close(done=False)
                     if term is not None:
                         wanted = self._sink.open(term)
+                        has_written = False
                         # Register again, to run before the exit handler that wandb has just added.
                         atexit.register(self.close)
                     opened = term
                 if term is not None and (new := [row for row in rows if row.step >= wanted]):
                     self._sink.write(new)
                     wanted, failed_at = new[-1].step + 1, None
+                    if not has_written:
+                        has_written = True
+                        self._announce(
+                            Handover(self.sink_name, term, self._sink.first_missing, rows, new[0].step)
+                        )
                 if closing:
                     self._sink.close(done)
             except Exception as error:  # noqa: BLE001 - Training must continue after any failure of a sink.
@@ -168,7 +174,20 @@ class Curve:
                         "could not write metrics, and will retry later: %s: %s", type(error).__name__, error
                     )
                 opened, failed_at = None, time.monotonic()
+            if is_awaited:
+                with self._changed:
+                    self._is_awaited = False
+                    self._has_failed = opened != term
+                    self._changed.notify_all()
+
+    def _announce(self, handover: Handover) -> None:
+        for listener in self.on_handover:
+            listener(handover)
 
 
 def _numbers_in(values: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: float(value) for name, value in values.items() if isinstance(value, Real)}
+    return {
+        name: int(value) if isinstance(value, Integral) else float(value)
+        for name, value in values.items()
+        if isinstance(value, Real)
+    }

@@ -10,7 +10,7 @@ import struct
 from collections.abc import Sequence
 from typing import Any
 
-from torchft_plus.titan.metrics.curve import Row, Term
+from torchft_plus.titan.metrics.handover import Row, Term
 
 # TensorBoard reads files in name order. Its own writer starts the names with the host's time in seconds, which cannot
 # order files created in quick succession, so ours have a sequence number.
@@ -22,6 +22,8 @@ _CHECKSUM_BYTES = 4
 class TensorBoardSink:
     """See ``Sink``. Writes into ``folder/<run id>/rank``; ``rank`` is empty unless all ranks write."""
 
+    name = "TensorBoard"
+
     def __init__(self, folder: str, rank: str = "") -> None:
         self._gfile = importlib.import_module("tensorboard.compat").tf.io.gfile
         self._event = importlib.import_module("tensorboard.compat.proto.event_pb2").Event
@@ -29,6 +31,7 @@ class TensorBoardSink:
         self._base, self._rank = folder, rank
         self._folder = self._name = ""
         self._wanted = 0
+        self.first_missing: int | None = None
         self._file: Any = None
 
     def open(self, term: Term) -> int:
@@ -38,13 +41,14 @@ class TensorBoardSink:
         names = self._names()
         number = int(names[-1]["number"]) + 1 if names else 0
         self._name = f"events.out.tfevents.{number:010d}.{term.start_id}.{os.getpid()}"
-        self._wanted = term.start_step + 1
+        self._wanted = 1  # An earlier start may have died before its first write.
         for name in reversed(names):
             if (last := self._last_step(name[0])) is not None:
                 # What an earlier start of the run has written beyond the resumed step was rolled back.
                 is_this_start = name["start_id"] == term.start_id
                 self._wanted = (last if is_this_start else min(last, term.start_step)) + 1
                 break
+        self.first_missing = self._wanted
         return self._wanted
 
     def write(self, rows: Sequence[Row]) -> None:

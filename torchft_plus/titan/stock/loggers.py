@@ -47,13 +47,14 @@ def with_curves(metrics: Any, plugin: TitanConfig, curves: list[Curve]) -> Any:
 
 def _builders(plugin: TitanConfig, curves: list[Curve]) -> tuple[Callable[..., Curve], Callable[..., Curve]]:
     def tensorboard(log_dir: str, tag: str | None = None, config_dict: Any = None) -> Curve:
-        curves.append(Curve(TensorBoardSink(*_shared_folder(log_dir, plugin)), tag, is_saved=True))
+        curves.append(Curve(TensorBoardSink(*_shared_folder(log_dir, plugin)), tag))
         return curves[-1]
 
     def wandb(log_dir: str, config_dict: Any = None, tag: str | None = None) -> Curve:
         # torchtitan 0.2 passes its JobConfig.
         config = config_dict.to_dict() if hasattr(config_dict, "to_dict") else config_dict
-        curves.append(Curve(WandbSink(log_dir, config, _shared_folder(log_dir, plugin)[1]), tag))
+        folder, rank = _shared_folder(log_dir, plugin)
+        curves.append(Curve(WandbSink(folder, config, rank), tag))
         return curves[-1]
 
     return tensorboard, wandb

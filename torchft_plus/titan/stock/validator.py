@@ -110,6 +110,8 @@ class DividedValidator:
             between = type(stock.__name__, (stock,), {"validate": validate})
             validator.__class__ = between if kind is stock else type(kind.__name__, (kind, between), {})
         should_validate = validator.should_validate
+        if stock is not None:
+            self._validations.check_resumed_step(should_validate, _LOSS)
         validator.should_validate = lambda step: self._events.may_validate() and should_validate(step)
         validator.validate = partial(self._validate, validator.validate)
 

@@ -9,10 +9,11 @@ from typing import Any
 
 import torch.distributed as dist
 
+from lighthouse.common.reservations import Code, Reservation, warning_fields
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.training.outcome import StepOutcome
-from torchft_plus.titan.metrics.curve import Term
+from torchft_plus.titan.metrics.handover import Handover, Term
 from torchft_plus.titan.metrics.ledger import BATCHES, CLOCK, HEAL_SECONDS, HEALS, REFUSALS, Ledger
 from torchft_plus.titan.metrics.throughput import Throughput
 from torchft_plus.titan.training.context import Context
@@ -58,8 +59,9 @@ class FaultToleranceMetrics:
         if saved and saved["folder"] == self._folder:
             self._ledger, lost = replace(Ledger(**saved["ledger"]), start_id=""), saved["batches_lost"]
             for curve in self._context.curves:
-                if curve.is_saved:
-                    curve.restore(rows)
+                curve.restore(rows)
+        for curve in self._context.curves:
+            curve.on_handover.append(self._check_handover)
         self._ledger.batches = self._batches_read() - lost  # A resumed run may split the data differently.
         # Each group has its own clock, so the values are left out of the digest.
         self._context.manager.state.register_values(
@@ -78,8 +80,8 @@ class FaultToleranceMetrics:
 
     def rows_to_save(self, commits: int) -> Sequence[Any]:
         """Return this rank's last points, for the checkpoint after that many commits."""
-        curve = next((curve for curve in self._context.curves if curve.is_saved), None)
-        return () if curve is None else curve.to_save(commits * self._window)
+        curves = self._context.curves  # They all get the same rows.
+        return curves[0].to_save(commits * self._window) if curves else ()
 
     def _take_ledger(self, values: dict[str, Any]) -> None:
         self._ledger, self._logged_s = Ledger(**values), None
@@ -160,7 +162,19 @@ class FaultToleranceMetrics:
         """Have the last points written, by another group if the writer has died. No commit elects one any more."""
         if (complete := self._complete) is not None:
             self._complete = None
-            complete(self._become_writer)
+            complete(self._write_last_points)
+
+    def _write_last_points(self) -> None:
+        """Wait for the sinks now, because the event log is closed before they are."""
+        self._become_writer()
+        for curve in self._context.curves:
+            if not curve.settle():
+                text = f"{curve.sink_name} may lack the last points, because it could not be written to when training ended"
+                report_loss(self._context, Reservation(Code.METRICS_LOST, text, is_guess=True))
+
+    def _check_handover(self, handover: Handover) -> None:
+        if loss := handover.loss(self._context.port.is_logged, skips_steps=self._windowed):
+            report_loss(self._context, loss)
 
     def saved_before_leaving(self) -> None:
         """Write the last points if this group has become the writer of a job that stops. Call on all ranks.
@@ -192,3 +206,9 @@ class FaultToleranceMetrics:
 
     def _batches_read(self) -> int:
         return sum(self._context.manager.positions.values())
+
+
+def report_loss(context: Context, reservation: Reservation) -> None:
+    """Give the verdict a reservation about a sink. Unlike ``Context.warn``, this works on whichever rank logs."""
+    logger.warning("%s", reservation.text)
+    context.manager.events.emit("warning", **warning_fields(reservation.text, reservation))

@@ -11,8 +11,10 @@ from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.exits.exits import evaluations_of
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.titan.metrics.combining import Part, combined
+from torchft_plus.titan.metrics.handover import Handover
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import VirtualGroup
+from torchft_plus.titan.training.metrics import report_loss
 
 logger = get_logger("titan.training.validation")
 
@@ -71,6 +73,21 @@ class Validations:
             self._reported.add(text)
             logger.warning("%s", text)
             self._context.warn(text, Reservation(Code.VALIDATION_DIFFERS, text))
+
+    def check_resumed_step(self, is_due: Callable[[int], bool], name: str) -> None:
+        """Have a reservation given if the metric ``name`` of the step that the run resumes from is lost.
+
+        A step is validated after its checkpoint is written, and a resumed run begins with the next step.
+        """
+
+        def check(handover: Handover) -> None:
+            step = handover.term.start_step
+            if handover.lacks_resumed_value(name) and is_due(step):
+                text = f"{handover.sink} lacks the validation of step {step}, from which the run resumed"
+                report_loss(self._context, Reservation(Code.VALIDATION_DIFFERS, text))
+
+        for curve in self._context.curves:
+            curve.on_handover.append(check)
 
     def _of_group(self, own: Part) -> Part:
         """Only the last stage of a pipeline has the loss, and only data-parallel ranks have different tokens."""
