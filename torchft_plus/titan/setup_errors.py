@@ -39,10 +39,12 @@ def is_transient(error: BaseException) -> bool:
 
 
 @contextmanager
-def setting_up() -> Generator[None]:
-    """Convert errors that a restart would not fix into ``SetupError``."""
+def setting_up(*expected: type[Exception]) -> Generator[None]:
+    """Convert errors that a restart would not fix into ``SetupError``, except those of the ``expected`` classes."""
     try:
         yield
+    except expected:
+        raise
     except Exception as error:
         if isinstance(error, ConfigError) or is_transient(error):
             raise

@@ -74,6 +74,8 @@ def _is_bookkeeping(case, one):
 
 
 def _is_further_loader(case, one):
+    if case.front_end == "titan":
+        return False
     return one.kind == "extra" and one.role not in _TRAINING and one.call["identity"] != "instance 1"
 
 
@@ -124,7 +126,7 @@ ALLOWED = [
         _is_bookkeeping,
     ),
     Allowed(
-        "A further loader may be built at the start, and its first batch read. Nothing is trained on it.",
+        "Except in TorchTitan, a further loader may be built at the start, and its first batch read. Nothing is trained on it.",
         "It gives all groups the same length, and a placeholder for steps in which a group has no work.",
         _is_further_loader,
     ),

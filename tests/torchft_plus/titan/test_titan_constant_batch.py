@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import importlib.util
 import json
+import re
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,6 +15,7 @@ import torch
 if importlib.util.find_spec("torchtitan") is None:
     pytest.skip("needs torchtitan", allow_module_level=True)
 
+from ports import free_port
 from titan_runs import Runs
 
 pytestmark = [pytest.mark.titan, pytest.mark.timeout(900)]
@@ -113,3 +116,27 @@ def test_one_group_matches_the_stock_trainer_bit_for_bit(runs: Runs) -> None:
         train(runs, batch, 3, f"--fault_tolerance.batch={batch}")
         assert runs.result(batch) == runs.result("stock") | {"plugin": True}
     assert not runs.result("stock")["plugin"]
+
+
+@pytest.mark.e2e
+@pytest.mark.torchtitan("0.4", "0.5")
+@pytest.mark.parametrize(
+    ("layout", "defers", "reduction"),
+    [("shard", "1", "reduce_scatter"), ("replicate", "0", "all_reduce")],
+    ids=["deferred FSDP", "HSDP"],
+)
+def test_a_group_reduces_its_gradients_as_rarely_as_the_stock_job(
+    runs: Runs, layout, defers, reduction
+) -> None:
+    runs.start_lighthouse(expected=1)
+    flags = (f"--parallelism.data_parallel_{layout}_degree=2", "--training.global_batch_size=8")
+    jobs = {"stock": "--fault_tolerance.enable=false", "ours": "--fault_tolerance.batch=constant"}
+    started = []
+    for name, flag in jobs.items():
+        group = {"WORLD_SIZE": "2", "MASTER_PORT": str(free_port()), "TITAN_SAVE": "1", "TITAN_DEFER": defers}
+        started += [runs.start(name + "_" * at, 3, flag, *flags, RANK=str(at), **group) for at in range(2)]
+    assert [one.wait(300) for one in started] == [0] * 4, runs.tails()
+    stock, ours = (Counter(re.findall(r"FSDP2 calls (\w+)", runs.log(name))) for name in jobs)
+    assert ours == stock and stock[reduction]
+    expected, found = (torch.load(runs.folder / f"{name}.pt") for name in jobs)
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-5)

@@ -24,7 +24,6 @@ from torchft_plus.titan.setup_errors import SetupError, setting_up
 from torchft_plus.titan.stock import loggers
 from torchft_plus.titan.stock.weights import are_stock, drawing_zeros
 from torchft_plus.titan.training import save_process, session, sources
-from torchft_plus.titan.training.constant_batch import virtual_groups_of_new_run
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import CommittedBatches, VirtualGroup
 from torchft_plus.titan.training.experts import ExpertBalance
@@ -33,6 +32,7 @@ from torchft_plus.titan.training.optimizers import container_may_be_collective
 from torchft_plus.titan.training.port import Layout
 from torchft_plus.titan.training.semi_sync import Windows
 from torchft_plus.titan.training.smaller_batches import TokenBudget
+from torchft_plus.titan.training.split import virtual_groups_of_new_run
 from torchft_plus.titan.training.step_mode import GradientSteps
 
 RANKS = 4
@@ -347,7 +347,9 @@ def test_a_joiner_draws_weights_only_for_a_warm_up(
     context, monkeypatch, peers, trains, device, compiles, may_warm_up, needs_no_weights
 ):
     monkeypatch.setattr(session, "by_leader", lambda decide, device: peers)
-    started = session.Session(Mock(replica_index=0, group_size=2))
+    plugin = Mock(replica_index=0, group_size=2)
+    plugin.fault_tolerance.batching.is_constant = False
+    started = session.Session(plugin)
     started.groups_formed(
         torch.device(device), trains=trains, compiles=compiles, pipeline_degree=1, may_warm_up=may_warm_up
     )

@@ -6,6 +6,7 @@ begins the 25th step. ``TITAN_READ_S=0.5``: each batch takes that long. ``TITAN_
 torchtitan 0.4, ``TITAN_EMA=1`` adds an EMA, and llama3's debug model is narrow.
 ``TITAN_MARK_STEP=25`` creates a ``.mark`` file beside the result in the 25th step. ``TITAN_DIE_AFTER`` is a JSON list of
 files that ``TITAN_DIE_IN_STEP`` waits for.
+``TITAN_DEFER=1`` or ``0`` sets ``fsdp_defer_gradient_reduction``, and prints each of FSDP2's collectives.
 """
 
 from __future__ import annotations
@@ -164,6 +165,32 @@ def add_ema() -> None:
     stock_trainer().__init__ = build_with_ema
 
 
+def print_fsdp_collectives(defers: bool) -> None:
+    """The tables of a run file do not offer the deferral."""
+    from torch.distributed.fsdp._fully_shard import _fsdp_collectives as fsdp
+
+    def print_calls(owner: Any, name: str, kind: str) -> None:
+        stock = getattr(owner, name)
+
+        def call(*given: Any, **named: Any) -> Any:
+            if sys._getframe(1).f_globals is vars(fsdp):
+                print(f"FSDP2 calls {kind}", flush=True)
+            return stock(*given, **named)
+
+        setattr(owner, name, call)
+
+    print_calls(fsdp.DefaultAllGather, "__call__", "all_gather")
+    print_calls(fsdp.DefaultReduceScatter, "__call__", "reduce_scatter")
+    print_calls(torch.distributed, "all_reduce", "all_reduce")
+    build = stock_trainer().__init__
+
+    def build_with_setting(self: Any, config: Any) -> None:
+        config.parallelism.fsdp_defer_gradient_reduction = defers
+        build(self, config)
+
+    stock_trainer().__init__ = build_with_setting
+
+
 def narrow_debug_model() -> None:
     from tiny_llama import narrow_layers, narrow_rest
     from torchtitan.models.llama3 import flavors
@@ -244,6 +271,8 @@ if __name__ == "__main__":
             narrow_debug_model()
         if "TITAN_EMA" in os.environ:
             add_ema()
+        if defers := os.environ.get("TITAN_DEFER"):
+            print_fsdp_collectives(defers == "1")
     if file := os.environ.get("TITAN_WATCH"):
         importlib.import_module("step_watcher").watch(stock_trainer(), Path(file))
     if read_s := os.environ.get("TITAN_READ_S"):

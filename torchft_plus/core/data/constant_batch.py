@@ -90,6 +90,9 @@ class ConstantBatch(Generic[B]):
     _scalars_count_all_loads = True
     """The script's ``load`` and ``backward`` cannot tell a micro-batch that counts from one that is only compared."""
 
+    _loads_audit_batch = True
+    """If False, a subclass overrides ``_audit_batches``."""
+
     def __init__(
         self,
         manager: Manager,
@@ -115,7 +118,8 @@ class ConstantBatch(Generic[B]):
         self._manager, self._model, self._stride = manager, model, stride
         self._load, self._count, self._backward = load, count, backward
         settings = job_of(manager).settings
-        self._audited = [load(0, 0)] if policy.audit_every or settings.version else []
+        may_be_audited = policy.audit_every or settings.version
+        self._audited = [load(0, 0)] if may_be_audited and self._loads_audit_batch else []
         manager.use_shards(policy)
         job_of(manager).add(_SeedProposal(manager))
         self._openings = Openings(manager)
@@ -142,7 +146,7 @@ class ConstantBatch(Generic[B]):
             virtual_rank=lambda virtual_group: virtual_group,
             open=self._await_opener,
             read=self._read,
-            filler=lambda: self._audited,
+            filler=self._audit_batches,
             is_stream=True,
             weighed=True,
         )
@@ -152,6 +156,8 @@ class ConstantBatch(Generic[B]):
         """The micro-batches of the running step whose gradients count."""
         self._counts_for: int | None = None
         """The virtual group of the running micro-batch, or None if its gradient does not count."""
+        self._round_continues = False
+        """Another micro-batch will add to the gradients before anything reads them."""
         self._batches_computed = 0
         self._draws_on_host = False
         """A forward was seen to use a generator from which a loader that opens in the background may draw too."""
@@ -217,11 +223,15 @@ class ConstantBatch(Generic[B]):
         )
         before = host_states() if is_watched else None
         self._counts_for = step._virtual_group if step.counts else None
+        self._round_continues = step.round_continues
         loss = self._backward(batch, tokens or 1.0).detach().sum()
         self._draws_on_host |= is_watched and before != host_states()
         step.add_loss(loss.double() * tokens * self._loss_share)
         if step.counts:
             self._counted.append(batch)
+
+    def _audit_batches(self) -> list[B]:
+        return self._audited
 
     def _open_ahead(self, assigned: Sequence[int]) -> list[int]:
         """Open the readers of the coming virtual groups in the background. Return the micro-batch indices that are ready.
@@ -300,6 +310,12 @@ class _MicroBatches(Step, Generic[B]):
     def counts(self) -> bool:
         """Whether the running micro-batch is part of the step."""
         return self._role is Role.COUNTS
+
+    @property
+    def round_continues(self) -> bool:
+        """Whether another micro-batch will add to the gradients before anything reads them."""
+        is_in_round = self._uncounted is not None  # Not under exact sums, nor in a comparison.
+        return is_in_round and self.counts and not self._is_last
 
     def weigh_ahead(self, count: Callable[[Sequence[B]], float], batch: B) -> float:
         """Return the number by which the summed loss of ``batch`` is divided. ``.grad`` remains a mean over tokens."""

@@ -197,6 +197,7 @@ class _Port(StockPort):
         )
         self.exhausted = DataloaderExhaustedError
         self.has_global_batch = training.global_batch_size > 0
+        self.defers_reduction = False
         self.pipeline_batches = getattr(trainer, "num_pipeline_parallel_microbatches", 1)
         labels = torch.empty(training.local_batch_size, training.seq_len, device="meta")
         self.micro_batch_tokens = trainer.tokens_of(labels)
@@ -239,7 +240,9 @@ class _Port(StockPort):
         # The inputs are copied, because torchtitan puts device tensors into them.
         self._trainer.stock_train_step((dict(inputs), labels) for inputs, labels in batches)
 
-    def accumulate(self, batches: Sequence[Any], counts: torch.Tensor, valid_tokens: float) -> torch.Tensor:
+    def accumulate(
+        self, batches: Sequence[Any], counts: torch.Tensor, valid_tokens: float, more_follow: bool
+    ) -> torch.Tensor:
         def moved(value: Any) -> Any:
             return value.to(self.device) if isinstance(value, torch.Tensor) else value
 

@@ -12,17 +12,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext
 from dataclasses import fields
-from itertools import islice, repeat
-from typing import Any
+from itertools import islice
+from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
 
 from lighthouse.common.reservations import Code, Reservation
-from torchft_plus.core.config.batch import BatchOptions, ShardOptions
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config.batch import ShardOptions
 from torchft_plus.core.data.checks.batch_digest import Contents, contents_of
 from torchft_plus.core.data.checks.reservations import DataReservations
 from torchft_plus.core.data.checks.terms import JobTerms
@@ -31,40 +30,22 @@ from torchft_plus.core.data.randomness.run_seed import script_seed
 from torchft_plus.core.data.randomness.seeding import generators_kept
 from torchft_plus.core.data.sources.held import held
 from torchft_plus.core.loggers import get_logger
-from torchft_plus.core.manager.job.run_record import VIRTUAL_GROUPS
+from torchft_plus.core.manager.job.run_record import AUDITS_VIRTUAL_GROUP, VIRTUAL_GROUPS
 from torchft_plus.core.manager.job.services import job_of
-from torchft_plus.core.manager.training.outcome import StepOutcome, StepPlan
+from torchft_plus.core.manager.training.outcome import ManagerError, StepOutcome, StepPlan
 from torchft_plus.core.manager.training.readers import ReaderState
+from torchft_plus.titan.setup_errors import setting_up
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import Batch, VirtualGroup
 from torchft_plus.titan.training.reader import VirtualGroupReader
+from torchft_plus.titan.training.split import virtual_groups_of_new_run
 from torchft_plus.titan.training.step_mode import GradientSteps
 
 logger = get_logger("titan.training.constant_batch")
 
+_T = TypeVar("_T")
 _IDLE_READERS = 2
 """So many further readers stay open after their last use, because the same group often fails again."""
-
-
-def virtual_groups_of_new_run(options: BatchOptions, micro_batches: int, groups: int) -> int:
-    """Return the number of virtual groups for a run that starts with ``groups`` groups, and has ``micro_batches`` in a step.
-
-    Raises:
-        ConfigError: ``virtual_groups`` does not divide the step.
-    """
-    if options.virtual_groups and micro_batches % options.virtual_groups:
-        raise ConfigError(
-            f"fault_tolerance.virtual_groups is {options.virtual_groups}, but the global batch has {micro_batches}"
-            " micro-batches: choose a divisor of that, or change the global batch size."
-        )
-    virtual_groups = options.virtual_groups or options.active_groups or groups
-    # The micro-batch that a short step lacks can wait for the next step only if it has a virtual group of its own.
-    may_be_short = options.on_death != "top_up" or options.max_micro_batches
-    return (
-        micro_batches
-        if micro_batches % virtual_groups or (may_be_short and not options.virtual_groups)
-        else virtual_groups
-    )
 
 
 class VirtualGroupReaders:
@@ -121,7 +102,7 @@ class VirtualGroupReaders:
         if virtual_group in self._open:
             return self._open[virtual_group] is self._own
         return (
-            VirtualGroup(virtual_group, self._virtual_groups()) == self._context.virtual_group
+            VirtualGroup(virtual_group, self._virtual_groups()) == self._context.loaders.virtual_group
             and not self._own_has_failed
         )
 
@@ -198,6 +179,7 @@ class _TitanBatch(ConstantBatch[list[Batch]]):
     """A ``ConstantBatch`` that reads from torchtitan's dataloaders. The other arguments are those of that class."""
 
     _scalars_count_all_loads = False
+    _loads_audit_batch = False
 
     def __init__(self, readers: VirtualGroupReaders, *arguments: Any, **named: Any) -> None:
         super().__init__(*arguments, open_shard=readers.open_shard, **named)
@@ -220,6 +202,30 @@ class _TitanBatch(ConstantBatch[list[Batch]]):
     def counts_for(self) -> int | None:
         """The virtual group of the running micro-batch, or None if that is only computed for a comparison."""
         return self._counts_for
+
+    @property
+    def round_continues(self) -> bool:
+        """Whether another micro-batch will add to the gradients before anything reads them."""
+        return self._round_continues
+
+    def first_batch(self, plan: StepPlan) -> Batch:
+        """Return a batch of the first virtual group that ``plan`` assigns. ``run`` gets it again without reading it."""
+        virtual_group = plan.shards[0] // self._setup.splits
+        self._starts = self._manager.positions
+        self._await_opener(virtual_group)
+        return self._read(virtual_group)[0][0]
+
+    def opened_in_step(self, read: Callable[[], _T]) -> _T:
+        """Call ``read``, which opens a loader, while the other groups wait. Call on all ranks."""
+        self._opener.join()
+        with self._openings.awaited():
+            result = self._openings.retried(read)
+            # A rank that went ahead would wait in a collective, whose timeout ends the process.
+            job_of(self._manager).exchange(None)
+        return result
+
+    def _audit_batches(self) -> list[list[Batch]]:
+        return [self._load(0, 0)]
 
     def counted(self) -> list[Batch]:
         """Return the batches that count in the running step."""
@@ -258,6 +264,13 @@ class ConstantSteps(GradientSteps):
         self._readers = VirtualGroupReaders(context, lambda: self.virtual_groups, reader)
         self._counts: dict[int, torch.Tensor] = {}
         """The token counts of the micro-batches that are computed next, by their ``id``."""
+        self._stand_in: Batch | None = None
+        self._stand_in_contents: Contents | None = None
+        """None once a change has been reported."""
+        self._changes_are_noted = False
+        """Whether the running step has recorded what the trainer has done to its dataloader."""
+        self._audited: dict[VirtualGroup, list[Batch]] = {}
+        """The batch of the regular audits, by the part of the data that begins with it."""
         logger.info(
             "the global batch is constant: %d micro-batches, divided among the live groups. The sizes that torchtitan"
             " has logged above may be those of one group",
@@ -280,14 +293,12 @@ class ConstantSteps(GradientSteps):
 
     def _join_data(self) -> None:
         context = self._context
-        if (
-            text := self._options.unread_micro_batches(self._full_micro_batches, context.virtual_group.size)
-        ) and dist.get_rank() == 0:
-            logger.warning("%s", text)
-            context.warn(text)
+        if text := self._options.unread_micro_batches(self._full_micro_batches, context.virtual_group.size):
+            self._warn(text)
         context.manager.add_reader(self._readers)
         record = job_of(context.manager).record
         record.set(VIRTUAL_GROUPS, self.virtual_groups)
+        record.set(AUDITS_VIRTUAL_GROUP, 1)
         record.register()  # For the terms.
         terms = JobTerms(context.manager, "torchtitan")
         terms.add({"the number of tokens in a rank's micro-batch": self._port.micro_batch_tokens})
@@ -299,16 +310,20 @@ class ConstantSteps(GradientSteps):
                 "the groups split the data and stand in for each other with the one that its config builds. Build the"
                 " whole loader in config.dataloader",
             )
-        audited = self._read_audited()
-        self._stand_in = held(audited[0])
-        self._stand_in_contents: Contents | None = contents_of(self._stand_in)
-        """None once a change has been reported."""
+        if self._port.defers_reduction and job_of(context.manager).settings.exact_sums:
+            self._warn(
+                "parallelism.fsdp_defer_gradient_reduction has no effect, because exact_sums needs the gradient of each"
+                " micro-batch: remove one of the two"
+            )
+        if self._options.audit_every:
+            source = self._audited_source()
+            self._audited[source] = self._read_beginning(source)
         self._batch = _TitanBatch(
             self._readers,
             context.manager,
             torch.nn.ModuleList(self._port.model_parts),
             self._full_micro_batches,
-            load=lambda virtual_group, position: audited,
+            load=lambda virtual_group, position: self._audit_batch(),
             count=self._count,
             backward=self._backward,
             stride=context.batches_per_step,
@@ -316,17 +331,64 @@ class ConstantSteps(GradientSteps):
             **{field.name: getattr(self._options, field.name) for field in fields(ShardOptions)},
         )
 
-    def _read_audited(self) -> list[Batch]:
-        """An audit's batch must not depend on the number of virtual groups, which a joiner does not know yet."""
-        virtual_group = VirtualGroup(0, self._full_micro_batches)
-        with generators_kept():
-            reader = VirtualGroupReader(
-                self._context, self._context.loaders.further(virtual_group), virtual_group
-            )
-            reader.seek(0)
-            batches = reader.batches.prefetch(self._context.batches_per_step)
-            reader.close()
+    def _warn(self, text: str) -> None:
+        if dist.get_rank() == 0:
+            logger.warning("%s", text)
+            self._context.warn(text)
+
+    # --- the batch of an audit ---
+
+    def _audit_batch(self) -> list[Batch]:
+        """Without regular audits, only an update needs one. It is then read within that step, and not kept."""
+        source = self._audited_source()
+        if source in self._audited:
+            return self._audited[source]
+        batches = self._batch.opened_in_step(lambda: self._read_beginning(source))
+        if self._options.audit_every:  # The run has another split than this group expected.
+            self._audited = {source: batches}
         return batches
+
+    def _audited_source(self) -> VirtualGroup:
+        is_marked = job_of(self._context.manager).record.get(AUDITS_VIRTUAL_GROUP)
+        return VirtualGroup(0, self.virtual_groups if is_marked else self._full_micro_batches)
+
+    def _read_beginning(self, virtual_group: VirtualGroup) -> list[Batch]:
+        """Return the first micro-batch of a new dataloader, which has none of the trainer's changes."""
+        context = self._context
+        with generators_kept():
+            reader = VirtualGroupReader(context, context.loaders.further(virtual_group), virtual_group)
+            with closing(reader):
+                reader.batches.seek(0)
+                return reader.batches.prefetch(context.batches_per_step)
+
+    # --- the placeholder ---
+
+    def stand_ins(self) -> Iterator[Batch]:
+        """See ``StepMode``. The first is read only when the trainer asks for it, since it may change its loader before."""
+        if self._stand_in is None:
+            with setting_up(self._port.exhausted, ManagerError):
+                self._find_placeholder()
+        for _ in range(self._context.batches_per_step):
+            yield self._stand_in
+
+    def _find_placeholder(self) -> None:
+        """Copy a batch that the running step needs anyway, if it needs any."""
+        if self._plan.shards:
+            self._note_changes()
+            self._keep_placeholder(self._batch.first_batch(self._plan))
+        else:
+            self._batch.opened_in_step(self.read_placeholder)
+
+    def read_placeholder(self) -> None:
+        """Copy the first batch of the trainer's own dataloader. This is for a group whose first steps have no work."""
+        batches = self._reader.batches
+        with generators_kept():
+            batches.seek(0)
+            self._keep_placeholder(batches.prefetch(1)[0])
+
+    def _keep_placeholder(self, batch: Batch) -> None:
+        self._stand_in = held(batch)
+        self._stand_in_contents = contents_of(self._stand_in)
 
     def check_placeholders(self, batches: Sequence[Batch]) -> None:
         """Give the verdict a reservation if ``train_step`` has changed its batches, because that has no effect."""
@@ -348,20 +410,24 @@ class ConstantSteps(GradientSteps):
             ),
         )
 
+    # --- a step ---
+
     def _start_step(self) -> StepPlan:
         manager = self._context.manager
+        self._changes_are_noted = False
         self._plan = manager.start_step()
         self.virtual_groups = job_of(manager).record.get(VIRTUAL_GROUPS) or self.virtual_groups
         self._batch.begin(self._plan, self.virtual_groups)
         self._readers.handover_expected = manager.quorum_size() > manager.num_participants()
         return self._plan
 
-    def stand_ins(self) -> Iterator[Batch]:
-        """See ``StepMode``."""
-        return repeat(self._stand_in, self._context.batches_per_step)
+    def _note_changes(self) -> None:
+        if not self._changes_are_noted:
+            self._changes_are_noted = True
+            self._readers.note_changes()
 
     def _finish_step(self) -> StepOutcome:
-        self._readers.note_changes()
+        self._note_changes()
         outcome = self._batch.run(self._plan, lambda _: self._scalars(self._batch.counted()))
         if outcome.contributed:
             self._readers.reservations.contributed()
@@ -374,7 +440,9 @@ class ConstantSteps(GradientSteps):
 
     def _backward(self, batches: list[Batch], tokens: float) -> torch.Tensor:
         with self._context.computing():
-            loss = self._port.accumulate(batches, self._counts[id(batches)], tokens)
+            loss = self._port.accumulate(
+                batches, self._counts[id(batches)], tokens, self._batch.round_continues
+            )
         virtual_group = self._batch.counts_for
         self._losses.add_loss(virtual_group, loss, tokens)
         if virtual_group is not None:

@@ -17,7 +17,7 @@ class VirtualGroupLoaders:
 
     Args:
         build: Returns a new dataloader for a virtual group.
-        virtual_group: This group's virtual group.
+        virtual_group: The virtual group of the trainer's own.
         place: This rank's place in its group.
         stands_in: Whether this group may have to read other virtual groups.
     """
@@ -32,6 +32,7 @@ class VirtualGroupLoaders:
         self._build = build
         self._place = place
         self._building = threading.Lock()
+        self.virtual_group = virtual_group
         started_threads.begin()
         with self.identity(virtual_group):
             self.own = build(virtual_group)

@@ -195,6 +195,8 @@ class TrainerPort(Protocol):
     """The sum of ``tokens_of`` over a full micro-batch."""
     token_copies: int
     """The number of ranks in a group whose ``tokens_of`` counts the same token."""
+    defers_reduction: bool
+    """Whether the configuration asks FSDP to reduce the gradients only after a step's last micro-batch."""
 
     @property
     def accumulation_steps(self) -> int:
@@ -245,10 +247,13 @@ class TrainerPort(Protocol):
         """Run the trainer's own ``train_step`` as step number ``step``. It must not modify the batches."""
         ...
 
-    def accumulate(self, batches: Sequence[Batch], counts: torch.Tensor, valid_tokens: float) -> torch.Tensor:
+    def accumulate(
+        self, batches: Sequence[Batch], counts: torch.Tensor, valid_tokens: float, more_follow: bool
+    ) -> torch.Tensor:
         """Add the gradient of one micro-batch's summed loss divided by ``valid_tokens``, and return that quotient.
 
-        ``counts`` is the micro-batch's row of ``Context.token_counts``.
+        ``counts`` is the micro-batch's row of ``Context.token_counts``. With ``more_follow``, a reduction within the group
+        may be left to a later call.
         """
         ...
 

@@ -52,6 +52,7 @@ from torchft_plus.titan.training.port import Loader, TrainerPort
 from torchft_plus.titan.training.profiling import Profiler
 from torchft_plus.titan.training.reader import VirtualGroupReader
 from torchft_plus.titan.training.semi_sync import Windows
+from torchft_plus.titan.training.split import expected_split
 from torchft_plus.titan.training.step_mode import GradientSteps, StepMode
 from torchft_plus.titan.training.validation import Validations
 
@@ -160,8 +161,13 @@ class Session:
 
         self._data_rank = dp_rank
         stands_in = self.plugin.fault_tolerance.batching.is_constant
-        self._loaders = VirtualGroupLoaders(build_loader, self.share, self._place, stands_in)
+        own = expected_split(self.plugin, dp_world_size).own(self.share.index) if stands_in else self.share
+        self._loaders = VirtualGroupLoaders(build_loader, own, self._place, stands_in)
         return self._loaders.own
+
+    def batches_to_prefetch(self, data_ranks: int) -> int:
+        """Return how many micro-batches one dataloader should have ready when a vote ends."""
+        return 0 if self.windowed else expected_split(self.plugin, data_ranks).accumulation
 
     def build_loader(self, virtual_group: VirtualGroup) -> Loader:
         """Build a further dataloader like torchtitan's."""
@@ -183,8 +189,9 @@ class Session:
         """Take control of the finished trainer. A waiting standby, or a joiner that must compile, warms up first."""
         table = self.plugin.fault_tolerance
         self.port = port
-        self.context = context = Context(self.plugin, port, self.share, self._loaders_of(port), self.curves)
-        self.reader = VirtualGroupReader(context, port.loader, self.share)
+        loaders = self._loaders_of(port)
+        self.context = context = Context(self.plugin, port, self.share, loaders, self.curves)
+        self.reader = VirtualGroupReader(context, port.loader, loaders.virtual_group)
         self._checkpoints = CommittedCheckpoints(port.checkpoints, _DataOnly(self))
         self._disk = Disk(context, self._checkpoints, lambda: settings_of(self.plugin))
         self._mode: StepMode
@@ -199,6 +206,8 @@ class Session:
         with setting_up():
             if self._warms_up:
                 self._warm_up()
+            if self.relies_on_peers and isinstance(self._mode, ConstantSteps):
+                self._mode.read_placeholder()  # The other groups would wait for that in a step.
             self._mode.prepare()
         port.intercept(self)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any
 
@@ -23,6 +24,7 @@ from torchft_plus.titan.training.data import Batch
 from torchft_plus.titan.training.port import Events, Loader
 from torchft_plus.titan.training.session import Session
 from torchft_plus.titan.v04.batch_losses import BatchLosses
+from torchft_plus.titan.v04.deferred_reduction import reduction_left_to_next
 from torchft_plus.titan.v04.loader_state import LoaderState, from_stock
 
 
@@ -59,6 +61,9 @@ class Port(StockPort):
         self.pipeline_batches = trainer.num_pp_microbatches
         self.micro_batch_tokens = self.tokens_of(None) * self.pipeline_batches
         self.token_copies = self.layout.tp * self.layout.pp
+        self.defers_reduction = trainer.config.parallelism.fsdp_defer_gradient_reduction
+        self._sharded_parameters = [parameter for part in self.model_parts for parameter in part.parameters()]
+        """While a reduction is deferred, the models list gathered copies instead."""
 
     @property
     def completed_steps(self) -> int:
@@ -135,7 +140,9 @@ class Port(StockPort):
         )
         return self._engine.stock_forward_backward(microbatch_groups=microbatch_groups, **named)
 
-    def accumulate(self, batches: Sequence[Any], counts: torch.Tensor, valid_tokens: float) -> torch.Tensor:
+    def accumulate(
+        self, batches: Sequence[Any], counts: torch.Tensor, valid_tokens: float, more_follow: bool
+    ) -> torch.Tensor:
         """The result must not depend on which other micro-batches this group computes.
 
         The counts of routed tokens and of further objectives are therefore scaled like the valid tokens, and an
@@ -149,11 +156,15 @@ class Port(StockPort):
             logged = loss.instance_acc.clone()
             loss._reset_accumulators()
             loss.instance_acc.copy_(logged)
-        # The SDC replayer can check only a backward that starts without gradients.
-        first = all(parameter.grad is None for part in self.model_parts for parameter in part.parameters())
+        replayer = self._replayer_for_next_backward()
+        # A checked backward must leave gradients, or the next one would be checked too.
+        defers = more_follow and replayer is None
         with (
+            reduction_left_to_next(self._engine) if defers else nullcontext(),
+            # These two have run with the placeholder, and are due once in a step.
             replaced(self._optim, zero_grad=lambda **_: None),
-            replaced(self._engine, sdc_replayer=self._engine.sdc_replayer if first else None),
+            replaced(self._engine.garbage_collector, run=lambda step: False),
+            replaced(self._engine, sdc_replayer=replayer),
             # optim_step exits unless this attribute is finite, so it must keep the placeholder's zero.
             replaced(self._engine, loss=self._engine.loss),
         ):
@@ -162,6 +173,13 @@ class Port(StockPort):
                 global_loss_token_counts=scaled[: losses.numel()].reshape(losses.shape),
                 global_routing_token_counts=scaled[losses.numel() :].reshape(routed.shape),
             ).loss
+
+    def _replayer_for_next_backward(self) -> Any:
+        """The SDC replayer can check only a backward that starts without gradients."""
+        replayer = self._engine.sdc_replayer
+        if replayer is None or any(parameter.grad is not None for parameter in self._sharded_parameters):
+            return None
+        return replayer
 
     def results_for(self, placeholder: Any) -> dict[str, Any]:
         """Return the fields of ``ForwardBackwardResult`` besides the loss, for a step that was given placeholders."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterator
 from contextlib import nullcontext
 from functools import partial
@@ -59,7 +60,9 @@ class FaultTolerantEngine(TrainingEngine):
         refuse_features_of_0_5(config)
         if SINCE_0_5:
             config.metrics = with_curves(config.metrics, self.ft_session.plugin, self.ft_session.curves)
-        config.dataloader = _sharded(config.dataloader, self.ft_session)
+        is_pipelined = self.parallelism_context.pp_enabled
+        pipeline_batches = config.parallelism.num_pp_microbatches if is_pipelined else 1
+        config.dataloader = _sharded(config.dataloader, self.ft_session, pipeline_batches)
 
     def initialize(self, **named: Any) -> None:
         """Build the model and the optimizers. A joiner skips the random initialization."""
@@ -179,13 +182,27 @@ def _configs_in(model: Any) -> list[object]:
     return [part for _, part, _, _ in model.traverse(Configurable.Config, recurse=True)]
 
 
-def _sharded(config: Any, session: Session) -> Any:
+def _sharded(config: Any, session: Session, pipeline_batches: int) -> Any:
     """Return a copy of the dataloader config that builds the loader for one virtual group's data."""
 
     def build(_: object, **named: Any) -> Any:
-        return session.build_shares(with_shared_sources(config).build, **named)
+        ahead = session.batches_to_prefetch(named["dp_world_size"]) * pipeline_batches
+        return session.build_shares(_with_prefetch(with_shared_sources(config), ahead).build, **named)
 
     return with_members(config, build=build)
+
+
+def _with_prefetch(config: Any, batches: int) -> Any:
+    """Return a dataloader's config with which Grain's thread reads at least this many batches ahead.
+
+    The stock trainer reads while the device finishes the last step. A vote waits for the device, which would then be
+    idle. A loader without such a thread is left as it is, because the trainer may change it between two steps.
+    """
+    if not 0 < getattr(config, "num_prefetch_microbatches", 0) < batches:
+        return config
+    config = copy.copy(config)
+    config.num_prefetch_microbatches = batches
+    return config
 
 
 def settings(config: TitanConfig) -> Any:

@@ -530,7 +530,11 @@ SCOPED_PATCHES = (
         files="titan/stock/checkpoints.py titan/stock/mixin.py titan/stock/port.py titan/v04/port.py",
         names=(
             Names("torchtitan.components.optim:Optim", has="zero_grad", since=(0, 4)),
-            Names("torchtitan.training_engine:TrainingEngine", uses="sdc_replayer loss", since=(0, 4)),
+            Names(
+                "torchtitan.training_engine:TrainingEngine",
+                uses="sdc_replayer loss garbage_collector",
+                since=(0, 4),
+            ),
             Names(
                 "torchtitan.components.checkpointer:BaseCheckpointManager",
                 uses="interval keep_latest_k states exclude_from_loading folder",
@@ -541,7 +545,23 @@ SCOPED_PATCHES = (
             Names("torchtitan.trainer:Trainer", has="forward_backward_step", since=(0, 3), before=(0, 4)),
         ),
         checked_by=(Feature.TITAN,),
-        marks="step",
+        marks="step run",
+    ),
+    Entry(
+        "For all but the last of a group's micro-batches, FSDP2's switches and the pipeline's schedule get the values"
+        " that the stock engine gives them before the last of a step.",
+        if_wrong="Gradients would be reduced within the group after each micro-batch, which is slower.",
+        files="titan/v04/deferred_reduction.py",
+        names=(
+            Names(
+                "torch.distributed.fsdp:FSDPModule",
+                has="set_is_last_backward set_reshard_after_backward set_requires_gradient_sync"
+                " set_requires_all_reduce",
+            ),
+            Names("torchtitan.training_engine:TrainingEngine", uses="pp_schedule", since=(0, 4)),
+        ),
+        checked_by=(Feature.TITAN,),
+        marks="_switched_off() step",
     ),
     Entry(
         "The validator gets a subclass that runs the stock `validate` for each virtual group, with that group's"
