@@ -317,6 +317,7 @@ def test_a_cycle_completes_despite_a_late_digest_and_restarts_with_another_cut()
 def test_option_texts_are_exact_and_contain_no_addresses() -> None:
     assert option_text(0.1) == (0.1).hex() and shown(option_text(0.1)) == "0.1"
     assert option_text((0.9, 0.999)) == f"({(0.9).hex()}, {(0.999).hex()})"
+    assert option_text(["a", "it's"]) == """('a', "it's")""" and option_text(["a", 1]) == "('a', 1)"
     assert option_text(True) != option_text(1) != option_text(1.0)
     assert option_text("1") != option_text(1) and option_text(None) == "None"
     assert option_text(object()) == "object" and "0x" not in option_text(lambda: 0)

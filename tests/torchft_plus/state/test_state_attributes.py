@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import json
 import math
+import sys
 
 import numpy as np
 import pytest
@@ -231,6 +232,47 @@ def test_an_ordinary_step_does_not_search_the_model(monkeypatch):
     assert not searched
     rank.train(1)
     assert searched
+
+
+def calls_of_a_searched_step(layers, kind=nn.Linear, settings=0):
+    """Count the Python calls in a step with two searches. Every parameter has a library's hook, as under a reducer."""
+    rank, events = Rank(begins=False), []
+    rank.net.layers = nn.Sequential(*(kind(2, 2) for _ in range(layers)))
+    for layer in rank.net.layers:
+        vars(layer).update({f"{prefix}size{n}": n for n in range(settings) for prefix in ("", "_")})
+        for parameter in layer.parameters():
+            parameter.register_post_accumulate_grad_hook(functools.partial(nn.init.zeros_))
+    rank.state.register_module("layers", rank.net.layers)
+    rank.attributes.training_begins(after_set_up=True)
+    rank.train(8)
+    sys.setprofile(lambda frame, event, _: events.append(event))
+    try:
+        rank.train(1)
+    finally:
+        sys.setprofile(None)
+    return events.count("call")
+
+
+def test_a_search_makes_a_few_calls_for_each_module_and_none_for_a_number():
+    assert calls_of_a_searched_step(10, settings=20) == calls_of_a_searched_step(10)
+    assert calls_of_a_searched_step(30) - calls_of_a_searched_step(10) <= 20 * 34
+
+
+def test_a_search_keeps_no_objects_of_torchtitans_layers():
+    layer = type("Linear", (nn.Linear,), {"__module__": "torchtitan.models"})
+    assert calls_of_a_searched_step(30, layer) - calls_of_a_searched_step(10, layer) <= 20 * 27
+
+
+def test_a_hook_of_the_script_is_counted_for_each_owner_however_it_is_bound():
+    rank = Rank()
+    modules, first = rank.attributes.modules, rank.net.first
+    for hook in (functools.partial(nn.init.zeros_), functools.partial(halve), halve):
+        first.weight.register_post_accumulate_grad_hook(hook)
+    first.bias.register_hook(rank.train)
+    first.register_forward_hook(functools.partial(rank.train))
+    first.register_forward_pre_hook(first.extra_repr)
+    rank.net.dropout.forward = halve
+    assert modules.hooks() == {"0.first.weight": 2, "0.first.bias": 1, "0.first": 1, "0.dropout": 1}
 
 
 @pytest.mark.parametrize("changed", ["[]", '{"0.scale": 1}', '{"0.scale": ["1.0", "[1]"]}', "{"])

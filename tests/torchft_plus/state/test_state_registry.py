@@ -12,7 +12,8 @@ import torch.distributed as dist
 from state_replicas import adamw, apply, fetch, head_at, make_replica, serve
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.tensor import DTensor, distribute_tensor
+from torch.distributed.tensor import DTensor, Shard, distribute_tensor
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from torchft_plus.core.state.model.manifest import Manifest, safetensors_header
 from torchft_plus.state import CatchUp, StateError, StateRegistry, StateServer, describe_mismatch
@@ -275,6 +276,26 @@ def _mesh_of_two() -> Iterator[dist.device_mesh.DeviceMesh]:
     dist.init_process_group("fake", rank=1, world_size=2, store=FakeStore())
     yield init_device_mesh("cpu", (2,))
     dist.destroy_process_group()
+
+
+def test_a_snapshot_runs_no_operation_on_a_dtensor(mesh_of_two: dist.device_mesh.DeviceMesh) -> None:
+    sharded = distribute_tensor(torch.arange(4.0), mesh_of_two, [Shard(0)], src_data_rank=None)
+    registry = StateRegistry()
+    registry.register_tensors("own", lambda: {"sharded": sharded})
+    operands: list[type] = []
+
+    class Operations(TorchDispatchMode):
+        def __torch_dispatch__(self, function, types, arguments=(), named=None):
+            operands.extend(types)
+            return function(*arguments, **(named or {}))
+
+    with Operations():
+        [(_, entry)] = registry.snapshot().entries
+    assert DTensor not in operands
+    # A fetch writes into the shard, and must not count as a change by the script.
+    entry.local.add_(10)
+    assert sharded.to_local().tolist() == [12, 13]
+    assert (sharded._version, sharded.to_local()._version) == (0, 0)
 
 
 @pytest.mark.parametrize("kind", ["adamw", "adamw fused", "sgd"])

@@ -11,7 +11,7 @@ import inspect
 import os
 import sys
 import sysconfig
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from types import FunctionType, MethodType
 from typing import Any
@@ -43,13 +43,8 @@ def runs_the_loop(module: str) -> bool:
 
 def origins(code: Any) -> set[str]:
     """Return the names of the modules that define a callable and whatever it wraps."""
+    code = _unbound(code)
     kind: Any = code.__class__
-    if kind in (MethodType, staticmethod, classmethod):
-        return origins(code.__func__)
-    if kind is property:
-        return origins(code.fget)
-    if kind is functools.partial:
-        return origins(code.func)
     if kind is FunctionType:  # functools.wraps overwrites __module__, but not the globals.
         own = code.__globals__.get("__name__") or ""
     elif isinstance(code, type):
@@ -58,6 +53,29 @@ def origins(code: Any) -> set[str]:
         own = kind.__module__
     wrapped = getattr(code, "__dict__", {}).get("__wrapped__")
     return {own} | origins(wrapped) if callable(wrapped) else {own}
+
+
+def _unbound(code: Any) -> Any:
+    """Return the callable within a method, property or partial."""
+    while True:
+        kind: Any = code.__class__
+        if kind is MethodType or kind is staticmethod or kind is classmethod:
+            code = code.__func__
+        elif kind is property:
+            code = code.fget
+        elif kind is functools.partial:
+            code = code.func
+        else:
+            return code
+
+
+def are_library_code(codes: Iterable[object]) -> list[bool]:
+    """Return ``is_library_code`` of each. The hooks of a model share a few functions, which are examined once."""
+    functions = list(map(_unbound, codes))
+    ids = list(map(id, functions))
+    distinct = dict(zip(ids, functions, strict=True))
+    answers = {key: is_library_code(function) for key, function in distinct.items()}
+    return [answers[key] for key in ids]
 
 
 def is_library_code(code: object) -> bool:

@@ -26,7 +26,10 @@ def option_text(value: object) -> str:
     if isinstance(value, str):
         return repr(str(value))
     if isinstance(value, list | tuple):
-        return "(" + ", ".join(option_text(item) for item in cast("list[object]", value)) + ")"
+        items = cast("list[object]", value)
+        # ``param_names`` has a string for each parameter, and is formatted whenever the learning rate changes.
+        text = repr if set(map(type, items)) == {str} else option_text
+        return "(" + ", ".join(map(text, items)) + ")"
     if isinstance(value, torch.Tensor):
         return "a tensor"  # The tensor's value is covered by the state digest.
     return type(value).__qualname__

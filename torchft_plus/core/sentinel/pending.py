@@ -34,7 +34,7 @@ class Pending:
         self.label = label
         self.kept: dict[str, list[torch.Tensor]] = {}
         """Copies of the parts that a forward pass may change, by name."""
-        self.size_bytes = sum(len(piece.data) for unit in units for piece in unit)
+        self.size_bytes = sum(piece.data.numel() for unit in units for piece in unit)
         self.host_bytes = 0
         self.seconds = 0.0
         """CPU time spent on ``host_bytes``."""

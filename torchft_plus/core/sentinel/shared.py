@@ -101,7 +101,7 @@ class SharedState:
                 return None
             local = local_tensor(tensor, part.name)
             data = plain(local)
-            if len(data) < part.end or (part.kind != "values" and _kind(local) != part.kind):
+            if data.numel() < part.end or (part.kind != "values" and _kind(local) != part.kind):
                 return None
             found.append(Bytes(part, data[part.start : part.end], local))
         return found

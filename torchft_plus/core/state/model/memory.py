@@ -9,6 +9,7 @@ import torch
 from torch.distributed.tensor import DTensor
 
 from torchft_plus.core.state.errors import StateError, UnsupportedStateError
+from torchft_plus.core.state.model.composite import local_of
 
 CACHE_LINE_BYTES = 64
 """Some CPUs copy at half speed if source and destination have different offsets within a cache line. The kernel
@@ -74,7 +75,9 @@ def local_tensor(tensor: torch.Tensor, name: str) -> torch.Tensor:
         StateError: The tensor has no memory of its own that can be sent. ``composite`` decomposes some such
             tensors.
     """
-    local = tensor.detach()
+    # An operation on a DTensor takes twenty times as long. Like its ``detach``, ``data`` has its own version counter.
+    is_plain_shard = type(tensor) is DTensor and type(local_of(tensor)) is torch.Tensor
+    local = local_of(tensor).data if is_plain_shard else tensor.detach()
     if type(local) is not torch.Tensor:
         if isinstance(local, DTensor):
             local = local.to_local()

@@ -11,14 +11,14 @@ import json
 import numbers
 import weakref
 from collections import Counter
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Collection, Container, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, cast
 
 import torch
 from torch import nn
 
-from torchft_plus.core.process.code_origin import is_library, is_library_code
+from torchft_plus.core.process.code_origin import are_library_code, is_library
 from torchft_plus.core.state.model.composite import local_of, version_of
 from torchft_plus.core.state.model.hooks import hooks_of_module, hooks_of_tensor
 
@@ -32,26 +32,36 @@ OF_TORCH = frozenset(vars(nn.Module()))
 _MODE = "training"
 _OF_TORCH_BUT_MODE = OF_TORCH - {_MODE}
 _MAX_CHARACTERS = 1024
+_PLAIN_SCALARS = frozenset({type(None), bool, int})
+_OTHER_SCALARS = (float, str)
+_NO_OBJECTS = _PLAIN_SCALARS.union(_OTHER_SCALARS)
+"""The types of most attributes. The searches decide on these without a call."""
+_CONTAINERS = (dict, list, tuple)
+_VALUES = (str, torch.dtype, torch.device, numbers.Number)
+
+
+class _Objects:
+    """The caches, submodules and other objects that one module has held at a search."""
+
+    def __init__(self, module: nn.Module) -> None:
+        objects = _objects(module)
+        self._marks = _marks(objects)
+        self._alive = [weakref.ref(one) for one in objects if type(one).__weakrefoffset__]
+        """A new object may get the id of one that is gone."""
+
+    def are_held_by(self, module: nn.Module) -> bool:
+        """Return whether the module still holds the same ones."""
+        if any(reference() is None for reference in self._alive):
+            return False
+        return self._marks == _marks(_objects(module))
 
 
 class _Start:
-    """One module as it was when training began, or at a later search."""
+    """One module as it was when training began."""
 
     def __init__(self, module: nn.Module) -> None:
         self.scalars = dict(_scalars(module))
-        objects = list(_objects(module))
-        self._marks = [_mark(one) for one in objects]
-        self._alive: list[weakref.ref[Any]] = []
-        """A new object may get the id of one that is gone."""
-        for one in objects:
-            with suppress(TypeError):
-                self._alive.append(weakref.ref(one))
-
-    def has_same_objects(self, module: nn.Module) -> bool:
-        """Return whether the module still holds the same caches, submodules and other objects."""
-        if any(reference() is None for reference in self._alive):
-            return False
-        return self._marks == [_mark(one) for one in _objects(module)]
+        self.objects = _Objects(module)
 
 
 class WatchedModules:
@@ -70,7 +80,7 @@ class WatchedModules:
         """By the key of their ``requires_grad``."""
         self._required_grad: dict[str, bool] = {}
         self._starts: dict[str, _Start] = {}
-        self._recent: dict[str, _Start] = {}
+        self._recent: dict[str, _Objects] = {}
         """The modules at a recent search. An object that changed before it belongs to no later flag."""
         self._aside: dict[tuple[int, str], object] = {}
 
@@ -101,13 +111,18 @@ class WatchedModules:
         self.has_begun = self.knows_all_starts = True
         for path, module in self.by_path.items():
             if path not in self._starts:
-                self._starts[path] = self._recent[path] = _Start(module)
+                self._starts[path] = _Start(module)
+                self._recent[path] = self._starts[path].objects
         for key, parameter in self._parameters.items():
             self._required_grad.setdefault(key, parameter.requires_grad)
 
     def remember_objects(self) -> None:
         """Make ``has_new_objects`` compare with the present."""
-        self._recent = {path: _Start(self.by_path[path]) for path in self._starts}
+        self._recent = {
+            path: _Objects(self.by_path[path])
+            for path in self._starts
+            if not keeps_only_statistics(self.by_path[path])
+        }
 
     def set_aside(self, values: Mapping[tuple[nn.Module, str], object]) -> None:
         """Read these values in place of the attributes, which a front end has changed and will restore. Then pass none."""
@@ -115,7 +130,7 @@ class WatchedModules:
 
     # --- searches ---
 
-    def changed(self, evaluating: Container[str]) -> dict[str, str]:
+    def changed(self, evaluating: Collection[str]) -> dict[str, str]:
         """Return the initial text of each attribute that now has another, except for the modes of the ``evaluating`` roots."""
         found = {
             key: _text(was)
@@ -125,7 +140,7 @@ class WatchedModules:
         for path, start in self._starts.items():
             module = self.by_path[path]
             for name, value in _scalars(module):
-                if name == _MODE and path.partition(".")[0] in evaluating:
+                if evaluating and name == _MODE and path.partition(".")[0] in evaluating:
                     continue
                 if self._aside:
                     value = self._aside.get((id(module), name), value)
@@ -147,11 +162,14 @@ class WatchedModules:
         """Count the script's hooks on each module and parameter."""
         found = [(path, hook) for path, module in self.by_path.items() for hook in hooks_of_module(module)]
         found += [
-            (key.rpartition(".")[0], hook)
-            for key, parameter in self._parameters.items()
-            for hook in hooks_of_tensor(parameter)
+            (key, hook) for key, parameter in self._parameters.items() for hook in hooks_of_tensor(parameter)
         ]
-        return Counter(path for path, hook in found if not is_library_code(hook))
+        known = are_library_code([hook for _, hook in found])
+        return Counter(
+            key.rpartition(".")[0] if key in self._parameters else key
+            for (key, _), is_known in zip(found, known, strict=True)
+            if not is_known
+        )
 
     def has_class_of_script(self) -> bool:
         """Return whether any module is not a library's."""
@@ -160,8 +178,8 @@ class WatchedModules:
     def has_new_objects(self, top: str, left_out: Container[str]) -> bool:
         """Return whether an object has recently changed in or below the module at ``top``, except at the paths ``left_out``."""
         return not all(
-            keeps_only_statistics(self.by_path[path]) or start.has_same_objects(self.by_path[path])
-            for path, start in self._recent.items()
+            keeps_only_statistics(self.by_path[path]) or objects.are_held_by(self.by_path[path])
+            for path, objects in self._recent.items()
             if f"{path}.".startswith(f"{top}.") and path not in left_out
         )
 
@@ -171,7 +189,7 @@ class WatchedModules:
         altered = {
             path
             for path in set(paths.values()) & self._starts.keys()
-            if not self._starts[path].has_same_objects(self.by_path[path])
+            if not self._starts[path].objects.are_held_by(self.by_path[path])
         }
         return {key for key, path in paths.items() if path in altered}
 
@@ -268,12 +286,12 @@ def _travels(name: str, value: object) -> bool:
     """Libraries keep their flags and counters under private names, but a float there is a hyperparameter."""
     if name.startswith("_"):
         return isinstance(value, float)
-    return is_scalar(value) and _may_be_of_script(name)
+    return is_scalar(value) and _is_public(name)
 
 
 @functools.lru_cache(4096)
-def _may_be_of_script(name: str) -> bool:
-    return name.isidentifier() and not name.startswith(OF_DEEPSPEED)
+def _is_public(name: str) -> bool:
+    return name.isidentifier() and not name.startswith(("_", *OF_DEEPSPEED))
 
 
 def _text(value: object) -> str:
@@ -286,35 +304,47 @@ def is_mode(key: str) -> bool:
 
 
 def _scalars(module: nn.Module) -> list[tuple[str, Any]]:
-    return [(name, value) for name, value in own_attributes(module) if _travels(name, value)]
+    """Return the attributes that travel."""
+    return [
+        (name, value)
+        for name, value in own_attributes(module)
+        if (type(value) in _PLAIN_SCALARS and _is_public(name))
+        or (isinstance(value, _OTHER_SCALARS) and _travels(name, value))
+    ]
 
 
-def _objects(module: nn.Module) -> Iterator[object]:
-    """Yield what a module holds and a joiner does not receive. Under a private name, only tensors count."""
+def _objects(module: nn.Module) -> list[object]:
+    """Return what a module holds and a joiner does not receive. Under a private name, only tensors count."""
     own = vars(module)
-    yield from module.children()
-    for name in sorted(own["_non_persistent_buffers_set"]):
-        yield from _contents(own["_buffers"].get(name))
+    found: list[object] = list(module.children()) if own["_modules"] else []
+    if transient := own["_non_persistent_buffers_set"]:
+        found += _contents([own["_buffers"].get(name) for name in sorted(transient)], only_tensors=False)
     for name, value in own_attributes(module):
+        if type(value) in _NO_OBJECTS or not (held := _contents([value], only_tensors=name[:1] == "_")):
+            continue
         # Frameworks replace methods, such as forward, on the instance.
         if not (name.startswith(OF_DEEPSPEED) or callable(getattr(type(module), name, None))):
-            for one in _contents(value):
-                if isinstance(one, torch.Tensor) or not name.startswith("_"):
-                    yield one
+            found += held
+    return found
 
 
-def _contents(value: object, depth: int = 2) -> Iterator[object]:
-    """Yield the objects in ``value``. Parameters and single numbers, such as a loss, are no caches."""
-    if isinstance(value, torch.Tensor):
-        if value.dim() and not isinstance(value, nn.Parameter):
-            yield value
-    elif isinstance(value, dict | list | tuple):
-        items = cast("Iterable[object]", value.values() if isinstance(value, dict) else value)
-        for item in itertools.islice(items, MAX_ITEMS if depth else 0):
-            yield from _contents(item, depth - 1)
-    elif not (value is None or isinstance(value, numbers.Number | str | torch.dtype | torch.device)):
-        yield value
+def _contents(values: Iterable[object], only_tensors: bool, depth: int = 2) -> list[object]:
+    """Return the objects in ``values``. Parameters and single numbers, such as a loss, are no caches."""
+    found: list[object] = []
+    for value in values:
+        if type(value) in _NO_OBJECTS:
+            continue
+        if isinstance(value, torch.Tensor):
+            if value.dim() and not isinstance(value, nn.Parameter):
+                found.append(value)
+        elif isinstance(value, _CONTAINERS):
+            items = cast("Iterable[object]", value.values() if isinstance(value, dict) else value)
+            if depth:
+                found += _contents(itertools.islice(items, MAX_ITEMS), only_tensors, depth - 1)
+        elif not (only_tensors or isinstance(value, _VALUES)):
+            found.append(value)
+    return found
 
 
-def _mark(held: object) -> tuple[int, int]:
-    return id(held), version_of(held) if isinstance(held, torch.Tensor) else 0
+def _marks(objects: Iterable[object]) -> list[tuple[int, int]]:
+    return [(id(one), version_of(one) if isinstance(one, torch.Tensor) else 0) for one in objects]
