@@ -4,29 +4,43 @@ from __future__ import annotations
 
 import sys
 from argparse import ArgumentParser, Namespace
+from pathlib import Path
 from statistics import median
-from typing import Any
 
-from benchmarks.harness.bench import Result, Table, option
+from benchmarks.harness.bench import Result, Table, option, table_of
 from benchmarks.harness.children import ROOT, commits, run_worker
 from benchmarks.harness.report import counted
+from benchmarks.rig.titan_steps import PLUGIN, STOCK, TENSORS, between_steps
 
 ROUNDS = 3
 ON_RIG = (sys.executable, "-m", "fake_cuda")
+PARTS = ["gaps", "steps", "titan"]
+KINDS_OF_STEPS = {
+    "ordinary": (7, 11, 12, 13, 14, 15),
+    "5 to 7": (5, 6, 7),
+    "with a search": (2, 3, 4, 8, 9, 10),
+}
+"""The steps after which TorchTitan is timed. A search of the model and its state takes three steps."""
 
 
 def add_options(parser: ArgumentParser) -> None:
+    option(parser, "--parts", PARTS, "what to measure")
     option(parser, "--kills", 10, "kills per backend")
     parser.add_argument("--before", metavar="COMMIT", help="measure the host's time of this commit too")
 
 
 def measure(options: Namespace) -> Result:
-    checkouts = commits(options)
-    steps: dict[str, list[Any]] = {name: [] for name in checkouts}
-    for name, checkout in counted([*checkouts.items()] * ROUNDS, "round"):
-        steps[name] += run_worker(checkout, "rig", "steps", checkout, prefix=ON_RIG)
-    gaps = run_worker(ROOT, "rig", "gaps", options.scratch, options.kills, prefix=ON_RIG)
-    return {"gaps": gaps, "steps": steps}
+    result: Result = {part: {} for part in PARTS}
+    if "steps" in options.parts:
+        for name, checkout in counted([*commits(options).items()] * ROUNDS, "round"):
+            rows = run_worker(checkout, "rig", "steps", checkout, prefix=ON_RIG)
+            result["steps"].setdefault(name, []).extend(rows)
+    if "gaps" in options.parts:
+        result["gaps"] = run_worker(ROOT, "rig", "gaps", options.scratch, options.kills, prefix=ON_RIG)
+    if "titan" in options.parts:
+        for number, job in enumerate(counted([STOCK, PLUGIN], "job")):
+            result["titan"][job] = between_steps(job, Path(options.scratch).resolve() / f"titan-{number}")
+    return result
 
 
 def tables(result: Result) -> list[Table]:
@@ -42,7 +56,7 @@ def tables(result: Result) -> list[Table]:
         [name, *(f"{median(column):.0f}" for column in zip(*rows, strict=True))]
         for name, rows in result["steps"].items()
     ]
-    return [
+    found = [
         (
             "One of three groups is killed, ms",
             ["backend", "kills", "kill to next commit", "worst", "beyond a normal step", "worst"],
@@ -53,7 +67,21 @@ def tables(result: Result) -> list[Table]:
             ["", "CPU ms", "waits for the device", "launches"],
             steps,
         ),
+        table_of(
+            f"TorchTitan's training thread between two steps, with {TENSORS} tensors",
+            [_titan_line(result["titan"], kind) for kind in KINDS_OF_STEPS if result.get("titan")],
+        ),
     ]
+    return [table for table in found if table[2]]
+
+
+def _titan_line(times: dict[str, list[float]], kind: str) -> dict[str, object]:
+    medians = {job: median(times[job][step - 1] for step in KINDS_OF_STEPS[kind]) for job in (STOCK, PLUGIN)}
+    return {
+        "steps": kind,
+        **{f"{job}, CPU ms": f"{cpu_ms:.1f}" for job, cpu_ms in medians.items()},
+        "ratio": f"{medians[PLUGIN] / medians[STOCK]:.2f}",
+    }
 
 
 def failures(result: Result) -> list[str]:
@@ -66,4 +94,8 @@ NOTES = [
     "torchft_plus adds to that.",
     "The step uses a no-op communicator, and its time includes the fake GPU's kernels on tiny tensors. Waits and "
     "launches are counts, which also hold for a real GPU.",
+    "TorchTitan is timed from the end of a step's last backward to the start of the next forward. The stock trainer "
+    "prepares the inputs of all six micro-batches there, and the plugin only those of the first.",
+    "The plugin searches the model and its state in the first steps and around each power of two. Steps 5 to 7 also "
+    "include the sentinel's calibration.",
 ]
