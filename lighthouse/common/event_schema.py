@@ -90,6 +90,8 @@ RANK_EVENTS: Mapping[str, Fields] = {
         "micro_batches": int | None,
         "short": bool | None,
         "spare": bool | None,
+        # Absent up to 0.6.0, and unless the group has yet to pass its proof.
+        "unproven": bool | None,
         # The time that the group worked on the step, without its waits.
         "own_s": _NUMBER | None,
         # The micro-batches or inner steps in that time.
@@ -126,7 +128,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
     },
     "caught_up": {"step": int, "recorded_steps": int, "size_bytes": int},
     "replay_rejected": {"step": int, "items": list, "reason": str},
-    "in_sync": {"step": int},
+    "in_sync": {"step": int, "unproven": bool | None},
     "digest": {"step": int, "quorum_id": int, "digest": str, "slice": int | None, "slices": int | None},
     "checked": {"step": int, "commits": int, "slices": int},
     "divergence": {
@@ -347,7 +349,7 @@ LAUNCHER_EVENTS: Mapping[str, Fields] = {
     "kept_out": {"replica_id": str, "reason": str},
     "killing": {"replica_id": str, "incarnation": str, "cause": str, "reason": str},
     "stopping": {"replica_id": str},
-    "chaos": {"action": str, "target": str, "step": int, "entry": int | None},
+    "chaos": {"action": str, "target": str, "step": int, "entry": int | None, "planned": bool | None},
     "stock_comparison": {"state": str, "text": str, "command": str},
     "over": {
         "finished": bool,

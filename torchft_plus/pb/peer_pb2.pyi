@@ -91,7 +91,7 @@ class PeerProgress(_message.Message):
     def __init__(self, step: _Optional[int] = ..., round: _Optional[int] = ..., yes: _Optional[bytes] = ..., watched: bool = ..., posted: _Optional[bytes] = ..., working: _Optional[bytes] = ...) -> None: ...
 
 class PeerHello(_message.Message):
-    __slots__ = ("job_id", "quorum_id", "replica_id", "incarnation", "store_address", "state_addresses", "layout_digest", "weight", "exact_recovery", "awaits_trial", "prepared_id", "grown_build_ms", "missed_steps", "check_revision", "carrier")
+    __slots__ = ("job_id", "quorum_id", "replica_id", "incarnation", "store_address", "state_addresses", "layout_digest", "weight", "exact_recovery", "awaits_trial", "prepared_id", "grown_build_ms", "missed_steps", "check_revision", "carrier", "shards")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICA_ID_FIELD_NUMBER: _ClassVar[int]
@@ -107,6 +107,7 @@ class PeerHello(_message.Message):
     MISSED_STEPS_FIELD_NUMBER: _ClassVar[int]
     CHECK_REVISION_FIELD_NUMBER: _ClassVar[int]
     CARRIER_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     quorum_id: int
     replica_id: str
@@ -122,7 +123,8 @@ class PeerHello(_message.Message):
     missed_steps: int
     check_revision: int
     carrier: CarrierOffer
-    def __init__(self, job_id: _Optional[str] = ..., quorum_id: _Optional[int] = ..., replica_id: _Optional[str] = ..., incarnation: _Optional[str] = ..., store_address: _Optional[str] = ..., state_addresses: _Optional[_Iterable[str]] = ..., layout_digest: _Optional[str] = ..., weight: _Optional[float] = ..., exact_recovery: bool = ..., awaits_trial: bool = ..., prepared_id: _Optional[int] = ..., grown_build_ms: _Optional[int] = ..., missed_steps: _Optional[int] = ..., check_revision: _Optional[int] = ..., carrier: _Optional[_Union[CarrierOffer, _Mapping]] = ...) -> None: ...
+    shards: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, job_id: _Optional[str] = ..., quorum_id: _Optional[int] = ..., replica_id: _Optional[str] = ..., incarnation: _Optional[str] = ..., store_address: _Optional[str] = ..., state_addresses: _Optional[_Iterable[str]] = ..., layout_digest: _Optional[str] = ..., weight: _Optional[float] = ..., exact_recovery: bool = ..., awaits_trial: bool = ..., prepared_id: _Optional[int] = ..., grown_build_ms: _Optional[int] = ..., missed_steps: _Optional[int] = ..., check_revision: _Optional[int] = ..., carrier: _Optional[_Union[CarrierOffer, _Mapping]] = ..., shards: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class CarrierOffer(_message.Message):
     __slots__ = ("obstacle", "copy_room", "receives")
@@ -1092,12 +1094,14 @@ class DonorsCommand(_message.Message):
     def __init__(self, head: _Optional[_Union[PeerHead, _Mapping]] = ..., addresses: _Optional[_Iterable[str]] = ..., siblings: _Optional[_Iterable[str]] = ..., senders: _Optional[_Iterable[int]] = ..., quorum_id: _Optional[int] = ..., why: _Optional[str] = ...) -> None: ...
 
 class BoundaryCommand(_message.Message):
-    __slots__ = ("replay", "unverified")
+    __slots__ = ("replay", "unverified", "coming")
     REPLAY_FIELD_NUMBER: _ClassVar[int]
     UNVERIFIED_FIELD_NUMBER: _ClassVar[int]
+    COMING_FIELD_NUMBER: _ClassVar[int]
     replay: bool
     unverified: bool
-    def __init__(self, replay: bool = ..., unverified: bool = ...) -> None: ...
+    coming: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, replay: bool = ..., unverified: bool = ..., coming: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class PollCommand(_message.Message):
     __slots__ = ("count", "due")

@@ -10,8 +10,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from torchft_plus.core.manager.core.balance import Move
-from torchft_plus.core.manager.core.proof import kept_out
-from torchft_plus.core.manager.core.shards import Coverage
+from torchft_plus.core.manager.core.proof import Finding, InSyncMember, Outcome, Trust, kept_out, order_proof
+from torchft_plus.core.manager.core.shards import Coverage, cover
 from torchft_plus.pb import peer_pb2 as pb
 
 
@@ -57,6 +57,48 @@ def await_readers(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork], coverage
             assignment[entry.replica_rank] = entry.shards[:]
     moved = [move for move in coverage.moved if move.shard in assignment[move.target]]
     return replace(coverage, next_step=assignment, moved=moved, announced=announced)
+
+
+def next_work(blocks: Sequence[pb.ControlBlock], coverage: Coverage) -> dict[int, pb.ShardWork]:
+    """Return, by replica rank, the work that the members of a committed round will report if the next step is as planned."""
+    unproven = kept_out(coverage.proofs)
+    work: dict[int, pb.ShardWork] = {}
+    for entry in (entry for block in blocks for entry in block.work):
+        planned = work[entry.replica_rank] = pb.ShardWork()
+        planned.CopyFrom(entry)
+        planned.shards[:] = coverage.next_step.get(entry.replica_rank, ())
+        planned.abstains = False
+        if entry.replica_rank not in unproven:
+            planned.ClearField("proof")
+    return work
+
+
+def first_announcements(
+    policy: pb.BatchPolicy, computing: Mapping[int, pb.ShardWork], missed_steps: Mapping[int, int]
+) -> Sequence[Move]:
+    """Return the moves that the next commit would announce if all joiners had the state in its step.
+
+    A joiner can then open its readers in its first step with the state, instead of its second. Only its own leader computes
+    this, and a wrong forecast costs only that opening: the members still assign by the readers that the blocks report.
+
+    Args:
+        policy: The run's batch policy.
+        computing: By replica rank, the next step's work of the members that are no joiners.
+        missed_steps: Those of every member that can get micro-batches, in rank order.
+    """
+    returned = pb.Proof(need=pb.Proof.RETURNED if policy.proves else pb.Proof.NONE)
+    work = [
+        computing.get(rank, pb.ShardWork(replica_rank=rank, opens_ahead=True, proof=returned))
+        for rank in missed_steps
+    ]
+    members = [InSyncMember(entry, 0, missed_steps[entry.replica_rank], Trust.FULL) for entry in work]
+    findings = {member.rank: Finding(Outcome.PENDING) for member in members if not member.is_proven}
+    forecast = cover(policy, work, by_speed=True, unproven=findings)
+    order = order_proof(policy, members, findings, forecast.next_step)
+    assignment = forecast.next_step if order is None else order.assignment
+    # Whatever that step must repeat or top up, its last round is final.
+    final = Coverage(frozenset(), {}, forecast.covered, assignment, proofs=findings, next_proof=order)
+    return await_readers(policy, work, final).announced
 
 
 def _open_shards(entry: pb.ShardWork) -> set[int]:

@@ -238,6 +238,7 @@ class RankCore:
         elif body == "boundary":
             self.catching_up, self._reported_fetch = not command.boundary.replay, None
             self.unverified = command.boundary.unverified
+            self.coming = tuple(command.boundary.coming)
             if self.catching_up:
                 self.shards = ()  # It has failed to fetch the initial state, so the others compute them.
             if self.unverified:

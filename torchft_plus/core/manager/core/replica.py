@@ -48,7 +48,10 @@ class OpenVote(NamedTuple):
 class Replica:
     """The part of a group's state that persists across quorums."""
 
-    def __init__(self, head: Head, disk_head: Head | None, has_state: bool, out: Outbox) -> None:
+    def __init__(
+        self, head: Head, disk_head: Head | None, has_state: bool, out: Outbox, proves: bool
+    ) -> None:
+        self._proves = proves
         self.head = head
         self.disk_head = disk_head
         self.sync = Sync.IN_SYNC if has_state else Sync.NEEDS_BASE
@@ -96,6 +99,11 @@ class Replica:
     def computes(self) -> bool:
         """True if the group posts a gradient of its own."""
         return self.sync in (Sync.IN_SYNC, Sync.UNVERIFIED)
+
+    @property
+    def is_unproven(self) -> bool:
+        """True if the group's gradients count only after a proof (rule M29)."""
+        return self._proves and self.proof_need != pb.Proof.NONE
 
     @property
     def must_start_over(self) -> bool:
@@ -208,7 +216,8 @@ class Replica:
         self.sync, self.suspect, self.was_rejected = Sync.IN_SYNC, None, False
         self.tried_with = frozenset()
         self._out.note(f"in sync at step {self.head.step}")
-        self._out.emit("in_sync", step=self.head.step)
+        unproven = {"unproven": True} if self.is_unproven else {}
+        self._out.emit("in_sync", step=self.head.step, **unproven)
 
     def reject(self) -> None:
         """The replayed state has failed its check: fetch again at the next head, without a replay."""

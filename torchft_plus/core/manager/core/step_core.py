@@ -72,7 +72,7 @@ class StepCore:
         self._out, watch = Outbox(), Watch()
         self._pins = Pins(self._out)
         self._attendance = Attendance(group.group_world_size)
-        self._replica = Replica(head, disk_head, group.has_state, self._out)
+        self._replica = Replica(head, disk_head, group.has_state, self._out, group.batch.proves)
         self._member = Membership(group, self._replica, self._attendance, watch, self._out)
         self._voting = Voting(self._member, self._replica, self._attendance, self._pins, watch, self._out)
         self._stalls = StallWatch(self._member, self._replica, self._attendance, self._voting, self._out)
@@ -101,13 +101,14 @@ class StepCore:
         return self._replica.in_sync
 
     def peer_hello(self) -> pb.PeerHello:
-        """Return the core's part of the hello to other leaders (rules M15, M17, M28, M29, M32). The shell adds the rest."""
+        """Return the core's part of the hello to other leaders (rules M13, M15, M17, M28, M29, M32). The shell adds the rest."""
         return pb.PeerHello(
             exact_recovery=self._replica.exact_recovery,
             awaits_trial=self._replica.returned_at is not None,
             grown_build_ms=self._build_limit.grown_ms,
             missed_steps=self._replica.missed_steps,
             carrier=self._member.carrier_offer(),
+            shards=self._voting.next_shards,
         )
 
     @property
@@ -451,6 +452,8 @@ class StepCore:
             if self.in_sync:
                 self._member.update_request()
             boundary = pb.BoundaryCommand(replay=replay, unverified=replica.unverified)
+            if replay:
+                boundary.coming.extend(self._voting.first_shards())
             self._out.tell(pb.Command(boundary=boundary))
 
     def rank_recovery(self, rank: int, report: pb.RankRecovery) -> list[Effect]:

@@ -44,7 +44,7 @@ from torchft_plus.core.manager.core.control_blocks import (
 )
 from torchft_plus.core.manager.core.effects import Outbox, Tell, TellEach, commits
 from torchft_plus.core.manager.core.gradient_check import Rules
-from torchft_plus.core.manager.core.handover import await_readers
+from torchft_plus.core.manager.core.handover import await_readers, first_announcements, next_work
 from torchft_plus.core.manager.core.membership import Membership, Standing
 from torchft_plus.core.manager.core.pins import Pins
 from torchft_plus.core.manager.core.proof_gate import ProofGate
@@ -100,6 +100,10 @@ class Voting:
         self._nonfinite_steps = self._nonfinite_skips = 0
         """Consecutive steps in which this group's gradients were not finite, and in which no group's were finite."""
         self._last_commit: tuple[Quorum, RoundMessages] | None = None
+        self.next_shards: tuple[int, ...] = ()
+        """The micro-batches that the last commit has assigned to this group."""
+        self._next_work: dict[int, pb.ShardWork] = {}
+        """For a joiner, by replica rank, what the last commit of this quorum has assigned to those that compute."""
         self._begin()
 
     def _begin(self, round_: int = 0) -> None:
@@ -126,6 +130,7 @@ class Voting:
         else:
             self._join(base)
         replica.open_vote = None
+        self._next_work = {}
         self._rounds.clear()
         self._begin()
 
@@ -741,17 +746,23 @@ class Voting:
             self._follow_proofs(coverage, command)
             if self._replica.in_sync:
                 self._member.succession.inherit(attempt.heard.complete or (), assignment, command)
+            self.next_shards = tuple(command.shards)
+            if not self._replica.computes:
+                self._next_work = next_work(attempt.heard.complete or (), coverage)
             # A group that only waits for its readers or its proof is idle too, but it is no spare.
             spare = assignment.get(self._member.rank) == [] and not command.coming
             spare &= self._member.rank not in proof.kept_out(coverage.proofs)
             sharing = {"micro_batches": coverage.covered, "spare": spare}
+            # While a successor is unproven, its predecessor still trains in the group's name.
+            if self._replica.is_unproven and not self._member.succession.is_successor:
+                sharing["unproven"] = True
             policy = self._group.batch
             may_be_short = policy.max_micro_batches or not (policy.top_up or policy.wait)
             if may_be_short and coverage.covered < policy.shards and not summary.skip:
                 sharing["short"] = True
         if self._group.version:
             on_trial = self._is_canary or self._replica.returned_at is not None or not self._replica.in_sync
-            on_trial |= self._group.batch.proves and self._replica.proof_need != pb.Proof.NONE
+            on_trial |= self._replica.is_unproven
             sharing |= {"version": self._group.version, "on_trial": on_trial}
         self._follow_fetches(head, summary)
         states, ranks = summary.reader_states, self._group.group_world_size
@@ -790,6 +801,22 @@ class Voting:
             sources = sorted({names[move.source] for move in moves})
             shards = sorted(move.shard for move in moves)
             self._out.emit("shards_moved", step=command.head.step, shards=shards, source=sources)
+
+    def first_shards(self) -> list[int]:
+        """Return the micro-batches that will probably be announced first to this joiner, which has the state (rule M13)."""
+        member, policy = self._member, self._group.batch
+        successors = member.succession.successors
+        # A canary begins with an audit, and a successor with its predecessor's micro-batches.
+        if not (policy.balance and policy.opens_ahead) or self._is_canary or member.rank in successors:
+            return []
+        work = self._next_work or {
+            rank: pb.ShardWork(replica_rank=rank, shards=hello.shards, opens_ahead=True)
+            for rank, hello in member.hellos.items()
+            if member.quorum.members[rank].contributor
+        }
+        missed = {rank: steps for rank, steps in enumerate(member.missed_steps) if rank not in successors}
+        moves = first_announcements(policy, work, missed)
+        return [move.shard for move in moves if move.target == member.rank]
 
     def _follow_proofs(self, coverage: Coverage, command: pb.CommitCommand) -> None:
         """Conclude this group's proof, and tell its ranks about their part in the next one."""
