@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import deque
 
 from lighthouse.history.event import Event
-from lighthouse.history.exits import death_of, manner_of
-from lighthouse.history.faults import injected_kind
+from lighthouse.history.exits import death_of, is_end_of_data, manner_of
+from lighthouse.history.faults import injected_kind, is_planned_stop
 from lighthouse.history.host_causes import HostCauses
 from lighthouse.history.nodes import Nodes
 from lighthouse.history.phases import Phases
@@ -57,7 +57,7 @@ class Absences:
         self._removed: set[str] = set()
         """The groups that the run no longer includes, because it was scaled down."""
         self._planned: set[str] = set()
-        """The groups whose next start is no restart after a failure: the launcher has removed or moved them."""
+        """The groups whose next start is no restart after a failure: the launcher has removed, moved or stopped them."""
         self._left_out: dict[str, Event] = {}
         """Healthy groups that are missing from the newest quorum, each with the event that showed it."""
         self._last_trouble = (float("-inf"), "")
@@ -154,11 +154,19 @@ class Absences:
         self._removed = removed
 
     def _track_orders(self, event: Event, group: str) -> bool:
-        """Track operator orders. Return True if the event is an ordered exit, which is not a failure."""
+        """Track operator orders. Return True if the event is an ordered exit or the end of the data, which is not a failure."""
         if event.kind == "ordered":
             self._orders[group] = event.text("order")
         elif event.kind == "gave_up" and group != "lighthouse":
             self._orders[group] = "stop"
+        elif is_planned_stop(event):
+            self._orders[group] = "stop"
+            self._planned.add(group)
+            self._ending.add(group)
+            return True
+        elif is_end_of_data(event):
+            self._ending.add(group)
+            return True
         elif event.kind in ("spawn", "start"):
             self._orders.pop(group, None)
             self._leaving.discard(group)

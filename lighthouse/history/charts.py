@@ -30,7 +30,9 @@ from collections import Counter, defaultdict, deque
 from dataclasses import dataclass, field, replace
 
 from lighthouse.history.event import Event
+from lighthouse.history.exits import is_end_of_data
 from lighthouse.history.faults import crash_message
+from lighthouse.history.lost_steps import LostSteps
 from lighthouse.history.marks import KEPT, Mark, mark_of
 from lighthouse.history.phases import OF_A_RECOVERY, Phases
 from lighthouse.history.progress import Activity, RunProgress, loss_of
@@ -139,6 +141,7 @@ class Charts:
         self._committed_at = 0.0
         self._trouble = ""
         """The cause to blame if the current step is slow; empty if none is known."""
+        self._lost_steps = LostSteps()
         self._commits: dict[str, Event] = {}
         """Of the groups that contributed to ``_step``."""
         self._delays: deque[tuple[str, float]] = deque(maxlen=RECENT_STEPS)
@@ -154,7 +157,7 @@ class Charts:
     def add(self, event: Event) -> None:
         """Process one event."""
         self._unit = self._unit.after(event)
-        event = self._unit.reworded(event)
+        event = self._unit.reworded(self._lost_steps.corrected(event))
         if not self._has_begun:  # A Lighthouse may have been running long before the job's first event.
             self.began = self._committed_at = event.time
             self._has_begun = event.replica_id != "lighthouse"
@@ -189,9 +192,9 @@ class Charts:
         if (replica := self._progress.replicas.get(event.subject)) is not None:
             group = self.groups[replica.replica_id]
             self._of_group(group, event)
-            if not group.states or group.states[-1][1] is not replica.state:
+            if not group.states or group.states[-1][1] is not replica.shown_state:
                 was_busy = bool(group.states) and group.states[-1][1] is Activity.BUSY
-                group.states.append((event.time, replica.state))
+                group.states.append((event.time, replica.shown_state))
                 if replica.state is not Activity.BUSY and not was_busy and self._step:
                     is_settled = replica.removed or replica.state is Activity.TRAINING
                     self.stragglers.state_changed(replica.replica_id, is_settled)
@@ -246,6 +249,8 @@ class Charts:
                 group.hosts = (
                     group.hosts if self._progress.replicas[event.subject].lives else event.texts("hosts")
                 )
+            case "exit" if is_end_of_data(event):
+                pass
             case "exit" if (
                 event.fields.get("first") and not event.fields.get("injected") and event.text("host")
             ):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lighthouse.common import exit_status
 from lighthouse.history.event import Event
 
 
@@ -19,6 +20,11 @@ def manner_of(exit_: Event) -> str:
     if exit_.fields.get("out_of_memory"):
         return out_of_memory(exit_.text("node") or exit_.text("host"), exit_.integer("memory_limit_bytes"))
     return exit_.text("signal") or f"exit status {exit_.integer('status')}"
+
+
+def is_end_of_data(event: Event) -> bool:
+    """Return whether a rank ends because its data has. That ends the run, but nothing has failed."""
+    return event.kind in ("exit", "fatal", "crashed") and event.integer("status") == exit_status.OUT_OF_DATA
 
 
 def death_of(exit_: Event) -> str:

@@ -8,6 +8,7 @@ from typing import Literal
 
 from lighthouse.common import exit_status
 from lighthouse.history.event import Event
+from lighthouse.history.exits import is_end_of_data
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +52,11 @@ def injected_kind(event: Event) -> FaultKind | None:
     return FAULTS.get(event.text("action")) if event.kind == "chaos" else None
 
 
+def is_planned_stop(event: Event) -> bool:
+    """Return whether a rehearsal asks a group to save and leave, as it does all others."""
+    return event.kind == "chaos" and bool(event.fields.get("planned"))
+
+
 class DeadLinks:
     """Follows the groups that have an injected ``dead_link``, so that its consequences count as injected too.
 
@@ -83,10 +89,12 @@ def is_crash_while_leaving(status: int, signal_name: str) -> bool:
     """Whether a rank that was asked to leave failed by itself, and did not just obey a signal or follow another rank."""
     if signal_name:
         return signal_name not in ("SIGTERM", "SIGKILL")
-    return status not in (0, exit_status.TRY_AGAIN, 128 + signal.SIGTERM)
+    return status not in (0, exit_status.TRY_AGAIN, exit_status.OUT_OF_DATA, 128 + signal.SIGTERM)
 
 
 def crash_message(event: Event) -> str:
     """Describe a ``crashed`` event for the Lighthouse's log and its list of decisions."""
     rank = f"{event.replica_id}.{event.group_rank}"
+    if is_end_of_data(event):
+        return f"{rank} is out of data"
     return f"{rank} crashed with exit status {event.integer('status')}: {event.text('reason')}"

@@ -8,6 +8,7 @@ from itertools import chain, count, repeat
 from lighthouse.common.reservations import Certainty, Code, Concern, Reservation
 from lighthouse.history.event import Event
 from lighthouse.history.record import RunRecord
+from lighthouse.history.units import count_of
 
 HEADING = "THE MODEL OR ITS SAVES MAY BE AFFECTED"
 SUSPICION_HEADING = "A difference is suspected, not proven"
@@ -78,7 +79,8 @@ def recorded(record: RunRecord, is_over: bool) -> Iterator[Reservation]:
         text = f"{', '.join(diverged)} diverged and contributed gradients before that was detected"
         yield Reservation(Code.DIVERGED, text)
     if record.unseen_events:
-        yield Reservation(Code.EVENTS_DROPPED, f"{record.unseen_events} events were dropped in transit")
+        dropped = count_of(record.unseen_events, "event was", "events were")
+        yield Reservation(Code.EVENTS_DROPPED, f"{dropped} dropped in transit")
     yield from record.shares.reservations()
     yield from (one for one in record.workers.reservations() if is_over or one.code is Code.WORKER_GIVEN_UP)
 
@@ -86,13 +88,15 @@ def recorded(record: RunRecord, is_over: bool) -> Iterator[Reservation]:
 def _of_batches(record: RunRecord) -> Iterator[Reservation]:
     if record.has_short_steps and not any(one.code is Code.SHORT_STEPS for one in record.reservations):
         yield Reservation(Code.SHORT_STEPS, "steps lacked a part of the global batch")
-    samples = f" with {record.skipped_samples} samples" if record.skipped_samples else ""
+    samples = f" with {count_of(record.skipped_samples, 'sample')}" if record.skipped_samples else ""
     for skip in record.incidents.values():
         # A loader takes a group whose batch was dropped for an absent one.
         if skip.kind == "batches_skipped" and skip.count > record.spikes["dropped"]:
+            batches = count_of(skip.count, "batch of an absent group", "batches of absent groups")
+            verb = "was" if skip.count == 1 else "were"
             yield Reservation(
                 Code.BATCHES_SKIPPED,
-                f'{skip.count} batches of absent groups{samples} were skipped (batch = "wait" or "constant" trains on them)',
+                f'{batches}{samples} {verb} skipped (batch = "wait" or "constant" trains on them)',
             )
     if missing := record.contributions.missing:
         yield Reservation(

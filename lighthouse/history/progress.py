@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 
 from lighthouse.history.event import Event
+from lighthouse.history.exits import is_end_of_data
 from lighthouse.history.faults import injected_kind
 from lighthouse.history.nodes import WAITING_PHASES
 from lighthouse.history.pulse import Pulse
@@ -24,6 +25,8 @@ class Activity(Enum):
     STARTING = "starting"
     JOINING = "joining"
     CATCHING_UP = "catching up"
+    PROVING = "awaiting its proof"
+    """The group has the state, but its gradients do not count yet. Appears only in ``ReplicaProgress.shown_state``."""
     TRAINING = "training"
     BUSY = "busy"
     FROZEN = "frozen"
@@ -79,6 +82,14 @@ class ReplicaProgress:
     """Where the launcher has last started it, or has moved it since."""
     pulse: Pulse = field(default_factory=Pulse)
     """Of ``logged_incarnation``."""
+    is_unproven: bool = False
+    """With a constant batch, it has returned and has yet to pass its proof."""
+    is_out_of_data: bool = False
+
+    @property
+    def shown_state(self) -> Activity:
+        """The state for users. To the launcher an unproven group trains, because it holds the state and commits steps."""
+        return Activity.PROVING if self.is_unproven and self.state is Activity.TRAINING else self.state
 
 
 @dataclass(slots=True)
@@ -155,6 +166,7 @@ class RunProgress:
                     replica.logged_incarnation = event.text("incarnation")
                     replica.state = Activity.JOINING
                     replica.exited = replica.failed = self.stopped = False
+                    replica.is_unproven = replica.is_out_of_data = False
                     # Otherwise the launcher's "spawn" has reset these.
                     if not replica.lives or replica.logged_incarnation not in ("", replica.incarnation):
                         replica.done, replica.status = None, 0
@@ -164,12 +176,13 @@ class RunProgress:
                 self._adopt(event)
                 replica.is_away = False
                 replica.quorum_id = event.integer("quorum_id")
-                if event.fields.get("in_sync") and replica.state is not Activity.TRAINING:
-                    replica.state = Activity.TRAINING
+                if event.fields.get("in_sync"):
+                    replica.state = Activity.BUSY if replica.pulse.is_busy else Activity.TRAINING
             case "catching_up":
                 replica.state = Activity.CATCHING_UP
             case "in_sync":
                 replica.state = Activity.TRAINING
+                replica.is_unproven = bool(event.fields.get("unproven"))
             case "commit":
                 self._commit(replica, event)
             case "loss":
@@ -186,8 +199,9 @@ class RunProgress:
                 if event.kind == "fatal" or not replica.lives:
                     replica.status = replica.status or event.integer("status")
                 replica.exited = replica.failed = True
+                replica.is_out_of_data |= is_end_of_data(event)
                 if replica.state in (*CONNECTED, Activity.LEFT):
-                    replica.state = Activity.LOST
+                    replica.state = Activity.LEFT if replica.is_out_of_data else Activity.LOST
             case "left" if not replica.failed:
                 replica.state, replica.exited = Activity.LEFT, True
             case _:
@@ -245,6 +259,7 @@ class RunProgress:
         replica.committed = replica.incarnation in ("", replica.logged_incarnation)
         replica.exited = replica.failed = False  # A replaced process may have logged its exit here.
         replica.step = event.integer("step")
+        replica.is_unproven = bool(event.fields.get("unproven"))
         replica.quorum_id = event.integer("quorum_id")
         replica.loss = replica.loss if (loss := loss_of(event)) is None else loss
         if event.did_its_part:
@@ -269,6 +284,9 @@ class RunProgress:
             has_started = replica.incarnation and replica.incarnation == replica.logged_incarnation
             if not (has_started and event.text("start") == "zygote"):
                 replica.state, replica.done, replica.status = Activity.STARTING, None, 0
+        elif is_end_of_data(event):
+            replica.state = Activity.LEFT
+            replica.is_out_of_data = True
         elif (event.kind == "exit" and event.fields.get("first")) or event.kind in ("host", "killing"):
             replica.state = Activity.RESTARTING
         elif (injected := injected_kind(event)) and injected.effect == "freezes":

@@ -355,7 +355,7 @@ class RunRecord:
                 self.total_losses[-1] = (
                     f"total loss: no group had the state of step {self.unit.steps(step)} any more;"
                     f" training resumes from step {self.unit.steps(base_step)},"
-                    f" {self.unit.steps(lost_steps)} steps are lost"
+                    f" {count_of(self.unit.steps(lost_steps), 'step is', 'steps are')} lost"
                 )
 
     def _have_all_left_at(self, step: int) -> bool:

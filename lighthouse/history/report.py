@@ -150,7 +150,7 @@ def _marks(charts: Charts, communicator_failures: Sequence[Failure]) -> list[dic
 def _state(replica: ReplicaProgress, is_silent: bool) -> Activity:
     if replica.state in CONNECTED and (is_silent or replica.pulse.is_stuck):
         return Activity.SILENT if is_silent else Activity.STUCK
-    return replica.state
+    return replica.shown_state
 
 
 def _rates(charts: Charts, now_s: float) -> dict[str, float | None]:

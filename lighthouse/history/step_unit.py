@@ -51,11 +51,12 @@ class StepUnit:
 
     def reworded(self, event: Event) -> Event:
         """Return the event with training steps in its messages. Its numeric fields still count commits."""
-        if not self.is_sync or not (event.replica_id == "lighthouse" or event.kind in _OF_THE_PROTOCOL):
+        if not (event.replica_id == "lighthouse" or event.kind in _OF_THE_PROTOCOL):
             return event
-        messages = {
-            name: _COMMITS_IN_TEXT.sub(lambda commits: str(self.steps(int(commits[0]))), event.text(name))
-            for name in _MESSAGES
-            if event.text(name)
-        }
+        messages = {name: self._in_steps(event.text(name)) for name in _MESSAGES if event.text(name)}
         return replace(event, fields=event.fields | messages)
+
+    def _in_steps(self, text: str) -> str:
+        if self.is_sync:
+            return _COMMITS_IN_TEXT.sub(lambda commits: str(self.steps(int(commits[0]))), text)
+        return text.replace(" 1 steps are lost", " 1 step is lost")

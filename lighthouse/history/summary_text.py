@@ -13,6 +13,7 @@ from lighthouse.history.record import Incident
 from lighthouse.history.step_unit import StepUnit
 from lighthouse.history.summary import ExitCode, Summary
 from lighthouse.history.timeline import Failure
+from lighthouse.history.units import count_of
 
 _IN_FULL = 8
 """With more failures than this, each gets one line instead of its timeline."""
@@ -27,16 +28,17 @@ def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = T
     finish.
     """
     unit = StepUnit(summary.steps_per_commit)
-    of = f" of {unit.steps(summary.steps_wanted)}" if summary.steps_wanted is not None else ""
+    if summary.steps_wanted is None:
+        steps = count_of(unit.steps(summary.steps), "step")
+    else:
+        steps = f"{unit.steps(summary.steps)} of {unit.steps(summary.steps_wanted)} steps"
     loss = f", loss {summary.loss:.4f}" if summary.loss is not None else ""
     unfinished = "so far" if not is_over else "NOT FINISHED" if with_verdict else "ended"
     state = (
         "finished" if is_over and summary.finished else f"{unfinished} ({summary.reason.removesuffix('.')})"
     )
-    syncs = f" in {summary.steps} sync{'s' * (summary.steps != 1)}" if unit.is_sync else ""
-    lines = [
-        f"Run {state}: {unit.steps(summary.steps)}{of} steps committed{syncs}{loss}, {summary.seconds:.1f} s."
-    ]
+    syncs = f" in {count_of(summary.steps, 'sync')}" if unit.is_sync else ""
+    lines = [f"Run {state}: {steps} committed{syncs}{loss}, {summary.seconds:.1f} s."]
     if summary.is_refused_start:  # There was nothing to recover, lose or compare.
         return [*lines, _verdict_line(summary)] if is_over and with_verdict else lines
     lines += [f"THE OUTPUT MAY BE MISSING: {summary.lost_output}."] * bool(summary.lost_output)
@@ -70,8 +72,9 @@ def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = T
         for replica_id, step, reason in summary.lost_steps[-_ROWS:]
     ]
     if summary.forked_steps:
-        steps = ", ".join(str(unit.steps(step)) for step in summary.forked_steps[:10])
-        lines.append(f"TRAINING FORKED: more than one quorum committed steps {steps}.")
+        forked = ", ".join(str(unit.steps(step)) for step in summary.forked_steps[:10])
+        noun = "step" if len(summary.forked_steps) == 1 else "steps"
+        lines.append(f"TRAINING FORKED: more than one quorum committed {noun} {forked}.")
     for divergence in summary.divergences:
         lines += _divergence_lines(divergence, unit)
     lines.append(_digest_line(summary.digests, unit))
@@ -154,7 +157,8 @@ def _failure_lines(number: int, failure: Failure, unit: StepUnit, is_over: bool)
         normal = (
             f"; {_normal(unit)} {failure.normal_step_s:.3f} s" if failure.normal_step_s is not None else ""
         )
-        lines.append(f"  survivors' longest gap between {_commits(unit)}: {failure.gap_s:.3f} s{normal}")
+        whose = "the other groups'" if any(moment.is_restart for moment in failure.moments) else "survivors'"
+        lines.append(f"  {whose} longest gap between {_commits(unit)}: {failure.gap_s:.3f} s{normal}")
     if not (failure.healed or failure.failed_again or is_over):
         lines.append(f"  {failure.replica_id} has not contributed again yet")
     elif not failure.healed:
@@ -229,14 +233,15 @@ def _divergence_lines(divergence: Divergence, unit: StepUnit) -> list[str]:
 def _digest_line(digests: DigestVerdict, unit: StepUnit) -> str:
     if digests.unequal:
         return (
-            f"REPLICAS DIFFER: {digests.unequal} of {digests.compared} digests are unequal,"
+            f"REPLICAS DIFFER: {digests.unequal} of {count_of(digests.compared, 'digest')}"
+            f" {'is' if digests.unequal == 1 else 'are'} unequal,"
             f" first at {unit.name(digests.first_unequal_step or 0)}."
         )
     # DiLoCo and LocalSGD log a digest of every sync by default, but only some of their checks.
     has_more_digests = unit.is_sync and digests.compared > digests.checked_commits
     if digests.checked_commits and not (digests.expected or has_more_digests):
         return (
-            f"Digests: {digests.checked_commits} commits checked, all equal;"
+            f"Digests: {count_of(digests.checked_commits, 'commit')} checked, all equal;"
             f" the last full check was at {unit.name(digests.last_full_check or 0)}."
         )
     if digests.compared:

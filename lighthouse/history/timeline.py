@@ -12,6 +12,7 @@ from lighthouse.history.suspects import LINK_TESTS, repair_text
 from lighthouse.history.units import transfer
 
 HEALED = "joiner's first commit"
+_NO_SURVIVOR = "no group had kept the state"
 _LABELS = {
     "detected": "failure detected",
     "revoked": "old quorum ended",
@@ -46,9 +47,14 @@ class Moment:
     note: str = ""
 
     @property
+    def is_restart(self) -> bool:
+        """Whether this is the other groups' first commit, and they too had to load an older state."""
+        return self.note.endswith(_NO_SURVIVOR)
+
+    @property
     def label(self) -> str:
         """What happened, for display."""
-        return _LABELS.get(self.name, self.name)
+        return "training started again" if self.is_restart else _LABELS.get(self.name, self.name)
 
     @property
     def detail(self) -> str:
@@ -126,6 +132,7 @@ class Timeline:
         """The incarnation whose exit the launcher has logged."""
         self._quorum_id: int | None = None
         self._fetched: list[Event] = []
+        self._has_survivors = True
 
     def add(self, event: Event) -> None:
         """Process one event."""
@@ -199,6 +206,8 @@ class Timeline:
             self._mark("woken", event)
 
     def _of_others(self, event: Event) -> None:
+        if (event.kind == "quorum" and event.fields.get("reload")) or event.text("cause") == "total_loss":
+            self._has_survivors = False
         if event.kind in ("revoked", "revoke", "fault"):
             self._mark("revoked", event)
         elif event.kind == "quorum" and self._quorum_id is None:
@@ -210,6 +219,7 @@ class Timeline:
             and event.integer("quorum_id") >= self._quorum_id
         ):
             how = "all-reduce retried" if event.integer("retries") else "no retry needed"
+            how = how if self._has_survivors else _NO_SURVIVOR
             step = self._unit.steps(event.integer("step"))
             self._mark("survivors' first commit", event, f"step {step}, {how}")
 

@@ -32,9 +32,9 @@ def transfer(size_bytes: float, seconds: float) -> str:
     return f"{size_bytes / 1e6:.1f} MB" + (f", {size_bytes / seconds / 1e6:.0f} MB/s" if seconds > 0 else "")
 
 
-def count_of(count: int, noun: str) -> str:
-    """Format as "1 group" or "2 groups"."""
-    return f"{count} {noun}{'s' * (count != 1)}"
+def count_of(count: int, noun: str, plural: str = "") -> str:
+    """Format as "1 group" or "2 groups". ``plural`` is for a noun that does not just add an "s"."""
+    return f"{count} {noun if count == 1 else plural or noun + 's'}"
 
 
 def first_few(names: Sequence[object], most: int = 4) -> str:

@@ -5,7 +5,7 @@ const byId = (id) => document.getElementById(id);
 const TONES = {
   "training": "good", "catching up": "joining", "joining": "joining", "starting": "busy", "busy": "busy",
   "restarting": "bad", "lost": "bad", "silent": "bad", "stuck": "bad", "frozen": "bad", "suspect": "bad",
-  "waiting for a host": "bad", "left": "away",
+  "waiting for a host": "bad", "awaiting its proof": "joining", "left": "away",
 };
 const MARKS = { version: "◆", migration: "▶", spike: "▲", communicator: "■" };
 

@@ -18,7 +18,9 @@ from lighthouse.common.spool import Spool
 from lighthouse.common.state_ways import COMMUNICATOR, describe_way
 from lighthouse.core.ids import quorum_number
 from lighthouse.history.event import Event
-from lighthouse.history.exits import death_of
+from lighthouse.history.exits import death_of, is_end_of_data
+from lighthouse.history.faults import is_planned_stop
+from lighthouse.history.lost_steps import LostSteps
 from lighthouse.history.model_reservations import Announcer, known_so_far, labels_of
 from lighthouse.history.nodes import Nodes
 from lighthouse.history.programs import Programs
@@ -29,7 +31,7 @@ from lighthouse.history.stack_text import REQUESTED, stacks_message
 from lighthouse.history.step_unit import StepUnit
 from lighthouse.history.stragglers import slow_message
 from lighthouse.history.suspects import Suspects
-from lighthouse.history.units import duration, first_few, percent, transfer
+from lighthouse.history.units import count_of, duration, first_few, percent, transfer
 from torchft_plus.core.launch.display.echo import Echo
 from torchft_plus.core.launch.display.launcher_page import LauncherPage
 from torchft_plus.core.launch.display.refusals import Refusals
@@ -72,6 +74,12 @@ def message_of(
     event = unit.reworded(event)
     who = event.replica_id
     match event.kind:
+        case "chaos" if is_planned_stop(event):
+            return f"planned stop: {event.subject} is asked to save and leave"
+        case "fatal" if is_end_of_data(event):
+            return event.text("reason") if event.group_rank == 0 else None
+        case "exit" if is_end_of_data(event):
+            return None
         case "chaos":
             at = f" at {unit.name(event.integer('step'))}" if event.integer("step") else ""
             return f"injected: {event.text('action')} {event.text('target')}{at}"
@@ -137,8 +145,10 @@ def message_of(
 
 def _plan_message(event: Event) -> str:
     steps, batches, size = (event.integer(name) for name in ("steps", "batches", "batch_size"))
-    batch = f"{batches * size} samples ({batches} x {size})" if size else f"{batches} batches"
-    return f"training for {f'{steps} steps' if steps else 'an open number of steps'} with a global batch of {batch}"
+    length = count_of(steps, "step") if steps else "an open number of steps"
+    samples = f"{count_of(batches * size, 'sample')} ({batches} x {size})"
+    batch = samples if size else count_of(batches, "batch", "batches")
+    return f"training for {length} with a global batch of {batch}"
 
 
 def _because(event: Event) -> str:
@@ -217,6 +227,7 @@ class View:
         self._log_place: LogPlace | None = None
         self._figures = Figures()
         self._refusals = Refusals()
+        self._lost_steps = LostSteps()
         self._new_groups: set[str] = set()
         """The groups that have been started, and have not yet done their part in a step."""
         self._console = console
@@ -275,6 +286,7 @@ class View:
 
     def show_event(self, event: Event) -> None:
         """Print an event's message, if it has one."""
+        event = self._lost_steps.corrected(event)
         if self._echo is not None:
             self._echo.feed(event)
         self._unit = self._unit.after(event)
@@ -369,13 +381,14 @@ class View:
         """Describe a group's state, or return an empty string if it is training with the others."""
         if replica.pulse.is_stuck and replica.state in (*CONNECTED, Activity.LOST):
             return "stuck"
-        if replica.state is Activity.TRAINING:
+        if replica.shown_state is Activity.TRAINING:
             return "waiting for other groups" if replica.pulse.waits else ""
         if replica.state is Activity.LEFT:
-            return f"{'finished' if replica.done else 'left'} at step {self._unit.steps(replica.step)}"
+            how = "out of data" if replica.is_out_of_data else "finished" if replica.done else "left"
+            return f"{how} at step {self._unit.steps(replica.step)}"
         if replica.state is Activity.SUSPECT and (suspect := self._suspects.current.get(replica.replica_id)):
             return f"left out because of {suspect.cause}"
-        return replica.state.value
+        return replica.shown_state.value
 
     def _print(self, moment: float, text: str, style: str = "") -> None:
         gap = (

@@ -39,6 +39,8 @@ class Injection:
     entry: int | None = field(default=None, compare=False)
     """The index of the ``[[chaos]]`` entry that asked for it."""
     factor: float = DEFAULT_FACTOR
+    is_planned: bool = field(default=False, compare=False)
+    """Whether it is a part of an orderly stop of the whole job, and so no failure."""
 
     @property
     def ends_target(self) -> bool:

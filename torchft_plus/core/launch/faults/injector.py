@@ -62,6 +62,7 @@ class FaultInjector:
                 target=injection.target,
                 step=injection.step,
                 entry=injection.entry,
+                **({"planned": True} if injection.is_planned else {}),
             )
             if is_worker:
                 state.workers.inject(injection.replica_id, injection.action)

@@ -143,7 +143,8 @@ class ExitWatch:
         )
         # The rank with the traceback may exit after those that have lost it.
         crashed = next((error.group_rank for error in incarnation.errors if is_own_error(error)), None)
-        if (is_cause or (is_failure and exit_.rank == crashed)) and not incarnation.injected:
+        needs_explaining = not incarnation.injected and status != exit_status.OUT_OF_DATA
+        if (is_cause or (is_failure and exit_.rank == crashed)) and needs_explaining:
             place = "" if launch.is_local else f"hosts/{host}/"
             self.last_lines[f"{place}logs/{incarnation.replica_id}.{exit_.rank}"] = list(exit_.last_lines)
 

@@ -239,7 +239,8 @@ class Stages:
             ("kill", self._groups[:1]) if self._stage is Stage.RETURN else ("terminate", self._groups)
         )
         self._doomed = set(victims)
-        return [Injection(action, group, step=self._stopped_step) for group in victims]
+        is_planned = self._stage is Stage.STOP
+        return [Injection(action, group, step=self._stopped_step, is_planned=is_planned) for group in victims]
 
     def _break_link(self, now_s: float) -> list[Injection]:
         if obstacle := self._link.obstacle():
