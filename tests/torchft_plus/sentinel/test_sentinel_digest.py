@@ -10,11 +10,12 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from torchft_plus.core.sentinel.shared import _kind
+from torchft_plus.core.sentinel.shared import SharedState, _kind
 from torchft_plus.core.state.model import digest as digests
 from torchft_plus.core.state.model.composite import version_of
 from torchft_plus.core.state.model.digest import combine, device_digest, host_digest, mix, plain, unsigned
 from torchft_plus.core.state.model.memory import _DTYPES
+from torchft_plus.core.state.model.registry import StateRegistry
 
 QuorumFormed = Callable[[torch.Tensor], int]
 
@@ -226,3 +227,26 @@ def test_a_write_increases_the_tensor_version() -> None:
     assert version_of(tensor.detach()) > before
     with torch.inference_mode():
         assert version_of(torch.zeros(3)) == 0
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"a": torch.ones(3, 2)},
+        {"a": torch.ones(2, 3, dtype=torch.int32)},
+        {"b": torch.ones(2, 3)},
+        {"a": torch.ones(2, 3), "b": torch.ones(1)},
+    ],
+    ids=["shape", "dtype", "name", "a further tensor"],
+)
+def test_the_state_is_cut_again_only_when_its_layout_changes(change: dict[str, torch.Tensor]) -> None:
+    tensors, registry = {"a": torch.zeros(2, 3)}, StateRegistry()
+    registry.register_tensors("own", lambda: tensors)
+    shared = SharedState(registry)
+    first = shared.lay_out()
+    tensors = {"a": torch.ones(2, 3)}
+    assert shared.lay_out() is first
+    [found] = shared.find(first.units[0])
+    assert found.data.view(torch.float32).tolist() == [1.0] * 6
+    tensors = change
+    assert shared.lay_out() == SharedState(registry).lay_out() != first

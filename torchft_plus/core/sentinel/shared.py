@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import torch
 import xxhash
@@ -43,6 +44,17 @@ class Bytes:
         return not self.part.steady
 
 
+class _Described(NamedTuple):
+    """All that the layout depends on, of one tensor."""
+
+    name: str
+    dtype: torch.dtype
+    shape: torch.Size
+    device: torch.device
+    whole: bool
+    steady: bool
+
+
 class SharedState:
     """Computes the layout of the shared state, and looks up its parts.
 
@@ -58,6 +70,8 @@ class SharedState:
         self._fresh: dict[str, torch.Tensor] = {}
         """The tensors seen by the last ``lay_out``. Valid until ``forget_fresh``."""
         self.layout: Layout | None = None
+        self._last_cut: tuple[object, Layout] | None = None
+        """The inputs and the result of the last ``cut``. The inputs rarely change."""
 
     def lay_out(self) -> Layout:
         """Compute the layout of everything registered. Plain values come first, then state behind callables.
@@ -66,7 +80,7 @@ class SharedState:
             StateError: Registered state now holds a value that cannot be sent.
         """
         values: list[Part] = []
-        tensors: list[Part] = []
+        tensors: list[_Described] = []
         self._fresh = {}
         on_host = True
         for name, source in sorted(self._registry.sources.items(), key=_order):
@@ -75,14 +89,22 @@ class SharedState:
             if data is not None:
                 values.append(Part(VALUES + name, "values", 0, len(data), "cpu values", steady=False))
                 self._fresh[VALUES + name] = data
+            whole = isinstance(source, StateDictSource)
             for tensor_name, entry in sorted(captured.entries.items()):
                 if entry.shared:
-                    on_host = on_host and entry.local.device.type == "cpu"
-                    whole, steady = isinstance(source, StateDictSource), not entry.changes_in_forward
-                    tensors.append(_part(tensor_name, entry.local, whole, steady))
+                    local = entry.local
+                    on_host = on_host and local.is_cpu
+                    steady = not entry.changes_in_forward
+                    tensors.append(
+                        _Described(tensor_name, local.dtype, local.shape, local.device, whole, steady)
+                    )
                     self._fresh[tensor_name] = entry.tensor
             tensors += _option_tensors(name, source)
-        self.layout = cut([*values, *tensors], HOST_UNIT_BYTES if on_host else DEVICE_UNIT_BYTES)
+        unit_bytes = HOST_UNIT_BYTES if on_host else DEVICE_UNIT_BYTES
+        inputs = (values, tensors, unit_bytes)
+        if self._last_cut is None or self._last_cut[0] != inputs:
+            self._last_cut = inputs, cut([*values, *map(_part, tensors)], unit_bytes)
+        self.layout = self._last_cut[1]
         return self.layout
 
     def forget_fresh(self) -> None:
@@ -133,15 +155,19 @@ class SharedState:
         return option if isinstance(option, torch.Tensor) else None
 
 
-def _option_tensors(name: str, source: StateSource) -> list[Part]:
+def _option_tensors(name: str, source: StateSource) -> list[_Described]:
     """Return the options that are tensors, such as ``lr``. They are digested on their device, not read in every step."""
     if not isinstance(source, OptimizerSource):
         return []
-    return [
-        _part(f"{name} group {index} {key}", local_tensor(option, key), whole=False, steady=False)
+    options = {
+        f"{name} group {index} {key}": local_tensor(option, key)
         for index, group in enumerate(source.optimizer.param_groups)
         for key, option in sorted(group.items())
         if isinstance(option, torch.Tensor)
+    }
+    return [
+        _Described(key, local.dtype, local.shape, local.device, whole=False, steady=False)
+        for key, local in options.items()
     ]
 
 
@@ -161,11 +187,11 @@ def _order(item: tuple[str, StateSource]) -> tuple[bool, str]:
     return not isinstance(source, StateDictSource), name
 
 
-def _part(name: str, local: torch.Tensor, whole: bool, steady: bool) -> Part:
-    size_bytes = local.numel() * local.element_size()
-    class_ = f"{local.device.type} {'callable' if whole else ''} {'steady' if steady else ''}"
-    return Part(name, _kind(local), 0, size_bytes, class_, whole, steady)
+def _part(tensor: _Described) -> Part:
+    size_bytes = tensor.shape.numel() * tensor.dtype.itemsize
+    class_ = f"{tensor.device.type} {'callable' if tensor.whole else ''} {'steady' if tensor.steady else ''}"
+    return Part(tensor.name, _kind(tensor), 0, size_bytes, class_, tensor.whole, tensor.steady)
 
 
-def _kind(local: torch.Tensor) -> str:
+def _kind(local: torch.Tensor | _Described) -> str:
     return f"{dtype_name(local.dtype)} {list(local.shape)} {local.device.type}"

@@ -102,7 +102,7 @@ def local_tensor(tensor: torch.Tensor, name: str) -> torch.Tensor:
 
 def lies_on_host(tensor: torch.Tensor) -> bool:
     """Return whether ``tensor`` is in host memory."""
-    return tensor.device.type == "cpu"
+    return tensor.is_cpu
 
 
 def is_plain_memory(local: torch.Tensor) -> bool:

@@ -131,14 +131,16 @@ def _looks(tensors: Sequence[torch.Tensor]) -> list[tuple[int, int]]:
                 contents[index] = xxhash.xxh3_64_intdigest(start)
                 continue
             # A buffer comes as its module holds it, which may be a DTensor or consist of other tensors.
-            local = next(iter(leaves(tensor)), torch.empty(0)).detach()
+            parts = leaves(tensor)
+            local = parts[0].detach() if parts else torch.empty(0)
             addresses.append(local.data_ptr())
             if not is_plain_memory(local) or local.numel() == 0:
                 continue
             if lies_on_host(local):
                 contents[index] = xxhash.xxh3_64_intdigest(memory_of(local)[:CONTENT_BYTES])
             else:
-                on_device[index] = bytes_of(local)[:CONTENT_BYTES]
+                data = bytes_of(local)
+                on_device[index] = data[:CONTENT_BYTES] if data.numel() > CONTENT_BYTES else data
         for index, content in _weighted_sums(on_device).items():
             contents[index] = content
     return list(zip(addresses, contents, strict=True))
@@ -150,7 +152,7 @@ def _weighted_sums(parts: Mapping[int, torch.Tensor]) -> dict[int, int]:
         return {}
     by_length: dict[int, list[int]] = {}
     for index, part in parts.items():
-        by_length.setdefault(len(part), []).append(index)
+        by_length.setdefault(part.numel(), []).append(index)
     weights = torch.arange(1, max(by_length) + 1, device=next(iter(parts.values())).device)
     sums: list[torch.Tensor] = []
     for length, indices in by_length.items():
