@@ -53,10 +53,11 @@ def close_board_links():
 
 @pytest.fixture(autouse=True)
 def keep_exit_status():
-    """A Manager whose run was given up would make pytest's own process fail."""
+    """A Manager whose run was given up would make pytest's own process fail, and a writer would print a verdict there."""
     yield
     if process_end := sys.modules.get("torchft_plus.core.manager.end.process_end"):
         process_end.fail_at_exit(None)
+        process_end.say_last(lambda: None)
 
 
 @pytest.fixture

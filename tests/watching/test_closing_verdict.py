@@ -16,6 +16,7 @@ from lighthouse.server.threaded import LighthouseServer
 from torchft_plus.core.manager.end import closing_verdict, exit_report, process_end
 from torchft_plus.core.manager.settings import Settings
 
+EVENTS_SETTLE = service.EVENTS_SETTLE
 SHORT_STEPS = {"text": "short", "reservation": "steps were short", "code": "short_steps"}
 
 
@@ -32,7 +33,7 @@ class Run:
             self.commit(name, 1)
             self.tell(name, "checked", step=1, commits=1)
 
-    def tell(self, name, kind, **fields):
+    def tell(self, name, kind, /, **fields):
         line = json.dumps({"time": time.time(), "kind": kind, "log_format": 2, **fields}).encode()
         events = wire.Events(self.lines[name], ((0, line),))
         self.lines[name] += 1
@@ -65,6 +66,7 @@ def limit(monkeypatch):
             monkeypatch.setattr(service, name, replace(getattr(service, name), s=seconds))
 
     set_limit(60)
+    monkeypatch.setattr(service, "EVENTS_SETTLE", replace(EVENTS_SETTLE, s=0))
     return set_limit
 
 
@@ -125,10 +127,16 @@ def test_a_lighthouse_that_has_missed_events_does_not_say_that_all_is_well(run, 
     assert printed(run.address)[-1].endswith("[events_dropped].")
 
 
-def test_a_stopped_run_has_a_verdict(run, printed):
-    run.end("a", done=False)
-    run.end("b", done=False)
-    assert printed(run.address, has_finished=False)[-1] == "Verdict: the run did not finish."
+def test_the_verdict_of_a_stopped_run_knows_the_save_that_follows_the_leave(run, printed, monkeypatch):
+    for name in "ab":
+        run.tell(name, "left")
+    run.until(lambda report: report["state"] == "ended")
+    run.tell("a", "saved", step=1, commit=1, name="step-1", resumable=True)
+    monkeypatch.setattr(service, "EVENTS_SETTLE", EVENTS_SETTLE)
+    assert printed(run.address, has_finished=False)[-2:] == [
+        "The checkpoint of step 1 is on disk, so no step is lost.",
+        "Verdict: the run did not finish.",
+    ]
 
 
 def test_a_writer_that_the_run_outlives_prints_nothing(run, printed):

@@ -99,6 +99,12 @@ LATE_RESTART = Deadline(
 FINISH_REPORT = Deadline(
     5.0, "The Lighthouse to learn that a script has succeeded", "A late group trains again.", Cost.CHECKPOINT
 )
+EVENTS_SETTLE = Deadline(
+    1.0,
+    "The Lighthouse to add a writer's last events to its history. It holds each for half a second, to order them",
+    "The writer asks for the verdict.",
+    Cost.NOTHING,
+)
 VERDICT = Deadline(
     10.0,
     "The last events of all groups, in a writer that has finished training without a launcher",

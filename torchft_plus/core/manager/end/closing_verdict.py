@@ -99,6 +99,8 @@ def _print(settings: Settings, end: WriterEnd) -> None:
 
 
 def _last_report(settings: Settings, end: WriterEnd) -> dict[str, Any]:
+    # No state in the report shows that the writer's events are complete: a stopped group saves after it has left.
+    time.sleep(service.EVENTS_SETTLE.s)
     limit = service.VERDICT if end.has_finished else service.EARLY_VERDICT
     end_s = time.monotonic() + limit.s
     call_s = min(limit.s, service.STATUS_CALL.s)
