@@ -1,15 +1,19 @@
 """The figures that torchtitan logs, in each step mode, and the reservations for lost points. The oracle is the stock trainer."""
 
+import math
 import shutil
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
-from in_process import CONSTANT, DILOCO, STOCK, TOKENS, micro_batches, saving, with_peer
+from in_process import CONSTANT, DILOCO, STOCK, TOKENS, micro_batches, not_finite, saving, with_peer
 
 from torchft_plus.titan.metrics import curve
+from torchft_plus.titan.metrics.combining import MEAN_LOSS
 from torchft_plus.titan.metrics.handover import Handover, Row, Term
 from torchft_plus.titan.metrics.tensorboard_sink import TensorBoardSink
+from torchft_plus.titan.stock.port import committed_log
 from torchft_plus.titan.training.checkpoint_origin import entry_in
 
 pytestmark = [
@@ -76,6 +80,19 @@ def test_a_checkpoint_within_a_window_has_the_tokens_of_the_last_sync(job):
     shutil.rmtree("dump/checkpoint/step-6")
     resumed = with_peer(job.build(6, DILOCO, saving(100), groups=2)).train()
     assert resumed.curve("n_tokens_seen") == straight.curve("n_tokens_seen")[2:]
+
+
+def test_an_inner_step_that_is_not_finite_is_not_logged_as_a_loss_of_zero(job):
+    group = job.train(6, DILOCO, faults={3: not_finite})
+    for name in ("loss", "largest"):
+        assert [math.isnan(value) for value in group.curve(name)] == [False, False, True, True, False, False]
+
+
+@pytest.mark.parametrize(("jobs_loss", "largest"), [(8.0, 4.0), (9.0, 9.0)])
+def test_a_groups_own_loss_is_logged_with_torchtitans_own_maximum(jobs_loss, largest):
+    log = Mock()
+    committed_log(log, Mock(), Mock(values_to_log=lambda own: {MEAN_LOSS: jobs_loss}))(1, 8.0, 4.0)
+    assert log.call_args.args == (1, jobs_loss, largest)
 
 
 def resumed_after_total_loss(job, monkeypatch, written, change=with_tensorboard):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, SupportsFloat
@@ -167,10 +168,15 @@ def committed_log(log: Callable[..., None], processor: Any, events: Events) -> C
     def log_committed(
         step: int, global_avg_loss: SupportsFloat, global_max_loss: SupportsFloat, *rest: Any, **named: Any
     ) -> None:
-        if (values := events.values_to_log(float(global_avg_loss))) is None:
+        own_loss, own_largest = float(global_avg_loss), float(global_max_loss)
+        # torchtitan was given zero for each rank's loss that is not finite. Only the group's norm still shows that.
+        if math.isnan(rest[0] if rest else named.get("grad_norm", 0.0)):
+            own_loss = math.nan
+        if (values := events.values_to_log(own_loss)) is None:
             return
         loss = values.pop(MEAN_LOSS)
-        largest = values.pop(MAX_LOSS, max(loss, float(global_max_loss)))
+        # With context parallelism, torchtitan's own maximum can be below its mean.
+        largest = values.pop(MAX_LOSS, own_largest if loss == own_loss else max(loss, own_largest))
         # torchtitan divides by the number of batches read since the last log, which may be zero.
         if not processor.data_loading_times:
             processor.data_loading_times.append(0.0)
