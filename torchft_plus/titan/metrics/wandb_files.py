@@ -15,6 +15,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from lighthouse.common.ownership import remove_own
+
 # wandb uses LevelDB's log format: a record is cut into chunks, and no chunk crosses the border of a block.
 _FILE_HEADER = b":W&B\xe1\xbe\x00"
 _BLOCK_BYTES = 32768
@@ -73,7 +75,7 @@ class WriterFiles:
             self._read_bytes[file] = end.offset
         else:
             self._entry(number).write_text("")
-            file.unlink()
+            remove_own(file, within=self._folder)
         return end.step
 
     def _remove_unnamed_files(self) -> None:
@@ -84,7 +86,7 @@ class WriterFiles:
             return
         named = {self._folder / self._entry(number).read_text() for number in range(self._number + 1)}
         for file in files - named:
-            file.unlink(missing_ok=True)
+            remove_own(file, within=self._folder)
 
     @property
     def is_replaced(self) -> bool:

@@ -16,7 +16,7 @@ from torchft_plus.titan.metrics.wandb_files import WriterFiles
 
 logger = get_logger("titan.metrics.wandb_sink")
 
-_FLUSH_INTERVAL_S = 0.1
+_FLUSH_EVERY_S = 0.1
 """By default wandb buffers its file for 15 s, which may be more steps than a checkpoint holds."""
 _VARIABLES = {
     "entity": "WANDB_TEAM",
@@ -146,7 +146,7 @@ class WandbSink:
         wanted = {
             "x_update_finish_state": ends_run,
             "finish_timeout": CLOSE_TIMEOUT_S,
-            "x_transaction_log_flush_interval": _FLUSH_INTERVAL_S,
+            "x_transaction_log_flush_interval": _FLUSH_EVERY_S,
         }
         known = getattr(self._wandb.Settings, "model_fields", ())  # Older versions lack these settings.
         tags = [tag.strip() for tag in os.environ.get("WANDB_RUN_TAGS", "").split(",") if tag.strip()]
