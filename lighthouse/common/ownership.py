@@ -2,7 +2,7 @@
 
 Each function stands for one right to do so, and checks it as far as the paths can show:
 
-- The job has written the file for itself: ``remove_own``, ``write_own``.
+- The job has written the file for itself: ``remove_own``, ``shorten_own``, ``write_own``.
 - The user has asked for a save at this path, as the stock job would write it: ``put_in_place``, ``remove_failed_save``.
 - The user has limited the number of checkpoints, and a newer one is complete: ``remove_superseded``.
 - Nothing is lost: ``remove_if_empty``, ``move``.
@@ -41,6 +41,14 @@ def remove_own(path: Place, within: Place | None = None, files: Any = None) -> b
     """
     _require_own(path, within)
     return _remove(path, files)
+
+
+def shorten_own(path: Path, size: int, within: Place) -> None:
+    """Cut a file off after ``size`` bytes, if it exists and is longer. It must lie as for ``remove_own``."""
+    _require_own(path, within)
+    with contextlib.suppress(FileNotFoundError):
+        if path.stat().st_size > size:
+            os.truncate(path, size)
 
 
 def write_own(path: Path, data: str | bytes, sync: bool = False) -> None:

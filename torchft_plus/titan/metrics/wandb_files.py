@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from lighthouse.common.ownership import remove_own
+from lighthouse.common.ownership import remove_own, shorten_own
 
 # wandb uses LevelDB's log format: a record is cut into chunks, and no chunk crosses the border of a block.
 _FILE_HEADER = b":W&B\xe1\xbe\x00"
@@ -99,8 +99,7 @@ class WriterFiles:
         wandb writes from a process of its own, which may outlive its group or wake from a freeze.
         """
         for file, size in self._read_bytes.items():
-            if file.exists() and file.stat().st_size > size:
-                os.truncate(file, size)
+            shorten_own(file, size, within=self._folder)
 
     def _entry(self, number: int) -> Path:
         return self._entries / str(number)
