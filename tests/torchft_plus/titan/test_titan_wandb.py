@@ -71,6 +71,7 @@ def test_a_writer_that_was_killed_at_its_start_does_not_spoil_the_upload(server,
         (tmp_path / "1/wandb/writers-1/0").write_text("")
     assert not trained(tmp_path, range(1, 5), 2, replace(FIRST, from_step=2))
     assert synced(server, tmp_path) == [(step, 2) for step in range(1, 5)]
+    assert file.with_suffix(".unusable").exists()
 
 
 @pytest.mark.parametrize("kept", [0, 4, 7], ids=["no row", "some rows", "all rows"])

@@ -6,6 +6,7 @@ free number, which also moves the following ones. So a file must begin exactly w
 
 from __future__ import annotations
 
+import contextlib
 import glob
 import importlib
 import os
@@ -15,7 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from lighthouse.common.ownership import remove_own, shorten_own
+from lighthouse.common.ownership import move, shorten_own
 
 # wandb uses LevelDB's log format: a record is cut into chunks, and no chunk crosses the border of a block.
 _FILE_HEADER = b":W&B\xe1\xbe\x00"
@@ -64,10 +65,10 @@ class WriterFiles:
     def _continue_file_of(self, number: int) -> int | None:
         """Return the last step of an earlier writer, if it has one.
 
-        ``wandb sync`` uploads nothing at all if one of the files lacks its start, so such a file is removed.
+        ``wandb sync`` uploads nothing at all if one of the files lacks its start, so such a file is set aside.
         """
         if not (name := self._entry(number).read_text()):
-            self._remove_unnamed_files()
+            self._set_unnamed_files_aside()
             return None
         file = self._folder / name
         end = _end_of(file)
@@ -75,18 +76,18 @@ class WriterFiles:
             self._read_bytes[file] = end.offset
         else:
             self._entry(number).write_text("")
-            remove_own(file, within=self._folder)
+            _set_aside(file)
         return end.step
 
-    def _remove_unnamed_files(self) -> None:
-        """Remove the files of writers that died while wandb started."""
+    def _set_unnamed_files_aside(self) -> None:
+        """Set aside the files of writers that died while wandb started."""
         files = set(self._folder.glob(f"offline-run-*/run-{glob.escape(self._run_id)}.wandb"))
         # A successor's file may have no name yet either, but its entry is older than that file.
         if self.is_replaced:
             return
         named = {self._folder / self._entry(number).read_text() for number in range(self._number + 1)}
         for file in files - named:
-            remove_own(file, within=self._folder)
+            _set_aside(file)
 
     @property
     def is_replaced(self) -> bool:
@@ -103,6 +104,12 @@ class WriterFiles:
 
     def _entry(self, number: int) -> Path:
         return self._entries / str(number)
+
+
+def _set_aside(file: Path) -> None:
+    """Hide a file from ``wandb sync``. It is kept, because a newer wandb may write it in a way that we misread."""
+    with contextlib.suppress(FileNotFoundError):
+        move(file, file.with_suffix(".unusable"))
 
 
 class _End(NamedTuple):

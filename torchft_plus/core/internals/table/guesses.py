@@ -311,7 +311,7 @@ GUESSES = (
     ),
     Entry(
         "An offline run's `.wandb` file is a LevelDB log of wandb's `Record` messages. A new writer reads the last step"
-        " of the earlier files, cuts off later additions, and removes a file that lacks the run's start.",
+        " of the earlier files, cuts off later additions, and renames a file that lacks the run's start.",
         if_wrong="With another file header, the verdict says that W&B may lack points. With other messages, nothing is"
         " written to W&B, which the verdict also says.",
         files="titan/metrics/wandb_files.py",
