@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol, cast
@@ -362,7 +363,9 @@ class GradientSteps:
         if self._context.plugin.fault_tolerance.weighting == "tokens" and self._losses.values:
             return self._losses.values[MEAN_LOSS]
         outcome = self._outcome
-        if outcome is None or not outcome.contributors or "loss" not in outcome.scalars:
+        if outcome is not None and not outcome.contributors:
+            return math.nan  # The step was skipped, and ``own`` has been made finite.
+        if outcome is None or "loss" not in outcome.scalars:
             return own
         return outcome.scalars["loss"] / outcome.contributors
 
