@@ -139,14 +139,14 @@ def _first(view: View, roster: Roster, stayers: list[Peer]) -> Plan | Wait:
     """Plan the first quorum, when none is stored or reported (rule R3)."""
     config = view.config
     if (ready := count_groups(stayers)) < config.min_replicas:
-        return Wait(f"for {config.min_replicas} replicas (min_replicas), {ready} ready")
+        return Wait(f"for {_replicas(config.min_replicas)} (min_replicas), {ready} ready")
     silent = [p.replica_id for p in roster.peers.values() if p.connected and p.request is None]
     if config.expected_replicas is not None:
         complete = len(stayers) >= config.expected_replicas
-        missing = f"for {config.expected_replicas} replicas (expected_replicas), {len(stayers)} ready"
+        missing = f"for {_replicas(config.expected_replicas)} (expected_replicas), {len(stayers)} ready"
     elif ready < (announced := _starting_groups(stayers)):
         complete = False
-        missing = f"for {announced} replicas (group_size), {ready} ready"
+        missing = f"for {_replicas(announced)} (group_size), {ready} ready"
     else:
         are_enough = announced > 0 or config.min_replicas >= 2 or config.alone_at_once
         complete = are_enough and not silent
@@ -162,6 +162,10 @@ def _first(view: View, roster: Roster, stayers: list[Peer]) -> Plan | Wait:
         more = f"; total loss: at least {lost} steps are lost" if lost > 0 else ""
         plan = replace(plan, announce=text + more, lost_steps=lost if lost > 0 else None)
     return plan
+
+
+def _replicas(count: int) -> str:
+    return "1 replica" if count == 1 else f"{count} replicas"
 
 
 def _starting_groups(peers: Iterable[Peer]) -> int:
@@ -189,7 +193,7 @@ def _next(
     if (ready := count_groups(stayers)) < least:
         held = any(not p.leaving for p in holders)
         setting = "min_replicas" if least == view.config.min_replicas else "min_replica_size or batch"
-        return Wait(f"for {least} replicas ({setting}), {ready} ready", release_leavers=held)
+        return Wait(f"for {_replicas(least)} ({setting}), {ready} ready", release_leavers=held)
     what = f"step {base.head.step} is committed, because all remaining groups had voted for it"
     if not base.rolled_forward:
         what = f"continuing from step {base.head.step}"
@@ -233,7 +237,7 @@ def _total_loss(
         text = f"{text} ({view.config.restart_timeout_ms})"
         return Wait(text, until_ms, total_loss=True, release_leavers=True)
     if (ready := count_groups(stayers)) < view.config.min_replicas:
-        text = f"for {view.config.min_replicas} replicas (min_replicas), {ready} ready"
+        text = f"for {_replicas(view.config.min_replicas)} (min_replicas), {ready} ready"
         return Wait(text, total_loss=True, release_leavers=True)
     plan = _restart(stayers, "total loss")
     base_here = plan.base if plan is not None else None

@@ -174,6 +174,7 @@ def test_the_end_of_the_data_ends_the_run_with_its_own_status(job, monkeypatch, 
     with pytest.raises(Ended) as ended:
         group.train()
     assert ended.value.code == group.events("fatal")[0]["status"] == exit_status.OUT_OF_DATA
+    assert mode == DILOCO or group.events("digest")[-1]["step"] == 3
     assert group.state.step == 3
 
 

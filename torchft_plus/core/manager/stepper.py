@@ -412,8 +412,8 @@ class Stepper:
         if self._status.started and not (self._loop.core.catching_up or self._manager.in_step or lags):
             self._runtime.sentinel.whole(self._loop.core.head)
 
-    def digest_after_sync(self) -> None:
-        """Like ``compare_last_state``, right after a sync of DiLoCo, whose next window is open already."""
+    def compare_in_open_step(self) -> None:
+        """Like ``compare_last_state``, in a step that has changed nothing yet, as right after a sync of DiLoCo."""
         core = self._loop.core
         if self._status.started and not (self._status.is_shut or core.catching_up or core.unverified):
             self._runtime.sentinel.whole(core.head)

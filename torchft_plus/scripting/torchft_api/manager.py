@@ -467,7 +467,7 @@ class Manager(NativeManager):
 
         ``shutdown`` cannot do so, because the next window is already open by then.
         """
-        job_of(self).get(Stepper).digest_after_sync()
+        job_of(self).get(Stepper).compare_in_open_step()
 
 
 def _timeout_of(argument: timedelta | None) -> timedelta | None:

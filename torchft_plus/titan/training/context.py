@@ -36,8 +36,8 @@ class Context:
     """The number of the torchtitan step in progress."""
     losses: list[torch.Tensor] = field(default_factory=list[torch.Tensor])
     """The losses of the current step's micro-batches."""
-    has_computed: bool = False
-    """Whether this process has started a forward."""
+    computed_step: int | None = None
+    """The step of the last forward, or None if this process has started none."""
 
     @property
     def manager(self) -> Manager:
@@ -58,7 +58,7 @@ class Context:
     @contextmanager
     def computing(self) -> Generator[None]:
         """Wrap a forward and backward. In the first step, an error that a restart would not fix is a ``SetupError``."""
-        self.has_computed = True
+        self.computed_step = self.step
         with nullcontext() if self.step > 1 else setting_up():
             yield
 

@@ -30,6 +30,7 @@ from torchft_plus.core.manager.job.run_record import SavedProgress
 from torchft_plus.core.manager.job.saves.storage_errors import cause_of
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager, progress_of, restore_progress
+from torchft_plus.core.manager.stepper import Stepper
 from torchft_plus.core.manager.training.outcome import Ended, Left
 from torchft_plus.core.process import standby
 from torchft_plus.core.process.own_saves import run_name
@@ -292,6 +293,7 @@ class Session:
                 " engine.load_checkpoint) before the first step, even if checkpoints are disabled."
             )
         context.losses.clear()
+        is_out_of_data = False
         try:
             try:
                 context.step = self._mode.start()
@@ -301,12 +303,15 @@ class Session:
             finally:
                 self._mode.end()
         except self.port.exhausted:
-            self._end_out_of_data()
+            is_out_of_data = True
         except Left as left:
             self._save_before_leaving(left)
             raise
+        if is_out_of_data:  # Not in the handler, because the state is not digested during an exception.
+            self._end_out_of_data()
         # The first backward may compile for minutes, and a spare or a joiner takes steps without one.
-        if self.counts and context.has_computed and not self._timeouts_lowered:
+        has_computed = context.computed_step is not None
+        if self.counts and has_computed and not self._timeouts_lowered:
             self._timeouts_lowered = True
             self.port.lower_timeouts()
         if self.may_validate():
@@ -410,6 +415,9 @@ class Session:
             f" {self.port.total_steps}: lower training.steps, or provide more data"
         )
         logger.error("%s", reason)
+        # A forward or an inner step may have changed the state of the last commit.
+        if not self.windowed and self.context.computed_step != self.context.step:
+            job_of(self.manager).get(Stepper).compare_in_open_step()
         self.manager.events.emit("fatal", reason=reason, status=exit_status.OUT_OF_DATA)
         raise Ended(reason, exit_status.OUT_OF_DATA)
 

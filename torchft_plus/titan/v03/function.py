@@ -76,7 +76,7 @@ def _load(function: str) -> Any:
     if hasattr(made, "fault_tolerance"):
         raise ConfigError(
             f"{function} configures torchtitan's own fault-tolerant trainer: name a function for the plain trainer,"
-            " or see docs/from-torchft.md."
+            " as in docs/torchtitan.md."
         )
     if made.model_spec.name == "flux":
         raise ConfigError(f"{function} trains flux: only language models are supported.")

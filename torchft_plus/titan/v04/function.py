@@ -150,7 +150,7 @@ def _refuse_other_trainers(function: str, made: Any) -> None:
     if hasattr(made, "fault_tolerance"):
         raise ConfigError(
             f"{function} configures torchtitan's own fault-tolerant trainer: name a recipe for the plain trainer,"
-            " or see docs/from-torchft.md."
+            " as in docs/torchtitan.md."
         )
     if type(made.model).__module__.startswith("torchtitan.models.flux"):
         raise ConfigError(f"{function} trains flux: only language models are supported.")
