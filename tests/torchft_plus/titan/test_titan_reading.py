@@ -20,6 +20,7 @@ from titan_runs import ROOT
 
 from torchft_plus.core.manager.job.run_record import AUDITS_VIRTUAL_GROUP
 from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.core.process.patching import replaced
 from torchft_plus.titan.setup_errors import SetupError
 from torchft_plus.titan.training import sources
 
@@ -156,12 +157,36 @@ def test_a_group_that_has_joined_groups_of_0_6_0_audits_with_their_batch(job, bu
     assert places(built)[2:] == [(0, 2)]
 
 
-def test_data_that_cannot_be_read_is_an_error_of_the_set_up(job, monkeypatch):
+@pytest.mark.parametrize(("resumes", "kind"), [(False, SetupError), (True, KeyError)])
+def test_data_that_cannot_be_read_is_blamed_on_the_configuration_only_in_a_new_run(
+    job, monkeypatch, resumes, kind
+):
     from torchtitan.components.data.collators import TextCollator
 
+    if resumes:
+        job.train(1, CONSTANT, saving(1))
     monkeypatch.setattr(TextCollator, "__call__", lambda *_: {}["text"])
-    with pytest.raises(SetupError, match="KeyError"):
-        job.train(1, CONSTANT)
+    with pytest.raises(kind):
+        job.train(2, CONSTANT, saving(1))
+
+
+@pytest.mark.parametrize(("exact_sums", "loaders"), [("false", 1), ("true", 2)])
+def test_a_placeholder_that_was_read_without_work_is_trained_on_only_if_it_needs_no_seed(
+    job, built, exact_sums, loaders
+):
+    stock = job.train(2, STOCK, micro_batches(2))
+    built.clear()
+    group = job.build(2, CONSTANT, micro_batches(2), f"--fault_tolerance.exact_sums={exact_sums}")
+    mode = group.trainer.ft_session._mode
+    find_placeholder = mode._find_placeholder
+
+    def find_like_a_spare():
+        with replaced(mode, _plan=SimpleNamespace(shards=())):
+            find_placeholder()
+
+    mode._find_placeholder = find_like_a_spare
+    assert group.train().batches == stock.batches
+    assert places(built) == [(0, 1)] * loaders
 
 
 @pytest.mark.parametrize("mode", [CONSTANT, ""], ids=["constant", "elastic"])

@@ -61,7 +61,7 @@ class VirtualGroupReaders:
         self._context = context
         self._virtual_groups = virtual_groups
         self._own = own
-        self._own_has_failed = False
+        self._own_is_retired = False
         self.reservations = DataReservations(self._emit, context.port.loader)
         self._open: dict[int, VirtualGroupReader] = {}
         self._used: dict[int, VirtualGroupReader] = {}
@@ -103,8 +103,12 @@ class VirtualGroupReaders:
             return self._open[virtual_group] is self._own
         return (
             VirtualGroup(virtual_group, self._virtual_groups()) == self._context.loaders.virtual_group
-            and not self._own_has_failed
+            and not self._own_is_retired
         )
+
+    def retire_own(self) -> None:
+        """Use a further dataloader instead of the trainer's own, which must not be open."""
+        self._own_is_retired = True
 
     def close(self) -> None:
         """Close all readers, except one that the helper thread is opening."""
@@ -131,7 +135,7 @@ class VirtualGroupReaders:
         except Exception:
             del self._open[virtual_group]
             if reader is self._own:
-                self._own_has_failed = True
+                self.retire_own()
             else:
                 reader.close()
             raise
@@ -366,7 +370,9 @@ class ConstantSteps(GradientSteps):
     def stand_ins(self) -> Iterator[Batch]:
         """See ``StepMode``. The first is read only when the trainer asks for it, since it may change its loader before."""
         if self._stand_in is None:
-            with setting_up(self._port.exhausted, ManagerError):
+            # A resumed run has read its data before, so an error may pass, and a restart is worth trying.
+            is_new_run = self._context.step == 1
+            with setting_up(self._port.exhausted, ManagerError) if is_new_run else nullcontext():
                 self._find_placeholder()
         for _ in range(self._context.batches_per_step):
             yield self._stand_in
@@ -378,6 +384,8 @@ class ConstantSteps(GradientSteps):
             self._keep_placeholder(self._batch.first_batch(self._plan))
         else:
             self._batch.opened_in_step(self.read_placeholder)
+            if job_of(self._context.manager).settings.exact_sums:
+                self._readers.retire_own()  # Its first batch was read without the seed that exact sums give it.
 
     def read_placeholder(self) -> None:
         """Copy the first batch of the trainer's own dataloader. This is for a group whose first steps have no work."""
