@@ -18,8 +18,6 @@ if importlib.util.find_spec("torchtitan") is None:
 from in_process import CONSTANT, STOCK, micro_batches, saving
 from titan_runs import ROOT
 
-from torchft_plus.core.manager.job.run_record import AUDITS_VIRTUAL_GROUP
-from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.process.patching import replaced
 from torchft_plus.titan.setup_errors import SetupError
 from torchft_plus.titan.training import sources
@@ -149,12 +147,12 @@ def test_an_audit_takes_the_first_batch_of_the_stock_job(job, built):
     assert places(built) == [(0, 1)] * 3
 
 
-def test_a_group_that_has_joined_groups_of_0_6_0_audits_with_their_batch(job, built):
-    group = job.build(2, CONSTANT, micro_batches(2), "--fault_tolerance.audit_every=1")
-    group.engine.load_checkpoint()
-    del job_of(group.manager).data.positions[AUDITS_VIRTUAL_GROUP.name]
-    group.train()
-    assert places(built)[2:] == [(0, 2)]
+def test_an_audit_follows_the_split_of_the_checkpoint(job, built):
+    job.train(1, CONSTANT, micro_batches(2), saving(1), "--fault_tolerance.virtual_groups=2")
+    first = job.train(1, CONSTANT, micro_batches(2), "--fault_tolerance.virtual_groups=2").batches[0]
+    group = job.train(3, CONSTANT, micro_batches(2), saving(1), "--fault_tolerance.audit_every=1")
+    assert [attempt.batches[0] for attempt in group.attempts] == [first, first]
+    assert places(built)[-3:].count((0, 2)) == 2, "one for training, and one for both audits"
 
 
 @pytest.mark.parametrize(("resumes", "kind"), [(False, SetupError), (True, KeyError)])

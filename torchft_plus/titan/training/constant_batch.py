@@ -30,7 +30,7 @@ from torchft_plus.core.data.randomness.run_seed import script_seed
 from torchft_plus.core.data.randomness.seeding import generators_kept
 from torchft_plus.core.data.sources.held import held
 from torchft_plus.core.loggers import get_logger
-from torchft_plus.core.manager.job.run_record import AUDITS_VIRTUAL_GROUP, VIRTUAL_GROUPS
+from torchft_plus.core.manager.job.run_record import VIRTUAL_GROUPS
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.training.outcome import ManagerError, StepOutcome, StepPlan
 from torchft_plus.core.manager.training.readers import ReaderState
@@ -302,7 +302,6 @@ class ConstantSteps(GradientSteps):
         context.manager.add_reader(self._readers)
         record = job_of(context.manager).record
         record.set(VIRTUAL_GROUPS, self.virtual_groups)
-        record.set(AUDITS_VIRTUAL_GROUP, 1)
         record.register()  # For the terms.
         terms = JobTerms(context.manager, "torchtitan")
         terms.add({"the number of tokens in a rank's micro-batch": self._port.micro_batch_tokens})
@@ -320,7 +319,7 @@ class ConstantSteps(GradientSteps):
                 " micro-batch: remove one of the two"
             )
         if self._options.audit_every:
-            source = self._audited_source()
+            source = VirtualGroup(0, self.virtual_groups)
             self._audited[source] = self._read_beginning(source)
         self._batch = _TitanBatch(
             self._readers,
@@ -344,17 +343,13 @@ class ConstantSteps(GradientSteps):
 
     def _audit_batch(self) -> list[Batch]:
         """Without regular audits, only an update needs one. It is then read within that step, and not kept."""
-        source = self._audited_source()
+        source = VirtualGroup(0, self.virtual_groups)
         if source in self._audited:
             return self._audited[source]
         batches = self._batch.opened_in_step(lambda: self._read_beginning(source))
         if self._options.audit_every:  # The run has another split than this group expected.
             self._audited = {source: batches}
         return batches
-
-    def _audited_source(self) -> VirtualGroup:
-        is_marked = job_of(self._context.manager).record.get(AUDITS_VIRTUAL_GROUP)
-        return VirtualGroup(0, self.virtual_groups if is_marked else self._full_micro_batches)
 
     def _read_beginning(self, virtual_group: VirtualGroup) -> list[Batch]:
         """Return the first micro-batch of a new dataloader, which has none of the trainer's changes."""

@@ -116,12 +116,6 @@ SHARDS_SEED = NumberField(f"{_HIDDEN}rng seed")
 """The same for a ``ConstantBatch``."""
 VIRTUAL_GROUPS = NumberField(f"{_HIDDEN}data shares")
 """The number of TorchTitan's virtual groups. A joiner cannot derive it, because it may come from a checkpoint."""
-AUDITS_VIRTUAL_GROUP = run_field("audits read virtual group 0")
-"""Marks a TorchTitan run whose audits take the first micro-batch of virtual group 0.
-
-Groups of release 0.6.0 or earlier take that of a split into as many parts as a step has micro-batches.
-So does a group that joins them.
-"""
 
 
 class LoaderFields:
