@@ -31,19 +31,19 @@ from torchft_plus.core.reduce.within_group import WithinGroup
 from torchft_plus.core.state import StateRegistry, StateServer
 from torchft_plus.core.state.donor.send import send_state
 from torchft_plus.core.state.joiner.receive import receive_state
-from torchft_plus.scripting.torchft_api.process_group.wrappers import ProcessGroup
+from torchft_plus.tools.gpu_check.group import Group
 from torchft_plus.tools.gpu_check.processes import FAILED, Rank, Rows, seconds
 from torchft_plus.tools.gpu_check.rates import contexts
 
 
-def _communicator_of(group: ProcessGroup) -> Any:
-    assert group.communicator is not None
+def _communicator_of(group: Group) -> Any:
+    """Return the communicator without its type, because the checks also read members that only NCCL's has."""
     return group.communicator
 
 
 def availability(rank: Rank) -> Rows:
     try:
-        rank.group().backend()
+        rank.group()
     except RuntimeError as error:
         yield "available", f"no: {error}"
 
@@ -51,10 +51,10 @@ def availability(rank: Rank) -> Rows:
 def communicator(rank: Rank) -> Rows:
     torch.cuda.set_device(torch.cuda.device_count() - 1)
     group = rank.group()
-    group.configure(f"127.0.0.1:{rank.port}/alone", "", 0, 1)
+    group.build("alone", 0, 1)
     given, gathered = torch.arange(8.0, device="cuda"), torch.zeros(8, device="cuda")
     for what, repeats in (("communicator of one rank, first operation", 1), ("each further operation", 200)):
-        each_s = seconds(lambda: dist.all_gather_into_tensor(gathered, given, group), repeats)
+        each_s = seconds(lambda: group.all_gather(gathered, given).wait(), repeats)
         yield what, f"{1e3 * each_s:.3f} ms"
     assert gathered.equal(given), "the communicator gave a wrong result"
     group.shutdown()
@@ -64,7 +64,6 @@ def communicator(rank: Rank) -> Rows:
 def init_time(rank: Rank) -> Rows:
     torch.cuda.set_device(rank.number)
     group, times = rank.group(120), []
-    group.backend()
     for number in range(3):
         rank.barrier(f"ready {number}", rank.size)
         times.append(rank.connect(group, str(number), rank.size))
@@ -79,7 +78,7 @@ def init_time(rank: Rank) -> Rows:
     bucket = torch.zeros(min(rank.size_mb, 25) << 18, device="cuda")
 
     def reduce(count: int) -> None:
-        for work in [group.allreduce([bucket], dist.ReduceOp.SUM) for _ in range(count)]:
+        for work in [group.allreduce(bucket) for _ in range(count)]:
             work.wait()
 
     yield "first allreduce of a bucket", f"{1e3 * seconds(lambda: reduce(1)):.1f} ms"
@@ -119,16 +118,15 @@ def carried_state(rank: Rank) -> Rows:
     rank.barrier("done", rank.size)
 
 
-def init_beside_allreduce(rank: Rank, group: ProcessGroup) -> Rows:
+def init_beside_allreduce(rank: Rank, group: Group) -> Rows:
     """Build a second communicator while the first one is in use, as ``build_ahead`` does."""
     second, times = rank.group(120), []
-    second.backend()
     built = torch.zeros(1, device="cuda")
     with ThreadPoolExecutor(1) as pool:
-        build = pool.submit(second.configure, f"127.0.0.1:{rank.port}/ahead", "", rank.number, rank.size)
+        build = pool.submit(second.build, "ahead", rank.number, rank.size)
         while built.item() < rank.size:
             built.fill_(build.done())
-            times.append(seconds(lambda: group.allreduce([built], dist.ReduceOp.SUM).wait()))
+            times.append(seconds(lambda: group.allreduce(built).wait()))
         build.result()
     yield "longest allreduce during another init", f"{1e3 * max(times):.1f} ms"
 
@@ -140,7 +138,7 @@ def death_in_collective(rank: Rank) -> Rows:
     if rank.number == 2:
         time.sleep(0.5)
         os._exit(0)
-    work = group.allreduce([torch.ones(1 << 18, device="cuda")], dist.ReduceOp.SUM)
+    work = group.allreduce(torch.ones(1 << 18, device="cuda"))
     with suppress(CommunicatorError):
         work.wait(timedelta(seconds=1))
     started = time.perf_counter()
@@ -169,15 +167,15 @@ def death_in_build(rank: Rank, fraction: float) -> Rows:
     if rank.number == 2:
         Nccl.call = die_in_init
     rank.barrier("connected", 3)
-    group.set_timeout(timedelta(seconds=1 + 2 * init_s))
+    group.timeout_s = 1 + 2 * init_s
     outcome = "completed first"
     try:
-        group.configure(f"127.0.0.1:{rank.port}/doomed", "", rank.number, 3)
+        group.build("doomed", rank.number, 3)
     except CommunicatorError:
         outcome = "was abandoned"
     if rank.number == 2:
         os._exit(0)
-    group.set_timeout(timedelta(seconds=60))
+    group.timeout_s = 60
     built_s = rank.connect(group, "two", 2)
     for thread in threading.enumerate():  # A fault in the cleanup would show only now.
         if thread.name == "nccl abort":
@@ -191,11 +189,10 @@ def death_in_build(rank: Rank, fraction: float) -> Rows:
     rank.barrier("done", 2)
 
 
-def _group_beside_torchs(rank: Rank) -> ProcessGroup:
-    """Create torch's default process group, and return an unconfigured one of ours."""
+def _group_beside_torchs(rank: Rank) -> Group:
+    """Create torch's default process group, and return one of ours that has no communicator yet."""
     torch.cuda.set_device(device := torch.device("cuda", rank.number))
-    group = rank.group(30)
-    group.backend()  # This sets the environment, which torch's first communicator reads.
+    group = rank.group(30)  # Its backend sets the environment, which torch's first communicator reads.
     dist.init_process_group(
         "nccl", store=rank.store("torch"), rank=rank.number, world_size=rank.size, device_id=device
     )
@@ -236,7 +233,7 @@ def beside_fsdp(rank: Rank) -> Rows:
     group = _group_beside_torchs(rank)
     mesh = init_device_mesh("cuda", (2, rank.size // 2), mesh_dim_names=("groups", "shard"))
     replica, shard = divmod(rank.number, rank.size // 2)
-    group.configure(f"127.0.0.1:{rank.port}/shard {shard}", "", replica, 2)
+    group.build(f"shard {shard}", replica, 2)
     width = 2 * rank.size_mb
     torch.manual_seed(0)
     model = torch.nn.Sequential(*(torch.nn.Linear(width, width) for _ in range(8))).cuda()
@@ -261,7 +258,7 @@ def beside_fsdp(rank: Rank) -> Rows:
         assert reducer.has_posted(), "nothing was sent during the backward"
         torch.cuda.current_stream().synchronize()  # If our kernel holds it up, our timeout ends this wait.
         rank.barrier("computed", rank.size)
-        assert not group.errored(), (
+        assert group.communicator.error is None, (
             'the backward waits for a late group; set reduce_after_backward = "always"'
         )
 
@@ -299,7 +296,7 @@ def replicated_ranks(rank: Rank) -> Rows:
     torch.cuda.set_device(device := torch.device("cuda", rank.number))
     ranks, width, group = rank.size // 2, 2 * rank.size_mb, rank.group(30)
     replica, shard = divmod(rank.number, ranks)
-    group.configure(f"127.0.0.1:{rank.port}/shard {shard}", "", replica, 2)
+    group.build(f"shard {shard}", replica, 2)
     within = WithinGroup(rank.store(f"group {replica}"), shard, ranks, "127.0.0.1", 60_000, lambda _: None)
 
     def step(model: torch.nn.ParameterList, reducer: GradientReducer, shards: GroupShards) -> None:
@@ -327,7 +324,7 @@ def replicated_ranks(rank: Rank) -> Rows:
     rank.barrier("done", rank.size)
 
 
-def opposite_orders(ours: ProcessGroup, theirs: Any, ours_first: bool, size_bytes: int) -> bool:
+def opposite_orders(ours: Group, theirs: Any, ours_first: bool, size_bytes: int) -> bool:
     """Launch our allreduce and torch's, on three high-priority streams like FSDP2's. Return False if they deadlock.
 
     This breaks NCCL's rule on purpose, as a retried ``Manager.allreduce`` may.
@@ -343,11 +340,11 @@ def opposite_orders(ours: ProcessGroup, theirs: Any, ours_first: bool, size_byte
     torch.cuda.synchronize()
     launch_theirs()  # Connecting blocks the host, so both must have connected before.
     torch.cuda.synchronize()
-    ours.allreduce(tensors[:1], dist.ReduceOp.SUM).wait()
+    ours.allreduce(tensors[0]).wait()
     if not ours_first:
         launch_theirs()
         time.sleep(0.5)
-    work = ours.allreduce(tensors[:1], dist.ReduceOp.SUM)
+    work = ours.allreduce(tensors[0])
     if ours_first:
         time.sleep(0.5)
         launch_theirs()

@@ -11,14 +11,13 @@ import traceback
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from datetime import timedelta
 from multiprocessing.connection import Connection, wait
 from typing import cast
 
 import torch
 import torch.distributed as dist
 
-from torchft_plus.scripting.torchft_api.process_group.wrappers import ProcessGroup
+from torchft_plus.tools.gpu_check.group import Group
 
 LIMIT_S = 240
 """The time limit of each check."""
@@ -36,18 +35,19 @@ class Rank:
     size_mb: int
     backend: str
 
-    def group(self, timeout_s: float = 60) -> ProcessGroup:
-        return ProcessGroup(timedelta(seconds=timeout_s), backend_name=self.backend)
+    def group(self, timeout_s: float = 60) -> Group:
+        return Group(self.backend, self.port, timeout_s)
 
     def store(self, name: str) -> dist.Store:
         return dist.PrefixStore(name, dist.TCPStore("127.0.0.1", self.port))
 
-    def connect(self, group: ProcessGroup, name: str, size: int) -> float:
+    def connect(self, group: Group, name: str, size: int) -> float:
         """Build a communicator of the first ``size`` ranks and verify a sum. Return how long the build took."""
         started = time.perf_counter()
-        group.configure(f"127.0.0.1:{self.port}/{name}", "", self.number, size)
+        group.build(name, self.number, size)
         elapsed = time.perf_counter() - started
-        group.allreduce([tensor := torch.ones(1 << 18, device="cuda")], dist.ReduceOp.SUM).wait()
+        tensor = torch.ones(1 << 18, device="cuda")
+        group.allreduce(tensor).wait()
         assert tensor.eq(size).all(), f"the sum over {size} ranks is wrong"
         return elapsed
 
@@ -106,7 +106,7 @@ def run(
     With further environment ``variables`` they are not forked, because a library may read those as it is loaded.
     """
     context = multiprocessing.get_context("spawn") if variables else multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["torchft_plus.scripting.preload", "torch.distributed.fsdp"])
+    context.set_forkserver_preload(["torch._dynamo", "torchft_plus.tools.gpu_check.collectives"])
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     running = {}
     for number in range(size):
