@@ -37,6 +37,8 @@ class BackendTraits:
     """
     moves_launcher: bool = False
     """Whether SIGTERM means that the scheduler starts the launcher elsewhere, so that the groups must train on."""
+    takes_host_mesh: bool = False
+    """Whether it runs on the ``hosts`` that a caller passes to ``run_job``."""
     deploys_lighthouse: bool = False
     """Whether the Lighthouse that ``[lighthouse]`` describes runs apart from the launcher."""
 
@@ -68,6 +70,8 @@ BACKENDS: dict[BackendName, BackendTraits] = {
         moves_launcher=True,
         deploys_lighthouse=True,
     ),
-    "monarch": BackendTraits(factory=f"{_PACKAGE}.monarch:make", keys=("monarch_hosts", "host_python")),
+    "monarch": BackendTraits(
+        factory=f"{_PACKAGE}.monarch:make", keys=("monarch_hosts", "host_python"), takes_host_mesh=True
+    ),
     "agents": BackendTraits(factory=f"{_PACKAGE}.agents:make", user_starts_agents=True),
 }

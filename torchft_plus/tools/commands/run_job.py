@@ -67,8 +67,9 @@ def _load(path: Path, overrides: Sequence[str], hosts: object) -> RunFile:
     if hosts is None:
         return load_for_launch(path, overrides)
     run = load_for_launch(path, ["--launch.backend=monarch", *overrides])
-    if (backend := run.launch.cluster.backend) != "monarch":
+    cluster = run.launch.cluster
+    if not cluster.traits.takes_host_mesh:
         raise ConfigError(
-            f"--launch.backend is {backend!r}, but hosts selects Monarch: remove one of the two."
+            f"--launch.backend is {cluster.backend!r}, but hosts selects Monarch: remove one of the two."
         )
     return replace(run, host_mesh=hosts)
