@@ -40,6 +40,7 @@ _HOMES = {
     "data.positions.policy": "core.data.policy",
     "launch.autosaves": "scripting.autosave.launcher",
     "launch.check": "tools.runs.check",
+    "launch.display.titan": "titan.display",
     "launch.run": "tools.runs.run",
     "manager.job.autosaves": "scripting.autosave",
     "manager.job.autosaves.unrequested_saves": "scripting.checkpoints.unrequested_saves",

@@ -15,9 +15,9 @@ from lighthouse.history.report import report_of
 from lighthouse.history.run import RunHistory
 from lighthouse.history.summary import End
 from torchft_plus.core.config.backends import BACKENDS, BackendName
-from torchft_plus.core.launch.display.titan import LogPlace
 from torchft_plus.core.launch.display.view import View, message_of
 from torchft_plus.core.launch.supervisor import RunResult
+from torchft_plus.titan.display import Figures, LogPlace
 from torchft_plus.tools.commands.watching import _glance
 from torchft_plus.tools.runs.run import _conclude
 
@@ -193,8 +193,11 @@ def test_other_changes_of_the_step_time_are_not_blamed_on_an_absence(stage: tupl
 def shown(*events: Event, is_local: bool = True) -> list[str]:
     """Return the messages and the status of a recipe's run with the groups a and b. The last event happens now."""
     output, history = io.StringIO(), RunHistory()
-    with View(Console(file=output), None) as view, patch("time.time", lambda: events[-1].time):
-        view.name_titan_log(Path("/run"), is_local)
+    with (
+        View(Console(file=output), None, figures=Figures()) as view,
+        patch("time.time", lambda: events[-1].time),
+    ):
+        view.add_messages(LogPlace(Path("/run"), is_local).add)
         for one in (event("launcher", "run", groups=["a", "b"]), *events):
             history.add(one)
             view.show_event(one)

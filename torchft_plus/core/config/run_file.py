@@ -27,6 +27,7 @@ from torchft_plus.core.config.batch import BatchOptions, check_batch
 from torchft_plus.core.config.chaos import Chaos, check_chaos, check_targets, respell_chaos
 from torchft_plus.core.config.cluster import ClusterOptions, check_cluster
 from torchft_plus.core.config.conflicts import conflict_with_exact_sums
+from torchft_plus.core.config.front_ends import SCRIPT, TORCHTITAN, FrontEndTraits
 from torchft_plus.core.config.options import Options
 from torchft_plus.core.config.paths import Expander
 from torchft_plus.core.config.restarts import MAX_HOSTS, RestartOptions, check_restarts
@@ -165,9 +166,9 @@ class Launch(OldLaunch):
     """The command from before the port, with which ``verify`` and a rehearsal compare the job."""
 
     @property
-    def runs_titan(self) -> bool:
-        """True if the ranks run the TorchTitan plugin."""
-        return self.module == TITAN and not self.command
+    def front_end(self) -> FrontEndTraits:
+        """``TORCHTITAN`` if the ranks run the plugin, and ``SCRIPT`` for any other module or command."""
+        return TORCHTITAN if self.module == TITAN and not self.command else SCRIPT
 
     @property
     def is_local(self) -> bool:
@@ -577,9 +578,9 @@ def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
         raise ConfigError(
             "fault_tolerance.enable is false, but [launch] starts replica groups: set it to true."
         )
-    if table.names_autosave and launch.runs_titan:
+    if table.names_autosave and launch.front_end is TORCHTITAN:
         raise ConfigError(AUTOSAVE_UNDER_TITAN)
-    if launch.patch_trainers and launch.runs_titan:
+    if launch.patch_trainers and launch.front_end is TORCHTITAN:
         raise ConfigError("launch.patch_trainers is for launch.command, and not for TorchTitan: remove it.")
     if table.lighthouse and has_lighthouse_table and not launch.cluster.traits.deploys_lighthouse:
         raise ConfigError(
@@ -602,7 +603,7 @@ def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
             f" ({launch.replicas}), so no quorum could ever form: lower it."
         )
     entries: list[Chaos] = []
-    has_gpu_groups = launch.runs_titan and launch.gpus_per_rank and launch.most_replicas > 1
+    has_gpu_groups = launch.front_end is TORCHTITAN and launch.gpus_per_rank and launch.most_replicas > 1
     warnings = [GLOO_BETWEEN_GPUS] if has_gpu_groups and table.process_group == "gloo" else []
     for index, written in enumerate(run.chaos):
         check_chaos(written, f"chaos[{index}]", run.steps)

@@ -236,7 +236,7 @@ class Supervisor:
         self._faults = FaultInjector(state, plan, self._keeper, self._observer.say)
         self._sweeper = ShelterSweeper(folder, state.incarnations.may_run, state.log)
         self._notice: ComparisonNotice | None = None
-        if plan is None and not run.launch.runs_titan:
+        if plan is None and run.launch.front_end.remembers_comparison:
             self._notice = ComparisonNotice(run, history, state.log.emit, self._observer.say)
 
     def run(self) -> RunResult:

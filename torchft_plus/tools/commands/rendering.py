@@ -21,6 +21,7 @@ from lighthouse.common.command_line import GOOD, PROGRAM, Parser, whole
 from lighthouse.common.text_files import decode, read_bounded
 from lighthouse.tools import Command
 from torchft_plus.core.config import ConfigError, RunFile, read_document, toml_file
+from torchft_plus.core.config.front_ends import TORCHTITAN
 from torchft_plus.core.config.run_file import NO_FILE
 from torchft_plus.core.launch.host.main import longest_shutdown_s
 from torchft_plus.core.launch.own_lighthouse.lighthouse_keeper import quorum_arguments
@@ -153,7 +154,7 @@ def _slurm(options: argparse.Namespace) -> int:
         raise ConfigError(f"--{'max-jobs' if options.minutes else 'minutes'} is 0: give 1 or more.")
     if not 0 < options.warning_s < 60 * options.minutes or options.warning_s > 65_535:
         raise ConfigError(f"--warning-s is {options.warning_s}: give 1 to 65535, and less than --minutes.")
-    if options.links > 1 and run.launch.runs_titan and not slurm.saves(run):
+    if options.links > 1 and run.launch.front_end is TORCHTITAN and not slurm.saves(run):
         _check_checkpointer(run)
     for option in (*options.for_hosts, *options.for_launcher):
         if not option.startswith("-") or option == "--" or not option.isprintable():
@@ -334,7 +335,8 @@ def _check_storage(run: RunFile, values: Values, thorough: bool) -> None:
         if {"name", "value"} <= variable.keys()
     }
     fix = f"pass --data-claim and put dump_folder under {DATA}, or mount a shared volume with --pod-patch"
-    folders = output_folders(run, variables | run.launch.env, thorough) if run.launch.runs_titan else {}
+    runs_titan = run.launch.front_end is TORCHTITAN
+    folders = output_folders(run, variables | run.launch.env, thorough) if runs_titan else {}
     for what, folder in folders.items():
         if folder is None:
             _warn(f"cannot tell here where {what} are written: make sure that it is a shared volume.")
@@ -362,7 +364,7 @@ def _warn_about_own_files(run: RunFile, values: Values) -> None:
     """Warn about the files of an autosave and of a script, whose paths are not known here."""
     kept = " and ".join(lasting_mounts(values))
     fix = f"only {kept} will be kept" if kept else f"pass --data-claim, and write to {DATA}"
-    if not run.launch.runs_titan and storage_of(values, ".") == "pod":
+    if run.launch.front_end is not TORCHTITAN and storage_of(values, ".") == "pod":
         _warn(f"the script's working directory is deleted with its pod, also when the run ends: {fix}.")
     autosave = run.fault_tolerance.autosave
     if run.fault_tolerance.names_autosave and "$" not in autosave and storage_of(values, autosave) == "pod":
@@ -442,7 +444,8 @@ def _skypilot(options: argparse.Namespace) -> int:
             f"--accelerator is {options.accelerator!r}: give only the type, such as H100, because the count comes"
             " from the run file."
         )
-    folders = output_folders(run, run.launch.env, not options.no_check) if run.launch.runs_titan else {}
+    runs_titan = run.launch.front_end is TORCHTITAN
+    folders = output_folders(run, run.launch.env, not options.no_check) if runs_titan else {}
     if (folder := folders.get("checkpoints")) and "://" not in folder and not os.path.isabs(folder):
         _warn(
             f"checkpoints would be written to {folder} in the working directory, which SkyPilot deletes with the"

@@ -18,6 +18,7 @@ from lighthouse.history.summary import Summary
 from lighthouse.tools import Command
 from torchft_plus.core.config import ConfigError, RunFile, check_lighthouse
 from torchft_plus.core.config.chaos import selected
+from torchft_plus.core.config.front_ends import TORCHTITAN
 from torchft_plus.core.config.paths import Expander
 from torchft_plus.core.config.run_file import NO_FILE
 from torchft_plus.core.launch.display.view import standard_console
@@ -114,7 +115,7 @@ def _check(options: argparse.Namespace) -> int:
     groups = checked.launch.replicas if checked.has_launch else checked.fault_tolerance.group_size or 1
     parameters, limit_mb = options.parameters_per_rank, checked.fault_tolerance.catch_up_max_mb
     recovery = {"recovery": describe_recovery(parameters, limit_mb)} if parameters else {}
-    is_left_to_hosts = checked.launch.runs_titan and not configs
+    is_left_to_hosts = checked.launch.front_end is TORCHTITAN and not configs
     batch = None if is_left_to_hosts else batch_of(checked, configs[0] if configs else None)
     absence = None if batch is None else absence_of(batch)
     if options.json:

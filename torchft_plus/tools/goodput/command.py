@@ -16,6 +16,7 @@ from rich.progress import track
 from lighthouse.common.command_line import GOOD, PROGRAM, STATUSES, Parser
 from lighthouse.tools import Command
 from torchft_plus.core.config import ConfigError, RunFile
+from torchft_plus.core.config.front_ends import TORCHTITAN
 from torchft_plus.tools.goodput.plot import draw_png, draw_svg
 from torchft_plus.tools.goodput.report import as_json, as_text
 from torchft_plus.tools.goodput.run_batch import batch_of
@@ -192,7 +193,8 @@ def _values_of(run: RunFile) -> dict[str, Any]:
         "max_micro_batches": sharing.max_micro_batches,
         "recomputes": run.fault_tolerance.batching.on_death == "top_up",
         "min_replicas": sharing.min_groups,
-        "idle_steps": 2 if run.launch.runs_titan else 1,  # TorchTitan opens the proof's data in between.
+        # TorchTitan opens the proof's data in between.
+        "idle_steps": 2 if run.launch.front_end is TORCHTITAN else 1,
         "sync_every": run.fault_tolerance.steps_per_commit,
     }
 

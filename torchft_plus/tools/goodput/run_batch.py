@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from torchft_plus.core.config import TITAN, RunFile
+from torchft_plus.core.config.front_ends import TORCHTITAN
 from torchft_plus.tools.goodput.sharing import Sharing
 
 if TYPE_CHECKING:
@@ -37,7 +38,7 @@ def batch_of(run: RunFile, config: TitanConfig | None = None) -> RunBatch | None
     options = table.batching
     groups = run.launch.replicas if run.has_launch else table.group_size or 1
     shards = options.virtual_groups or table.group_size or groups
-    runs_titan = run.launch.runs_titan or TITAN in run.launch.command
+    runs_titan = run.launch.front_end is TORCHTITAN or TITAN in run.launch.command
     is_elastic_by_default = runs_titan or table.windows.semi_sync_method is not None
     batch = options.batch or ("elastic" if is_elastic_by_default else "constant")
     assumption = ""

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from torchft_plus.core.config import RunFile
+from torchft_plus.core.config.front_ends import TORCHTITAN
 from torchft_plus.core.config.paths import for_shell, if_path_for_shell
 from torchft_plus.core.config.strict_table import parse_overrides
 from torchft_plus.tools.render import slurm_options
@@ -67,7 +68,7 @@ def _node_count(run: RunFile) -> int:
 
 def has_checkpoints(run: RunFile) -> bool | None:
     """Return whether a new start of the run has something to resume from, or None if only its code can tell."""
-    if not run.launch.runs_titan:
+    if run.launch.front_end is not TORCHTITAN:
         is_automatic = run.launch.patch_trainers and not run.fault_tolerance.autosave
         return True if is_automatic or run.fault_tolerance.names_autosave else None
     if saves(run):
@@ -135,7 +136,7 @@ def batch_script(run: RunFile, name: str, python: str, directory: Path, options:
     """Return the script for ``sbatch``. ``python`` and ``directory`` must be the same on all nodes."""
     launch = run.launch
     arguments = [str(run.path), *run.trainer_arguments]
-    if launch.runs_titan and saves(run):
+    if launch.front_end is TORCHTITAN and saves(run):
         arguments += ["--fault_tolerance.checkpoint_on_sigterm", "true"]
     folder = launch.folder or f"outputs/{name}"
     own = [f"--folder={folder}", f"--max-jobs={options.links}", *["--check"] * options.check]

@@ -17,6 +17,7 @@ from lighthouse.common.command_line import PROGRAM
 from torchft_plus.core.communicators.backends import BACKENDS
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.chaos import event_kinds
+from torchft_plus.core.config.front_ends import TORCHTITAN
 from torchft_plus.core.config.run_file import NO_FILE
 from torchft_plus.core.config.urls import local_path
 from torchft_plus.core.device.environment import VISIBLE, slice_devices
@@ -78,9 +79,9 @@ def check(
             unchecked.append("the hosts, their GPUs and their files")
     else:
         unchecked.append("files, GPUs and the number of ranks, since a file without [launch] runs elsewhere")
-    if run.launch.runs_titan and hosts_differ and find_spec("torchtitan") is None:
+    if run.launch.front_end is TORCHTITAN and hosts_differ and find_spec("torchtitan") is None:
         unchecked.append("TorchTitan's tables, which are left to launch.host_python")
-    elif run.launch.runs_titan:
+    elif run.launch.front_end is TORCHTITAN:
         # Imported here: a launcher for other trainers needs no torchtitan.
         from torchft_plus.titan.check import check_run
 
@@ -112,9 +113,9 @@ def check(
 def check_for_elsewhere(run: RunFile) -> None:
     """Check a run that is about to wait in a queue, without its files, and print its warnings. Raises ConfigError."""
     warnings = [*run.warnings, *_check_events(run), *_autosave_here(run)]
-    if run.launch.runs_titan and find_spec("torchtitan") is None:
+    if run.launch.front_end is TORCHTITAN and find_spec("torchtitan") is None:
         warnings.append("TorchTitan's tables are not checked, since it is not installed here")
-    elif run.launch.runs_titan:
+    elif run.launch.front_end is TORCHTITAN:
         from torchft_plus.titan.check import check_run
 
         check_run(run, warnings, thorough=True, elsewhere=True)

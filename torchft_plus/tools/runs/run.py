@@ -28,6 +28,7 @@ from lighthouse.history.summary_text import summary_lines
 from lighthouse.tools import TOKEN_FILE
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.backends import BACKENDS, BackendTraits
+from torchft_plus.core.config.front_ends import TORCHTITAN
 from torchft_plus.core.config.paths import escape
 from torchft_plus.core.launch import open_mounts
 from torchft_plus.core.launch.cluster.exit_cause import ends_with_our_message
@@ -40,6 +41,7 @@ from torchft_plus.core.launch.run_paths import for_launcher
 from torchft_plus.core.launch.supervisor import LighthouseFailed, RunResult, Supervisor
 from torchft_plus.core.launch.updates import versions
 from torchft_plus.core.launch.verdict import Verdict, verdict_of
+from torchft_plus.titan.display import Figures, LogPlace
 from torchft_plus.tools.runs.check import check
 
 _FIRST_VERSION = f"{versions.FOLDER}/1"
@@ -196,7 +198,8 @@ def supervise(
     console.print(Text(f"run folder: {folder}"), soft_wrap=True)
     if open_mounts.is_on_open_mount(folder):
         console.print(Text(open_mounts.WARNING), soft_wrap=True)
-    view = View(console, run_file.steps, run_file.fault_tolerance.steps_per_commit)
+    # Every run gets TorchTitan's figures, because launch.command may start the plugin too.
+    view = View(console, run_file.steps, run_file.fault_tolerance.steps_per_commit, Figures())
     try:
         security = make_security(run_file, folder, environment)
         limit = {LIMIT_VARIABLE: str(_log_file_bytes(run_file))}
@@ -221,9 +224,9 @@ def supervise(
             console.print(Text(text), soft_wrap=True)
         view.echo(folder, run_file.launch.is_local)
     traits = run_file.launch.cluster.traits
-    if run_file.launch.runs_titan:
+    if run_file.launch.front_end is TORCHTITAN:
         log_command = string.Template(traits.log_command).safe_substitute(environment)
-        view.name_titan_log(folder, run_file.launch.is_local, log_command)
+        view.add_messages(LogPlace(folder, run_file.launch.is_local, log_command).add)
     try:
         with view:
             outcome = supervisor.run()

@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 
 from torchft_plus.core.config import RunFile
+from torchft_plus.core.config.front_ends import TORCHTITAN
 from torchft_plus.core.launch.host import prctl
 from torchft_plus.core.launch.host.rank_environment import patching_path, rank_command
 from torchft_plus.core.launch.run_paths import for_host
@@ -25,13 +26,14 @@ NO_STOCK_JOB = 'name a ported script\'s original command with --stock "COMMAND"'
 
 def has_stock_job(run: RunFile) -> bool:
     """Return whether the program is known that ``run`` should equal."""
-    return bool(run.launch.stock_command) or run.launch.patch_trainers or run.launch.runs_titan
+    return bool(run.launch.stock_command) or run.launch.patch_trainers or run.launch.front_end is TORCHTITAN
 
 
 def stock_groups(run: RunFile) -> int:
     """Return the size of the stock job, in groups."""
     batching = run.fault_tolerance.batching
-    active = batching.active_groups if run.launch.runs_titan else 0  # Only TorchTitan's spares have no share.
+    # Only TorchTitan's spares have no share.
+    active = batching.active_groups if run.launch.front_end is TORCHTITAN else 0
     return batching.virtual_groups or active or run.launch.most_replicas
 
 

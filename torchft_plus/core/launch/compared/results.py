@@ -79,7 +79,7 @@ class Results:
 
     def store(self, finding: Finding | None, tool: str, programs: Programs) -> list[str]:
         """Replace the stored result with what ``tool`` has found for ``programs``. Return lines for the console."""
-        if finding is None or self._run.launch.runs_titan:
+        if finding is None or not self._run.launch.front_end.remembers_comparison:
             return []
         rank_parts = programs.only_one()
         if finding is Finding.SAME and not rank_parts:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import io
 import math
 import time
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, Protocol, cast
 
 from rich.console import Console
 from rich.live import Live
@@ -36,7 +37,6 @@ from torchft_plus.core.launch.display.echo import Echo
 from torchft_plus.core.launch.display.launcher_page import LauncherPage
 from torchft_plus.core.launch.display.refusals import Refusals
 from torchft_plus.core.launch.display.scheduler_news import SchedulerNews
-from torchft_plus.core.launch.display.titan import Figures, LogPlace
 
 _REFRESH_EVERY_S = 0.5
 _PLAIN_LINE_EVERY_S = 5.0
@@ -209,6 +209,18 @@ def standard_console() -> Console:
     return Console(file=io.TextIOWrapper(raw, errors="replace"))
 
 
+class TrainerFigures(Protocol):
+    """Collects what a front end's own events say about the training, such as its speed."""
+
+    def add(self, event: Event, unit: StepUnit) -> str | None:
+        """Process an event. Return a message that replaces the event's usual one, or None."""
+        ...
+
+    def line(self, history: RunHistory, now_s: float) -> str:
+        """Return a line for the status, or an empty string."""
+        ...
+
+
 class View:
     """Displays a run: messages, and below them a status that is redrawn on a terminal and printed periodically elsewhere.
 
@@ -218,14 +230,21 @@ class View:
         console: where to display it.
         steps: the number of training steps in the run, if known.
         steps_per_commit: training steps per committed step, which is more than 1 in semi-synchronous training.
+        figures: adds the trainer's own figures to the messages and the status.
     """
 
-    def __init__(self, console: Console, steps: int | None, steps_per_commit: int = 1) -> None:
+    def __init__(
+        self,
+        console: Console,
+        steps: int | None,
+        steps_per_commit: int = 1,
+        figures: TrainerFigures | None = None,
+    ) -> None:
         self._unit = StepUnit(steps_per_commit)
         self.page: LauncherPage | None = None
         self._echo: Echo | None = None
-        self._log_place: LogPlace | None = None
-        self._figures = Figures()
+        self._message_sources: list[Callable[[Event], str | None]] = []
+        self._figures = figures
         self._refusals = Refusals()
         self._lost_steps = LostSteps()
         self._new_groups: set[str] = set()
@@ -272,9 +291,9 @@ class View:
         """Also show the script's own output, from the logs in this run folder."""
         self._echo = Echo(folder, is_local, self.say)
 
-    def name_titan_log(self, folder: Path, is_local: bool, log_command: str = "") -> None:
-        """Also say where in this run folder TorchTitan's log is, once the groups have their hosts."""
-        self._log_place = LogPlace(folder, is_local, log_command)
+    def add_messages(self, source: Callable[[Event], str | None]) -> None:
+        """Also print the message that ``source`` returns for an event, before the event's usual one."""
+        self._message_sources.append(source)
 
     def has_shown_refusal(self, reason: str) -> bool:
         """Return whether a message has said that a trainer rejects its configuration for this reason."""
@@ -293,8 +312,9 @@ class View:
         self._nodes.add(event)
         for message in self._scheduler_news.add(event):
             self._print(event.time, message)
-        if self._log_place is not None and (place := self._log_place.add(event)):
-            self._print(event.time, place)
+        for source in self._message_sources:
+            if added := source(event):
+                self._print(event.time, added)
         if event.kind == "spawn" and event.integer("life") == 1:
             self._new_groups.add(event.subject)
         elif event.kind == "commit" and event.did_its_part:
@@ -303,7 +323,8 @@ class View:
         if self._refusals.is_repeated_by(event):
             text = None
         self._refusals.add(event)
-        text = self._figures.add(event, self._unit) or text
+        if self._figures is not None:
+            text = self._figures.add(event, self._unit) or text
         text = self._slowdown.add(event) or self._programs.add(event) or text
         text = self._suspects.add(event) or text
         if event.kind == "batches_skipped":
@@ -345,7 +366,7 @@ class View:
             self._print(time.time(), "; ".join(line.plain for line in self._status(history)))
 
     def _status(self, history: RunHistory) -> list[Text]:
-        """Return one line for the run, one for TorchTitan's figures, and one for each state in which groups differ."""
+        """Return one line for the run, one for the trainer's figures, and one for each state in which groups differ."""
         progress = history.progress
         training = [group for group in progress.replicas.values() if not self._difference(group, progress)]
         steps = self._steps
@@ -364,7 +385,7 @@ class View:
         for replica in progress.included.values():
             if state := self._difference(replica, progress):
                 others.setdefault((replica.state, state), []).append(replica.replica_id)
-        figures = self._figures.line(history, time.time())
+        figures = "" if self._figures is None else self._figures.line(history, time.time())
         return [
             Text(", ".join(parts + _notes(history))),
             *([Text(figures)] if figures else []),

@@ -18,8 +18,6 @@ from torchft_plus.core.process.imported import Imports
 from torchft_plus.core.process.patching import replaced
 
 _COUNTERS = ("_device_count_amdsmi", "_device_count_nvml")
-_IMPORT_TORCH = ("torchft_plus.preload", "torchft_plus.scripting.preload", "torchft_plus.titan.preload")
-"""The first is the name that run files give the second."""
 _FAILED = 255
 _READ_RANK = ("lightning.fabric.utilities.rank_zero", "lightning_fabric.utilities.rank_zero")
 
@@ -81,7 +79,8 @@ def _noting_variables(read: set[str]) -> Generator[None]:
 def preload(names: Sequence[str]) -> None:
     """Import the modules in order, and leave torch unchanged afterwards."""
     for name in names:
-        if name in _IMPORT_TORCH:
+        # A front end's module imports torch, whose counters must be replaced before its other imports call them.
+        if name.startswith("torchft_plus.") and name.endswith(".preload"):
             importlib.import_module("torch")
         cuda = sys.modules.get("torch.cuda")
         with contextlib.ExitStack() as patches:

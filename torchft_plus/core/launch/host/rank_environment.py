@@ -9,8 +9,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from torchft_plus.core.communicators import backends
-from torchft_plus.core.config import TITAN, RunFile
+from torchft_plus.core.config import RunFile
 from torchft_plus.core.config.chaos import SIGNALS
+from torchft_plus.core.config.front_ends import STARTUP_FOLDER
 from torchft_plus.core.config.options import FAULT_STEP_VARIABLE, STOP_GRACE_VARIABLE
 from torchft_plus.core.device.environment import (
     ON_ONE_MACHINE,
@@ -24,7 +25,6 @@ from torchft_plus.core.process.launch_id import launch_of
 from torchft_plus.core.process.scaling import STARTING_GROUPS_VARIABLE
 from torchft_plus.core.process.verify_orders import FIRST_INCARNATION, LATER_INCARNATION, REHEARSAL_VARIABLE
 
-_STARTUP_FOLDER = Path(__file__).absolute().parents[3] / "scripting" / "autopatch" / "startup"
 _OF_AGENT = {
     # Rank 0 serves the group's store. With "True", every rank would wait for torchrun's agent to do so.
     "TORCHELASTIC_USE_AGENT_STORE": "False",
@@ -84,7 +84,7 @@ def preload_of(run: RunFile) -> tuple[str, ...]:
     """Return the modules that the zygote imports."""
     if run.launch.preload is not None:
         return run.launch.preload
-    return (f"{TITAN}.preload" if run.launch.runs_titan else "torchft_plus.scripting.preload",)
+    return (run.launch.front_end.preload,)
 
 
 def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
@@ -135,7 +135,7 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
 
 def patching_path(environment: Mapping[str, str]) -> dict[str, str]:
     """Return the variable that makes a Python patch the frameworks that it imports."""
-    entries = (str(_STARTUP_FOLDER), environment.get("PYTHONPATH"))
+    entries = (str(STARTUP_FOLDER), environment.get("PYTHONPATH"))
     return {"PYTHONPATH": os.pathsep.join(filter(None, entries))}
 
 

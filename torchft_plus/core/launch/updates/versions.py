@@ -41,7 +41,7 @@ def create(versions: Path, number: int, run: RunFile) -> None:
         ConfigError: the command is not Python's, or the copy cannot be made.
     """
     folder, launch = versions / str(number), run.launch
-    titan = (
+    module_command = (
         "python",
         "-m",
         launch.module,
@@ -49,7 +49,8 @@ def create(versions: Path, number: int, run: RunFile) -> None:
         str(folder / RUN_FILE),
         *run.trainer_arguments,
     )
-    command, env = list(launch.command or titan), dict(launch.env)
+    command = list(launch.command or module_command)
+    env = dict(launch.env)
     check_command(command, env)
     kind, place = entry_point(command)
     search_path = env.get("PYTHONPATH", os.environ.get("PYTHONPATH", ""))
