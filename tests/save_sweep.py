@@ -172,7 +172,7 @@ class Sweep:
         self._taken_over = set()
         self._kept_names = set()
         self._final_names = set()
-        job_of(manager).listeners.append(lambda kind, _: self._events.append(kind))
+        job_of(manager).events.listeners.append(lambda kind, _: self._events.append(kind))
 
     def save(self, stamp):
         """Save through the product. Return whether it told the caller that it has written, or None if it does not tell."""

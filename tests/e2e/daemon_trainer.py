@@ -34,7 +34,7 @@ def main():
     dist.barrier()
     obey("start")
     manager = ft.Manager(ft.ProcessGroupGloo(), min_replica_size=1)
-    if job_of(manager).peers_hold_state():
+    if job_of(manager).resuming.peers_hold_state():
         obey("skips_checkpoint")
     model = manager_first.build()
     replicated, optimizer = ft.prepare(manager, model, torch.optim.SGD(model.parameters(), lr=options.lr))

@@ -14,7 +14,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import torchft_plus
-from torchft_plus.core.manager.job.member import JobMember
+from torchft_plus.core.manager.job.events import JobEvents
 from torchft_plus.scripting.autopatch import accelerate_state, hf_trainer, lightning_trainer
 from torchft_plus.scripting.integrations import accelerate as our_accelerate
 from torchft_plus.scripting.integrations import fabric as our_fabric
@@ -190,7 +190,7 @@ def record_reservation(member, text, reservation=None):
         RESULT["reservations"].append((reservation.code, text))
 
 
-JobMember.warn = record_reservation
+JobEvents.warn = record_reservation
 if OPTIONS.get("patched"):
     hf_trainer.claim_rank = lightning_trainer.claim_rank = lambda: None  # It needs the launcher.
     accelerate_state.patch(accelerate.state)

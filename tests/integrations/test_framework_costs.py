@@ -120,7 +120,9 @@ def test_the_parts_of_an_evaluation_have_the_batches_of_the_whole(samples, size,
 def test_an_evaluation_is_shared_only_if_its_loss_picks_the_best_model(tmp_path, metric, is_shared):
     arguments = transformers.TrainingArguments(tmp_path, use_cpu=True, metric_for_best_model=metric)
     trainer = transformers.Trainer(torch.nn.Linear(2, 1), arguments)
-    services = SimpleNamespace(sharing_groups=2, exchange=lambda value: [value])
+    services = SimpleNamespace(
+        peers=SimpleNamespace(sharing_groups=2), group=SimpleNamespace(exchange=lambda value: [value])
+    )
     stock_loop = trainer.evaluation_loop
     with sharing_evaluations(trainer, services, 2, None):
         assert (trainer.evaluation_loop != stock_loop) == is_shared
@@ -137,7 +139,9 @@ class OwnLayer(torch.nn.Linear):
 )
 def test_an_evaluation_of_own_code_is_shared_only_on_request(tmp_path, kind, requested, is_shared):
     trainer = transformers.Trainer(kind(2, 1), transformers.TrainingArguments(tmp_path, use_cpu=True))
-    services = SimpleNamespace(sharing_groups=2, exchange=lambda value: [value])
+    services = SimpleNamespace(
+        peers=SimpleNamespace(sharing_groups=2), group=SimpleNamespace(exchange=lambda value: [value])
+    )
     stock_loop = trainer.evaluation_loop
     with sharing_evaluations(trainer, services, 2, requested):
         assert (trainer.evaluation_loop != stock_loop) == is_shared

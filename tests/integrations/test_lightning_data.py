@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, SettingsError
-from torchft_plus.core.manager.job.member import JobMember
+from torchft_plus.core.manager.job.events import JobEvents
 from torchft_plus.core.manager.training.outcome import UnsupportedLoopError
 from torchft_plus.integrations.lightning import FaultTolerantStrategy
 from torchft_plus.scripting.integrations.common.public_sizes import PublicSizes
@@ -131,7 +131,7 @@ def test_a_checkpoint_of_a_run_that_has_split_such_a_loader_keeps_the_split(
     train("shuffled", **options, **saving_at(2, tmp_path))
     request.getfixturevalue("as_patched")
     raised = []
-    monkeypatch.setattr(JobMember, "warn", lambda _, text, found=None: found and raised.append(found))
+    monkeypatch.setattr(JobEvents, "warn", lambda _, text, found=None: found and raised.append(found))
     assert_same_weights(
         train("shuffled", checkpoint=tmp_path / "saved.ckpt", **options), recipes.result_of(whole)
     )

@@ -93,14 +93,14 @@ def framework(process: Process) -> None:
     """Like Trainer, with ``save_model`` after ``train``."""
     process.train(last=True, barrier=True)
     process.finish()
-    process.job.barrier()
+    process.job.peers.barrier()
     process.save("model", last=True)
 
 
 def framework_with_last_barrier(process: Process) -> None:
     """Like ``framework``, and all groups then wait for the model."""
     framework(process)
-    process.job.barrier()
+    process.job.peers.barrier()
 
 
 def framework_with_own_code(process: Process) -> None:
@@ -112,7 +112,7 @@ def framework_with_own_code(process: Process) -> None:
 
 def titan(process: Process) -> None:
     """The last checkpoint is the only output."""
-    process.job.script_writes_output = False
+    process.job.end.script_writes_output = False
     process.train(last=True)
     process.shutdown()
 
@@ -154,7 +154,7 @@ class Process:
     """One incarnation of a group. It runs its script on a greenlet, and stands in for the Manager of its ``JobServices``."""
 
     attached = ()
-    windowed = False
+    windowed = is_in_step = finished = has_left = False
 
     def __init__(self, world: World, name: str, life: int) -> None:
         self.world, self.name = world, name
@@ -188,9 +188,21 @@ class Process:
             events=self,
             state=StateRegistry(),
             communicators=SimpleNamespace(current=None),
-            **dict.fromkeys(["touch", "readers", "recorded", "rely_on_peers", "phase_listeners"]),
+            **dict.fromkeys(["touch", "readers", "recorded", "rely_on_peers"]),
         )
         self.job = JobServices(self, runtime, self)
+
+    @property
+    def head(self) -> Head:
+        return self.core.head
+
+    @property
+    def is_catching_up(self) -> bool:
+        return self.core.catching_up
+
+    @property
+    def has_ended(self) -> bool:
+        return self.core.ended
 
     @property
     def is_alive(self) -> bool:
@@ -203,7 +215,7 @@ class Process:
     @property
     def decides_on_writer(self) -> bool:
         """Whether it has been in a quorum, and is the writer or has named one."""
-        return self.started and (self.has_shut_down or (self.is_alive and self.job.is_writer_group))
+        return self.started and (self.has_shut_down or (self.is_alive and self.job.writer.is_writer_group))
 
     def holds(self, head: Head) -> bool:
         return self.is_alive and self.weights == head
@@ -221,8 +233,8 @@ class Process:
         self.emit("start", incarnation=self.id.incarnation)
         self.is_connected = True
         if barrier:
-            self.job.attend()
-            self.job.barrier()
+            self.job.peers.attend()
+            self.job.peers.barrier()
         self.core.head = self.weights = self.world.checkpoint
         self.shown_step = self.core.head.step
         self.reach("load")
@@ -239,13 +251,13 @@ class Process:
         if self.core.catching_up:
             self.shutdown()
             raise Exit
-        self.job.finish()
+        self.job.end.finish()
 
     def save(self, name: str, last: bool) -> None:
-        self.job.save(name, lambda save: self._write(name), last=last)
+        self.job.saves.save(name, lambda save: self._write(name), last=last)
 
     def write_if_writer(self, name: str) -> None:
-        if self.job.is_writer_group:
+        if self.job.writer.is_writer_group:
             self._write(name)
 
     def reach(self, place: str) -> None:
@@ -276,11 +288,13 @@ class Process:
     def disk_saved(self, head: Head) -> None: ...
 
     def shutdown(self, wait: bool = True) -> None:
-        unsaved = self.job.before_leaving(wait)
-        exiting = self.job.is_unwinding
-        self.emit("end", step=self.core.head.step, done=True, writer=self.job.final_writer, exiting=exiting)
+        unsaved = self.job.end.before_leaving(wait)
+        exiting = self.job.end.is_unwinding
+        self.emit(
+            "end", step=self.core.head.step, done=True, writer=self.job.end.final_writer, exiting=exiting
+        )
         self.world.first_shutdown_s = min(self.world.first_shutdown_s, self.world.now_s)
-        self.job.left()
+        self.job.end.left()
         self.is_connected, self.has_shut_down = False, True
         self.emit("left", reason="")
         if unsaved is not None:
@@ -752,7 +766,7 @@ class World:
         process = self.processes[name]
         if process.is_alive:
             head = process.weights or self.checkpoint
-            is_writer = process.job.is_writer_group and head.step == STEPS
+            is_writer = process.job.writer.is_writer_group and head.step == STEPS
             if not process.started and any(one.decides_on_writer for one in self._all):
                 # The first group takes itself for the writer, but those that were in a quorum decide.
                 is_writer = False

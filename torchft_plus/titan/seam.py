@@ -64,22 +64,18 @@ def connect(config: TitanConfig) -> Manager:
         raise SettingsError(str(error)) from error
     manager = TitanManager(chosen, settings, config.replica_index, config.group_size)
     job = job_of(manager)
-    job.starting_groups = config.batch_groups
-    job.prints_verdict = True
+    job.peers.starting_groups = config.batch_groups
+    job.end.prints_verdict = True
     return manager
 
 
 @contextmanager
 def loading_together(config: TitanConfig) -> Generator[None]:
-    """Like ``Meetings.loading``. torchtitan loads its checkpoint before there is a Manager."""
-    from torchft_plus.core.manager.job.peers.prelude import meetings_without_manager
+    """Wait for the other groups' loads after the block. torchtitan loads its checkpoint before there is a Manager."""
+    from torchft_plus.core.manager.job.resuming.resuming import loading_without_manager
 
-    meetings = meetings_without_manager(settings_of(config))
-    try:
-        with meetings.loading():
-            yield
-    finally:
-        meetings.close(script_ended=False)
+    with loading_without_manager(settings_of(config)):
+        yield
 
 
 def settings_of(config: TitanConfig) -> Settings:

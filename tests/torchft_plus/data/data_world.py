@@ -44,7 +44,7 @@ class FakeManager:
         self._observers: list[Any] = []
 
     def __job__(self) -> Any:
-        return SimpleNamespace(add=self._observers.append)
+        return SimpleNamespace(parts=SimpleNamespace(add=self._observers.append))
 
     def shutdown(self) -> None:
         for observer in self._observers:

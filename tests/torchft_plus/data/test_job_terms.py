@@ -129,7 +129,7 @@ def test_a_group_with_a_current_checkpoint_is_refused_too_and_is_a_reservation_i
             assert has_saved.wait(60)
             late = Group(lighthouse, 1, samples=25)
             late.manager.load_checkpoint(tmp_path / "checkpoints")
-            job_of(late.manager).add(observer := StepObserver())
+            job_of(late.manager).parts.add(observer := StepObserver())
             observer.first_start = has_asked.set
             refusal = late.train(lambda: False)
         finally:

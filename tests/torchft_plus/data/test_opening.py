@@ -159,7 +159,7 @@ def test_a_returning_group_builds_its_loaders_before_the_others_wait_for_it(mana
 
     def train():
         for _ in outcomes(first):
-            if job_of(late).peers_hold_state():
+            if job_of(late).resuming.peers_hold_state():
                 has_stepped.set()
             if is_over.wait(0.01):
                 break

@@ -63,7 +63,7 @@ def test_the_other_groups_wait_for_rank_0(monkeypatch, tmp_path, prepare_files):
         return DataLoader(torch.tensor(rows[rank::world_size]).unsqueeze(1), 2)
 
     def run(manager):
-        of_thread.hand_over(job_of(manager)._meetings)
+        of_thread.hand_over(job_of(manager).peers._meetings)
         net = nn.Linear(1, 1, bias=False)
         nn.init.zeros_(net.weight)
         optimizer = torch.optim.SGD(net.parameters(), 1.0)

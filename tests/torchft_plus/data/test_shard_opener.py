@@ -55,7 +55,8 @@ def test_a_shard_that_a_top_up_has_read_is_not_opened_again() -> None:
     manager, died, calls = MagicMock(positions={}), threading.Event(), []
     loop = MagicMock(exact=None)
     loop.core.configure_mock(coming=(1,), audit_is_due=False, proof=None)
-    job = MagicMock(calls=StepCalls(loop, MagicMock()))
+    job = MagicMock()
+    job.step.calls = StepCalls(loop, MagicMock())
     job.settings.version = 0
     manager.__job__ = lambda: job
     outcomes = iter([StepOutcome(Head(0, 0), top_up=(1,)), StepOutcome(Head(1, 1))])

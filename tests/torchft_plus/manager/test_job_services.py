@@ -2,10 +2,12 @@
 
 import errno
 import json
+import re
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from datetime import timedelta
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -19,13 +21,13 @@ from lighthouse.history.event import Event
 from lighthouse.history.saves import Saves
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, ProcessGroupGloo, SettingsError, prepare
-from torchft_plus.core.manager.job.member import JobMember
 from torchft_plus.core.manager.job.peers import meetings
 from torchft_plus.core.manager.job.peers.role import Role
 from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint, newest_usable
 from torchft_plus.core.manager.job.resuming.named_start import _checksums
 from torchft_plus.core.manager.job.saves.storage_errors import is_storage_error
 from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.core.manager.job.weights import Weights
 from torchft_plus.core.manager.training.outcome import ManagerError
 
 FULL = OSError(errno.ENOSPC, "No space left on device")
@@ -69,7 +71,7 @@ def two_groups(tmp_path, monkeypatch):
                 return error
             finally:
                 manager.end(None)
-                job_of(manager)._meetings.close(script_ended=False)
+                job_of(manager).peers._meetings.close(script_ended=False)
 
         options = {"min_replicas": 2, "heartbeat_timeout_ms": 3000, "security": SECURITY} | more
         with LighthouseServer(bind="127.0.0.1:0", **options) as lighthouse, ThreadPoolExecutor(2) as pool:
@@ -94,7 +96,7 @@ def test_a_takeover_in_shutdown_is_incomplete_if_the_script_has_skipped_the_writ
 
         train(manager)
         writes_model = manager.is_writer()
-        job_of(manager).save("checkpoint", write)
+        job_of(manager).saves.save("checkpoint", write)
         if asks == "after the save":
             writes_model = manager.is_writer()
         manager.shutdown()
@@ -130,8 +132,8 @@ def test_the_other_group_takes_over_a_last_save(two_groups, tmp_path, fault, for
         train(manager)
         job = job_of(manager)
         if form == "after finish":
-            job.finish()
-        job.save("final", write, last=form != "at shutdown")
+            job.end.finish()
+        job.saves.save("final", write, last=form != "at shutdown")
         manager.shutdown()
         return manager.is_writer()
 
@@ -145,9 +147,9 @@ def test_the_other_group_takes_over_a_last_save(two_groups, tmp_path, fault, for
 def test_a_final_save_that_the_live_writer_does_not_ask_for_is_not_due(two_groups, tmp_path, last):
     def script(manager, index):
         train(manager)
-        written = index == 1 and job_of(manager).save("extra", lambda save: None, last=last)
-        job_of(manager).finish()
-        job_of(manager).barrier()
+        written = index == 1 and job_of(manager).saves.save("extra", lambda save: None, last=last)
+        job_of(manager).end.finish()
+        job_of(manager).peers.barrier()
         return written
 
     assert two_groups(script) == [False, False]
@@ -186,7 +188,7 @@ def test_a_writer_whose_save_fails_passes_the_role_on(two_groups, tmp_path, in_b
             optimizer.step()
             roles.append(manager.is_writer())
             if step % 3 == 0:
-                job_of(manager).save("checkpoint", write)
+                job_of(manager).saves.save("checkpoint", write)
         manager.shutdown()
         return steps, roles
 
@@ -251,7 +253,7 @@ def one_save(two_groups, in_writer, in_other=lambda loop: None, after_step=lambd
                     written.append(loop.state() | {"step": save.progress["step"]})
 
         asked = loop.state() | {"step": manager.current_step()}
-        job_of(manager).run_save("periodic", write, **options)
+        job_of(manager).saves.run("periodic", write, **options)
         if was_writer:
             raise Killed
         in_other(loop)
@@ -287,8 +289,8 @@ def test_a_periodic_save_is_not_taken_over_with_other_weights(two_groups, tmp_pa
 
 def test_a_change_shows_in_a_weight_that_wraps_other_tensors(manager, monkeypatch):
     weight = TwoTensor(torch.ones(2), torch.ones(2))
-    monkeypatch.setattr(JobMember, "weights", lambda _: [weight])
-    has_changed = job_of(manager).watch_weights()
+    monkeypatch.setattr(Weights, "tensors", lambda _: [weight])
+    has_changed = job_of(manager).writer.weights.watch()
     before = _checksums([weight])
     assert not has_changed() and _checksums([weight]) == before
     weight.b.zero_()
@@ -297,7 +299,7 @@ def test_a_change_shows_in_a_weight_that_wraps_other_tensors(manager, monkeypatc
 
 def test_a_weight_that_is_only_frozen_has_not_changed(manager):
     model = train(manager)
-    has_changed = job_of(manager).watch_weights()
+    has_changed = job_of(manager).writer.weights.watch()
     model.weight.requires_grad_(False)
     assert not has_changed()
     model.weight.data.zero_()
@@ -366,10 +368,10 @@ def test_groups_that_leave_during_a_save_stay_until_it_is_written_once(
     def script(manager, index):
         train(manager)
         job = job_of(manager)
-        upload = job.run_save("", first_write).background
-        assert job.meet_leavers(True)
+        upload = job.saves.run("", first_write).background
+        assert job.peers.meet_leavers(True)
         if index == 1:
-            meetings = job._meetings
+            meetings = job.peers._meetings
             ask, wait = meetings._ask_until, meetings._wait
             meetings._ask_until = lambda *given: is_awaited.set() or ask(*given)
             meetings._wait = lambda *given: is_repeated.set() or wait(*given)
@@ -377,11 +379,11 @@ def test_groups_that_leave_during_a_save_stay_until_it_is_written_once(
             assert is_repeated.wait(60)
             threading.Event().wait(0.1)
             if fate == "dies":  # The fixture's clean-up would wait for the write.
-                job.checkpoints._in_background.clear()
+                job.saves.checkpoints._in_background.clear()
             upload.set_exception(FULL) if fate == "fails" else upload.set_result(end_write())
-        job.checkpoints.await_background()
-        if job.checkpoints.must_repeat("", 2):
-            job.run_save("", lambda save: written.append(1) if index else end_write())
+        job.saves.checkpoints.await_background()
+        if job.saves.checkpoints.must_repeat("", 2):
+            job.saves.run("", lambda save: written.append(1) if index else end_write())
         return list(written)
 
     assert two_groups(script)[1] == written == [0 if fate == "lives" else 1]
@@ -409,7 +411,7 @@ def test_weights_that_the_script_has_replaced_are_not_written_in_a_takeover(two_
             (tmp_path / "final").touch()
 
         model = train(manager)
-        job_of(manager).save("final", write)
+        job_of(manager).saves.save("final", write)
         model.weight.data.zero_()
         manager.shutdown()
 
@@ -424,11 +426,11 @@ def test_barriers_before_and_after_training_cover_both_groups(two_groups, tmp_pa
             if manager.is_writer():
                 threading.Event().wait(0.3)
                 (tmp_path / name).touch()
-            job.barrier()
+            job.peers.barrier()
             seen.append((tmp_path / name).exists())
             if name == "before":
                 train(manager)
-                job.finish()
+                job.end.finish()
         return seen
 
     assert two_groups(script) == [[True, True]] * 2
@@ -448,7 +450,7 @@ def test_a_first_group_that_restarts_from_the_last_step_leaves_the_output_to_the
             if index == 0:
                 has_declined.set()
             assert has_declined.wait(60)
-        return save.written, manager.is_writer(), job_of(manager).final_writer
+        return save.written, manager.is_writer(), job_of(manager).end.final_writer
 
     results = two_groups(script, min_replicas=1, expected_replicas=1)
     assert results == [(False, False, "replica_1"), (True, True, "replica_1")]
@@ -457,7 +459,7 @@ def test_a_first_group_that_restarts_from_the_last_step_leaves_the_output_to_the
 def test_a_failed_periodic_save_is_reported_and_discarded(manager, tmp_path):
     train(manager)
     discarded = []
-    with job_of(manager).saving(discard=lambda: discarded.append(True)) as save:
+    with job_of(manager).saves.saving(discard=lambda: discarded.append(True)) as save:
         raise FULL
     assert (save.written, discarded) == (False, [True])
     assert "No space left" in events(tmp_path, "not_saved")[0]["text"]
@@ -470,7 +472,7 @@ def test_a_background_save_counts_only_when_it_has_ended(manager, tmp_path, monk
     train(manager)
     on_disk, upload = [], Future()
     monkeypatch.setattr(manager._status, "disk_saved", on_disk.append)
-    with job_of(manager).saving() as save:
+    with job_of(manager).saves.saving() as save:
         save.background = upload
     assert on_disk == events(tmp_path, "saved") == []
     upload.set_exception(error) if error else upload.set_result(None)
@@ -483,17 +485,17 @@ def test_an_automatic_save_survives_any_error_but_a_refusal_or_the_loss_of_a_ran
 ):
     train(manager)
     job = job_of(manager)
-    with job.saving(automatic=True) as save:
+    with job.saves.saving(automatic=True) as save:
         raise TypeError("cannot pickle")
     assert not save.written and "cannot pickle" in events(tmp_path, "not_saved")[0]["text"]
     lost = RuntimeError("[../third_party/gloo/gloo/transport/tcp/pair.cc:534] Connection closed by peer")
     for error in (lost, ManagerError(), SettingsError(), SystemExit()):
-        with pytest.raises(type(error)), job.saving(automatic=True):
+        with pytest.raises(type(error)), job.saves.saving(automatic=True):
             raise error
 
     with monkeypatch.context() as patch:  # Another rank is still in an exchange within the save.
-        patch.setattr(job._member, "exchange", lambda value: [value, [None, None]])
-        with pytest.raises(ManagerError, match="cannot pickle"), job.saving(automatic=True):
+        patch.setattr(job.group, "exchange", lambda value: [value, [None, None]])
+        with pytest.raises(ManagerError, match="cannot pickle"), job.saves.saving(automatic=True):
             raise TypeError("cannot pickle")
 
 
@@ -558,7 +560,7 @@ def test_a_writer_that_was_left_behind_does_not_claim_the_output(two_groups):
         while not refused.is_set():
             step()
             left_behind.set()
-        return job_of(manager).final_writer
+        return job_of(manager).end.final_writer
 
     first, second = two_groups(script, min_replicas=1, expected_replicas=2)
     assert first in ("", "replica_1") and second == "replica_1"
@@ -572,7 +574,7 @@ def test_a_group_that_has_loaded_its_checkpoint_waits_for_a_slower_one(two_group
 
     def script(manager, index):
         def load(_):
-            link = job_of(manager)._meetings._link
+            link = job_of(manager).peers._meetings._link
             while not link.attendance.reached:
                 link.ask(30)
             link.ask(30)
@@ -580,7 +582,7 @@ def test_a_group_that_has_loaded_its_checkpoint_waits_for_a_slower_one(two_group
             if index:
                 was_left_behind.append(has_gone_on.wait(0.5))
 
-        job_of(manager).newest_usable(["step-1"], load)
+        job_of(manager).resuming.newest_usable(["step-1"], load)
         has_gone_on.set()
 
     two_groups(script)
@@ -597,3 +599,16 @@ def test_a_group_that_has_left_and_saved_does_not_wait_for_a_silent_lighthouse(m
     own.mark("save", "written")
     own.close(script_ended=True)
     assert max(limit_s for call in link.ask.call_args_list for limit_s in call.args) == 5
+
+
+def test_the_architecture_page_lists_every_member_with_its_class(manager):
+    page = (Path(__file__).parents[3] / "docs/architecture.md").read_text()
+    table = page.partition("| Member | Class | Purpose |\n| --- | --- | --- |\n")[2].partition("\n\n")[0]
+    listed = {}
+    for row in table.splitlines():
+        names, kind = row.split("|")[1:3]
+        listed |= dict.fromkeys(re.findall(r"`(\w+)`", names), kind.strip(" `") or "method")
+
+    job = job_of(manager)
+    members = [name for name in dir(job) if not name.startswith("_")]
+    assert listed == {name: type(getattr(job, name)).__name__ for name in members}

@@ -4,14 +4,14 @@ import random
 from types import SimpleNamespace
 
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
-from torchft_plus.core.manager.job.services import JobServices
+from torchft_plus.core.manager.job.parts import RankParts
 
 
 def added(parts):
-    job = SimpleNamespace(observers=[], _parts={})
+    rank = RankParts()
     for part in parts:
-        JobServices.add(job, part)
-    return job
+        rank.add(part)
+    return rank
 
 
 def test_the_order_of_the_stages_does_not_depend_on_when_an_observer_was_added():
@@ -21,8 +21,8 @@ def test_the_order_of_the_stages_does_not_depend_on_when_an_observer_was_added()
 
 def test_observers_of_one_stage_keep_their_order_and_other_parts_are_only_found():
     first, second, other = StepObserver(), StepObserver(), SimpleNamespace()
-    job = added([first, other, second])
-    assert job.observers == [first, second]
-    assert JobServices.find(job, SimpleNamespace) is other
-    assert JobServices.find(job, StepObserver) is first
-    assert JobServices.find(job, dict) is None
+    rank = added([first, other, second])
+    assert rank.observers == [first, second]
+    assert rank.find(SimpleNamespace) is other
+    assert rank.find(StepObserver) is first
+    assert rank.find(dict) is None

@@ -64,7 +64,7 @@ class Launch:
         assert not self._disk.warnings
         self.stamp = int(stamp_of(self._model.weight, self._moments)) if has_loaded else None
         self._step = int(self._disk.source.rpartition("-")[2]) if has_loaded else 0
-        with mock.patch.object(job_of(self._manager), "add"):  # ``train`` reports the steps instead.
+        with mock.patch.object(job_of(self._manager).parts, "add"):  # ``train`` reports the steps instead.
             self._disk.joined()
 
     def train(self, steps):
@@ -82,7 +82,7 @@ class Launch:
         self._fill(stamp)
         self._stock.interval = 1000
         events = []
-        listeners = job_of(self._manager).listeners
+        listeners = job_of(self._manager).events.listeners
         listeners.append(lambda kind, _: events.append(kind))
         try:
             # No two launches have the same quorum.

@@ -113,7 +113,7 @@ def test_the_tokens_and_the_loss_are_those_of_all_groups(job, weighting, own_wei
     group = with_peer(job.build(2, *flags, groups=2, replica=1), loss=20.0, tokens=100.0)
     peer = StepObserver()
     peer.notes = lambda: {"titan loss 0.0": 20.0 * 100, "titan tokens 0.0": 100.0}
-    job_of(group.manager).add(peer)
+    job_of(group.manager).parts.add(peer)
     group.train()
     own = [one.outcome.scalars["loss"] for one in group.attempts]
     means = [(loss * own_weight + 20 * peers_weight) / (own_weight + peers_weight) for loss in own]

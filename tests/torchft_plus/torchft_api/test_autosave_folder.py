@@ -65,7 +65,7 @@ def reports_of(job):
         if kind in ("not_saved", "warning") and fields.get("code") not in OF_ANY_RESUME:
             texts.append(fields["text"] + fields.get("reservation", ""))
 
-    job_of(job.manager).listeners[:] = [on_event]
+    job_of(job.manager).events.listeners[:] = [on_event]
     return texts
 
 
@@ -316,7 +316,7 @@ def test_a_finished_job_of_the_earlier_layout_keeps_its_states_and_starts_over(f
     for first_step in (2, 4):
         with lone_job() as job:
             events = {}
-            job_of(job.manager).listeners.append(events.__setitem__)
+            job_of(job.manager).events.listeners.append(events.__setitem__)
             job.manager.start_quorum()
             assert job.manager.current_step() == first_step
             autosave_step(job, first_step + 2)

@@ -109,7 +109,9 @@ class Job:
         """Return the weights, the number of forwards and the reservations. ``ending`` is "leave" or "crash"."""
         reservations, forwards, committed = [], 0, []
         with self.launched(), lone_manager() as manager:
-            job_of(manager).listeners.append(lambda _, fields: reservations.append(fields.get("reservation")))
+            job_of(manager).events.listeners.append(
+                lambda _, fields: reservations.append(fields.get("reservation"))
+            )
             net = self.build()
             layout = (
                 {"batch": "wait"}

@@ -14,7 +14,7 @@ def test_a_save_logs_its_url_and_a_load_the_damaged_one(monkeypatch):
     monkeypatch.setattr(MemoryFileSystem, "pseudo_dirs", [""])
     events = {}
     with lone_job() as job:
-        job_of(job.manager).listeners.append(events.__setitem__)
+        job_of(job.manager).events.listeners.append(events.__setitem__)
         job.train(4, "memory://bucket/run")
     newest = events["saved"]["path"]
     files = MemoryFileSystem()
@@ -22,6 +22,6 @@ def test_a_save_logs_its_url_and_a_load_the_damaged_one(monkeypatch):
     for file in files.find(newest):
         files.pipe_file(file, b"")
     with lone_job() as job:
-        job_of(job.manager).listeners.append(events.__setitem__)
+        job_of(job.manager).events.listeners.append(events.__setitem__)
         job.manager.load_checkpoint("memory://bucket/run")
     assert events["unusable"]["checkpoint"].startswith(f"{newest}/")

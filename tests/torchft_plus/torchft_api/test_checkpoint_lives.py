@@ -41,7 +41,7 @@ class Launch:
         self._manager = self._job.manager
         self._stack.callback(self._manager.shutdown, wait=False)
         self._events = []
-        job_of(self._manager).listeners.append(lambda kind, _: self._events.append(kind))
+        job_of(self._manager).events.listeners.append(lambda kind, _: self._events.append(kind))
         self.stamp = None
 
     def load(self, location):
@@ -146,7 +146,7 @@ class AutosavedLaunch(Launch):
         saver = autosave.autosave_of(self._manager)
         saver._covered_step = self._manager.current_step()  # As when its timer has made the save due.
         saver._save(within_step=False, background=background)
-        job_of(self._manager).checkpoints.await_background()
+        job_of(self._manager).saves.checkpoints.await_background()
         return "saved" in self._events
 
     def save_on_leaving(self, stamp):

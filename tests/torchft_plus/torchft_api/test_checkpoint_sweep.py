@@ -89,7 +89,7 @@ class Group:
         def save_rank(job):
             put_stamp(job.net, job.optimizer, stamp)
             job.manager.save_checkpoint(location, **options)
-            job_of(job.manager).checkpoints.await_background()
+            job_of(job.manager).saves.checkpoints.await_background()
 
         self.run(save_rank, first_rank)
 
@@ -109,12 +109,11 @@ class Group:
 
             assert turns[rank].acquire(timeout=60)
             try:
-                services = job_of(job.manager)
-                with (
-                    mock.patch.multiple(services, exchange=exchange),
-                    mock.patch.multiple(
-                        services._member, exchange=exchange, check_all_ranks=lambda advice: exchange(None)
-                    ),
+                group = job_of(job.manager).group
+                exchange.limit_ms = group.exchange.limit_ms
+                exchange.reach = group.exchange.reach
+                with mock.patch.multiple(
+                    group, exchange=exchange, check_all_ranks=lambda advice: exchange(None)
                 ):
                     return function(job)
             finally:

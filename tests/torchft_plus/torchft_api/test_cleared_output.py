@@ -73,7 +73,7 @@ def test_without_hard_links_the_loss_is_reported_and_the_job_saves_again(shelter
         job.train(3, out)
         shelter.open("restart")
         shutil.rmtree(out)
-        job.manager._job.saved_files.restore()
+        job.manager._job.saves.files.restore()
         assert "are lost" in caplog.text
         job.train(8)
     with lone_job() as job:

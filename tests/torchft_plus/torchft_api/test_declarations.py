@@ -62,7 +62,7 @@ def test_rank_local_is_checked_like_set_rank_local(manager):
 
 def test_all_groups_receive_the_same_notes_for_one_step_and_the_script_sees_only_its_own():
     def run(manager, group):
-        model, notes, seen = prepare(manager, net()), job_of(manager).notes, []
+        model, notes, seen = prepare(manager, net()), job_of(manager).step.notes, []
         manager.ensure_step()
         notes.add("stop", group + 1)
         notes.offer("best", {"path": f'a "b" {group}'}, priority=1 - group)

@@ -168,7 +168,7 @@ def train(monkeypatch):
         monkeypatch.setenv("NUM_REPLICA_GROUPS", str(groups))
         model, found = kind(2, 2), []
         model.register_buffer("queue", torch.ones(3, 2))
-        job_of(manager).warn = lambda text, reservation=None: found.append((text, reservation))
+        job_of(manager).events.warn = lambda text, reservation=None: found.append((text, reservation))
         if is_local:
             manager.set_rank_local([model])
         wrapped = DistributedDataParallel(manager, model)

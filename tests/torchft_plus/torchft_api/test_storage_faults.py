@@ -36,7 +36,7 @@ class OfAutosave(OfScript):
                 job.train(step)
                 self.weights[step] = weights_in(job.net)
                 job.train(step + 1)
-                job_of(job.manager).checkpoints.await_background()
+                job_of(job.manager).saves.checkpoints.await_background()
 
     def start(self, before_load):
         with lone_job() as job:

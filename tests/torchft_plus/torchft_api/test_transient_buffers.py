@@ -103,9 +103,9 @@ def test_a_buffer_that_differs_is_reported_once(reported, seeds, first_step, in_
 def test_constants_are_neither_saved_nor_sent_with_each_step(manager, monkeypatch):
     model, notes = Features(0), []
     wrapped, optimizer = DistributedDataParallel(manager, model), sgd(manager, model)
-    encode = manager._job.notes.encode
+    encode = manager._job.step.notes.encode
     monkeypatch.setattr(
-        manager._job.notes, "encode", lambda observed: notes.append(observed) or encode(observed)
+        manager._job.step.notes, "encode", lambda observed: notes.append(observed) or encode(observed)
     )
     for _ in range(20):
         optimizer.zero_grad()

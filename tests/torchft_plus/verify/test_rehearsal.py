@@ -208,13 +208,13 @@ def test_a_script_is_ended_unless_it_starts_at_step_0_or_is_late(monkeypatch, st
     monkeypatch.setenv(REHEARSAL_VARIABLE, "first")
     monkeypatch.setattr(exit_status, "end_now", lambda message, status: statuses.append(status))
     script = Script()
-    job = SimpleNamespace(
+    guard = RehearsalGuard(
         settings=SimpleNamespace(group_rank=0),
         status=SimpleNamespace(head=SimpleNamespace(step=step)),
         peers_hold_state=lambda: is_late,
-        emit=partial(script.log, A),
+        events=SimpleNamespace(emit=partial(script.log, A)),
     )
-    RehearsalGuard(job).before_first_step()
+    guard.before_first_step()
     assert statuses == [2] * ends and bool(script.stages.refusal) == ends
 
 

@@ -121,7 +121,7 @@ class ConstantBatch(Generic[B]):
         may_be_audited = policy.audit_every or settings.version
         self._audited = [load(0, 0)] if may_be_audited and self._loads_audit_batch else []
         manager.use_shards(policy)
-        job_of(manager).add(_SeedProposal(manager))
+        job_of(manager).parts.add(_SeedProposal(manager))
         self._openings = Openings(manager)
         self._opener = BackgroundOpener(open_shard, stride, self._openings)
         self._read_from: dict[int, int] = {}
@@ -140,7 +140,7 @@ class ConstantBatch(Generic[B]):
         self._sums = ModelSums(reducers, model, first_buffers=policy.top_up and not policy.max_micro_batches)
         self._setup = StepSetup(
             manager,
-            job_of(manager).calls,
+            job_of(manager).step.calls,
             self._sums,
             seed=0,
             virtual_rank=lambda virtual_group: virtual_group,
@@ -262,7 +262,7 @@ class ConstantBatch(Generic[B]):
         with self._openings.awaited():
             batches = self._read_first_accumulation(virtual_group, start)
             # A rank that went ahead would wait in a collective, whose timeout ends the process.
-            job_of(self._manager).exchange(None)
+            job_of(self._manager).group.exchange(None)
         return batches
 
     def _read_first_accumulation(self, virtual_group: int, start: int) -> list[B]:

@@ -116,19 +116,21 @@ class Manager:
         """This rank's event log."""
         status = self._status = RankStatus(self._runtime, self.attached)
         job = self._job = JobServices(status, self._runtime, self)
-        self._data = job.data
-        self.ranks = GroupRanks(self._runtime, job.group)
+        self._data = job.step.data
+        self.ranks = GroupRanks(self._runtime, job.group.exchange)
         self._generators = GlobalGenerators()
         self._publishing = Publishing(
             self._runtime, lambda: self.state.holds_state and not status.is_unapplied
         )
         self._exits = Exits(job, self._runtime, self._generators, lambda: self.in_step)
-        job.add(self.ranks, NamedStart(job, self.state), RehearsalGuard(job), self._publishing, self._exits)
+        named_start = NamedStart(job.resuming.ledger, job.writer, job.events, self.state)
+        guard = RehearsalGuard(settings, status, job.events, job.resuming.peers_hold_state)
+        job.parts.add(self.ranks, named_start, guard, self._publishing, self._exits)
         self._stepper = Stepper(self, job, self._runtime, self._generators, self._first_start)
-        job.add(self._stepper)
+        job.parts.add(self._stepper)
         self._end = RankEnd(job, self._runtime)
         verify_observer.attach(self, job)
-        faults.attach(job)
+        faults.attach(job, self._runtime.phase_listeners)
         self.state.register_values("torchft_plus", self._get_values, self._set_values)
         process_end.end_with_process(self)
         if handle_sigterm and threading.current_thread() is threading.main_thread():
@@ -147,7 +149,7 @@ class Manager:
         self._runtime.recorded.follow(reduction)
         self.attached.append(reduction)
         self._loop.reductions.append(reduction)
-        for observer in self._job.observers:
+        for observer in self._job.parts.observers:
             observer.attached(reduction)
 
     def wire_options(self, bucket_cap_mb: float | None = None, codec: Codec | None = None) -> WireOptions:
@@ -385,7 +387,7 @@ class Manager:
             UnsupportedLoopError: an iteration did not finish its step, or the script uses DiLoCo or LocalSGD.
         """
         self._attributes.training_begins(after_set_up=True)
-        return iterate_steps(self, stop, start, reseed, self._data.iteration, self._job.is_cut_off)
+        return iterate_steps(self, stop, start, reseed, self._data.iteration, self._job.end.is_cut_off)
 
     def average_scalars(self, scalars: Mapping[str, float | torch.Tensor]) -> None:
         """Average numbers over all ranks of the contributing groups, together with the running or else the next step.
@@ -401,7 +403,7 @@ class Manager:
             print(manager.scalar_averages.get("loss"))
         """
         for name, value in scalars.items():
-            self._job.notes.average(name, value)
+            self._job.step.notes.average(name, value)
 
     def report_error(self, e: Exception) -> None:
         """Report a local failure, so that this group contributes nothing to the current step.
@@ -521,7 +523,7 @@ class Manager:
         last save is taken over, and permanently after ``shutdown``.
         Before the first step, the writer is the group whose replica id ends in the index 0.
         """
-        return self._job.is_writer_group
+        return self._job.writer.is_writer_group
 
     def saving(self, name: str = "", *, last: bool = False) -> AbstractContextManager[Save]:
         """Run a block that writes a checkpoint or model in your own format. Call it on every rank of every group.
@@ -550,10 +552,10 @@ class Manager:
     @contextmanager
     def _saving(self, name: str, last: bool) -> Generator[Save]:
         misuse = "Call saving() on every rank, not only where is_writer() is True"
-        with self._job.saving(name, last=last, misuse=misuse) as save:
+        with self._job.saves.saving(name, last=last, misuse=misuse) as save:
             yield save
         if save.is_writer and save.written:
-            for observer in self._job.observers:
+            for observer in self._job.parts.observers:
                 observer.script_has_saved()
 
     def progress(self) -> dict[str, Any]:
@@ -786,14 +788,16 @@ class Manager:
 
     def _first_start(self) -> bool:
         """Report that this rank is ready. Return whether an observer has replaced its state."""
-        for observer in self._job.observers:
+        for observer in self._job.parts.observers:
             observer.first_start()
         self._attributes.training_begins(after_set_up=False)
-        loaded = [head for observer in self._job.observers if (head := observer.load_state()) is not None]
+        loaded = [
+            head for observer in self._job.parts.observers if (head := observer.load_state()) is not None
+        ]
         for head in loaded:
             self.restore_head(head, self.positions, self.reader_states)
             self._generators.caught_up(head.step)
-        self._job.get(RehearsalGuard).before_first_step()
+        self._job.parts.get(RehearsalGuard).before_first_step()
         report_ready(self._job, self._runtime, self._data_groups)
         return bool(loaded)
 
@@ -814,10 +818,10 @@ def progress_of(manager: Manager) -> SavedProgress:
     """Return what a checkpoint of any format must hold of this rank, beside the step and the registered state."""
     job = job_of(manager)
     return SavedProgress(
-        positions=dict(job.data.positions),
+        positions=dict(job.step.data.positions),
         reader_states=manager.reader_states,
         attributes=attributes_of(manager.state).capture(),
-        norms=job.norms.get_values(),
+        norms=job.step.norms.get_values(),
         epochs=dict(job.record.epochs),
     )
 
@@ -826,6 +830,6 @@ def restore_progress(manager: Manager, head: Head, progress: SavedProgress) -> N
     """Inverse of ``progress_of``, for a checkpoint of ``head``. Call before the first step."""
     job = job_of(manager)
     manager.restore_head(head, progress.positions, progress.reader_states)
-    job.norms.set_values(progress.norms)
+    job.step.norms.set_values(progress.norms)
     job.record.epochs.update(progress.epochs)
     attributes_of(manager.state).receive(progress.attributes, from_checkpoint=True)

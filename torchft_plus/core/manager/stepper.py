@@ -66,8 +66,8 @@ class Stepper:
         self._manager = manager
         self._job = job
         self._status = job.status
-        self._exits = job.get(Exits)
-        self._publishing = job.get(Publishing)
+        self._exits = job.parts.get(Exits)
+        self._publishing = job.parts.get(Publishing)
         self._attributes = attributes_of(job.state)
         self._runtime = runtime
         self._loop = runtime.loop
@@ -92,8 +92,10 @@ class Stepper:
         try:
             return self._open_step(in_backward, first_quorum_timeout_s)
         except Left as left:
-            if self._job.role.head is None:
-                self._job.role.holds_state = False  # It has never joined, so it must not write the output.
+            if self._job.writer.role.head is None:
+                self._job.writer.role.holds_state = (
+                    False  # It has never joined, so it must not write the output.
+                )
             if self._status.windowed:
                 # The script finishes its inner step first, and then the outer loop calls ``Exits.leave``.
                 self._exits.note(left)
@@ -128,11 +130,13 @@ class Stepper:
             self._attributes.step_begins(
                 core.head.step,
                 in_sync=not catching_up,
-                begins_iteration=not (self._status.windowed or in_backward or self._job.data.loop_phase()),
+                begins_iteration=not (
+                    self._status.windowed or in_backward or self._job.step.data.loop_phase()
+                ),
             )
         self._begin_computing()
         plan = StepPlan(core.head.step + 1, core.catching_up, has_caught_up or is_restored, core.shards)
-        for observer in self._job.observers:
+        for observer in self._job.parts.observers:
             observer.step_begins(plan, at_boundary=not in_backward)
         # Only errors reported since the step was requested make it fail.
         if self._early_abstention is None:
@@ -149,7 +153,7 @@ class Stepper:
                 "a step was started inside warm_up(): run only the forward and backward pass there, without the "
                 "optimizer, the Manager's data loader or allreduce"
             )
-        for observer in self._job.observers:
+        for observer in self._job.parts.observers:
             observer.between_steps()
         self._runtime.touch("start")
         if not self._job.state.holds_state and not self._loop.core.catching_up and self._status.started:
@@ -167,8 +171,10 @@ class Stepper:
         if not self._first_start():
             return False
         # A prepared loader begins the step before it draws, so its batch is that of the loaded step.
-        if not self._job.data and any(observer.opens_step_unasked() for observer in self._job.observers):
-            self._job.warn(
+        if not self._job.step.data and any(
+            observer.opens_step_unasked() for observer in self._job.parts.observers
+        ):
+            self._job.events.warn(
                 "the autosave was loaded only when the first step began, so any batch, seed or learning rate that the script"
                 " chose before that is of an earlier step: call manager.start_quorum() at the top of the loop",
                 reservation=Reservation(
@@ -209,13 +215,13 @@ class Stepper:
     def _caught_up(self, report: FetchReport) -> None:
         """Finish catching up, after the fetch in ``report`` has brought this group in sync."""
         steps, size_bytes = self._runtime.catch_up.peak
-        for observer in self._job.observers:
+        for observer in self._job.parts.observers:
             observer.caught_up(report, steps)
         for reduction in self._status.attached:
             reduction.caught_up()
         self._generators.caught_up(self._loop.core.head.step)
-        lost = self._job.lost_on_return if self._loop.core.head.step else []
-        self._job.report_lost_state([*lost, *self._attributes.take_unrestored()])
+        lost = self._job.resuming.lost_on_return if self._loop.core.head.step else []
+        self._job.events.report_lost_state([*lost, *self._attributes.take_unrestored()])
         self._runtime.events.emit(
             "caught_up", step=self._loop.core.head.step, recorded_steps=steps, size_bytes=size_bytes
         )
@@ -235,7 +241,7 @@ class Stepper:
         self._status.is_unapplied = False
         self._publishing.step_begins(last is not None and last.skipped)
         self.step_weight = self.weight
-        self._job.data.begin(self._loop, self.weight)
+        self._job.step.data.begin(self._loop, self.weight)
         self._manager.in_step = True
         self._runtime.touch("compute")
         self._pace.compute_begins(time.monotonic())
@@ -275,7 +281,7 @@ class Stepper:
         """See ``Manager.report_error``."""
         self._error = self._error or e
         if not self._manager.in_step and any(
-            observer.has_requested_step() for observer in self._job.observers
+            observer.has_requested_step() for observer in self._job.parts.observers
         ):
             self._early_abstention = self._early_abstention or str(e)
         else:
@@ -314,10 +320,12 @@ class Stepper:
         """See ``Manager.finish_step``."""
         if not self._manager.in_step:
             raise ManagerError("finish_step() was called without start_step()")
-        observed = {name: number for source in self._job.observers for name, number in source.notes().items()}
+        observed = {
+            name: number for source in self._job.parts.observers for name, number in source.notes().items()
+        }
         try:
             outcome = self._decide_step(
-                with_loss({**(scalars or {}), **self._job.notes.encode(observed)}), positions or {}
+                with_loss({**(scalars or {}), **self._job.step.notes.encode(observed)}), positions or {}
             )
         except Left as left:
             self._exits.leave(left)
@@ -329,15 +337,15 @@ class Stepper:
             return outcome
         self._attributes.step_finished(in_sync=not outcome.catching_up)
         if not outcome.catching_up:
-            self._job.report_lost_state(self._attributes.take_unrestored())
-        sums, notes = self._job.notes.receive(outcome.scalars)
-        self._manager.scalar_averages = self._job.notes.averages()
+            self._job.events.report_lost_state(self._attributes.take_unrestored())
+        sums, notes = self._job.step.notes.receive(outcome.scalars)
+        self._manager.scalar_averages = self._job.step.notes.averages()
         if notes:
             outcome = self._status.last_outcome = replace(outcome, scalars=sums)
-        for observer in self._job.observers:
+        for observer in self._job.parts.observers:
             observer.step_finished(outcome)
         if outcome.applied:
-            for observer in self._job.observers:
+            for observer in self._job.parts.observers:
                 observer.step_committed(outcome, notes)
         if outcome.contributed:
             imported.report()
@@ -351,7 +359,7 @@ class Stepper:
         )
         reader_states = [] if self._loop.core.catching_up else self._runtime.readers.unsent_states(senders)
         self._attributes.step_computed()
-        outcome = self._job.data.finish(self._loop, scalars, positions, reader_states)
+        outcome = self._job.step.data.finish(self._loop, scalars, positions, reader_states)
         if outcome.top_up:
             return outcome
         self._manager.in_step = False
@@ -369,7 +377,7 @@ class Stepper:
                 self._runtime.healing.record([])
         elif outcome.applied and not self._status.windowed:
             self._generators.update_begins()
-        self._job.data.commit(outcome)
+        self._job.step.data.commit(outcome)
         self._runtime.readers.committed(outcome.reader_states)
         if outcome.replaced:
             self.refusals += 1
@@ -382,7 +390,7 @@ class Stepper:
         container: torch.optim.Optimizer | None,
     ) -> Any:
         """See ``Manager.record_or_step``."""
-        for observer in self._job.observers:
+        for observer in self._job.parts.observers:
             observer.before_update()
         movement = self._job.state.movement
         if not self._status.windowed:
@@ -408,7 +416,7 @@ class Stepper:
 
     def compare_last_state(self) -> None:
         """Log a digest of the whole state, unless that is not the state of a commit."""
-        lags = self._status.is_unapplied and any(one.applies_updates() for one in self._job.observers)
+        lags = self._status.is_unapplied and any(one.applies_updates() for one in self._job.parts.observers)
         if self._status.started and not (self._loop.core.catching_up or self._manager.in_step or lags):
             self._runtime.sentinel.whole(self._loop.core.head)
 
@@ -419,5 +427,5 @@ class Stepper:
             self._runtime.sentinel.whole(core.head)
 
     def _note_end(self, ended: Ended) -> None:
-        for observer in self._job.observers:
+        for observer in self._job.parts.observers:
             observer.run_has_ended(ended)

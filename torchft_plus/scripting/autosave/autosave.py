@@ -139,9 +139,9 @@ class Autosave(StepObserver):
         self._covered_step = 0
         """The job would resume from this step or a later one, as far as this process knows."""
         self._is_due = False
-        job.automatic_saves = self
-        job.expected_positions = {} if self._record is None else self._record.positions
-        job.ledger.noted = () if self._record is None else self._record.checkpoints
+        job.saves.automatic = self
+        job.resuming.expected_positions = {} if self._record is None else self._record.positions
+        job.resuming.ledger.noted = () if self._record is None else self._record.checkpoints
         fixed_settings.watch_loads()
 
     @property
@@ -187,7 +187,9 @@ class Autosave(StepObserver):
                 progress["positions"], checkpoint=(head.step, head.quorum_id, os.path.abspath(path))
             )
         except OSError as error:
-            self._job.warn(f"the checkpoint {path} could not be noted in {self._folder.name} ({error})")
+            self._job.events.warn(
+                f"the checkpoint {path} could not be noted in {self._folder.name} ({error})"
+            )
         else:
             self._covered_step = head.step
 
@@ -201,7 +203,7 @@ class Autosave(StepObserver):
     def note_sample(self, sample: Sample) -> None:
         """Record the batch that follows ``unsampled``. If the storage fails, a resume from there is unproven."""
         self.unsampled = None
-        positions = self._job.progress()["positions"]
+        positions = self._job.writer.progress()["positions"]
         writing = start_reading(lambda: self._update_record(positions, sample=sample))
         if self._job.status.has_ended:
             ends_within(writing, deadlines.LISTING.s)
@@ -215,12 +217,12 @@ class Autosave(StepObserver):
         reading = start_reading(
             lambda: records.read_record(self._folder) or records.read_earlier_record(self._given)
         )
-        if not await_storage(reading, self._folder.name, self._job.peers_hold_state):
+        if not await_storage(reading, self._folder.name, self._job.resuming.peers_hold_state):
             return None
         try:
             return reading.result()
         except (OSError, FormatError) as error:
-            if self.is_named and not self._job.peers_hold_state():
+            if self.is_named and not self._job.resuming.peers_hold_state():
                 raise SettingsError(
                     f"the autosave folder cannot be read: {error}. Repair it, or name another to start over"
                 ) from error
@@ -251,7 +253,7 @@ class Autosave(StepObserver):
             self._free_bytes = start_reading(
                 lambda: shutil.disk_usage(os.path.dirname(self._given.root)).free
             )
-        has_saved = any(job.exchange(self._record is not None))
+        has_saved = any(job.group.exchange(self._record is not None))
         if self.is_named:
             self._make_owner()
 
@@ -265,12 +267,12 @@ class Autosave(StepObserver):
             return head
 
         try:
-            loaded = resume(job.ledger, Format(check_and_load, asks_peers_first=True))
+            loaded = resume(job.resuming.ledger, Format(check_and_load, asks_peers_first=True))
         except (OSError, StateError, FormatError, SettingsError) as error:
             if self.is_named:
                 raise SettingsError(str(error)) from error
             self._stage = _Stage.OFF
-            job.warn(f"autosave is off: {error}")
+            job.events.warn(f"autosave is off: {error}")
             return None
         # SLURM may start a job's successor while it still runs, and the two have the same default folder.
         if not self.is_named and holders.holder_of(self._settings).succession:
@@ -280,7 +282,7 @@ class Autosave(StepObserver):
         if not isinstance(loaded, FromPeers):
             return loaded
         if has_saved:  # If the peers are lost first, this group restarts and loads the autosave.
-            job.forgo_own_state()
+            job.resuming.forgo_own_state()
         return None
 
     def _make_owner(self) -> None:
@@ -314,14 +316,14 @@ class Autosave(StepObserver):
             return problem
 
         try:
-            if problem := on_all_ranks(job.exchange, check)[0]:
+            if problem := on_all_ranks(job.group.exchange, check)[0]:
                 return problem
             return guards.unshared(folder, job) if settings.group_world_size > 1 else ""
         except OSError as error:
             if not has_saved or error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
             # Only the writes fail like this, and they follow all comparisons.
-            job.warn(f"the autosave folder {folder.name} is full ({error})")
+            job.events.warn(f"the autosave folder {folder.name} is full ({error})")
             return ""
 
     def _other_job(self) -> str:
@@ -346,10 +348,10 @@ class Autosave(StepObserver):
         search = Search(job, self._folder)
         found = search.newer_than(loaded)
         self._writer.damaged.update(search.damaged)
-        if found is None and any(job.exchange(self._continues_earlier)):
+        if found is None and any(job.group.exchange(self._continues_earlier)):
             found = Search(job, self._given).newer_than(loaded)
         if found is None:
-            if job.ledger.has_loaded_noted:
+            if job.resuming.ledger.has_loaded_noted:
                 self._report_resumed(self._job.status.head)
             else:
                 self.proof.resumed(None)
@@ -363,7 +365,7 @@ class Autosave(StepObserver):
         """Log that the job continues from ``head`` although its script has not asked for that. Raises SettingsError."""
         self.proof.resumed(head)
         if self._settings.group_rank == 0:
-            self._job.emit("autoresumed", step=head.step, exact=self._job.calls.policy.shards > 0)
+            self._job.events.emit("autoresumed", step=head.step, exact=self._job.step.calls.policy.shards > 0)
 
     # --- saving ---
 
@@ -371,11 +373,11 @@ class Autosave(StepObserver):
         job = self._job
         self._refuse_if_alone()
         self.proof.offer()
-        if self._stage is _Stage.SAVES and self._settings.group_rank == 0 and job.is_writer_group:
+        if self._stage is _Stage.SAVES and self._settings.group_rank == 0 and job.writer.is_writer_group:
             is_time = time.monotonic() >= self._saved_at_s + self._every_s
             # The script may not load its own checkpoints, so the autosave must not stay behind them.
-            if (is_time or job.step_on_disk > self._covered_step) and self._writer.is_idle:
-                job.notes.offer(_NAME, True)
+            if (is_time or job.writer.step_on_disk > self._covered_step) and self._writer.is_idle:
+                job.step.notes.offer(_NAME, True)
         if self._stage is not _Stage.OFF and self._settings.group_rank == 0:
             self._sharing.offer()
         return {}
@@ -386,7 +388,7 @@ class Autosave(StepObserver):
 
     def step_committed(self, outcome: StepOutcome, notes: Mapping[str, float]) -> None:
         self.proof.step_committed()
-        if self._job.notes.chosen(_NAME):
+        if self._job.step.notes.chosen(_NAME):
             self._is_due = True
             self._saved_at_s = time.monotonic()
             self._covered_step = outcome.head.step
@@ -411,7 +413,7 @@ class Autosave(StepObserver):
         if self._owner is not None:
             start_reading(self._note_epoch_early)
         given = self._given
-        self._job.emit(
+        self._job.events.emit(
             "autosaving",
             folder=given.root if isinstance(given.storage, LocalStorage) else given.name,
             epoch=epoch,
@@ -462,7 +464,7 @@ class Autosave(StepObserver):
 
     def _save(self, within_step: bool, background: bool) -> None:
         job, began_s = self._job, time.monotonic()
-        with job.saving(_NAME, periodic=background, automatic=True) as save, ExitStack() as views:
+        with job.saves.saving(_NAME, periodic=background, automatic=True) as save, ExitStack() as views:
             if not save.is_writer_group:
                 return
             self._follow(self._job.status.head.quorum_id)
@@ -471,11 +473,11 @@ class Autosave(StepObserver):
                 views.enter_context(view())
             reshard_all()
             snapshot = with_written_buffers(self._writer.snapshot(within_step), self._job.state)
-            exchange = job.exchange if self._settings.group_world_size > 1 else None
+            exchange = job.group.exchange if self._settings.group_world_size > 1 else None
             omissions = find_omissions(snapshot, self._frozen_at_start, self._settings.group_rank, exchange)
             selection = Selection(snapshot, omissions)
-            self._require_room(sum(job.exchange(selection.size_bytes)))
-            positions = job.progress()["positions"]
+            self._require_room(sum(job.group.exchange(selection.size_bytes)))
+            positions = job.writer.progress()["positions"]
             target = Target(
                 self._folder,
                 _KEEP,
@@ -498,7 +500,7 @@ class Autosave(StepObserver):
         free = self._free_bytes
         is_known = free is not None and free.done() and free.exception() is None
         is_tight = free is not None and is_known and 2 * (_KEEP + 1) * size_bytes > free.result()
-        if any(self._job.exchange(is_tight)):
+        if any(self._job.group.exchange(is_tight)):
             self._stage = _Stage.NOTES_ONLY
             raise SaveDeclined(
                 f"three autosaves would take over half of the free space in {self._folder.name}, so no more are written:"
@@ -541,7 +543,7 @@ class Autosave(StepObserver):
     def before_shutdown(self) -> None:
         self._sharing.stop()
         settings = self._settings
-        role = self._job.role
+        role = self._job.writer.role
         if self._job.status.has_ended or sys.exception() is not None:
             return
         if self._is_superseded() or settings.has_watchdog:
@@ -571,11 +573,11 @@ class Autosave(StepObserver):
         if self._owner is None:
             return
         job = self._job
-        has_finished = wait and not (job.status.has_ended or job.is_unwinding)
-        is_last = job.role.holds_state and (has_finished or job.role.is_leaving)
+        has_finished = wait and not (job.status.has_ended or job.end.is_unwinding)
+        is_last = job.writer.role.holds_state and (has_finished or job.writer.role.is_leaving)
         self._writer.when_idle(partial(self._owner.release, whole_launch=is_last))
 
 
 def autosave_of(manager: RunsJob) -> Autosave | None:
     """Return the autosave of ``manager``, or None if it has none."""
-    return job_of(manager).find(Autosave)
+    return job_of(manager).parts.find(Autosave)

@@ -28,8 +28,8 @@ class SaveBeforeFault(StepObserver):
     def step_begins(self, plan: StepPlan, at_boundary: bool) -> None:
         if not self._last_step or abs(plan.step - self._last_step) > 1 or plan.catching_up:
             return
-        if self._autosave is None or not self._autosave.is_named or not self._job.is_writer_group:
+        if self._autosave is None or not self._autosave.is_named or not self._job.writer.is_writer_group:
             return
-        self._job.checkpoints.await_background()
+        self._job.saves.checkpoints.await_background()
         if plan.step <= self._last_step:
             self._autosave.hasten()

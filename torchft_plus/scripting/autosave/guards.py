@@ -50,8 +50,8 @@ def unshared(folder: RankFolder, job: JobServices) -> str:
             write_json(folder, name, {})
         return name
 
-    name = on_all_ranks(job.exchange, write_probe)[0]
-    seen = on_all_ranks(job.exchange, lambda: folder.storage.is_file(f"{folder.root}/{name}"))
+    name = on_all_ranks(job.group.exchange, write_probe)[0]
+    seen = on_all_ranks(job.group.exchange, lambda: folder.storage.is_file(f"{folder.root}/{name}"))
     if is_first:
         with contextlib.suppress(OSError):
             # Another group may be about to write into the folder.

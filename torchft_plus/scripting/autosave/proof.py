@@ -113,7 +113,7 @@ class ResumeProof:
         """The batch to compare in the first step."""
         self._resumed_step: int | None = None
         self._has_reservation = False
-        job.listeners.append(self._note_event)
+        job.events.listeners.append(self._note_event)
 
     # --- this job ---
 
@@ -169,14 +169,16 @@ class ResumeProof:
     def compare_start(self, record: Record | None, state: StateRegistry) -> None:
         """Compare this job with the record of rank 0, before anything is loaded."""
         job = self._job
-        if not all(job.exchange(record is not None)) or record is None:
+        if not all(job.group.exchange(record is not None)) or record is None:
             return
         if job.settings.version > 1:  # An update changes the job on purpose.
             return
-        self._is_same_launch = job.from_leader(lambda: self._is_own(record))
+        self._is_same_launch = job.group.from_leader(lambda: self._is_own(record))
         self._old = record
-        self._changes = Changes(*job.from_leader(lambda: changes_between(record.identity, self.identity)))
-        self._has_other_seed = job.from_leader(lambda: self._differs_in_seed(record))
+        self._changes = Changes(
+            *job.group.from_leader(lambda: changes_between(record.identity, self.identity))
+        )
+        self._has_other_seed = job.group.from_leader(lambda: self._differs_in_seed(record))
         self._compare_settings(record, state)
         if self._changes.code and job.settings.on_program_change == "refuse":
             raise self._refusal(f"it differs in {some(self._changes.code)}")
@@ -190,12 +192,12 @@ class ResumeProof:
     def _compare_settings(self, record: Record, state: StateRegistry) -> None:
         job = self._job
         old, new = record.identity.settings, self.identity.settings
-        differences = job.from_leader(lambda: fixed_settings.differences(old, new))
+        differences = job.group.from_leader(lambda: fixed_settings.differences(old, new))
         if differences and job.settings.on_program_change != "warn":
             raise self._refusal(f"it differs in {differences[0]}", " with the new value")
         if differences:
             self._conclude(Finding(Answer.DIFFERENT, f"it continues with a new {some(differences)}"))
-        self._due_settings = job.from_leader(lambda: changed_parts(old, new))
+        self._due_settings = job.group.from_leader(lambda: changed_parts(old, new))
         if self._due_settings or record.new_settings:
             for owner in (*state.optimizers(), *fixed_settings.schedulers_in(state)):
                 fixed_settings.keep_built(owner)
@@ -222,7 +224,7 @@ class ResumeProof:
                 raise self._refusal(finding.text)
             return
         found = [sample for sample in self._old.samples if Head(sample.step, sample.quorum_id) == head]
-        if all(self._job.exchange(bool(found))):
+        if all(self._job.group.exchange(bool(found))):
             self.expected = found[0]
         else:
             self._conclude(self._changes.settle(_NO_BATCH))
@@ -244,7 +246,7 @@ class ResumeProof:
     @property
     def lacks_state(self) -> bool:
         """Whether the verdict already has a reservation from elsewhere, as for state that was not restored."""
-        return self._has_reservation or bool(self._job.lost_on_return)
+        return self._has_reservation or bool(self._job.resuming.lost_on_return)
 
     def compared(self, finding: Finding, has_same_data: bool) -> None:
         """Take the result for ``expected``."""
@@ -259,11 +261,11 @@ class ResumeProof:
     def offer(self) -> None:
         """Call before the notes of a step are sent."""
         if self._finding is not None:
-            self._job.notes.offer(_NOTE, self._finding, priority=self._finding.answer)
+            self._job.step.notes.offer(_NOTE, self._finding, priority=self._finding.answer)
 
     def step_committed(self) -> None:
         """Act on the findings of all groups."""
-        if (offer := self._job.notes.chosen(_NOTE)) is not None:
+        if (offer := self._job.step.notes.chosen(_NOTE)) is not None:
             self._conclude(Finding(Answer(offer[0]), offer[1]))
         elif self.expected is not None:
             self._conclude(self._changes.settle(_NO_BATCH))
@@ -287,7 +289,7 @@ class ResumeProof:
     def _reserve(self, code: Code, text: str) -> None:
         had_reservation = self._has_reservation
         logger.warning("%s", text)
-        self._job.warn(text, Reservation(code, text))
+        self._job.events.warn(text, Reservation(code, text))
         self._has_reservation = had_reservation
 
     def _is_own(self, record: Record) -> bool:
@@ -321,7 +323,7 @@ class ResumeProof:
         return min(finding, explained, key=_answer)
 
     def _from_leader(self, compare: Callable[[], Finding]) -> Finding:
-        answer, text = self._job.from_leader(compare)
+        answer, text = self._job.group.from_leader(compare)
         return Finding(Answer(answer), text)
 
     def _conclude_start(self, finding: Finding) -> None:

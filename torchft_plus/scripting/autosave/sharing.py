@@ -39,17 +39,17 @@ class Sharing:
 
     def offer(self) -> None:
         """Call before the notes of a step are sent."""
-        role = self._job.role
+        role = self._job.writer.role
         if not role.is_writer_group or len(role.members) < 2 or role.head is None:
             return
         if self._writing is None:
             self._writing = start_reading(lambda: write_json(self._folder, self._name, {}))
         if self._writing.done() and not self._writing.exception() and role.head.quorum_id != self._sent_in:
-            self._job.notes.offer(_NOTE, [self._job.settings.replica_id, self._name])
+            self._job.step.notes.offer(_NOTE, [self._job.settings.replica_id, self._name])
 
     def step_committed(self, head: Head) -> None:
         """Start to look for the first marker that another group names."""
-        if (offer := self._job.notes.chosen(_NOTE)) is None:
+        if (offer := self._job.step.notes.chosen(_NOTE)) is None:
             return
         self._sent_in = head.quorum_id
         writer, name = offer
@@ -72,7 +72,7 @@ class Sharing:
             if self._is_over:
                 return
         if is_absent:
-            self._job.warn(
+            self._job.events.warn(
                 f"{self._job.settings.replica_id} does not see what {writer} writes to the autosave folder"
                 f" {folder.name}, so the job may resume from an older step or from none: name a folder that all"
                 " hosts share"

@@ -82,12 +82,12 @@ class Search:
             OSError: the folder cannot be listed.
         """
         folder, job = self._folder, self._job
-        named = on_all_ranks(job.exchange, folder.named_file)
+        named = on_all_ranks(job.group.exchange, folder.named_file)
         if any(named):
             self.is_named = True
             return self._named(self._complete_file(named[job.settings.group_rank] or folder.root))
-        listing, self.discarded = current_listing(folder, job.exchange)
-        complete = complete_files(folder, listing, job.exchange)
+        listing, self.discarded = current_listing(folder, job.group.exchange)
+        complete = complete_files(folder, listing, job.group.exchange)
         newest = max(listing, key=lambda head: head.order, default=None)
         if newest is not None and newest not in complete.values():
             self.unfinished = folder.storage.describe(folder.path(newest).rpartition("/")[0])
@@ -109,8 +109,8 @@ class Search:
             listing.update({head: names for head, names in folder.listing().items() if head.step > step})
             return [(head.step, head.quorum_id) for head in folder.committed(listing)]
 
-        of_ranks = on_all_ranks(job.exchange, committed)
-        complete = complete_files(folder, listing, job.exchange)
+        of_ranks = on_all_ranks(job.group.exchange, committed)
+        complete = complete_files(folder, listing, job.group.exchange)
         try:
             if complete:
                 return self._first_usable(complete)
@@ -122,7 +122,7 @@ class Search:
         except NoUsableCheckpoint as error:
             if not step:
                 raise NoUsableCheckpoint(f"{error}: remove {folder.name} to train from the start") from error
-            job.warn(f"{error}, so the job continues from step {step}")
+            job.events.warn(f"{error}, so the job continues from step {step}")
         return None
 
     def _complete_file(self, path: str) -> str:
@@ -134,7 +134,7 @@ class Search:
             names = storage.names(path.rpartition("/")[0])
             return [storage.is_committed(file.rpartition("/")[2], names) for file in (path, previous)]
 
-        usual, earlier = zip(*on_all_ranks(self._job.exchange, committed), strict=True)
+        usual, earlier = zip(*on_all_ranks(self._job.group.exchange, committed), strict=True)
         return previous if all(earlier) and not all(usual) else path
 
     def _named(self, path: str) -> Verified:
@@ -146,14 +146,14 @@ class Search:
                 f"{cause}. A checkpoint that is named is never replaced by an older one: name an intact one, or pass"
                 " the folder that holds all checkpoints"
             ) from error
-        if not common_heads(self._job.exchange([(found.head.step, found.head.quorum_id)])):
+        if not common_heads(self._job.group.exchange([(found.head.step, found.head.quorum_id)])):
             raise CheckpointMismatch(f"the ranks' files of {self._folder.name} are from different steps")
         return found
 
     def _without_complete(self, listing: dict[Head, list[str]]) -> Verified | None:
         """Tell an interrupted first save from a copy without markers, another number of ranks and lost files."""
         folder = self._folder
-        present = self._job.exchange([(head.step, head.quorum_id) for head in folder.present(listing)])
+        present = self._job.group.exchange([(head.step, head.quorum_id) for head in folder.present(listing)])
         try:
             if copied := common_heads(present):
                 found, self.unfinished = self._newest(copied), ""
@@ -168,7 +168,7 @@ class Search:
                 f"{folder.name} has checkpoints up to step {steps[-1]}, but none with an intact file for every rank:"
                 " restore the files, or remove that folder to train from the start"
             )
-        if "://" in folder.name and any(self._job.exchange(os.path.isdir(folder.name))):
+        if "://" in folder.name and any(self._job.group.exchange(os.path.isdir(folder.name))):
             raise NoUsableCheckpoint(
                 f"{folder.name} has no checkpoint, but release 0.2.0 has saved into the local folder"
                 f" ./{os.path.normpath(folder.name)} instead: copy its contents to that URL, or remove it"
@@ -193,7 +193,7 @@ class Search:
                     raise
                 raise CheckpointMismatch(f"{error}. The newer {describe(first)} is damaged") from error
 
-        path = self._job.newest_usable(files, verify, describe)
+        path = self._job.resuming.newest_usable(files, verify, describe)
         self.damaged = list(files)[: list(files).index(str(path))]
         return verified[0]
 
@@ -233,7 +233,7 @@ class Search:
         for source in lacking:
             if not following(stored, [vars(source.owner)]):
                 kind = type(source.owner).__name__
-                self._job.warn(
+                self._job.events.warn(
                     f"{name} has no state for the {kind}, which starts again unless the script advances it",
                     Reservation(Code.STATE_NOT_RESTORED, f"a checkpoint lacked the state of the {kind}"),
                 )

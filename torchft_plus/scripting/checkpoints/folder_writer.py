@@ -92,7 +92,7 @@ class FolderWriter:
             except DisplacedError as error:
                 raise OSError(str(error)) from error
 
-        folder_save.on_all_ranks(self._job.exchange, look_back)
+        folder_save.on_all_ranks(self._job.group.exchange, look_back)
         return found[0]
 
     def write(self, save: RunningSave, target: Target, selection: Selection, background: bool) -> None:
@@ -105,7 +105,7 @@ class FolderWriter:
         else:
             save.url = folder.storage.describe(os.path.dirname(folder.path(head)))
         if not background:
-            self._store(target, save, live_contents(state, head, selection), self._job.exchange)
+            self._store(target, save, live_contents(state, head, selection), self._job.group.exchange)
             return
         try:
             _require_memory(selection)
@@ -118,11 +118,11 @@ class FolderWriter:
     def await_upload(self) -> None:
         """Wait for the last write in the background, so that there is at most one copy of the state."""
         if self._upload is not None:
-            self._job.checkpoints.await_background()
+            self._job.saves.checkpoints.await_background()
             # A save that has failed on another rank may still run on this one.
             with contextlib.suppress(TimeoutError):
-                self._upload.exception(self._job.timeout_s)
-            if not all(self._job.exchange(self._upload.done())):
+                self._upload.exception(self._job.group.timeout_s)
+            if not all(self._job.group.exchange(self._upload.done())):
                 raise OSError("an earlier save in the background has not ended within busy_timeout_ms")
             self._upload = None
 
@@ -144,7 +144,7 @@ class FolderWriter:
     ) -> Future[None]:
         """Write a copy on a new thread, and live tensors on this one. The ranks may differ in which they have."""
         self._uploads += 1
-        exchange, future = self._job.separate_exchange(f"{self._name} {self._uploads}"), Future[None]()
+        exchange, future = self._job.group.separate_exchange(f"{self._name} {self._uploads}"), Future[None]()
         held = [contents]  # The thread takes it out, so that the copy is freed before the future ends.
 
         def run() -> None:

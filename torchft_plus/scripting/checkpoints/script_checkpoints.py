@@ -91,7 +91,7 @@ class ScriptCheckpoints(StepObserver):
 
     def __init__(self, job: JobServices) -> None:
         self._job = job
-        self._named_start = job.get(NamedStart)
+        self._named_start = job.parts.get(NamedStart)
         self.windows: Windows | None = None
         self._postponed: list[_Order] = []
         self._without_step: dict[str, _Order] = {}
@@ -186,8 +186,8 @@ class ScriptCheckpoints(StepObserver):
             finally:
                 if self._closed:
                     self._claims.release(whole_launch=False)
-        if self._job.saved_files.must_save_again and self._orders:
-            self._job.saved_files.must_save_again = False
+        if self._job.saves.files.must_save_again and self._orders:
+            self._job.saves.files.must_save_again = False
             self.save_last_state(within_step=False)
 
     def save_last_state(self, within_step: bool) -> None:
@@ -205,14 +205,16 @@ class ScriptCheckpoints(StepObserver):
         def write(save: RunningSave) -> None:
             self._writer.await_upload()
             for check in (self._decline_if_overtaken, self._prepare):
-                folder_save.on_all_ranks(self._job.exchange, partial(check, folder, self._head_of(save)))
-            place = folder.subfolder(folder_save.on_all_ranks(self._job.exchange, name_for)[0])
+                folder_save.on_all_ranks(
+                    self._job.group.exchange, partial(check, folder, self._head_of(save))
+                )
+            place = folder.subfolder(folder_save.on_all_ranks(self._job.group.exchange, name_for)[0])
             self._unrequested.append(place)
             self._list_as_own(place)
             order = _Order(place, 1, every_group, strict=False, background=False, within_step=within_step)
             self._write(order, save)
 
-        self._job.run_save(folder.name, write, every_group=every_group, automatic=True)
+        self._job.saves.run(folder.name, write, every_group=every_group, automatic=True)
 
     def before_shutdown(self) -> None:
         """A run that has resumed from its last step commits nothing, but may still lack its copy in another folder."""
@@ -229,8 +231,8 @@ class ScriptCheckpoints(StepObserver):
     def close(self, wait: bool) -> None:
         self._closed = True
         job = self._job
-        has_finished = wait and not (job.status.has_ended or job.is_unwinding)
-        is_last = job.role.holds_state and (has_finished or job.role.is_leaving)
+        has_finished = wait and not (job.status.has_ended or job.end.is_unwinding)
+        is_last = job.writer.role.holds_state and (has_finished or job.writer.role.is_leaving)
         self._writer.when_idle(partial(self._claims.release, whole_launch=is_last))
 
     def _resumes_from(self, folder: RankFolder) -> bool:
@@ -249,7 +251,7 @@ class ScriptCheckpoints(StepObserver):
         self._asked_at[series] = step
         self._list_as_own(order.folder)
         self._claims.before_save(order.folder, order.keep is not None, self._resumes_from(order.folder))
-        self._job.save(
+        self._job.saves.save(
             order.folder.name,
             lambda save: self._write(order, save),
             last=last,
@@ -299,7 +301,7 @@ class ScriptCheckpoints(StepObserver):
 
     def _prepare(self, folder: RankFolder, head: Head) -> None:
         """Check the claim and update the history before a save of ``head``, on the thread that writes. Raises OSError."""
-        self._job.get(RehearsalGuard).before_save(head, folder.listing)
+        self._job.parts.get(RehearsalGuard).before_save(head, folder.listing)
         self._claims.require(folder)
         if self._job.settings.group_rank == 0 and self._rollback is not None:
             self._report_discarded(folder, self._rollback.record(folder, head))
@@ -339,10 +341,10 @@ class ScriptCheckpoints(StepObserver):
 
     def _report_discarded(self, folder: RankFolder, heads: Collection[Head]) -> None:
         self._discarded.update(heads)
-        if heads and self._job.settings.group_rank == 0 and self._job.is_writer_group:
+        if heads and self._job.settings.group_rank == 0 and self._job.writer.is_writer_group:
             text = describe_discarded(folder, heads)
             logger.warning("%s", text)
-            self._job.warn(text)
+            self._job.events.warn(text)
 
     def _is_repeated(self, folder: RankFolder) -> bool:
         """Note a write of the last commit, and return whether this process has written that into ``folder`` before."""
@@ -357,7 +359,7 @@ class ScriptCheckpoints(StepObserver):
             self._unrequested.remove(place)
             with contextlib.suppress(OSError):
                 for head, names in place.listing().items():
-                    self._job.saved_files.pruned(os.path.dirname(place.path(head)))
+                    self._job.saves.files.pruned(os.path.dirname(place.path(head)))
                     place.remove(head, names)
                 for folder in (place.root, place.root.rpartition("/")[0]):
                     place.storage.remove(folder, [])
@@ -379,8 +381,8 @@ class ScriptCheckpoints(StepObserver):
         """
         job = self._job
         place = RankFolder(folder, job.settings.group_rank)
-        if job.is_writer_group:
-            job.attend()  # The board can then tell a pause from a death, even before the first save.
+        if job.writer.is_writer_group:
+            job.peers.attend()  # The board can then tell a pause from a death, even before the first save.
         search = Search(job, place, register)
 
         def probe() -> bool:
@@ -396,11 +398,11 @@ class ScriptCheckpoints(StepObserver):
 
         silence = f"{place.name} does not answer, so load_checkpoint() has loaded nothing"
         # Only the search shows whether the location is one checkpoint, so it counts as named until then.
-        choice = resume(job.ledger, Format(choose, probe, place.name, head_in, silence))
+        choice = resume(job.resuming.ledger, Format(choose, probe, place.name, head_in, silence))
         if isinstance(choice, FromPeers):
             self._is_first = False
             self._searched = None if search.is_named else place
-            job.ledger.forget_named()
+            job.resuming.ledger.forget_named()
             if search.is_named:
                 self._share_rollback()
             if choice is FromPeers.UNREAD:
@@ -409,8 +411,8 @@ class ScriptCheckpoints(StepObserver):
         found = choice.found
         self._searched = None if search.is_named or choice.is_replacement else place
         if self._searched is not None:
-            job.ledger.forget_named()
-            if job.is_writer_group:
+            job.resuming.ledger.forget_named()
+            if job.writer.is_writer_group:
                 self._claims.warn_of_owner(place)
         self._report_unfinished(search.unfinished, 0 if found is None else found.head.step)
         self._report_discarded(place, search.discarded)
@@ -423,7 +425,7 @@ class ScriptCheckpoints(StepObserver):
             self.windows.resume()
         self._resumed = (found.head, found.path)
         self._named = found.head if search.is_named else None
-        job.get(RehearsalGuard).named = self._named
+        job.parts.get(RehearsalGuard).named = self._named
         self._rollback = None  # The checkpoint may hold that of an earlier launch.
         self._is_first = False
         self._writer.damaged.update(search.damaged)
@@ -442,16 +444,16 @@ class ScriptCheckpoints(StepObserver):
             try:
                 return Search(job, RankFolder(path, job.settings.group_rank), register).run()
             except StateError as error:
-                job.warn(f"{path} is skipped: {error.__cause__ or error}")
+                job.events.warn(f"{path} is skipped: {error.__cause__ or error}")
         return None
 
     def _find_unrequested(self, folder: RankFolder, register: Callable[[], object]) -> Verified | None:
         """Return the state that this job has saved on leaving, if no checkpoint in ``folder`` has followed it."""
         job = self._job
-        own, others = folder_save.on_all_ranks(job.exchange, partial(unrequested_saves.find, folder))[0]
+        own, others = folder_save.on_all_ranks(job.group.exchange, partial(unrequested_saves.find, folder))[0]
         self._unrequested = [folder.subfolder(name) for name in own]
         if others:
-            job.warn(
+            job.events.warn(
                 f"this script has left a state with other arguments, which is not loaded: to continue from it, "
                 f"move the contents of {folder.subfolder(others[0]).name} into {folder.name}"
             )
@@ -460,19 +462,19 @@ class ScriptCheckpoints(StepObserver):
             try:
                 found.append(Search(job, place, register).run())
             except NoUsableCheckpoint as error:
-                job.warn(f"the state that was saved on leaving is skipped: {error.__cause__ or error}")
+                job.events.warn(f"the state that was saved on leaving is skipped: {error.__cause__ or error}")
         newest = max(filter(None, found), key=lambda save: save.head.order, default=None)
         if newest is not None and self._is_discarded(folder, newest.head):
             return None
-        if newest is not None and job.is_writer_group:
-            job.warn(
+        if newest is not None and job.writer.is_writer_group:
+            job.events.warn(
                 f"the job continues from step {newest.head.step}, which it saved on leaving: remove "
                 f"{folder.subfolder(OWN_FOLDER).name} to use only the script's checkpoints"
             )
         return newest
 
     def _is_discarded(self, folder: RankFolder, head: Head) -> bool:
-        return any(folder_save.on_all_ranks(self._job.exchange, lambda: bool(folder.discarded([head]))))
+        return any(folder_save.on_all_ranks(self._job.group.exchange, lambda: bool(folder.discarded([head]))))
 
     def _report_newer(self, folder: RankFolder, step: int) -> None:
         """Warn if another script has left a later state than ``step``. That may be the wanted one, or follow a best model."""
@@ -488,17 +490,17 @@ class ScriptCheckpoints(StepObserver):
                 f" loaded: for the later state, pass {newer[1]} to load_checkpoint"
             )
             logger.warning("%s", text)
-            self._job.warn(text)
+            self._job.events.warn(text)
 
     def _report_unfinished(self, name: str, step: int) -> None:
         """Warn of a start from ``step`` beside a newer, incomplete checkpoint, unless a running group is just writing it."""
         own = self._job.settings
-        if name and own.group_rank == 0 and not self._job.peers_hold_state():
+        if name and own.group_rank == 0 and not self._job.resuming.peers_hold_state():
             text = f"{own.replica_id} starts from step {step}, because the checkpoint {name} is incomplete"
             logger.warning("%s", text)
-            self._job.warn(text)
+            self._job.events.warn(text)
 
 
 def checkpoints_of(manager: RunsJob) -> ScriptCheckpoints:
     """Return the checkpoints of a script's Manager."""
-    return job_of(manager).get(ScriptCheckpoints)
+    return job_of(manager).parts.get(ScriptCheckpoints)

@@ -308,7 +308,7 @@ class Accelerator(_Accelerator):
     def register_for_checkpointing(self, *objects: Any) -> None:
         """Save and load ``objects`` with the job, and send their state to a restarted group. Call it before training."""
         super().register_for_checkpointing(*objects)
-        held = self._job.services.held_values
+        held = self._job.services.resuming.held_values
         for item in objects:
             if isinstance(item, _REGISTERED_ANYWAY):
                 continue
@@ -681,7 +681,7 @@ class Accelerator(_Accelerator):
                 with self._within_group(), plain_optimizers(self):
                     super(Accelerator, self).load_state(folder, *args, **kwargs)
 
-        if manager.started or self._job.services.finished:
+        if manager.started or self._job.services.status.finished:
             raise ManagerError(
                 "load_state() was called after the first step: call it before training starts, or load only the weights"
             )

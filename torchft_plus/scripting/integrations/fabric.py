@@ -248,7 +248,7 @@ class _Replicated(Convertible, Checkpointing):
                 self._job.manager, f"end the loop on {_STEPS}", self._job.was_given_state
             )
             self._writer = LateWriter(self._job, self._guard, _STEPS, _REGISTER)
-            job_of(self._job.manager).add(_AtEachStep(self._follow_writer))
+            job_of(self._job.manager).parts.add(_AtEachStep(self._follow_writer))
             share_versions(self._loggers("CSVLogger", "TensorBoardLogger"), self._job, Continues.SHARED)
         self._follow_writer()
 

@@ -523,7 +523,7 @@ class FaultTolerantMixin(HubUploads):
             self._backward(loss, **kwargs)
             return
         self.manager.average_scalars({"loss": self._loss * self._weight, "weight": self._weight})
-        self._job.services.notes.add_loss(self._loss * self._weight, self._weight)
+        self._job.services.step.notes.add_loss(self._loss * self._weight, self._weight)
         if self._job_totals is not None:
             self._job_totals.offer()
         self._job.before_backward()
@@ -581,7 +581,7 @@ class FaultTolerantMixin(HubUploads):
             job.barrier()  # The writer is about to delete all other checkpoints.
             last = Path(self.args.output_dir, f"{_PREFIX}{self.state.global_step}")
             if best and last != Path(best):
-                job.services.saved_files.pruned(str(last))
+                job.services.saves.files.pruned(str(last))
         self.state.best_model_checkpoint = best
         if not self.manager.is_writer_group():
             # This group may have to save the final model, but must not delete checkpoints.
@@ -700,7 +700,7 @@ class FaultTolerantMixin(HubUploads):
         job, step = self._job, self.state.global_step
         target = Path(self.args.output_dir, f"{_PREFIX}{step}")
         progress = self.manager.progress()
-        exists, is_own = job.services.from_leader(
+        exists, is_own = job.services.group.from_leader(
             lambda: [target.exists(), checkpoint_folder.holds_progress(target, progress)]
         )
         every = self.state.save_steps if self.args.save_strategy == "steps" else 0
@@ -801,7 +801,7 @@ class FaultTolerantMixin(HubUploads):
 
     def _find_own_checkpoint(self, wanted: object) -> str | None:
         """Return the newest checkpoint that an autosave has noted, unless the script asks for one that is as new."""
-        ledger = self._job.services.ledger
+        ledger = self._job.services.resuming.ledger
         own = ledger.noted_checkpoints()
         asked_step = Path(str(wanted)).name.removeprefix(_PREFIX) if wanted else ""
         if (

@@ -67,14 +67,14 @@ class EpochLoop(ABC):
         """The draw of the last step, until ``_settle`` has seen the outcome."""
         self._warned_of_mismatch = False
         self._phase = LoopPhase()
-        self._is_cut_off, self._was_cut_off = job_of(manager).is_cut_off, False
+        self._is_cut_off, self._was_cut_off = job_of(manager).end.is_cut_off, False
         manager.follow(self)
-        self._held = job_of(manager).held_values
+        self._held = job_of(manager).resuming.held_values
         self._begun = job_of(manager).record.epochs
         job_of(manager).record.register()
         self._attributes = attributes_of(manager.state)
         self._terms = JobTerms(manager, name)
-        job_of(manager).add(self._terms)
+        job_of(manager).parts.add(self._terms)
 
     @property
     @abstractmethod
@@ -223,7 +223,7 @@ class EpochLoop(ABC):
 
     def _committed(self) -> int:
         # A step asks many times, and ``Manager.positions`` makes a copy.
-        return self._source.committed(job_of(self._manager).data.positions)
+        return self._source.committed(job_of(self._manager).step.data.positions)
 
     def _restore_held(self) -> None:
         self._held.restore(self._manager.state)
@@ -246,7 +246,7 @@ class EpochLoop(ABC):
             "the code after its batch loop. To skip that code, loop over loader.epochs(n, start=loader.epoch)",
             epoch,
         )
-        if script_state := job_of(self._manager).find(ScriptState):
+        if script_state := job_of(self._manager).parts.find(ScriptState):
             script_state.register(())  # Schedulers are otherwise registered at the first step.
         self._held.hold(self._manager.state)
         self._yields_nothing, self._held.repeats_epoch_end = True, not last

@@ -30,7 +30,9 @@ class IdleReading:
     def prepare_filler(self) -> None:
         """A returning group's first steps have no work. It builds a loader for them before the others wait for it."""
         source = self._data.source
-        if isinstance(source, FunctionSource) and self._job.from_leader(self._job.peers_hold_state):
+        if isinstance(source, FunctionSource) and self._job.group.from_leader(
+            self._job.resuming.peers_hold_state
+        ):
             source.prepare_first_batch(self._data.place.of(0))
             self._filler_is_early = True
 
@@ -42,7 +44,7 @@ class IdleReading:
         """
         data = self._data
         # An audit compares the groups' gradients of this batch.
-        if self._filler_is_early and self._job.calls.audit_is_due:
+        if self._filler_is_early and self._job.step.calls.audit_is_due:
             self._filler_is_early = False
             data.filler = []
             assert isinstance(data.source, FunctionSource)

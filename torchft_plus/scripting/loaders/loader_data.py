@@ -122,7 +122,7 @@ class LoaderData:
                 f'{change}, so its steps and schedule would differ. Resume with batch="constant" and the '
                 "checkpoint's settings, which work with any number of groups, or pass another name= to start the data over"
             )
-        self._job.warn(
+        self._job.events.warn(
             f"{change}: the samples continue, but in other steps than they would have had",
             Reservation(
                 Code.RESUMED_WITH_OTHER_BATCH, "the job resumed with another batch or number of groups"
@@ -142,7 +142,7 @@ class LoaderData:
     def uncommitted_layout(self) -> dict[str, int]:
         """Return the positions that store the layout, unless the run has committed them."""
         layout = self._layout()
-        if Layout.stored(self._job.data.positions, self._name) == layout:
+        if Layout.stored(self._job.step.data.positions, self._name) == layout:
             return {}
         positions = layout.as_positions(self._name)
         if self._began_without_layout():  # With a layout, only this mark still shows that.
@@ -173,7 +173,7 @@ class LoaderData:
         source = self.fitting_source()
         if not (isinstance(source, FunctionSource) and source.is_stream) or self._stored_positions():
             return
-        if not self._job.from_leader(self._job.peers_hold_state):
+        if not self._job.group.from_leader(self._job.resuming.peers_hold_state):
             self._has_begun_early = source.begin_early()
 
     def replace_source(self) -> None:
@@ -187,7 +187,7 @@ class LoaderData:
         return Layout(source.ranks, self._loader.accumulate, source.batches or 0)
 
     def _stored_positions(self) -> Mapping[str, int]:
-        return self._manager.positions or self._expected() or self._job.expected_positions
+        return self._manager.positions or self._expected() or self._job.resuming.expected_positions
 
     def _adopt_checkpoint(self) -> None:
         positions, given, groups = self._stored_positions(), self._given, self.place.groups
@@ -213,7 +213,7 @@ class LoaderData:
     def _new_source(self) -> EpochSource:
         manager, place, seed = self._manager, self.place, self.seed
         ranks = place.groups * place.ranks
-        is_exact = self._job.calls.exact is not None
+        is_exact = self._job.step.calls.exact is not None
         reading = Reading(
             home=place.home,
             shows_identity=place.ranks == manager.ranks.size,

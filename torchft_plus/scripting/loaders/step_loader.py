@@ -135,7 +135,7 @@ class StepLoader(EpochLoop):
         self.batch: BatchMode = self._options.batch or "elastic"
         """The mode in force."""
         self._split_turns = split_turns
-        self._calls = job_of(manager).calls
+        self._calls = job_of(manager).step.calls
         self._place = self._find_place(manager, group, groups, *rank_in_group(rank, ranks))
         given_seed = seed
         if given_seed is None:
@@ -188,7 +188,7 @@ class StepLoader(EpochLoop):
             lambda: self._idle.plan_seek(self._position(), self.accumulate),
             lambda: self._source.states(),
         )
-        job_of(manager).add(follower, self._same_batches, self._comparisons)
+        job_of(manager).parts.add(follower, self._same_batches, self._comparisons)
         close_with(manager, data.close_readers)
         if data.source.is_stream:
             manager.add_reader(follower)
@@ -198,7 +198,7 @@ class StepLoader(EpochLoop):
             )
             if (autosave := autosave_of(manager)) is not None:
                 autosave.save_within(changes.autosaving)
-            job_of(manager).add(changes)
+            job_of(manager).parts.add(changes)
 
     def __services__(self) -> LoaderServices:
         """See ``services_of``."""
@@ -374,7 +374,7 @@ class StepLoader(EpochLoop):
         groups = self._place.groups
         if (cost := self._source.cost_of_failures()) and groups > 1 and not self._place.rank:
             logger.warning("%s", cost)
-            job_of(self._manager).warn(cost)
+            job_of(self._manager).events.warn(cost)
         self._data.choose_seed()
         if self.batch == "constant":
             self._splits = self._count_splits()
@@ -452,7 +452,7 @@ class StepLoader(EpochLoop):
         def leave() -> NoReturn:
             self._draw = None
             setup.sums.vote_begins()
-            job_of(manager).calls.drop_inputs()
+            job_of(manager).step.calls.drop_inputs()
             held.restore(manager.state)
             raise left
 

@@ -154,7 +154,7 @@ class DiLoCo:
             error_feedback=error_feedback,
             on_commit=self._committed,
             before_step=self._outer_schedule.before_outer_step,
-            before_leaving=job_of(manager).get(Exits).leave,
+            before_leaving=job_of(manager).parts.get(Exits).leave,
         )
         register_rest(manager.state, model_fragments)
         for module, fragment in zip(model_fragments, self._fragments, strict=True):
@@ -171,7 +171,7 @@ class DiLoCo:
         self._saved_optimizer = SavedOptimizer("torchft_plus_inner_optimizer", inner_optimizer)
         register_source(manager.state, self._saved_optimizer)
         self._script_saves = ScriptSaves(manager, self._loop)
-        job_of(manager).add(self._script_saves)
+        job_of(manager).parts.add(self._script_saves)
         checkpoints_of(manager).windows = Windows(self._as_of_last_sync, self._resume)
 
     def __enter__(self) -> DiLoCo:
@@ -269,7 +269,7 @@ class DiLoCo:
         if self._loop.spoilt:
             self._inner_optimizer.state.clear()
         if outcome is None:
-            job_of(self._manager).get(Exits).between_inner_steps(self._loop.rest_s)
+            job_of(self._manager).parts.get(Exits).between_inner_steps(self._loop.rest_s)
 
     def _scalars(self) -> dict[str, float]:
         self._outer_schedule.step_done()

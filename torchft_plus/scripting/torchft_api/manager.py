@@ -173,20 +173,22 @@ class Manager(NativeManager):
         if not settings.lighthouse_address:
             settings = with_own_lighthouse(settings)
         chosen = ChosenGroup(
-            pg, lambda: self.script_state.parameters(), lambda: job_of(self).current_communicator()
+            pg, lambda: self.script_state.parameters(), lambda: job_of(self).step.current_communicator()
         )
         self._managed_group = False
         self._warned: set[str] = set()
         super().__init__(chosen, settings, handle_sigterm)
         job = job_of(self)
         if (autosave := make_autosave(job)) is not None:
-            job.add(autosave)
-        self.training_loop = TrainingLoop(self, job.get(Stepper).start_step, job.recorded, max_retries)
+            job.parts.add(autosave)
+        self.training_loop = TrainingLoop(
+            self, job.parts.get(Stepper).start_step, job.step.recorded, max_retries
+        )
         self.script_state = ScriptState(self, self.training_loop.models)
         self._outside = OutsideReductions(self, settings.group_rank)
         ranks = ScriptRanks(self, self.script_state.declared)
         self._checkpoints = ScriptCheckpoints(job)
-        job.add(
+        job.parts.add(
             chosen,
             self._checkpoints,
             self.script_state,
@@ -197,7 +199,7 @@ class Manager(NativeManager):
             TransientBuffers(self, self.script_state.declared, ranks.averages_everything),
             SameData(self, ranks.averages_everything),
             LossCollectives(self, self.script_state.declared, ranks.holds_parts),
-            OwnTimeout(job),
+            OwnTimeout(job.settings, job.events),
             SaveBeforeFault(job, autosave),
         )
         if world_size_mode is WorldSizeMode.FIXED_WITH_SPARES:
@@ -221,7 +223,7 @@ class Manager(NativeManager):
             TimeoutError: the first quorum did not form within ``timeout``.
         """
         del allow_heal, shrink_only
-        stepper = job_of(self).get(Stepper)
+        stepper = job_of(self).parts.get(Stepper)
         stepper.forget_early_error()
         stepper.start_step(False, None if timeout is None else timeout.total_seconds())
 
@@ -269,7 +271,7 @@ class Manager(NativeManager):
             if self.started or not self._managed_group:
                 self._outside.reduced(tensor, before_update=job_of(self).status.is_unapplied)
             return SwallowingWork((), [tensor], self.report_error)
-        work = job_of(self).recorded.start(tensor, reduce_op, Int8Codec() if should_quantize else None)
+        work = job_of(self).step.recorded.start(tensor, reduce_op, Int8Codec() if should_quantize else None)
         self.training_loop.coverage.reduced_by_hand(tensor)
         return work
 
@@ -446,7 +448,7 @@ class Manager(NativeManager):
         if (
             not self._managed_group
             or self.attached
-            or not job_of(self).recorded.is_empty()
+            or not job_of(self).step.recorded.is_empty()
             or not self.in_step
         ):
             return
@@ -467,7 +469,7 @@ class Manager(NativeManager):
 
         ``shutdown`` cannot do so, because the next window is already open by then.
         """
-        job_of(self).get(Stepper).compare_in_open_step()
+        job_of(self).parts.get(Stepper).compare_in_open_step()
 
 
 def _timeout_of(argument: timedelta | None) -> timedelta | None:

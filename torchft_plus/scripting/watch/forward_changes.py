@@ -47,7 +47,7 @@ class ForwardChanges(StepObserver):
 
     def step_begins(self, plan: StepPlan, at_boundary: bool) -> None:
         ranks = self._manager.ranks
-        policy = job_of(self._manager).calls.policy
+        policy = job_of(self._manager).step.calls.policy
         self._values.most_carried = _MOST_VALUES // max(1, policy.shards * ranks.size)
         rank = plan.shards[0] * ranks.size + ranks.rank if policy.wait and plan.shards else None
         self._values.step_begins(plan.step - 1, rank, counts=not plan.catching_up)
@@ -73,7 +73,7 @@ class ForwardChanges(StepObserver):
                 "buffer. If it is only logged, or overwritten before it is read, the model is not affected"
             )
             logger.warning("%s", text)
-            job_of(self._manager).warn(
+            job_of(self._manager).events.warn(
                 text,
                 Reservation(
                     Code.FORWARD_CHANGES_STATE,

@@ -280,7 +280,7 @@ class LossCollectives(StepObserver):
     def _weights(self) -> set[float]:
         reducers = (part for part in self._manager.attached if isinstance(part, GradientReducer))
         return {
-            job_of(self._manager).get(Stepper).weight,
+            job_of(self._manager).parts.get(Stepper).weight,
             *(reducer.contribution.unit or 1.0 for reducer in reducers),
         }
 
@@ -304,7 +304,7 @@ class LossCollectives(StepObserver):
         self.stop()
         logger.warning("%s", _explained(problem))
         raised = Reservation(Code.LOSS_USES_COLLECTIVE, reservation, is_guess=reservation == _POSSIBLE)
-        job_of(self._manager).warn(_explained(problem), raised)
+        job_of(self._manager).events.warn(_explained(problem), raised)
 
 
 def _explained(problem: str) -> str:

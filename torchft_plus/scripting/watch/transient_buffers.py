@@ -211,7 +211,7 @@ class TransientBuffers(StepObserver):
             "scratch space, make it a plain attribute"
         )
         logger.warning("%s", text)
-        job_of(self._manager).emit("warning", **warning_fields(text, _RESERVATION))
+        job_of(self._manager).events.emit("warning", **warning_fields(text, _RESERVATION))
 
     def _look(self) -> list[tuple[int, int]]:
         return [(tensor.data_ptr(), version_of(tensor)) for tensor in self._present().values()]

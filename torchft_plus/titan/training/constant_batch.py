@@ -189,7 +189,7 @@ class _TitanBatch(ConstantBatch[list[Batch]]):
         super().__init__(*arguments, open_shard=readers.open_shard, **named)
         self._readers = readers
         # torchtitan gives different seeds to pipeline stages, and to whichever ranks the config or the trainer names.
-        seeds = job_of(self._manager).exchange(script_seed())
+        seeds = job_of(self._manager).group.exchange(script_seed())
         self._seed_rank = seeds.index(script_seed())
         self._setup.is_repeatable = lambda: readers.reservations.is_repeatable
 
@@ -225,7 +225,7 @@ class _TitanBatch(ConstantBatch[list[Batch]]):
         with self._openings.awaited():
             result = self._openings.retried(read)
             # A rank that went ahead would wait in a collective, whose timeout ends the process.
-            job_of(self._manager).exchange(None)
+            job_of(self._manager).group.exchange(None)
         return result
 
     def _audit_batches(self) -> list[list[Batch]]:
@@ -306,7 +306,7 @@ class ConstantSteps(GradientSteps):
         terms = JobTerms(context.manager, "torchtitan")
         terms.add({"the number of tokens in a rank's micro-batch": self._port.micro_batch_tokens})
         terms.add_end("the number of steps", self._port.total_steps)
-        job_of(context.manager).add(terms)
+        job_of(context.manager).parts.add(terms)
         if self._port.loader is not context.loaders.own:
             self._reserve(
                 "the trainer has replaced its dataloader",

@@ -48,7 +48,7 @@ class Context:
     @property
     def all_positions(self) -> dict[str, int]:
         """The Manager's committed positions themselves, with the entries that ``Manager.positions`` leaves out."""
-        return job_of(self.manager).data.positions
+        return job_of(self.manager).step.data.positions
 
     @property
     def batches_per_step(self) -> int:

@@ -120,15 +120,15 @@ class Disk(StepObserver):
         if self._context.joined is None:
             last_words.report(exit_status.REFUSED, reason, cause)
         else:
-            job_of(self._context.manager).emit(
+            job_of(self._context.manager).events.emit(
                 "fatal", reason=reason, status=exit_status.REFUSED, cause=cause.value
             )
 
     def joined(self) -> None:
         """Call when the Manager has the loaded head. A group that has loaded nothing claims the folder now."""
         self._loaded_commit = self._context.manager.head().step
-        job_of(self._context.manager).add(self)
-        job_of(self._context.manager).get(RehearsalGuard).folder_has_run = self._folder_has_run
+        job_of(self._context.manager).parts.add(self)
+        job_of(self._context.manager).parts.get(RehearsalGuard).folder_has_run = self._folder_has_run
         for checkpoint in self._unusable:
             self._context.manager.events.emit("unusable", checkpoint=checkpoint)
         if (keeper := self._keeper()) is not None:
@@ -148,7 +148,7 @@ class Disk(StepObserver):
             return
         is_last_holder = False
         if self._context.joined is not None:
-            role = job_of(self._context.manager).role
+            role = job_of(self._context.manager).writer.role
             is_last_holder = role.is_leaving and role.holds_state
         self._made_keeper.close(whole_launch=has_finished or is_last_holder)
 
@@ -300,8 +300,8 @@ class Disk(StepObserver):
         """Save if a checkpoint is due, and return whether this group has written it. See ``Checkpoints.run``."""
         port = self._context.port.checkpoints
         job = job_of(self._context.manager)
-        if port is not None and job.saved_files.must_save_again:
-            job.saved_files.must_save_again = False
+        if port is not None and job.saves.files.must_save_again:
+            job.saves.files.must_save_again = False
             with port.made_due():
                 return self.save(step, last_step, every_group)
         if port is None or not port.is_due(step, last_step):
@@ -309,19 +309,19 @@ class Disk(StepObserver):
         if is_verifying() and "://" in port.path_of(step):
             raise ConfigError(f"{remote_refusal('checkpoints at a URL')}.")
         self._ledger.requested(port.path_of(step), self._context.manager.head())
-        may_take_over = job.checkpoints.stands_by and not last_step
+        may_take_over = job.saves.checkpoints.stands_by and not last_step
         as_requested = None
         if may_take_over:
             with contextlib.suppress(Exception):  # The writer reports a state that cannot be saved.
                 as_requested = port.keep_train_state()
 
-        step_write = StepWrite(self._keeper(), port, step, last_step, job.saved_files.pruned)
+        step_write = StepWrite(self._keeper(), port, step, last_step, job.saves.files.pruned)
 
         def write(save: RunningSave) -> None:
             self._await_upload(port)
             if port.is_asynchronous():
-                save_process.replace_if_dead(job.exchange)
-            if save.moment is not None and any(job.exchange(as_requested is None)):
+                save_process.replace_if_dead(job.group.exchange)
+            if save.moment is not None and any(job.group.exchange(as_requested is None)):
                 raise OSError("its writer is gone, and the other groups could not copy the trainer's state")
             self._begin_on_all_ranks(step_write)
             if save.moment is not None and as_requested is not None:
@@ -342,7 +342,7 @@ class Disk(StepObserver):
             else:
                 save.background.add_done_callback(partial(_complete_if_written, step_write))
 
-        save = job.run_save(
+        save = job.saves.run(
             "",
             write,
             step=step,
@@ -368,7 +368,7 @@ class Disk(StepObserver):
             step_write.begin()
         except OSError as error:
             failure = error
-        cause = job_of(self._context.manager).exchange("" if failure is None else cause_of(failure))[0]
+        cause = job_of(self._context.manager).group.exchange("" if failure is None else cause_of(failure))[0]
         if cause:
             raise failure or OSError(cause)
 
@@ -399,21 +399,21 @@ class Disk(StepObserver):
             return
         job = job_of(context.manager)
         with context.manager.busy("saving"):
-            job.checkpoints.await_background()  # A failed write is removed before it is repeated.
+            job.saves.checkpoints.await_background()  # A failed write is removed before it is repeated.
             self._await_upload(port)
             # The checkpoint process may be dead, and a group that takes over would have to pin its memory first.
             port.stop_writing_in_background()
-            is_missing = not port.is_due(step, False) or job.checkpoints.must_repeat("", step)
+            is_missing = not port.is_due(step, False) or job.saves.checkpoints.must_repeat("", step)
             keeper = self._keeper()
             try:
-                if is_missing and job.from_leader(lambda: self._may_write_as_leaver(keeper, step)):
+                if is_missing and job.group.from_leader(lambda: self._may_write_as_leaver(keeper, step)):
                     with port.made_due():
-                        self.save(step, False, every_group=not job.role.is_leaving)
+                        self.save(step, False, every_group=not job.writer.role.is_leaving)
                 self._await_upload(port)
             finally:
                 if keeper is not None:
                     keeper.end_turn()
-            is_last_holder = job.role.is_leaving and job.role.holds_state
+            is_last_holder = job.writer.role.is_leaving and job.writer.role.holds_state
             if is_last_holder and keeper is not None and not keeper.has(step):
                 text = f"this group leaves, and finds no complete checkpoint in {port.path_of(step)}"
                 logger.warning("step %d: %s", step, text)
@@ -421,7 +421,7 @@ class Disk(StepObserver):
 
     def _may_write_as_leaver(self, keeper: FolderKeeper | None, step: int) -> bool:
         """Where the Lighthouse names no writer, the leaving groups would ruin each other's files. So they take turns."""
-        role = job_of(self._context.manager).role
+        role = job_of(self._context.manager).writer.role
         if keeper is None or (role.is_leaving and not role.is_self_appointed):
             return True
         timeout_s = self._context.plugin.fault_tolerance.busy_timeout_ms / 1000

@@ -34,7 +34,8 @@ class TitanManager(Manager):
         super().__init__(backend, settings)
         self._group, self._groups = group, groups
         job = job_of(self)
-        job.add(OwnTimeout(job, (*DEFAULTS, *default_comm_timeouts_s(settings).values())))
+        defaults_s = (*DEFAULTS, *default_comm_timeouts_s(settings).values())
+        job.parts.add(OwnTimeout(settings, job.events, defaults_s))
 
     def data_rank(self) -> int:
         return self._group * self.ranks.size + self.ranks.rank

@@ -155,8 +155,8 @@ class FaultToleranceMetrics:
     def last_step_committed(self) -> None:
         """Call on all ranks of a group that holds the final state, before its last save and validation."""
         job = job_of(self._context.manager)
-        if any(job.exchange(bool(self._context.curves))):
-            self._complete = job.announce_last_output("metrics")
+        if any(job.group.exchange(bool(self._context.curves))):
+            self._complete = job.peers.announce_last_output("metrics")
 
     def training_ended(self) -> None:
         """Have the last points written, by another group if the writer has died. No commit elects one any more."""
@@ -182,9 +182,11 @@ class FaultToleranceMetrics:
         The previous writer may hang with points that a resumed job would not log again.
         """
         job = job_of(self._context.manager)
-        role = job.role
+        role = job.writer.role
         # Without the Lighthouse every group appoints itself, although the writer is probably alive.
-        if role.is_leaving and job.from_leader(lambda: role.is_writer_group and not role.is_self_appointed):
+        if role.is_leaving and job.group.from_leader(
+            lambda: role.is_writer_group and not role.is_self_appointed
+        ):
             self._become_writer()
 
     def _become_writer(self) -> None:

@@ -146,7 +146,7 @@ class Windows:
         self.loop.exit_if_left()
         if self._seek:
             self._enter()
-        job_of(self._context.manager).get(Exits).between_inner_steps(self.loop.rest_s)
+        job_of(self._context.manager).parts.get(Exits).between_inner_steps(self.loop.rest_s)
         return self._step() + 1
 
     def _enter(self) -> None:

@@ -236,7 +236,7 @@ class Session:
             return
         with setting_up():
             manager = self.context.joined = self._connect()
-            job_of(manager).script_writes_output = program.is_users_script
+            job_of(manager).end.script_writes_output = program.is_users_script
             self._mode.join()
             self.port.register_state(manager)
             # With a token budget the number of steps is not known in advance.
@@ -395,7 +395,7 @@ class Session:
             ):
                 yield
         except Left as left:
-            job_of(manager).get(Exits).leave(left)
+            job_of(manager).parts.get(Exits).leave(left)
             if left.save:
                 self.validations.report_difference(
                     f"the job stopped within the validation of step {self.step}"
@@ -417,7 +417,7 @@ class Session:
         logger.error("%s", reason)
         # A forward or an inner step may have changed the state of the last commit.
         if not self.windowed and self.context.computed_step != self.context.step:
-            job_of(self.manager).get(Stepper).compare_in_open_step()
+            job_of(self.manager).parts.get(Stepper).compare_in_open_step()
         self.manager.events.emit("fatal", reason=reason, status=exit_status.OUT_OF_DATA)
         raise Ended(reason, exit_status.OUT_OF_DATA)
 

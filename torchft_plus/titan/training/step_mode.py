@@ -194,7 +194,7 @@ class GradientSteps:
         manager.ranks.declare(compared_layout(parameters, only_replicates))
         self._experts.join(manager, port.optimizers)
         manager.state.steps_are_collective = container_may_be_collective(port.optimizers)
-        job_of(manager).add(self._losses)
+        job_of(manager).parts.add(self._losses)
         self._join_data()
         if self._options.budget == "tokens":
             step_tokens = self._full_micro_batches * port.accumulation_steps * port.micro_batch_tokens

@@ -59,7 +59,7 @@ class Validations:
 
         if manager.quorum_size() > 1:
             # A group can leave only between two batches, so one that was asked to must not wait.
-            results = job.share_work("validation", parts, result_of, evaluations_of(manager).is_asked)
+            results = job.peers.share_work("validation", parts, result_of, evaluations_of(manager).is_asked)
         else:
             results = [result_of(index) for index in range(parts)]
         counted = [part for result in results if (part := Part(**json.loads(result))).tokens]
@@ -92,6 +92,6 @@ class Validations:
     def _of_group(self, own: Part) -> Part:
         """Only the last stage of a pipeline has the loss, and only data-parallel ranks have different tokens."""
         layout = self._context.port.layout
-        answers = job_of(self._context.manager).exchange(asdict(own) if layout.has_loss else None)
+        answers = job_of(self._context.manager).group.exchange(asdict(own) if layout.has_loss else None)
         ranks = [Part(**answer) for answer in answers if answer is not None]
         return Part(sum(rank.tokens for rank in ranks) / (layout.cp * layout.tp), ranks[0].metrics)

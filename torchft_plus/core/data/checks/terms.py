@@ -84,7 +84,7 @@ class JobTerms(StepObserver):
             raise SettingsError(f"this group cannot join, because {difference}. {_ADVICE}")
 
     def notes(self) -> Mapping[str, float]:
-        notes = job_of(self._manager).notes
+        notes = job_of(self._manager).step.notes
         if self._must_correct:
             notes.offer(self._key, [self._rank, _Role.CORRECTS, self._agreed])
         elif not self._has_offered:
@@ -94,7 +94,7 @@ class JobTerms(StepObserver):
 
     def step_committed(self, outcome: StepOutcome, notes: Mapping[str, float]) -> None:
         self._has_offered, self._must_correct = True, False
-        offers: list[tuple[int, int, Terms]] = job_of(self._manager).notes.offered(self._key)
+        offers: list[tuple[int, int, Terms]] = job_of(self._manager).step.notes.offered(self._key)
         founders = {rank: terms for rank, role, terms in offers if role == _Role.FOUNDS}
         for rank, role, terms in offers:
             if role == _Role.CORRECTS and rank == self._rank:
@@ -120,7 +120,7 @@ class JobTerms(StepObserver):
             return obstacle
         if not self._has_warned and (difference := _difference(these, those, values)):
             self._has_warned = True
-            job_of(self._manager).warn(
+            job_of(self._manager).events.warn(
                 f"{difference}, so the groups' epochs end at different steps",
                 Reservation(Code.GROUPS_DATA_DIFFERS, "the groups had different batches"),
             )
@@ -135,7 +135,7 @@ class JobTerms(StepObserver):
                 reservation = Reservation(
                     Code.GROUPS_DATA_DIFFERS, "a group with other data or arguments contributed gradients"
                 )
-                job_of(self._manager).emit("warning", **warning_fields(text, reservation))
+                job_of(self._manager).events.emit("warning", **warning_fields(text, reservation))
 
     def _receive(self, terms: Terms) -> None:
         if self._manager.started:  # Otherwise they come from a checkpoint.

@@ -28,6 +28,6 @@ def propose_seed(manager: Manager, has_positions: bool, field: NumberField) -> N
 
     If the groups propose different seeds, their initial states differ, and all take the state of the first.
     """
-    seed = job_of(manager).exchange(script_seed())[0]
+    seed = job_of(manager).group.exchange(script_seed())[0]
     if not (has_positions or manager.current_step()):
         job_of(manager).record.set(field, seed)

@@ -56,7 +56,7 @@ def close_with(manager: object, close: Callable[[], None]) -> None:
     """Call ``close`` when ``manager`` has left the run. A script's own ``FollowedManager`` does not announce that."""
     require(Feature.LOADERS)
     if isinstance(manager, RunsJob):
-        job_of(manager).add(_Closer(close))
+        job_of(manager).parts.add(_Closer(close))
 
 
 def _shut_down(iterator: Any) -> None:

@@ -76,7 +76,7 @@ class Openings:
         manager = self._manager
         if manager is None or manager.last_outcome is None or not manager.is_participating():
             return 0.0
-        proof = job_of(manager).calls.proof
+        proof = job_of(manager).step.calls.proof
         if proof is not None and proof.repeats > 1:
             return 0.0
         return job_of(manager).settings.busy_timeout_ms / 1000

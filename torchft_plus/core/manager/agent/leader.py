@@ -115,7 +115,7 @@ class LeaderAgent(Agent):
         self.identity = Identity()
         """Set like ``has_state``."""
         self.starting_groups = 0
-        """See ``JobServices``. Set like ``has_state``."""
+        """See ``Peers``. Set like ``has_state``."""
         self._dismissal = ""
         """Why this group is dismissed (rule L15), while the leader waits for the other ranks to exit."""
         self._min_replicas: int | None = None

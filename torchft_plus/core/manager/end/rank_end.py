@@ -26,19 +26,19 @@ class RankEnd:
         """See ``Manager.shutdown``."""
         if self._status.is_shut:
             return
-        for observer in self._job.observers:
+        for observer in self._job.parts.observers:
             observer.between_steps()
             observer.before_shutdown()
-        unsaved = self._job.before_leaving(wait)
+        unsaved = self._job.end.before_leaving(wait)
         self._status.is_shut = True
         self._runtime.agent.shutting_down = True
         self._log_end()
         self._fail_if_given_up()
-        finish = None if self._job.is_unwinding or unsaved is not None else self._final_state()
+        finish = None if self._job.end.is_unwinding or unsaved is not None else self._final_state()
         self._prepare_verdict(has_finished=finish is not None)
         timeout_ms = self._runtime.timeouts.current.shutdown_ms if wait else 0
-        self._job.get(Stepper).compare_last_state()
-        self._job.left()
+        self._job.parts.get(Stepper).compare_last_state()
+        self._job.end.left()
         self._runtime.leave(timeout_ms, confirmed=self._status.started and wait)
         self._close(wait)
         if self._status.started:
@@ -51,19 +51,19 @@ class RankEnd:
         if self._status.is_shut:
             return
         if reason is None:  # A checkpoint in the background would be lost with the process.
-            self._job.checkpoints.complete(hold=False)
+            self._job.saves.checkpoints.complete(hold=False)
         self._status.is_shut = True
         self._log_end(reason, at_exit=True)
         if reason is None:
             self._fail_if_given_up()
             self._prepare_verdict(has_finished=False)
-        finish = self._final_state() if reason is None and self._job.script_writes_output else None
+        finish = self._final_state() if reason is None and self._job.end.script_writes_output else None
         if process_end.is_refusal(process_end.unhandled_exception()):
             # The other ranks are about to raise the same. They must not exit first with "a rank was lost".
             self._loop.core.end()
             reason = None
         self._runtime.abandon(reason)
-        self._job.left()
+        self._job.end.left()
         self._close(wait=False)
         if finish is not None:
             finish_report.send(self._runtime.settings, finish)
@@ -71,12 +71,12 @@ class RankEnd:
     def _fail_if_given_up(self) -> None:
         # A group that has not left has taken its last step all the same.
         if self._runtime.mailbox.failure and self._loop.core.ended:
-            given_up.fail_at_exit(self._runtime.mailbox.failure, self._job.get(Exits).ranks_at_exit)
+            given_up.fail_at_exit(self._runtime.mailbox.failure, self._job.parts.get(Exits).ranks_at_exit)
 
     def _prepare_verdict(self, has_finished: bool) -> None:
-        role = self._job.role
+        role = self._job.writer.role
         # Before its first step, group 0 only presumes that it is the writer.
-        if self._job.prints_verdict and role.head is not None and role.is_writer_group:
+        if self._job.end.prints_verdict and role.head is not None and role.is_writer_group:
             settings = self._runtime.settings
             end = closing_verdict.WriterEnd(settings.replica_id, self._loop.core.head.step, has_finished)
             closing_verdict.print_at_exit(settings, end)
@@ -84,13 +84,18 @@ class RankEnd:
     def _final_state(self) -> Finish | None:
         """Return what to report if the script succeeds. None if this group was made to leave, or lacks the state."""
         core = self._loop.core
-        if core.ended or core.catching_up or self._job.role.head is None or not self._job.role.holds_state:
+        if (
+            core.ended
+            or core.catching_up
+            or self._job.writer.role.head is None
+            or not self._job.writer.role.holds_state
+        ):
             return None
-        return Finish(core.head.step, self._job.final_writer)
+        return Finish(core.head.step, self._job.end.final_writer)
 
     def _close(self, wait: bool) -> None:
-        self._job.get(Publishing).close()
-        for observer in self._job.observers:
+        self._job.parts.get(Publishing).close()
+        for observer in self._job.parts.observers:
             observer.close(wait)
 
     def _log_end(self, exception: str | None = None, at_exit: bool = False) -> None:
@@ -102,8 +107,8 @@ class RankEnd:
                 "end",
                 step=core.head.step,
                 done=not core.ended,
-                writer=self._job.final_writer,
+                writer=self._job.end.final_writer,
                 # As in ``finally: manager.shutdown()``, which also runs after a crash in the middle of training.
-                exiting=at_exit or self._job.is_unwinding,
+                exiting=at_exit or self._job.end.is_unwinding,
                 **peak_usage(),
             )

@@ -112,12 +112,12 @@ def exposed(backend: Backend) -> Backend:
     return BackendOverLink(backend, _link) if _target else backend
 
 
-def attach(job: JobServices) -> None:
+def attach(job: JobServices, phase_listeners: list[Callable[[str | None], None]]) -> None:
     """Let the faults act on ``job``, if this process listens for them."""
     if _target:
-        _target[:] = [_Target(job.state, job.current_communicator)]
-        job.phase_listeners.append(_next_phase)
-        job.add(_Release())
+        _target[:] = [_Target(job.state, job.step.current_communicator)]
+        phase_listeners.append(_next_phase)
+        job.parts.add(_Release())
 
 
 def _next_phase(phase: str | None) -> None:

@@ -61,8 +61,8 @@ def attach(manager: _Manager, job: JobServices) -> None:
         last_step = ordered_step or marks.get("last-step")
         return bool(last_step) and manager.current_step() >= last_step
 
-    job.is_cut_off = is_cut_off
-    job.add(_VerifyObserver(manager, job, marks))
+    job.end.is_cut_off = is_cut_off
+    job.parts.add(_VerifyObserver(manager, job, marks))
 
 
 class _VerifyObserver(StepObserver):
@@ -77,7 +77,7 @@ class _VerifyObserver(StepObserver):
         self._pauses: dict[int, float] = {}
         self._in_save: int | None = None
         """The kill that ends the running save."""
-        job.listeners.append(self._on_event)
+        job.events.listeners.append(self._on_event)
 
     def first_start(self) -> None:
         if self._is_leader:
@@ -95,7 +95,7 @@ class _VerifyObserver(StepObserver):
             self._began = step, time.monotonic()
             self._put_weights("first-weights")
             self._put_start(step)
-        if self._job.is_cut_off():
+        if self._job.end.is_cut_off():
             self._stop()
         if self._is_leader:
             self._choose_last_step(step, *self._began)
@@ -130,14 +130,14 @@ class _VerifyObserver(StepObserver):
         orders = self._orders
         is_due = step + _CUT_NOTICE_STEPS - first_step >= orders.least_steps
         is_due &= time.monotonic() - began_s >= orders.cut_after_s
-        if orders.least_steps and is_due and self._job.role.is_writer_group:
+        if orders.least_steps and is_due and self._job.writer.role.is_writer_group:
             self._marks.put("last-step", step + _CUT_NOTICE_STEPS)
 
     def _stop(self) -> None:
         """End a script whose loop goes on after the last step, once all groups have run their code for that step."""
         if self._is_leader:
             self._marks.put(f"stopped-{self._name}")
-        names = [f"stopped-{name}" for name in self._job.role.members]
+        names = [f"stopped-{name}" for name in self._job.writer.role.members]
         self._wait(lambda: all(map(self._marks.has, names)))
         raise SystemExit(0)
 
@@ -167,7 +167,7 @@ class _VerifyObserver(StepObserver):
         last = self._manager.last_outcome
         if last is None or not self._holds_state() or self._marks.has("give-up"):
             return False
-        is_complete = len(self._job.role.members) >= self._orders.groups
+        is_complete = len(self._job.writer.role.members) >= self._orders.groups
         return is_complete and last.contributors >= self._orders.contributors and not self._absent()
 
     def _kill_if_due(self, step: int) -> None:
@@ -181,9 +181,9 @@ class _VerifyObserver(StepObserver):
 
     def _announce(self, number: int, step: int) -> None:
         """Ask for an autosave of the next step. All groups die one step later, so that they have to repeat a step."""
-        if self._job.role.is_writer_group and not self._marks.has(f"due-{number}"):
+        if self._job.writer.role.is_writer_group and not self._marks.has(f"due-{number}"):
             self._marks.put(f"due-{number}", step + _CUT_NOTICE_STEPS)
-            if (autosave := self._job.automatic_saves) is not None:
+            if (autosave := self._job.saves.automatic) is not None:
                 autosave.hasten()
 
     def _die_with_all(self) -> None:
@@ -197,9 +197,9 @@ class _VerifyObserver(StepObserver):
         number = next(pending, None)
         if number is None or self._manager.current_step() < marks.get(f"due-{number}"):
             return
-        prefix, autosave = f"doomed-{number}-", self._job.automatic_saves
+        prefix, autosave = f"doomed-{number}-", self._job.saves.automatic
         marks.put(f"{prefix}{self._name}-{settings.group_rank}", os.getpgrp())
-        if not (self._is_leader and self._job.role.is_writer_group):
+        if not (self._is_leader and self._job.writer.role.is_writer_group):
             self._wait(lambda: False)
             return
         ranks = self._orders.groups * settings.group_world_size
@@ -258,14 +258,14 @@ class _VerifyObserver(StepObserver):
     def _put_start(self, step: int) -> None:
         if not self._is_leader:
             return
-        if (autosave := self._job.automatic_saves) is not None and autosave.writes_states:
+        if (autosave := self._job.saves.automatic) is not None and autosave.writes_states:
             self._marks.put("autosaves")
         if (absent := self._absent()) and absent[1]["group"] == ALL:
             self._marks.put(f"resumed-{absent[0]}", step)
 
     def _put_weights(self, name: str) -> None:
         if self._is_leader and not self._marks.has(name):
-            text = str(self._job.weights_probe()).replace("nan", "NaN").replace("inf", "Infinity")
+            text = str(self._job.writer.weights.probe()).replace("nan", "NaN").replace("inf", "Infinity")
             try:
                 self._marks.put(name, [value for values in json.loads(text) for value in values])
             except ValueError:  # The weights are complex.

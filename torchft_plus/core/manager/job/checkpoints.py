@@ -21,7 +21,8 @@ from lighthouse.core.board import BoardAnswer
 from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.loggers import get_logger
-from torchft_plus.core.manager.job.member import JobMember
+from torchft_plus.core.manager.job.events import JobEvents
+from torchft_plus.core.manager.job.group.replica_group import ReplicaGroup
 from torchft_plus.core.manager.job.peers.meetings import Meetings, key_of_call
 from torchft_plus.core.manager.job.saves.backlog import Backlog
 from torchft_plus.core.manager.job.saves.moment import Moment
@@ -32,6 +33,9 @@ from torchft_plus.core.manager.job.saves.storage_errors import (
     is_collective_error,
     is_storage_error,
 )
+from torchft_plus.core.manager.job.saves.writer import Writer
+from torchft_plus.core.manager.job.status import RankStatus
+from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.manager.training.outcome import ManagerError
 from torchft_plus.core.process.settings_error import SettingsError
 from torchft_plus.core.state.errors import DisplacedError, StateError
@@ -168,11 +172,24 @@ def _is_survivable(request: Request, error: BaseException) -> bool:
 class Checkpoints:
     """Runs the saves of one rank. Unless a request is ``local``, all ranks of a group make the same calls."""
 
-    def __init__(self, member: JobMember, meetings: Meetings, files: SavedFiles) -> None:
-        self._files = files
-        self._member = member
-        self._role = member.role
+    def __init__(
+        self,
+        settings: Settings,
+        status: RankStatus,
+        writer: Writer,
+        group: ReplicaGroup,
+        meetings: Meetings,
+        events: JobEvents,
+        files: SavedFiles,
+    ) -> None:
+        self._settings = settings
+        self._status = status
+        self._writer = writer
+        self._role = writer.role
+        self._group = group
         self._meetings = meetings
+        self._events = events
+        self._files = files
         self.lost_last_save: OSError | None = None
         """The error that was raised because no group could write a last save."""
         self._repeatable: list[_Repeatable] = []
@@ -186,7 +203,7 @@ class Checkpoints:
         self._calls: dict[tuple[str, int], _Call] = {}
         """The newest call for each name and step since that commit."""
         self._in_background: list[_Call] = []
-        self._backlog = Backlog(member.settings.busy_timeout_ms / 4000)
+        self._backlog = Backlog(settings.busy_timeout_ms / 4000)
         self._running: Request | None = None
         """The save whose block is running."""
         self.any_written = False
@@ -215,10 +232,10 @@ class Checkpoints:
             and self._role.holds_state
             and not (request.last or request.every_group)
         ):
-            self._repeatable.append(_Repeatable(call, write, self._member.watch_weights()))
+            self._repeatable.append(_Repeatable(call, write, self._writer.weights.watch()))
         save = self._run(call, write)
         if save.skipped:
-            self._skipped.append(_Repeatable(call, write, self._member.watch_weights()))
+            self._skipped.append(_Repeatable(call, write, self._writer.weights.watch()))
         return save.written
 
     def run(self, request: Request, write: Callable[[RunningSave], object]) -> RunningSave:
@@ -233,11 +250,11 @@ class Checkpoints:
         self._skipped = [save for save in self._skipped if save.call.head == role.head]
         self._calls = {which: call for which, call in self._calls.items() if call.head == role.head}
         is_new_writer = self.stands_by and role.is_writer_group and not role.was_outbid
-        self.stands_by = role.holds_state and not role.is_writer_group and not self._member.has_windows
+        self.stands_by = role.holds_state and not role.is_writer_group and not self._status.windowed
         if not is_new_writer:
             return
-        with self._member.busy("saving") if pending else contextlib.nullcontext():
-            missing = self._member.from_leader(
+        with self._writer.busy("saving") if pending else contextlib.nullcontext():
+            missing = self._group.from_leader(
                 lambda: [save.call.key for save in pending if self._is_missing(save.call)]
             )
             for save in pending:
@@ -253,7 +270,7 @@ class Checkpoints:
         self.stands_by, self._pending = False, []
         skipped, self._skipped = self._skipped, []
         has_raised = not isinstance(sys.exception(), SystemExit | None)
-        if skipped and has_raised and not self._member.all_ranks_are_between_steps():
+        if skipped and has_raised and not self._group.all_ranks_are_between_steps(self._status.is_in_step):
             skipped = []
         self.await_background()
         if self._role.holds_state:
@@ -267,7 +284,7 @@ class Checkpoints:
         for earlier in (earlier for earlier in repeatable if earlier.call.head == self._role.head):
             call = earlier.call
             call.make_last()
-            if call.request.local and self._member.settings.group_rank:
+            if call.request.local and self._settings.group_rank:
                 continue
             self._meetings.mark_passed(call.key)
             verdict = self._await(call)
@@ -282,8 +299,8 @@ class Checkpoints:
         running, self._in_background = self._in_background, []
         for call in running:
             if not call.reported.is_set():
-                with self._member.busy("saving"):
-                    if not call.reported.wait(self._member.settings.busy_timeout_ms / 1000):
+                with self._writer.busy("saving"):
+                    if not call.reported.wait(self._settings.busy_timeout_ms / 1000):
                         self._report(call, "the write did not end within busy_timeout_ms", None)
             if call.is_among_leavers == self._role.is_leaving:
                 self._mark(call, "failed" if call.failure else "written")
@@ -307,7 +324,7 @@ class Checkpoints:
                 self._meetings.mark(first_key, "written")
             return False
 
-        return self._member.from_leader(decide)
+        return self._group.from_leader(decide)
 
     def survives(self, error: BaseException) -> bool:
         """Return whether the running save treats this error like a failure of the storage."""
@@ -318,7 +335,7 @@ class Checkpoints:
         own = "" if call.error is None else cause_of(call.error)
         if call.request.local:
             return own
-        replies = self._member.exchange({"cause": own})
+        replies = self._group.exchange({"cause": own})
         # Any other reply is from an exchange within the block, which this rank has skipped.
         if not all(isinstance(reply, dict) and "cause" in reply for reply in replies):
             raise ManagerError(
@@ -327,16 +344,16 @@ class Checkpoints:
         return next((reply["cause"] for reply in replies if reply["cause"]), "")
 
     def _run(self, call: _Call, write: Callable[[RunningSave], object]) -> RunningSave:
-        request, member = call.request, self._member
-        is_left_to_writer = self.stands_by and not (member.is_writer_group or request.every_group)
+        request = call.request
+        is_left_to_writer = self.stands_by and not (self._writer.is_writer_group or request.every_group)
         if is_left_to_writer and not request.last:
             moment = None
             try:
-                moment = member.moment(request.omits)
+                moment = self._writer.moment(request.omits)
             except Exception as error:
                 if not (isinstance(error, StateError) or _is_survivable(request, error)):
                     raise
-            self._pending.append(_Pending(call, write, member.watch_weights(), moment))
+            self._pending.append(_Pending(call, write, self._writer.weights.watch(), moment))
         with self._saving(call) as save:
             if save.is_writer_group:
                 write(save)
@@ -347,10 +364,10 @@ class Checkpoints:
 
     def _take_over(self, pending: _Pending) -> None:
         """Write a save of the step before. This group may be the last that holds the state, so no failure may end it."""
-        member, call = self._member, pending.call
+        call = pending.call
         call.request = replace(call.request, strict=False, periodic=False, misuse="")
         call.is_taken_over = True
-        logger.warning("step %d: %s takes over a save", self._step(call), member.settings.replica_id)
+        logger.warning("step %d: %s takes over a save", self._step(call), self._settings.replica_id)
         with self._writing(call, pending.moment) as save, contextlib.ExitStack() as stack:
             problem = ""
             try:
@@ -359,12 +376,16 @@ class Checkpoints:
                 stack.enter_context(pending.moment.tensors_restored())
             except StateError as error:
                 problem = f"its writer is gone, and in the other groups {error} since"
-            if problem := problem if call.request.local else next(filter(None, member.exchange(problem)), ""):
+            if (
+                problem := problem
+                if call.request.local
+                else next(filter(None, self._group.exchange(problem)), "")
+            ):
                 raise OSError(problem)
             try:
                 pending.write(save)
                 if save.background is not None:  # It may still read the tensors.
-                    save.background.result(member.settings.busy_timeout_ms / 1000)
+                    save.background.result(self._settings.busy_timeout_ms / 1000)
                     save.background = None
             except ManagerError:
                 raise
@@ -392,7 +413,7 @@ class Checkpoints:
     @contextlib.contextmanager
     def _saving(self, call: _Call) -> Generator[RunningSave]:
         request, role = call.request, self._role
-        writes = self._member.is_writer_group or (request.every_group and role.holds_state)
+        writes = self._writer.is_writer_group or (request.every_group and role.holds_state)
         if not writes and role.holds_state and role.head is not None and not role.is_leaving:
             self._emit("save_due", call, writer=role.writer)
         no_step_follows = request.last or role.is_leaving
@@ -400,7 +421,7 @@ class Checkpoints:
         if final:
             writes = self._await(call) is BoardAnswer.WRITE
         if not writes:
-            yield RunningSave(False, 0, self._member.progress)
+            yield RunningSave(False, 0, self._writer.progress)
             return
         with self._writing(call) as save:
             yield save
@@ -414,9 +435,9 @@ class Checkpoints:
 
     @contextlib.contextmanager
     def _writing(self, call: _Call, moment: Moment | None = None) -> Generator[RunningSave]:
-        member, request = self._member, call.request
+        request = call.request
         save = RunningSave(
-            True, member.settings.group_rank, lambda: moment.progress if moment else member.progress()
+            True, self._settings.group_rank, lambda: moment.progress if moment else self._writer.progress()
         )
         save.moment = moment
         save.committed = lambda: self._log_as_saved(call, save)
@@ -424,9 +445,9 @@ class Checkpoints:
         call.is_own = True
         self._emit("saving", call)
         self._mark(call, "reached")
-        with member.busy("saving"):
+        with self._writer.busy("saving"):
             if request.misuse and not request.local:
-                member.check_all_ranks(request.misuse)
+                self._group.check_all_ranks(request.misuse)
             if request.periodic and not request.last and not self._wait_for_storage(request):
                 yield self._skip(call)
                 return
@@ -436,7 +457,7 @@ class Checkpoints:
             try:
                 yield save
                 if request.last and save.background is not None:
-                    save.background.result(member.settings.busy_timeout_ms / 1000)
+                    save.background.result(self._settings.busy_timeout_ms / 1000)
                     save.background = None
             except BaseException as error:
                 if not is_storage_error(error):
@@ -458,15 +479,14 @@ class Checkpoints:
 
     def _wait_for_storage(self, request: Request) -> bool:
         """Return whether a periodic save goes ahead, the same on all ranks. That of a leaving group always does."""
-        member = self._member
-        is_free = self._backlog.wait(request.probe if member.settings.group_rank == 0 else None)
-        answers = member.exchange([is_free, member.is_leaving])
+        is_free = self._backlog.wait(request.probe if self._settings.group_rank == 0 else None)
+        answers = self._group.exchange([is_free, self._status.is_leaving])
         return all(free for free, _ in answers) or any(leaving for _, leaving in answers)
 
     def _skip(self, call: _Call) -> RunningSave:
         logger.warning("step %d: %s", self._step(call), _SKIPPED)
         self._emit("not_saved", call, text=_SKIPPED)
-        save = RunningSave(False, 0, self._member.progress)
+        save = RunningSave(False, 0, self._writer.progress)
         save.skipped = True
         return save
 
@@ -488,18 +508,14 @@ class Checkpoints:
                 self._role.save_failed(call.head.step)
                 if self._role.all_others_have_failed and not (call.request.last or self._role.is_leaving):
                     self._warn(call, _FAILED_EVERYWHERE)
-            if (
-                save is not None
-                and call.request.discard is not None
-                and self._member.settings.group_rank == 0
-            ):
+            if save is not None and call.request.discard is not None and self._settings.group_rank == 0:
                 with contextlib.suppress(OSError):
                     call.request.discard()
         else:
             self.any_written = True
             self._log_as_saved(call, save)
             if save.resumable and call.head.step:
-                self._member.disk_saved(call.head)
+                self._writer.disk_saved(call.head)
         call.reported.set()
 
     def _log_as_saved(self, call: _Call, save: RunningSave) -> None:
@@ -515,10 +531,10 @@ class Checkpoints:
         def ask() -> BoardAnswer:
             return self._meetings.await_save(call.key, lambda: self._emit("save_settled", call))
 
-        with self._member.busy("saving" if self._role.is_writer_group else "waiting for the writer"):
+        with self._writer.busy("saving" if self._role.is_writer_group else "waiting for the writer"):
             if call.request.local:
                 return ask()
-            return BoardAnswer(self._member.from_leader(ask))
+            return BoardAnswer(self._group.from_leader(ask))
 
     def _error_after(self, call: _Call, verdict: BoardAnswer) -> OSError | None:
         if verdict is not BoardAnswer.FAILED or not self._role.is_writer_group:
@@ -538,12 +554,12 @@ class Checkpoints:
 
     def _warn(self, call: _Call, text: str) -> None:
         logger.error("step %d: %s", self._step(call), text)
-        self._member.warn(text)
+        self._events.warn(text)
 
     def _emit(self, kind: str, call: _Call, **fields: Any) -> None:
-        if self._member.settings.group_rank == 0:
+        if self._settings.group_rank == 0:
             request = call.request
             name = request.name[-_MAX_NAME:]
-            self._member.emit(
+            self._events.emit(
                 kind, step=self._step(call), last=request.last, name=name, commit=call.head.step, **fields
             )

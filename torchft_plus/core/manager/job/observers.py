@@ -41,7 +41,7 @@ class Stage(IntEnum):
 
 
 class StepObserver:
-    """Follows the steps of one rank, on its training thread, once it is passed to ``JobServices.add``.
+    """Follows the steps of one rank, on its training thread, once it is passed to ``RankParts.add``.
 
     Each method does nothing by default.
     """

@@ -1,4 +1,4 @@
-"""What the Manager has done so far. The Manager writes it, and the job's services read it."""
+"""What the Manager has done so far. The Manager and the job's services write it, and front ends read it."""
 
 from __future__ import annotations
 
@@ -31,6 +31,12 @@ class RankStatus:
         """The last step was committed, and ``record_or_step`` has not been called since."""
         self.is_shut = False
         """The Manager has begun to shut down."""
+        self.is_in_step = False
+        """A step has begun, and has been neither committed nor refused."""
+        self.finished = False
+        """``TrainingEnd.finish`` was called: the group attends the board until its process exits."""
+        self.has_left = False
+        """The Manager has left the quorum, and its event log is closed."""
         self.activity = ""
         """The label of the innermost ``busy`` block, or an empty string."""
 
@@ -53,6 +59,23 @@ class RankStatus:
     def has_ended(self) -> bool:
         """Whether this group takes no further step, because it has left or the run has ended."""
         return self._runtime.loop.core.ended
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether this rank knows that its group was asked to leave, or has left."""
+        core = self._runtime.loop.core
+        return core.leaving or core.ended
+
+    @property
+    def is_ordered_to_stop(self) -> bool:
+        """Whether the Lighthouse has ordered all groups to leave, for an operator, a notice or a lasting failure."""
+        return self._runtime.mailbox.save_is_wanted
+
+    @property
+    def may_be_behind(self) -> bool:
+        """Whether this group has left after a lasting failure, and others may hold a newer state."""
+        mailbox = self._runtime.mailbox
+        return bool(mailbox.failure) and mailbox.is_relieved
 
     @contextmanager
     def busy(self, activity: str = "busy") -> Generator[None]:

@@ -36,7 +36,7 @@ def report_ready(job: JobServices, runtime: Runtime, data_groups: Callable[[], i
         job, runtime: the Manager's.
         data_groups: returns the number of groups that share the data, if it is known.
     """
-    if job.status.windowed and job.data:
+    if job.status.windowed and job.step.data:
         raise ManagerError(
             "this data loader gives one batch per committed step, but a DiLoCo or LocalSGD window needs many: use "
             "DistributedSampler, and pass finish_step(positions=...) to keep the data position"
@@ -58,14 +58,14 @@ def report_ready(job: JobServices, runtime: Runtime, data_groups: Callable[[], i
         runtime.agent.identity = identity.describe(
             runtime.settings, job.state.optimizers(), data_groups(), job.status.windowed
         )
-        runtime.agent.starting_groups = job.starting_groups
+        runtime.agent.starting_groups = job.peers.starting_groups
     if standby.is_waiting():
         runtime.stand_by(ready, standby.wait)
     else:
         runtime.agent.report(pb.RankFrame(ready=ready))
     job.status.started = True
-    single_use.note_training(runtime.settings, job.role)
-    job.report_lost_state(attributes_of(job.state).take_unrestored())
+    single_use.note_training(runtime.settings, job.writer.role)
+    job.events.report_lost_state(attributes_of(job.state).take_unrestored())
     scaling.report_untracked_splits(runtime.events)
     same_program.report(runtime.settings, runtime.events)
 
@@ -92,7 +92,7 @@ def _ready_report(job: JobServices, runtime: Runtime) -> pb.RankReady:
     # The digest reads the whole state. Skip it if the group will fetch the state, because it is never compared.
     initial_digest, batch = job.state.digest() if runtime.has_state else "", runtime.loop.core.batch
     if initial_digest:
-        initial_digest += "".join(observer.initial_digest() for observer in job.observers)
+        initial_digest += "".join(observer.initial_digest() for observer in job.parts.observers)
     parts = [f"{name}={value}" for name, value in sorted(job.state.signature().items())]
     parts += [
         *(reduction.digest() for reduction in runtime.loop.reductions),

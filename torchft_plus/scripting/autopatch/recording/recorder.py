@@ -257,7 +257,7 @@ class Recorder:
             ranks = job_of(self.manager).settings.group_world_size
             # Without accumulations, nobody computes the batch of a group that has started late.
             note.ranks = ranks * (outcome.contributors if self.accumulation_sums else self.brief.groups)
-            own_weight = job_of(self.manager).get(Stepper).step_weight
+            own_weight = job_of(self.manager).parts.get(Stepper).step_weight
             total_weight = outcome.total_weight
         if self._losses and total_weight:
             weighted = sum((own_weight if one is None else one) * float(loss) for one, loss in self._losses)

@@ -114,7 +114,7 @@ class TrainingLoader:
 
     def _looping(self, begin: Callable[[], Generator[Any]]) -> Iterator[Any]:
         self._guard.refuse_to_continue()
-        self._job.services.pass_barriers()
+        self._job.services.peers.pass_barriers()
         try:
             with closing(begin()) as source:
                 for drawn in source:

@@ -100,7 +100,7 @@ class Job:
         self.was_given_state = manager is not None and len(manager.state.sources) > 1
         """The script has registered state with its Manager already, in addition to the Manager's own values."""
         self.services, self.storage = job_of(self.manager), Storage(self.manager)
-        self.services.attend()
+        self.services.peers.attend()
         self.folders = SharedFolders(self.services, self.storage.warn)
         self._owns_manager, self._token = manager is None, object()
         self.models: list[DistributedDataParallel] = []
@@ -134,7 +134,7 @@ class Job:
             vars(self).update,
             shared=False,
         )
-        self.loss_collectives = job_of(self.manager).get(LossCollectives)
+        self.loss_collectives = job_of(self.manager).parts.get(LossCollectives)
         self.autosave = autosave_of(self.manager)
         if self.autosave is not None:
             self.autosave.save_within(self._own_decisions)
@@ -257,7 +257,7 @@ class Job:
                 )
                 if self.unsplit is not None and self.unsplit.has_fixed_order:
                     self.loader.may_repeat_batches = True
-                    job_of(manager).get(SameData).stop()
+                    job_of(manager).parts.get(SameData).stop()
         except TypeError as error:
             if build is not None and mode != "elastic":
                 raise
@@ -286,7 +286,7 @@ class Job:
         """Return the mode in force. An obstacle changes the default to "wait", which trains the same model."""
         mode = resolve_batch({"batch": batch}, os.environ, default).batch or default
         fallback: BatchMode = "wait"
-        if job_of(self.manager).calls.policy.shards:
+        if job_of(self.manager).step.calls.policy.shards:
             obstacle, fallback = "a Manager with FIXED_WITH_SPARES", "elastic"
         if mode != "constant" or not obstacle:
             return mode
@@ -300,7 +300,7 @@ class Job:
             f"down, {effect}. Set fault_tolerance.batch to choose the mode yourself"
         )
         logger.warning("%s", text)
-        self.services.warn(text)
+        self.services.events.warn(text)
         return fallback
 
     def agree_on_end(self, **limits: float | None) -> None:
@@ -314,7 +314,7 @@ class Job:
         assert self.loader is not None
         batches = self.loader.world_size * self.loader.accumulate
         if self.services.settings.group_rank == 0:
-            self.services.emit(
+            self.services.events.emit(
                 "schedule",
                 steps=int(steps) if 0 < steps < 2**63 else None,
                 batches=batches,
@@ -390,7 +390,7 @@ class Job:
         try:
             self.register_object(name, lambda: save(owner), lambda values: load(owner, values))
         except StateError as error:
-            self.services.lost_on_return.append(f"the state of {name}")
+            self.services.resuming.lost_on_return.append(f"the state of {name}")
             self.storage.warn(
                 f"a restarted group keeps the state that {name} had in the last checkpoint: {error}"
             )
@@ -462,7 +462,7 @@ class Job:
 
     def before_backward(self) -> None:
         """Add this group's decisions to the step."""
-        notes = job_of(self.manager).notes
+        notes = job_of(self.manager).step.notes
         if self._stop_requested:
             notes.offer(_STOP, True)
         if self.holds_state:
@@ -473,7 +473,7 @@ class Job:
 
     def after_backward(self) -> None:
         """Adopt the decisions that came with the step."""
-        outcome, notes = self.manager.last_outcome, job_of(self.manager).notes
+        outcome, notes = self.manager.last_outcome, job_of(self.manager).step.notes
         if self.manager.in_step or outcome is None:
             raise SettingsError(
                 "the last backward of a step did not finish it: compute the loss with the prepared model, and run "
@@ -485,7 +485,7 @@ class Job:
             self._held.hold(self.manager.state)
             return
         self.folders.follow()
-        if notes.chosen(_STOP) or self.services.is_cut_off():
+        if notes.chosen(_STOP) or self.services.end.is_cut_off():
             self.stopping, self._stop_requested = True, False
         if offered := notes.chosen(_DECISIONS):
             self._decisions = offered
@@ -522,7 +522,7 @@ class Job:
                 moment.objects_restored(),
                 replaced(attributes_of(manager.state), capture=lambda **_: attributes),
             ):
-                job_of(manager).get(Exits).leave(leaving)
+                job_of(manager).parts.get(Exits).leave(leaving)
                 self.leave(leaving)
             raise
 
@@ -543,13 +543,13 @@ class Job:
         if self._decisions != "null":
             self._hooks.set_decisions(json.loads(self._decisions))
         self.up_to_date = True
-        self.services.role.holds_state = True
+        self.services.writer.role.holds_state = True
         return place
 
     def barrier(self, between_steps: bool = False) -> None:
-        """Call in a barrier of the framework. See ``JobServices.barrier``."""
+        """Call in a barrier of the framework. See ``Peers.barrier``."""
         if not self.storage.active:
-            self.services.barrier(between_steps and not self.manager.in_step)
+            self.services.peers.barrier(between_steps and not self.manager.in_step)
 
     def finish(self) -> None:
         """Leave the quorum. The group still takes part in barriers and last saves.
@@ -564,7 +564,7 @@ class Job:
             logger.warning("training ended before this group had caught up, so it exits without a model")
             raise GracefulExit
         self.folders.follow()
-        self.services.finish()
+        self.services.end.finish()
 
     def _refuse_second_training(self) -> None:
         """Without this, a group that is ahead would join the others' first training, and fetch that model."""
@@ -584,12 +584,12 @@ class Job:
         # Frameworks step their schedulers and scalers after a refused step too.
         self._held.restore(self.manager.state)
         self._held.release()
-        if self.services.saved_files.must_save_again and not self.manager.in_step:
+        if self.services.saves.files.must_save_again and not self.manager.in_step:
             self._save_again()
 
     def _save_again(self) -> None:
         """Make up for a checkpoint that a restarted script has removed."""
-        self.services.saved_files.must_save_again = False
+        self.services.saves.files.must_save_again = False
         if self.autosave is not None:
             self.autosave.hasten()
         if self.up_to_date:
@@ -608,7 +608,9 @@ class Job:
         """Save the framework's checkpoint, once, if no group stays. Call it outside any backward."""
         # The next launch resumes from a named autosave. An operator may want the checkpoint for other uses.
         is_autosaved = (
-            self.autosave is not None and self.autosave.is_named and not self.services.is_ordered_to_stop
+            self.autosave is not None
+            and self.autosave.is_named
+            and not self.services.status.is_ordered_to_stop
         )
         if self._interrupted is not None and self._interrupted["follows_checkpoint"]:
             is_autosaved = False  # That checkpoint would be preferred, and says nothing of the evaluation.

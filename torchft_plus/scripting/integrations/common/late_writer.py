@@ -88,7 +88,7 @@ class LateWriter:
             self._report_counter()
             text = f"saved step {self._job.manager.current_step()} as {folder.name}, and not as {asked.name}"
             logger.warning("%s %s", self._job.manager.replica_id(), text)
-            self._job.services.warn(
+            self._job.services.events.warn(
                 "checkpoints were renamed, because the script's own step counter is wrong",
                 _WRONG_COUNTER if self._is_named_by_counter(asked) else None,
             )
@@ -104,7 +104,7 @@ class LateWriter:
         self._logged_counts.add(count)
         if len(self._logged_counts) == _COUNTS_AS_PROOF:
             text = "values were logged at other steps, because the script's own step counter is wrong"
-            self._job.services.warn(text, _WRONG_COUNTER)
+            self._job.services.events.warn(text, _WRONG_COUNTER)
 
     def _may_miscount(self) -> bool:
         return self._guard.has_missed_steps and not self._guard.reads_step
@@ -121,4 +121,4 @@ class LateWriter:
             self._told.add(kind)
             text = f"{self._job.manager.replica_id()} {text}"
             logger.warning("%s", text)
-            self._job.services.emit(kind, text=text)
+            self._job.services.events.emit(kind, text=text)

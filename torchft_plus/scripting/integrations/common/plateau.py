@@ -35,12 +35,12 @@ class Plateaus(StepObserver):
     stage = Stage.FRAMEWORK
 
     def __init__(self, manager: Manager) -> None:
-        self._manager, self._notes = manager, job_of(manager).notes
+        self._manager, self._notes = manager, job_of(manager).step.notes
         self.optimizers: list[torch.optim.Optimizer] = []
         """The job's optimizers."""
         self.schedulers: list[Any] = []
         """Before the first step, a framework may add schedulers of other classes that follow a metric."""
-        job_of(manager).add(self)
+        job_of(manager).parts.add(self)
 
     def first_start(self) -> None:
         found = [

@@ -79,22 +79,22 @@ class SharedFolders:
         services = self._services
         if self._pending and self._choice.folders is None and services.settings.group_rank == 0:
             folders = [setting.folder for setting in self._pending]
-            services.notes.offer(_KEY, folders, priority=int(services.is_writer_group))
+            services.step.notes.offer(_KEY, folders, priority=int(services.writer.is_writer_group))
         if self._unreported:
-            services.notes.offer(_UNUSED, [services.settings.replica_id, self._unreported])
+            services.step.notes.offer(_UNUSED, [services.settings.replica_id, self._unreported])
             self._unreported = []
 
     def follow(self) -> None:
         """Call between two steps."""
         if self._choice.folders is None:
-            self._choice.folders = self._services.notes.chosen(_KEY)
+            self._choice.folders = self._services.step.notes.chosen(_KEY)
         if self._choice.folders is None:
             return
         pending, self._pending = self._pending, []
         for setting, folder in zip(pending, self._choice.folders, strict=False):
             if folder and os.path.realpath(folder) != os.path.realpath(setting.folder):
                 self._replace(setting, folder)
-        self._unused.update(self._services.notes.offered(_UNUSED))
+        self._unused.update(self._services.step.notes.offered(_UNUSED))
 
     def _replace(self, setting: Setting, folder: str) -> None:
         unused = setting.folder

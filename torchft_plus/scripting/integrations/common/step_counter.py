@@ -27,7 +27,7 @@ _RESUME = ("load_checkpoint", "load_progress", "load_state_dict")
 
 def only_stops(manager: Manager) -> bool:
     """Return whether the last step only told the groups that the run has finished, so that it must not be applied."""
-    return job_of(manager).notes.total(_FINISHED) > 0
+    return job_of(manager).step.notes.total(_FINISHED) > 0
 
 
 class StepCounterGuard:
@@ -40,7 +40,7 @@ class StepCounterGuard:
     """
 
     def __init__(self, manager: Manager, fix: str = _FIX, has_registered: bool = False) -> None:
-        self._manager, self._notes, self._fix = manager, job_of(manager).notes, fix
+        self._manager, self._notes, self._fix = manager, job_of(manager).step.notes, fix
         self.reads_step = False
         """The script has read the run's step."""
         self.knows_step = False

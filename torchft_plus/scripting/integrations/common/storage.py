@@ -80,9 +80,9 @@ class Storage:
                     restore_generators(generators)
                 write(save)
 
-        if last is None and not services.finished:
-            return services.save(str(name), write_within_group, **options)
-        return services.run_save(str(name), write_within_group, last=last is not False, **options).written
+        if last is None and not services.status.finished:
+            return services.saves.save(str(name), write_within_group, **options)
+        return services.saves.run(str(name), write_within_group, last=last is not False, **options).written
 
     def save_staged(
         self,
@@ -112,7 +112,7 @@ class Storage:
 
         def write(save: RunningSave) -> None:
             if staging is not None and not options.get("local"):
-                staging.path = Path(self._services.exchange(str(staging.path))[0])
+                staging.path = Path(self._services.group.exchange(str(staging.path))[0])
             write_files(save)
             if not save.is_writer:
                 return
@@ -149,10 +149,10 @@ class Storage:
         try:
             yield
         except BaseException as error:
-            if counts(error) or self._services.checkpoints.survives(error):
-                self._services.exchange(cause_of(error))
+            if counts(error) or self._services.saves.checkpoints.survives(error):
+                self._services.group.exchange(cause_of(error))
             raise
-        if cause := next(filter(None, self._services.exchange("")), ""):
+        if cause := next(filter(None, self._services.group.exchange("")), ""):
             raise OSError(f"another rank has failed: {cause}")
 
     # --- loading ---
@@ -183,15 +183,15 @@ class Storage:
             candidates, has_unfinished = found
             self.is_replaced = bool(newer)
             with self.within_group():
-                chosen = services.newest_usable(newer or candidates, load)
+                chosen = services.resuming.newest_usable(newer or candidates, load)
             if has_unfinished and not candidates:
                 problem = f"the only checkpoint in {folder} is incomplete"
-                if services.rely_on_peers(problem):
+                if services.resuming.rely_on_peers(problem):
                     return FromPeers.UNUSABLE
                 self.warn(f"{problem}, so training starts from step 0")
             return chosen
 
-        result = resume(services.ledger, Format(load_newest, list_checkpoints, named, head_in))
+        result = resume(services.resuming.ledger, Format(load_newest, list_checkpoints, named, head_in))
         self.from_peers = isinstance(result, FromPeers)
         return None if isinstance(result, FromPeers) else result
 
@@ -210,7 +210,7 @@ class Storage:
             if not is_failure(error):
                 raise
             problem = f"the checkpoint {checkpoint} cannot be loaded ({cause_of(error)})"
-            self.from_peers = self._services.rely_on_peers(problem)
+            self.from_peers = self._services.resuming.rely_on_peers(problem)
             if not self.from_peers:
                 if not isinstance(error, CheckpointMismatch):
                     error.add_note(f"{problem}: restore it, or remove it to resume from an older one")
@@ -220,7 +220,7 @@ class Storage:
     def warn(self, text: str, reservation: Reservation | None = None) -> None:
         """Log a warning, and show it in the launcher's output. Give a ``reservation`` if the result may have changed."""
         logger.warning("%s", text)
-        self._services.warn(text, reservation)
+        self._services.events.warn(text, reservation)
 
 
 @contextmanager

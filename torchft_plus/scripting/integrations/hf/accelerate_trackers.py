@@ -24,13 +24,13 @@ class TrackerArguments(StepObserver):
 
     def __init__(self, manager: Manager) -> None:
         services = job_of(manager)
-        self._notes, self._is_leader = services.notes, services.settings.group_rank == 0
+        self._notes, self._is_leader = services.step.notes, services.settings.group_rank == 0
         self._own: dict[str, Any] | None = None
         self._offers = False
         self._shared = {"arguments": ""}
         """The arguments as JSON, once the groups have agreed on them. "null" if they cannot be sent."""
         manager.state.register_values(_NAME, self._shared.copy, self._shared.update, shared=False)
-        job_of(manager).add(self)
+        job_of(manager).parts.add(self)
 
     def set(self, arguments: dict[str, Any], is_main: bool) -> None:
         """Call with the keyword arguments of this process's ``init_trackers``."""

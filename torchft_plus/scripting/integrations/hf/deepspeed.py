@@ -118,7 +118,7 @@ class _Replica(StepObserver):
         self._step, engine.step = engine.step, self._collect
         engine.allreduce_gradients = partial(self._end_backward, engine.allreduce_gradients)
         engine.save_checkpoint = partial(self._save, engine.save_checkpoint)
-        job_of(manager).add(self)
+        job_of(manager).parts.add(self)
         attributes = attributes_of(manager.state)
         engine.register_forward_pre_hook(
             lambda *_: attributes.forward_begins() if torch.is_grad_enabled() else None

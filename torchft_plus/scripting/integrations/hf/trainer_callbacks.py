@@ -26,7 +26,7 @@ class WriterRole:
 
     def __init__(self, job: Job) -> None:
         self._job = job
-        self._found_peers: bool = job.services.from_leader(job.services.peers_hold_state)
+        self._found_peers: bool = job.services.group.from_leader(job.services.resuming.peers_hold_state)
 
     @property
     def is_returning(self) -> bool:

@@ -34,10 +34,10 @@ def sharing_evaluations(
         groups: the number of groups of the stock job.
         requested: the script's ``share_evaluation``.
     """
-    if services.sharing_groups < 2:
+    if services.peers.sharing_groups < 2:
         return nullcontext()
     is_safe = _runs_known_code(trainer) if requested is None else requested
-    if not all(services.exchange(is_safe and _needs_only_the_loss(trainer))):
+    if not all(services.group.exchange(is_safe and _needs_only_the_loss(trainer))):
         return nullcontext()
     evaluate = partial(_evaluate, trainer, trainer.evaluation_loop, services, groups)
     return replaced(trainer, evaluation_loop=evaluate)
@@ -89,7 +89,7 @@ def _evaluate(
     if options.get("prediction_loss_only") and reads_in_order(loader):
         round_size = trainer.args.eval_batch_size * trainer.args.world_size * groups
         dropped = len(loader.dataset) % round_size if trainer.args.dataloader_drop_last else 0
-        parts = split_samples(len(loader.dataset) - dropped, round_size, services.sharing_groups)
+        parts = split_samples(len(loader.dataset) - dropped, round_size, services.peers.sharing_groups)
     if len(parts) < 2:
         return loop(loader, *args, **options)
     name, metrics = f"{options.get('metric_key_prefix', 'eval')}_loss", dict[str, float]()
@@ -104,7 +104,7 @@ def _evaluate(
             metrics.update(loop(own, *args, **options).metrics)
         return metrics.get(name, math.nan)
 
-    losses = services.share_work(f"{name} of {len(loader.dataset)}", len(parts), loss_of)
+    losses = services.peers.share_work(f"{name} of {len(loader.dataset)}", len(parts), loss_of)
     if not all(map(math.isfinite, losses)):
         return loop(loader, *args, **options)
     counts = [sum(map(len, part)) for part in parts]

@@ -40,10 +40,10 @@ def reload_if_repeated(trainer: Any, job: Job, checkpoint: str, progress: dict[s
     The writer may repeat the evaluation, and save its step again, while a late group reads that checkpoint file by file.
     Such a group has a part of each save, so it loads again what the evaluation has changed.
     """
-    if not any(job.services.exchange(INTERRUPTED in progress)):
+    if not any(job.services.group.exchange(INTERRUPTED in progress)):
         return progress
     folder = Path(checkpoint)
-    newer = job.services.from_leader(partial(_progress_after_evaluation, folder))
+    newer = job.services.group.from_leader(partial(_progress_after_evaluation, folder))
     if newer is None:
         return progress
 

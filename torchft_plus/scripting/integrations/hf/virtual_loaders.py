@@ -52,7 +52,7 @@ class ShuffleSeed:
 
     def propose(self, seed: int) -> None:
         """Use ``seed`` unless a checkpoint or the other groups have another. Call on all ranks."""
-        first = int(self._job.services.exchange(str(seed))[0])
+        first = int(self._job.services.group.exchange(str(seed))[0])
         self.value, self._is_used = first if self.value is None else self.value, True
         self._job.manager.state.register_values(_SEED, lambda: str(self.value), self._set)
 

@@ -156,7 +156,7 @@ class Checkpointing(_Base):
             omits=(COPY,),
             decides_output=is_best and not is_in_background,
         )
-        if periodic and not last and self._job.services.is_writer_group and step != self._saved_step:
+        if periodic and not last and self._job.services.writer.is_writer_group and step != self._saved_step:
             for index, saver in enumerate(self._savers):
                 if saver.best_model_path == filepath:  # The next save then removes the file that exists.
                     saver.best_model_path = self._best_paths.get(index, filepath)
@@ -182,7 +182,7 @@ class Checkpointing(_Base):
         job = self._job
         has_stamps = type(self.checkpoint_io) is self._package.pytorch("plugins.io.TorchCheckpointIO")
         index = self._savers.index(saver)
-        return job.services.from_leader(
+        return job.services.group.from_leader(
             partial(self._file_names.is_taken, filepath, index, job.manager.last_commit(), has_stamps)
         )
 
@@ -194,7 +194,7 @@ class Checkpointing(_Base):
             self._replaced.append(filepath)
 
     def _remove(self, filepath: Any) -> None:
-        self._job.services.saved_files.pruned(filepath)
+        self._job.services.saves.files.pruned(filepath)
         remove, upload = partial(super().remove_checkpoint, filepath), self._upload
         if upload is not None:
             _after_uploads(self.checkpoint_io, lambda: upload.exception() or remove())
@@ -256,7 +256,7 @@ class Checkpointing(_Base):
 
     def _own_checkpoints(self, path: Any) -> list[str]:
         """Return the checkpoints that an autosave has noted, unless the script asks for the newest itself."""
-        own = list(self._job.services.ledger.noted_checkpoints())
+        own = list(self._job.services.resuming.ledger.noted_checkpoints())
         finds_last = self._wants_last and any(saver.save_last for saver in self._savers)
         return [] if finds_last or (path and own and os.path.abspath(path) == own[0]) else own
 
@@ -279,7 +279,9 @@ class Checkpointing(_Base):
             with unchanged(Path(candidate), "meta.pt"):  # A sharded checkpoint is a folder.
                 start(candidate, *args, **kwargs)
             if own:
-                self._job.services.ledger.require_noted(connector._loaded_checkpoint.get(PROGRESS_KEY, {}))
+                self._job.services.resuming.ledger.require_noted(
+                    connector._loaded_checkpoint.get(PROGRESS_KEY, {})
+                )
             # A user who names a checkpoint may want to keep the later ones.
             if own or storage.is_replaced or not path:
                 progress = connector._loaded_checkpoint.get(PROGRESS_KEY, {})

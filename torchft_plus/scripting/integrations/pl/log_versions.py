@@ -65,7 +65,7 @@ def share_versions(loggers: Sequence[Any], job: Job, continues: Continues) -> No
         with PRELUDE.first_group_first():
             return [_Versions(logger, index, job).choose(continues) for index, logger in enumerate(loggers)]
 
-    for logger, version in zip(loggers, job.services.from_leader(choose), strict=True):
+    for logger, version in zip(loggers, job.services.group.from_leader(choose), strict=True):
         vars(logger)["_version"] = version
 
 
@@ -98,18 +98,18 @@ class _Versions:
             text = json.dumps({"format": FORMAT, **asdict(self._own)})
             self._files.pipe_file(self._note_of(version), text.encode())
             if self._is_local:
-                self._job.services.saved_files.keep([self._note_of(version)], 0)
+                self._job.services.saves.files.keep([self._note_of(version)], 0)
         return version
 
     def _has_begun(self) -> bool:
         """Return whether a version with this job's note is this run's, and not an earlier one's."""
         services = self._job.services
-        follows_first_group = services.role.has_index and not services.is_writer_group
-        return bool(launch_id()) or follows_first_group or services.peers_hold_state()
+        follows_first_group = services.writer.role.has_index and not services.writer.is_writer_group
+        return bool(launch_id()) or follows_first_group or services.resuming.peers_hold_state()
 
     def _continued(self, owners: dict[int, _Owner], continues: Continues) -> int | str | None:
         """Return the version of the earlier launch that this one continues, if there is one."""
-        resumes_autosave = bool(self._own.autosave and self._job.services.expected_positions)
+        resumes_autosave = bool(self._own.autosave and self._job.services.resuming.expected_positions)
         for number, owner in owners.items():
             if resumes_autosave and replace(owner, launch=self._own.launch) == self._own:
                 return number

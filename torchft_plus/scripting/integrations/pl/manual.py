@@ -165,8 +165,10 @@ class ManualLoop(TrainingLoader):
     def for_checkpoint(self) -> dict[str, Any]:
         """Return what overrides ``Manager.progress``: the run's place, and the gradients, which later batches may add to."""
         start = self._data.start
-        positions = self._job.services.data.positions
-        may_take_over = self._job.services.checkpoints.stands_by  # It would write after the next backward.
+        positions = self._job.services.step.data.positions
+        may_take_over = (
+            self._job.services.saves.checkpoints.stands_by
+        )  # It would write after the next backward.
         return {
             # The place of the run's first batch was noted before the seed was chosen.
             "positions": dict(positions) if start is None else {**start, **of_whole_run(positions)},
@@ -221,7 +223,7 @@ class ManualLoop(TrainingLoader):
             # A checkpoint's gradients are equal in all groups, which would look as if they read the same data.
             gradients = [parameter.grad for parameter in self._parameters]
             self._set_gradients([None] * len(gradients))
-            self._job.services.notes.add(_AGAIN)
+            self._job.services.step.notes.add(_AGAIN)
             self._finish()
             if not self._job.refused:
                 break
@@ -254,7 +256,7 @@ class ManualLoop(TrainingLoader):
         with _keeping_versions(buffers):  # A later backward may use the graph of an earlier forward.
             is_applied = self._finish()
         self._buffers, self._has_voted = [buffer.clone() for buffer in buffers], True
-        self._is_void = not is_applied or self._job.services.notes.total(_AGAIN) > 0
+        self._is_void = not is_applied or self._job.services.step.notes.total(_AGAIN) > 0
         if self._is_void:
             self._reducer.contribution.pause()
         else:

@@ -402,7 +402,7 @@ class FaultTolerant(Checkpointing):
         if hooked and self._job.autosave is not None:
             self._job.autosave.write_no_states("they would lack what on_load_checkpoint restores")
         if hooked:
-            self._job.services.lost_on_return.append("what on_load_checkpoint restores")
+            self._job.services.resuming.lost_on_return.append("what on_load_checkpoint restores")
         if hooked and self.manager.data_rank() == 0:
             self._job.storage.warn(
                 f"what on_load_checkpoint of {', '.join(type(part).__name__ for part in hooked)} restores does not reach a "
@@ -478,7 +478,7 @@ class FaultTolerant(Checkpointing):
             return loss
         if self._constant_steps is None:
             share = 1 / self._trainer.accumulate_grad_batches  # Lightning has multiplied the loss by this.
-            self._job.services.notes.add_loss(local_part(closure_loss.detach()), share)
+            self._job.services.step.notes.add_loss(local_part(closure_loss.detach()), share)
             with self._job.micro_batch():
                 return super().backward(closure_loss, optimizer, *args, **kwargs)
         precision, module = self.precision_plugin, self.lightning_module

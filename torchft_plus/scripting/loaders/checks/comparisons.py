@@ -44,7 +44,7 @@ class Comparisons(StepObserver):
         self._is_compared = True
 
     def notes(self) -> Mapping[str, float]:
-        source, notes = self._source(), self._job.notes
+        source, notes = self._source(), self._job.step.notes
         if source.repeated.unsent:
             notes.add(self._evidence)
             for evidence in source.repeated.unsent.values():
@@ -60,9 +60,9 @@ class Comparisons(StepObserver):
         source.step_committed(outcome.contributed)
         if self._varies in notes:
             source.reservations.is_repeatable = False
-        if self._job.notes.total(self._evidence):
-            source.repeated.received(self._job.notes.offered(self._evidence))
-        if source.is_read_once and len(digests := self._job.notes.offered(self._rounds)) > 1:
+        if self._job.step.notes.total(self._evidence):
+            source.repeated.received(self._job.step.notes.offered(self._evidence))
+        if source.is_read_once and len(digests := self._job.step.notes.offered(self._rounds)) > 1:
             labels = {digest & LABEL_BITS for digest in digests}
             # With equal labels, the samples may be equal and only their augmentation not.
             if outcome.head.step <= 1 and (len(labels) > 1 or labels == {_NO_LABELS}):

@@ -108,7 +108,7 @@ class ResumeSample:
         if (expected := self.expected) is None or digest == expected.data:
             return reads
         if expected.batch is None:
-            self._has_same_data = any(self._job.exchange(expected.result.kernels != _kernels()))
+            self._has_same_data = any(self._job.group.exchange(expected.result.kernels != _kernels()))
         else:
             self._has_same_data = expected.batch.is_near(batch)
         if self._has_same_data:
@@ -118,7 +118,9 @@ class ResumeSample:
             return reads
         self._of_data = Finding(Answer.UNCLEAR, "the next batch has other data, which may be random")
         if any(
-            self._job.exchange(self._data_may_vary() or self._proof.lacks_state or not self._proof.is_seeded)
+            self._job.group.exchange(
+                self._data_may_vary() or self._proof.lacks_state or not self._proof.is_seeded
+            )
         ):
             return reads
         if self._proof.may_refuse:
@@ -155,7 +157,7 @@ class ResumeSample:
             finding = max(finding, self._of_data)
         elif finding.answer is not Answer.SAME and self._of_data.answer is not Answer.SAME:
             finding = self._of_data
-        elif finding.answer is Answer.DIFFERENT and any(self._job.exchange(self._result_may_vary())):
+        elif finding.answer is Answer.DIFFERENT and any(self._job.group.exchange(self._result_may_vary())):
             finding = Finding(Answer.UNCLEAR, f"{finding.text}, perhaps for state that an autosave lacks")
         elif finding.answer is Answer.DIFFERENT:
             self.wants_repeat = self._proof.may_refuse and len(self._results) < THOROUGH_REPEATS
@@ -171,13 +173,13 @@ class ResumeSample:
         )
 
     def _digest(self, reads: Sequence[Read]) -> int:
-        digests = self._job.exchange(digest_of(_first_batch(reads)) if reads else None)
+        digests = self._job.group.exchange(digest_of(_first_batch(reads)) if reads else None)
         return 0 if None in digests else seed_of(*digests)
 
     def _batch(self, reads: Sequence[Read]) -> Batch:
         own = _first_batch(reads)
         labels, sketches = zip(
-            *self._job.exchange([digest_of(own) & LABEL_BITS, sketches_of(own)]), strict=True
+            *self._job.group.exchange([digest_of(own) & LABEL_BITS, sketches_of(own)]), strict=True
         )
         # Sums keep the record small in a large group.
         signals = [
@@ -190,7 +192,8 @@ class ResumeSample:
         on_gpu = torch.cuda.is_initialized()
         processor = "" if on_gpu else f"{socket.gethostname()} {torch.get_num_threads()};"
         losses, bins, resolutions, kinds, processors = zip(
-            *self._job.exchange([loss, list(own.bins), own.resolution, _kernels(), processor]), strict=True
+            *self._job.group.exchange([loss, list(own.bins), own.resolution, _kernels(), processor]),
+            strict=True,
         )
         sketch: list[float] = [sum(column) for column in zip(*bins, strict=True)]
         mean: float = sum(losses) / len(losses)

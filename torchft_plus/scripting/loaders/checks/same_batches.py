@@ -41,13 +41,13 @@ class SameBatches(StepObserver):
         if self._steps_left:
             self._own[virtual_group] = digest_of(batch)
             if virtual_group < 2:
-                self._job.notes.offer(self._key, [virtual_group, self._own[virtual_group]])
+                self._job.step.notes.offer(self._key, [virtual_group, self._own[virtual_group]])
 
     def step_committed(self, outcome: StepOutcome, notes: Mapping[str, float]) -> None:
         if not self._steps_left:
             return
         self._steps_left -= 1
-        digests = Counter((dict[int, int](self._job.notes.offered(self._key)) | self._own).values())
+        digests = Counter((dict[int, int](self._job.step.notes.offered(self._key)) | self._own).values())
         self._own = {}
         self._common.update(digest for digest, count in digests.most_common(1) if count > 1)
         if len(self._common) > 1:
@@ -58,4 +58,4 @@ class SameBatches(StepObserver):
                 "For random samples, use a generator such as torch.Generator().manual_seed(seed + rank)"
             )
             logger.warning("%s", text)
-            self._job.emit("warning", **warning_fields(text, SAME_DATA))
+            self._job.events.emit("warning", **warning_fields(text, SAME_DATA))

@@ -27,7 +27,7 @@ class FirstGenerators:
         self._field = loader_fields(name).first_generators
         self._followed = ""
         self.own = get_states()
-        proposal: str = job_of(manager).from_leader(lambda: to_json(packed(self.own))) or ""
+        proposal: str = job_of(manager).group.from_leader(lambda: to_json(packed(self.own))) or ""
         self._record.set_text(self._field, proposal)
         self.digest = str(seed_of(proposal))
 

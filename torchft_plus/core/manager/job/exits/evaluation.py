@@ -14,7 +14,8 @@ from dataclasses import dataclass, field
 from lighthouse.common.deadlines import storage as deadlines
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.group.rendezvous import Rendezvous
-from torchft_plus.core.manager.job.services import JobServices
+from torchft_plus.core.manager.job.group.replica_group import ReplicaGroup
+from torchft_plus.core.manager.job.weights import Weights
 from torchft_plus.core.state.joiner.fsdp import reshard_all
 
 logger = get_logger("core.manager.job.exits.evaluation", former="manager.job.exits.evaluation")
@@ -36,16 +37,22 @@ class Evaluations:
     """The evaluations of one rank.
 
     Args:
-        job: the Manager's.
+        group, weights: the Manager's.
         ranks: where the ranks of the group meet.
         is_asked: returns whether this rank knows that its group was asked to leave.
         leave: a collective that raises ``Left`` unless the group is still needed.
     """
 
     def __init__(
-        self, job: JobServices, ranks: Rendezvous, is_asked: Callable[[], bool], leave: Callable[[], None]
+        self,
+        group: ReplicaGroup,
+        weights: Weights,
+        ranks: Rendezvous,
+        is_asked: Callable[[], bool],
+        leave: Callable[[], None],
     ) -> None:
-        self._job = job
+        self._group = group
+        self._weights = weights
         self._ranks = ranks
         self.is_asked = is_asked
         self._leave = leave
@@ -58,7 +65,7 @@ class Evaluations:
         An evaluation that has replaced the weights, for example by their average, runs to its end. So does one for which
         ``has_changed_state`` returns True.
         """
-        has_changed_weights = self._job.watch_weights()
+        has_changed_weights = self._weights.watch()
         self._running = _Running(lambda: has_changed_weights() or has_changed_state())
         try:
             yield
@@ -74,7 +81,7 @@ class Evaluations:
             running.attempts_left -= 1
             return
         reshard_all()
-        if any(self._job.exchange(running.has_changed_state())):
+        if any(self._group.exchange(running.has_changed_state())):
             running.attempts_left = 0
             logger.warning(
                 "this evaluation has changed the state, so the group completes it before it leaves"

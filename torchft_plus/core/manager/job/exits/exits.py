@@ -40,7 +40,11 @@ class Exits:
         self._window_exit = WindowExit(runtime)
         self._was_signalled = False
         self.evaluations = Evaluations(
-            job, Rendezvous(runtime, "evaluation"), self._is_asked_to_leave, self._raise_if_told
+            job.group,
+            job.writer.weights,
+            Rendezvous(runtime, "evaluation"),
+            self._is_asked_to_leave,
+            self._raise_if_told,
         )
 
     @property
@@ -59,7 +63,7 @@ class Exits:
             self._generators.step_begins(self._loop.core.head.step)
         elif self._status.windowed:
             self._window_exit.has_left()
-        for observer in self._job.observers:
+        for observer in self._job.parts.observers:
             observer.has_left()
         self._leaving.save(within_step=self._is_in_step() and not self._status.windowed)
 
@@ -101,7 +105,7 @@ class Exits:
             raise left_after(self._runtime.mailbox)
 
     def _is_asked_to_leave(self) -> bool:
-        return self._was_signalled or self._loop.core.leaving or self._job.is_ordered_to_stop
+        return self._was_signalled or self._loop.core.leaving or self._status.is_ordered_to_stop
 
     def _raise_if_told(self) -> None:
         has_left = self._loop.core.leaving and self._loop.core.ended
@@ -112,4 +116,4 @@ class Exits:
 
 def evaluations_of(manager: RunsJob) -> Evaluations:
     """Return the evaluations of ``manager``."""
-    return job_of(manager).get(Exits).evaluations
+    return job_of(manager).parts.get(Exits).evaluations

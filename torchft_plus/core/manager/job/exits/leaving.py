@@ -52,14 +52,14 @@ class Leaving:
         if self._duty is not _Duty.TO_SAVE:
             return
         self._duty = _Duty.DONE
-        for observer in self._job.observers:
+        for observer in self._job.parts.observers:
             observer.save_last_state(within_step)
         if within_step:
             self._runtime.loop.drop_inputs()
 
     def _is_among_last(self) -> bool:
         job, runtime = self._job, self._runtime
-        if not (job.role.committed and job.role.holds_state):
+        if not (job.writer.role.committed and job.writer.role.holds_state):
             return False
         if runtime.mailbox.is_relieved and not runtime.mailbox.save_is_wanted:
             return False
@@ -68,7 +68,9 @@ class Leaving:
             self.ranks_at_exit.connect_until_exit()  # No rank ends before the exchange below.
         core = runtime.loop.core
         try:
-            return job.meet_leavers(runtime.state.holds_state and not (core.catching_up or core.unverified))
+            return job.peers.meet_leavers(
+                runtime.state.holds_state and not (core.catching_up or core.unverified)
+            )
         except ManagerError as error:
             logger.error("this group cannot save before it leaves: %s", error)
             return False

@@ -38,9 +38,9 @@ _CANDIDATES = 2
 
 @dataclass(frozen=True, slots=True)
 class StartingGroup:
-    """What resuming needs from a rank. TorchTitan loads before it has a Manager, so this is not ``JobServices``.
+    """What resuming needs from a rank. TorchTitan loads before it has a Manager, so this is not ``Resuming``.
 
-    The members are those of ``JobServices`` and ``SavedFiles``. By default the group has no peers.
+    The members are those of ``Resuming`` and of the services that it uses. By default the group has no peers.
     """
 
     replica_id: str

@@ -13,10 +13,12 @@ import torch
 
 from lighthouse.common.messages import Head
 from lighthouse.common.reservations import Code, Reservation
+from torchft_plus.core.manager.job.events import JobEvents
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
-from torchft_plus.core.manager.job.resuming.ledger import OwnSaves
+from torchft_plus.core.manager.job.resuming.ledger import Ledger, OwnSaves
 from torchft_plus.core.manager.job.saves.omissions import checksums
-from torchft_plus.core.manager.job.services import JobServices, RunsJob, job_of
+from torchft_plus.core.manager.job.saves.writer import Writer
+from torchft_plus.core.manager.job.services import RunsJob, job_of
 from torchft_plus.core.manager.training.outcome import StepPlan
 from torchft_plus.core.state.model.composite import leaves
 from torchft_plus.core.state.model.registry import StateRegistry
@@ -24,16 +26,14 @@ from torchft_plus.core.state.model.sources import OptimizerSource
 
 
 class NamedStart(StepObserver):
-    """Enters a rank's saves in the ledger, and withdraws those from which its script must not resume.
-
-    Args:
-        job, state: the Manager's.
-    """
+    """Enters a rank's saves in the ledger, and withdraws those from which its script must not resume."""
 
     stage = Stage.RESUMING
 
-    def __init__(self, job: JobServices, state: StateRegistry) -> None:
-        self._job = job
+    def __init__(self, ledger: Ledger, writer: Writer, events: JobEvents, state: StateRegistry) -> None:
+        self._ledger = ledger
+        self._writer = writer
+        self._events = events
         self._state = state
         self._has_changed: Callable[[], bool] | None = None
         """Compares the state with the loaded one. None where a framework owns the loop."""
@@ -42,18 +42,18 @@ class NamedStart(StepObserver):
 
     @property
     def _own(self) -> OwnSaves | None:
-        return self._job.ledger.own_saves
+        return self._ledger.own_saves
 
     def script_has_loaded(self, is_replaced: bool) -> None:
         """Call after a load that the script's own code follows. It may be meant only for the named checkpoint."""
         if self._own is None:
             return
         options = self._optimizer_options()
-        weights = self._job.weights()
+        weights = self._writer.weights.tensors()
         sums = _checksums(weights)
         self._has_changed = lambda: self._optimizer_options() != options or _checksums(weights) != sums
         if is_replaced:
-            self._job.warn(
+            self._events.warn(
                 "anything that the script derives from the loaded state, such as a frozen copy of the model, now comes from"
                 " that newer checkpoint",
                 Reservation(
@@ -64,19 +64,19 @@ class NamedStart(StepObserver):
 
     def first_start(self) -> None:
         if self._own is not None and self._has_changed is not None and self._has_changed():
-            self._job.warn(
+            self._events.warn(
                 f"the script has changed weights or optimizer settings after it loaded {self._own.named}, and would change a"
                 " newer checkpoint again. A restart of all groups therefore goes back to the named one"
             )
-            self._job.ledger.forget_named()
+            self._ledger.forget_named()
 
     def saving(self, path: str | os.PathLike[str], head: Head) -> None:
         """Call in every group before a save from which the front end can resume."""
-        if self._own is None or self._job.role.head is None:
+        if self._own is None or self._writer.role.head is None:
             return
-        self._job.ledger.requested(os.fspath(path), head)
+        self._ledger.requested(os.fspath(path), head)
         if self._has_changed is not None:
-            self._recent.append((os.fspath(path), head.step, self._job.watch_weights()))
+            self._recent.append((os.fspath(path), head.step, self._writer.weights.watch()))
 
     def step_begins(self, plan: StepPlan, at_boundary: bool) -> None:
         """Training must not resume from other weights that the script has put in for a save, such as their average."""
@@ -97,7 +97,7 @@ def head_of(progress: Mapping[str, Any]) -> Head:
 
 def named_start_of(manager: RunsJob) -> NamedStart:
     """Return the ``NamedStart`` of ``manager``."""
-    return job_of(manager).get(NamedStart)
+    return job_of(manager).parts.get(NamedStart)
 
 
 def _checksums(weights: list[torch.Tensor]) -> dict[str, str]:

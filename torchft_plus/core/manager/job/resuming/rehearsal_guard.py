@@ -12,7 +12,9 @@ from lighthouse.common import exit_status
 from lighthouse.common.event_schema import Refusal
 from lighthouse.common.messages import Head
 from lighthouse.core.ids import COUNTER_BITS
-from torchft_plus.core.manager.job.services import JobServices
+from torchft_plus.core.manager.job.events import JobEvents
+from torchft_plus.core.manager.job.status import RankStatus
+from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.process.verify_orders import FIRST_INCARNATION, REHEARSAL_VARIABLE
 
 _REASON = (
@@ -24,9 +26,13 @@ _REASON = (
 class RehearsalGuard:
     """One rank's guard. Only that of rank 0 acts, and only in a rehearsal."""
 
-    def __init__(self, job: JobServices) -> None:
-        self._job = job
-        self._incarnation = "" if job.settings.group_rank else os.environ.get(REHEARSAL_VARIABLE, "")
+    def __init__(
+        self, settings: Settings, status: RankStatus, events: JobEvents, peers_hold_state: Callable[[], bool]
+    ) -> None:
+        self._status = status
+        self._events = events
+        self._peers_hold_state = peers_hold_state
+        self._incarnation = "" if settings.group_rank else os.environ.get(REHEARSAL_VARIABLE, "")
         self.folder_has_run: bool | None = None
         """Whether the folder of the saves had checkpoints after step 0. None if the front end does not know that folder."""
         self.named: Head | None = None
@@ -37,9 +43,9 @@ class RehearsalGuard:
     def before_first_step(self) -> None:
         """End the process if it would continue an earlier run. Call when the rank has loaded its state."""
         # A restarted group, or a late one, finds what the rehearsal has saved.
-        if self._incarnation != FIRST_INCARNATION or self._job.peers_hold_state():
+        if self._incarnation != FIRST_INCARNATION or self._peers_hold_state():
             return
-        head = self._job.status.head
+        head = self._status.head
         if self.named is not None and self.named.step == head.step:
             self._earlier = self.named
         elif self.folder_has_run or (self.folder_has_run is None and head.step > 0):
@@ -55,5 +61,7 @@ class RehearsalGuard:
                 self._end()
 
     def _end(self) -> None:
-        self._job.emit("fatal", reason=_REASON, status=exit_status.REFUSED, cause=Refusal.EARLIER_RUN.value)
+        self._events.emit(
+            "fatal", reason=_REASON, status=exit_status.REFUSED, cause=Refusal.EARLIER_RUN.value
+        )
         exit_status.end_now(_REASON, exit_status.REFUSED)

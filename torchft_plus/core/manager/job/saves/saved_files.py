@@ -16,9 +16,11 @@ from functools import partial
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
 from torchft_plus.core.loggers import get_logger
-from torchft_plus.core.manager.job.member import JobMember
+from torchft_plus.core.manager.job.events import JobEvents
 from torchft_plus.core.manager.job.notes import Notes
 from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
+from torchft_plus.core.manager.job.saves.writer import Writer
+from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.process.shelter import Damage, Shelter, shelter_of_run
 from torchft_plus.core.process.verify_orders import AUTOSAVE
 
@@ -43,10 +45,12 @@ class _Watched:
 class SavedFiles:
     """The part of one rank. Only rank 0 touches files, on threads that it waits for only briefly."""
 
-    def __init__(self, member: JobMember, notes: Notes) -> None:
-        self._member = member
+    def __init__(self, settings: Settings, writer: Writer, events: JobEvents, notes: Notes) -> None:
+        self._settings = settings
+        self._writer = writer
+        self._events = events
         self._notes = notes
-        self._is_leader = member.settings.group_rank == 0
+        self._is_leader = settings.group_rank == 0
         self._shelter = shelter_of_run() if self._is_leader else None
         self._overdue: Future[None] | None = None
         """A call of the shelter that did not end in time. No other is made until it has."""
@@ -65,7 +69,7 @@ class SavedFiles:
     def start_is_over(self) -> None:
         """Call when this group has begun its first step. Does not wait."""
         if (shelter := self._shelter) is not None:
-            start_reading(lambda: self._report(shelter.close(self._member.settings.incarnation)))
+            start_reading(lambda: self._report(shelter.close(self._settings.incarnation)))
 
     def save_requested(self, name: str, step: int) -> None:
         """Call in every group."""
@@ -119,7 +123,7 @@ class SavedFiles:
 
         if watched.exists is None:
             watched.quorum_id = quorum_id
-            if self._member.is_writer_group:
+            if self._writer.is_writer_group:
                 watched.exists = start_reading(exists)
         elif watched.exists.done() and watched.was_seen.done():
             if watched.was_seen.result() and not watched.exists.result():
@@ -144,7 +148,7 @@ class SavedFiles:
     def _report(self, damage: Damage) -> None:
         for fields in damage.warnings():
             logger.warning("%s", fields["text"])
-            self._member.emit("warning", **fields)
+            self._events.emit("warning", **fields)
         if damage.lost:
             self._watched = None
             self._news = _LOST

@@ -1,0 +1,33 @@
+"""The objects that front ends, and the core's optional features, have added to a rank."""
+
+from __future__ import annotations
+
+from typing import Any, TypeVar
+
+from torchft_plus.core.manager.job.observers import StepObserver
+
+T = TypeVar("T")
+
+
+class RankParts:
+    """Finds a part by its class, and keeps those that are a ``StepObserver`` in the order of their calls."""
+
+    def __init__(self) -> None:
+        self.observers: list[StepObserver] = []
+        self._by_class: dict[type, Any] = {}
+
+    def add(self, *parts: object) -> None:
+        """Make ``parts`` belong to this rank. All ranks of a group must add their observers in the same order."""
+        for part in parts:
+            self._by_class.setdefault(type(part), part)
+            if isinstance(part, StepObserver):
+                self.observers.append(part)
+        self.observers.sort(key=lambda observer: observer.stage)
+
+    def find(self, kind: type[T]) -> T | None:
+        """Return the first part of exactly this class, or None."""
+        return self._by_class.get(kind)
+
+    def get(self, kind: type[T]) -> T:
+        """Like ``find``, for a part that every such Manager has."""
+        return self._by_class[kind]

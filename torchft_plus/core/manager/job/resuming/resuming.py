@@ -1,0 +1,115 @@
+"""Where a starting group gets its state: from a checkpoint, or from the other groups."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterable, Mapping
+from contextlib import contextmanager
+from typing import TypeVar
+
+from torchft_plus.core.config.urls import without_password
+from torchft_plus.core.loggers import get_logger
+from torchft_plus.core.manager.job.events import JobEvents
+from torchft_plus.core.manager.job.group.replica_group import ReplicaGroup
+from torchft_plus.core.manager.job.peers.meetings import Meetings
+from torchft_plus.core.manager.job.peers.prelude import meetings_without_manager
+from torchft_plus.core.manager.job.resuming import loading
+from torchft_plus.core.manager.job.resuming.held_values import HeldValues
+from torchft_plus.core.manager.job.resuming.ledger import Ledger, StartingGroup
+from torchft_plus.core.manager.job.status import RankStatus
+from torchft_plus.core.manager.settings import Settings
+
+logger = get_logger("core.manager.job.services", former="manager.job.services")
+
+T = TypeVar("T")
+
+
+class Resuming:
+    """One rank's part in loading the state before the first step.
+
+    Args:
+        restore_files: ``SavedFiles.restore``.
+        rely_on_peers: the Manager's method, which a user's subclass may override.
+        forgo_own_state: the same without such an override.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        status: RankStatus,
+        group: ReplicaGroup,
+        meetings: Meetings,
+        events: JobEvents,
+        held_values: HeldValues,
+        *,
+        restore_files: Callable[[], object],
+        rely_on_peers: Callable[[], None],
+        forgo_own_state: Callable[[], None],
+    ) -> None:
+        self._settings = settings
+        self._status = status
+        self._group = group
+        self._meetings = meetings
+        self._events = events
+        self._rely_on_peers = rely_on_peers
+        self.forgo_own_state = forgo_own_state
+        self.held_values = held_values
+        self.ledger = Ledger(
+            StartingGroup(
+                settings.replica_id,
+                group.from_leader,
+                events.warn,
+                restore_files,
+                self.peers_hold_state,
+                self.rely_on_peers,
+                self._note_unusable,
+            )
+        )
+        self.lost_on_return: list[str] = []
+        """Describes the state that is known not to reach a returning group."""
+        self.expected_positions: Mapping[str, int] = {}
+        """The data positions of an autosave that is loaded only when the first step begins."""
+
+    def newest_usable(
+        self, candidates: Iterable[T], load: Callable[[T], object], describe: Callable[[T], str] = str
+    ) -> T | None:
+        """Load the first usable candidate, and wait for the groups that are still loading. Call on all ranks.
+
+        See ``loading.newest_usable``.
+        """
+        exchange = self._group.exchange
+        with self._meetings.loading():
+            loaded = loading.newest_usable(
+                candidates, load, self._events.warn, exchange, describe, self._note_unusable
+            )
+        exchange(None)  # In a collective of the script, the wait for rank 0 could time out.
+        return loaded
+
+    def peers_hold_state(self) -> bool:
+        """Ask the Lighthouse whether this starting group could fetch the state from others. Not a collective."""
+        settings = self._settings
+        place = (settings.lighthouse_address, settings.job_id, settings.replica_id, settings.security)
+        return not self._status.started and loading.peers_hold_state(*place)
+
+    def rely_on_peers(self, problem: str) -> bool:
+        """Return whether other groups hold the state. If so, report ``problem``, and fetch from them. Call on all ranks."""
+        if self._status.started or not self._group.from_leader(self.peers_hold_state):
+            return False
+        logger.warning("%s; fetching the state from the other groups instead", problem)
+        self._events.warn(f"{self._settings.replica_id} fetched the state from its peers: {problem}")
+        self._rely_on_peers()
+        return True
+
+    def _note_unusable(self, checkpoint: str) -> None:
+        if self._settings.group_rank == 0:
+            self._events.emit("unusable", checkpoint=without_password(checkpoint))
+
+
+@contextmanager
+def loading_without_manager(settings: Settings) -> Generator[None]:
+    """Wrap a load that precedes the Manager. Afterwards, wait for the groups that are still loading theirs."""
+    meetings = meetings_without_manager(settings)
+    try:
+        with meetings.loading():
+            yield
+    finally:
+        meetings.close(script_ended=False)

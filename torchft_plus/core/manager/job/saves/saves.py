@@ -1,0 +1,60 @@
+"""Where a front end asks for a save."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Generator
+from typing import Any
+
+from torchft_plus.core.manager.job.checkpoints import Checkpoints, Request, RunningSave
+from torchft_plus.core.manager.job.saves.automatic import AutomaticSaves
+from torchft_plus.core.manager.job.saves.saved_files import SavedFiles
+from torchft_plus.core.manager.job.training_end import TrainingEnd
+
+
+class Saves:
+    """Runs a front end's saves through ``Checkpoints``, and treats a last one as the end of training.
+
+    The ``options`` of each method are fields of ``Request``.
+    """
+
+    def __init__(self, checkpoints: Checkpoints, files: SavedFiles, end: TrainingEnd) -> None:
+        self.checkpoints = checkpoints
+        self.files = files
+        self._end = end
+        self.automatic: AutomaticSaves | None = None
+        """Set by a front end that saves by itself."""
+
+    @contextlib.contextmanager
+    def saving(self, name: str = "", **options: Any) -> Generator[RunningSave]:
+        """Run the block as one save. See ``Checkpoints.saving``."""
+        with self._finishing_if_lost(), self.checkpoints.saving(self._request(name, options)) as save:
+            yield save
+
+    def save(self, name: str, write: Callable[[RunningSave], object], **options: Any) -> bool:
+        """Run ``write`` as a save that may turn out to be the last. See ``Checkpoints.save``."""
+        with self._finishing_if_lost():
+            return self.checkpoints.save(self._request(name, options), write)
+
+    def run(self, name: str, write: Callable[[RunningSave], object], **options: Any) -> RunningSave:
+        """Run ``write`` as a save, for a front end that knows its last one. See ``Checkpoints.run``."""
+        with self._finishing_if_lost():
+            return self.checkpoints.run(self._request(name, options), write)
+
+    def _request(self, name: str, options: dict[str, Any]) -> Request:
+        request = Request(name, **options)
+        if request.last:
+            self._end.settle_role()
+        if request.last and not request.local:
+            self._end.yield_role(request.misuse)
+        return request
+
+    @contextlib.contextmanager
+    def _finishing_if_lost(self) -> Generator[None]:
+        """Finish training if no group could write a last save. It is complete, so a launcher must not restart this group."""
+        try:
+            yield
+        except OSError as error:
+            if error is self.checkpoints.lost_last_save:
+                self._end.finish()
+            raise
