@@ -120,7 +120,8 @@ NOT_FOREIGN = {
     "titan/v04/contract.py": "_HostLRScheduler _create_checkpoint_id _group_counts _is_valid_checkpoint "
     "_maybe_wait_pending _reset_accumulators _should_save",
     "titan/v04/function.py": "_for_group()",
-    "titan/v04/new_names.py": "_switch_profilers() set_value()",
+    "titan/v04/version_0_4.py": "set_value()",
+    "titan/v04/version_0_5.py": "_switch_profilers()",
     "torchft_api/local_sgd.py": "windows",
     "torchft_api/manager.py": "_timeout",
     "verify/readers.py": "_step",

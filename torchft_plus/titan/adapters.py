@@ -1,4 +1,4 @@
-"""The adapters for the supported versions of torchtitan, behind one interface. 0.4 and 0.5 share one."""
+"""The adapters for the supported versions of torchtitan, behind one interface. 0.4 and later share one."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.unused_keys import drop_unused
 from torchft_plus.titan.v04 import contract
 
-ADAPTERS = {(0, minor): f"torchft_plus.titan.v0{min(minor, 4)}.trainer" for minor in (2, 3, 4, 5)}
+ADAPTERS = {(0, minor): f"torchft_plus.titan.v0{min(minor, 4)}.trainer" for _, minor in versions.TORCH_RANGES}
 
 
 class StockLoaders(NamedTuple):

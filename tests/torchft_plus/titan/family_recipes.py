@@ -8,7 +8,7 @@ from unittest import mock
 from torchtitan.components import data
 from torchtitan.components.data.text_datasets import TextProcessor
 
-from torchft_plus.titan.v04.new_names import set_value
+from torchft_plus.titan.v04.installed import TITAN
 
 TOKENS = 32
 SMALL = {
@@ -50,8 +50,8 @@ def recipe():
     config.comm.trace_buf_size = 0
     config.training.num_tokens_per_microbatch_per_dp_rank = TOKENS
     config.training.num_tokens_per_train_step = 4 * TOKENS
-    set_value(config, "training.mixed_precision_param", "float32")
-    set_value(config, "training.disable_cuda_graphs", True)
+    TITAN.set_value(config, "training.mixed_precision_param", "float32")
+    TITAN.set_value(config, "training.disable_cuda_graphs", True)
     return config
 
 

@@ -53,7 +53,7 @@ def recipe():
     from torchtitan.components import data
     from torchtitan.components.data.text_datasets import TextProcessor
 
-    from torchft_plus.titan.v04.new_names import set_value
+    from torchft_plus.titan.v04.installed import TITAN
 
     config = tiny_llama(TOKENS)
     source = data.IndexedJsonlSource.Config(patterns=("assets/text/data.json",))
@@ -68,7 +68,7 @@ def recipe():
     config.optim.lr_scheduler.total_steps = 20
     config.optim.lr_scheduler.warmup_steps = 0
     config.optim.lr_scheduler.decay_ratio = 1.0
-    set_value(config, "training.mixed_precision_param", "float32")
+    TITAN.set_value(config, "training.mixed_precision_param", "float32")
     return config
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import importlib
 import re
 from collections.abc import Callable, Generator
@@ -27,25 +26,16 @@ def curves_for_loggers(module: str, plugin: TitanConfig, curves: list[Curve]) ->
         plugin: The validated configuration.
         curves: Receives the curves.
     """
-    tensorboard, wandb = _builders(plugin, curves)
+    tensorboard, wandb = curve_builders(plugin, curves)
     with replaced(importlib.import_module(module), TensorBoardLogger=tensorboard, WandBLogger=wandb):
         yield
 
 
-def with_curves(metrics: Any, plugin: TitanConfig, curves: list[Curve]) -> Any:
-    """Return a copy of torchtitan 0.5's ``metrics`` config whose loggers are built as in ``curves_for_loggers``."""
-    stock = importlib.import_module("torchtitan.observability.metrics")
-    kinds = (stock.TensorBoardLogger.Config, stock.WandBLogger.Config)
-    shared = {
-        kind: type("Config", (kind,), {"build": staticmethod(build)})()
-        for kind, build in zip(kinds, _builders(plugin, curves), strict=True)
-    }
-    return dataclasses.replace(
-        metrics, loggers=[shared.get(type(config), config) for config in metrics.loggers]
-    )
+def curve_builders(
+    plugin: TitanConfig, curves: list[Curve]
+) -> tuple[Callable[..., Curve], Callable[..., Curve]]:
+    """Return replacements for the constructors of the TensorBoard logger and the W&B logger. Both append to ``curves``."""
 
-
-def _builders(plugin: TitanConfig, curves: list[Curve]) -> tuple[Callable[..., Curve], Callable[..., Curve]]:
     def tensorboard(log_dir: str, tag: str | None = None, config_dict: Any = None) -> Curve:
         curves.append(Curve(TensorBoardSink(*_shared_folder(log_dir, plugin)), tag))
         return curves[-1]

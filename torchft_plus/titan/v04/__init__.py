@@ -1,1 +1,1 @@
-"""The adapter for torchtitan 0.4 and 0.5, whose trainers have the same structure."""
+"""The adapter for torchtitan 0.4 and later, whose trainers have the same structure. ``version_*.py`` has the differences."""

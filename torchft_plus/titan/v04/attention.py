@@ -1,20 +1,19 @@
-"""Attention for torchtitan 0.4 and 0.5 on CPUs, where varlen attention has no kernel and flex attention has no backward."""
+"""Attention for torchtitan 0.4 and later on CPUs, where varlen attention has no kernel and flex attention has no backward."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import pairwise
-from typing import Any, cast
+from typing import Any
 
 import torch
-from torchtitan.models.common import attention
 from torchtitan.models.common.attention import (
     FlexInnerAttention,
     SlidingWindowFlexInnerAttention,
     VarlenInnerAttention,
 )
 
-from torchft_plus.titan.v04.new_names import SINCE_0_5
+from torchft_plus.titan.v04.installed import TITAN
 
 
 def use_plain_attention(model: Any) -> None:
@@ -29,13 +28,9 @@ def use_plain_attention(model: Any) -> None:
 
 
 def _as_varlen(flex: Any) -> Any:
-    sharding = flex.sharding_config
     if type(flex) is FlexInnerAttention.Config:
-        return VarlenInnerAttention.Config(sharding_config=sharding)
-    if SINCE_0_5:
-        sliding = cast(Any, attention).SlidingWindowVarlenInnerAttention
-        return sliding.Config(sharding_config=sharding, sliding_window_size=flex.sliding_window_size)
-    return VarlenInnerAttention.Config(sharding_config=sharding, window_size=(flex.window_size - 1, 0))
+        return VarlenInnerAttention.Config(sharding_config=flex.sharding_config)
+    return TITAN.sliding_window_as_varlen(flex)
 
 
 def _forward(
@@ -64,7 +59,7 @@ def _forward(
     outputs: list[torch.Tensor] = []
     normalizers: list[torch.Tensor] = []
     for query, key, value in zip(q, k, v, strict=True):
-        mask = _window_mask(query.shape[1], *(attention_metadata if SINCE_0_5 else self).window_size)
+        mask = _window_mask(query.shape[1], *TITAN.attention_window(self, attention_metadata))
         # With a batch dimension torch picks a kernel that does not store the scores.
         attended = torch.nn.functional.scaled_dot_product_attention(
             query[None], key[None], value[None], attn_mask=mask, scale=factor

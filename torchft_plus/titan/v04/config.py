@@ -1,4 +1,4 @@
-"""Converts the validated configuration, which uses torchtitan 0.2.2's names, to the ``Trainer.Config`` of 0.4 or 0.5."""
+"""Converts the validated configuration, which uses torchtitan 0.2.2's names, to the ``Trainer.Config`` of 0.4 or later."""
 
 from __future__ import annotations
 
@@ -50,16 +50,9 @@ from torchft_plus.titan.fields import with_values
 from torchft_plus.titan.schema import Tables
 from torchft_plus.titan.v04.attention import use_plain_attention
 from torchft_plus.titan.v04.flags import parse_flags
-from torchft_plus.titan.v04.new_names import (
-    SINCE_0_5,
-    VERSION,
-    installed_name,
-    set_value,
-    translated,
-    value_of,
-)
+from torchft_plus.titan.v04.installed import TITAN
 
-_table = functools.partial(Table, version=VERSION)
+_table = functools.partial(Table, version=TITAN.version)
 
 _REGIONS = "model.local_compile_regions"
 _FIXED_BY_TABLES = (
@@ -98,15 +91,15 @@ def fit_to_machine(made: Any) -> list[str]:
     if torch.accelerator.is_available():
         return []
     use_plain_attention(made.model)
-    set_value(made, _REGIONS, [])
+    TITAN.set_value(made, _REGIONS, [])
     return [
-        f"without a GPU, attention runs in plain PyTorch and {installed_name(_REGIONS)} is empty by default"
+        f"without a GPU, attention runs in plain PyTorch and {TITAN.key_for(_REGIONS)} is empty by default"
     ]
 
 
 def with_dotted_values(made: Any, values: dict[str, Any]) -> Any:
     """Return a validated copy of torchtitan's config ``made`` with ``values`` set. Raises ConfigError."""
-    made, values = translated(made, values)
+    made, values = TITAN.translate(made, values)
     nested: dict[str, Any] = {}
     for name, value in values.items():
         *path, key = name.split(".")
@@ -135,7 +128,7 @@ def stock_dataset(name: str, key: str) -> Any:
 
 
 def _convert(tables: Tables) -> Trainer.Config:
-    conversion.refuse_dropped_tables(tables, VERSION)
+    conversion.refuse_dropped_tables(tables, TITAN.version)
     job, training, checkpoint, debug = (
         _table(tables, name) for name in ("job", "training", "checkpoint", "debug")
     )
@@ -153,18 +146,12 @@ def _convert(tables: Tables) -> Trainer.Config:
     assets = _table(tables, "model").rename(hf_assets_path="tokenizer_path")
     saves, seeds = checkpoint.take("enable"), checkpoint.take("create_seed_checkpoint", False)
     metrics = _table(tables, "metrics")
-    # These are set afterwards, by their names in 0.4, because 0.5 keeps them elsewhere.
+    # These are set afterwards, by their names in 0.4, because later versions keep them elsewhere.
     moved = {f"profiler.{key}": value for key, value in tables.get("profiling", {}).items()}
     for key in ("dtype", "mixed_precision_param", "mixed_precision_reduce", "enable_cpu_offload"):
         moved[f"training.{key}"] = training.take(key)
     for key in ("enable_tensorboard", "enable_wandb"):
         moved[f"metrics.{key}"] = metrics.take(key)
-    # 0.2.2 has no CUDA graphs, and gradient hooks do not run in a replay.
-    of_version = (
-        {"disable_accelerator_graphs": True}
-        if SINCE_0_5
-        else {"disable_cuda_graphs": True, "max_context_length": length}
-    )
     # The arguments are evaluated in order, and `training.build` needs the other keys of its table to be taken.
     made = Trainer.Config(
         model=model,
@@ -184,7 +171,8 @@ def _convert(tables: Tables) -> Trainer.Config:
             TrainingConfig,
             num_tokens_per_microbatch_per_dp_rank=micro_rows * length,
             num_tokens_per_train_step=global_rows * length if global_rows > 0 else -1,
-            **of_version,
+            # 0.2.2 has no CUDA graphs, and gradient hooks do not run in a replay.
+            **TITAN.training_fields(length),
         ),
         checkpointer=checkpoint.build(CheckpointManager.Config) if saves else None,
         create_seed_checkpoint=seeds,
@@ -241,13 +229,12 @@ def _model(tables: Tables, length: int, parallelism: ParallelismConfig) -> Any:
         build, flavors = module.build_model_config, module.MODEL_FLAVORS
     except (ImportError, AttributeError) as error:
         raise ConfigError(
-            f"model.name is {name!r}, which torchtitan {VERSION} cannot load here ({error})"
+            f"model.name is {name!r}, which torchtitan {TITAN.version} cannot load here ({error})"
             f"{': use torchtitan 0.2.2' if name == 'llama4' else ''}."
         ) from error
     flavor, options = conversion.split_flavor(table.get("flavor", "debugmodel"), flavors, name)
     has_gpu = torch.accelerator.is_available()
-    if SINCE_0_5 and has_gpu and name == "gpt_oss":
-        options.setdefault("attn_backend", "flex")  # With varlen attention, its sinks need FlashAttention 4.
+    options = TITAN.model_defaults(name, has_gpu) | options
     transforms: list[Any] = []
     if parallelism.context_parallel_degree > 1:
         # As in 0.2.2, keys and values are all-gathered. That needs flex attention, so CPUs use Ulysses.
@@ -257,10 +244,8 @@ def _model(tables: Tables, length: int, parallelism: ParallelismConfig) -> Any:
             SlidingWindowFlexInnerAttention: AllGatherKVSlidingWindowFlexInnerAttention,
             VarlenInnerAttention: UlyssesVarlenInnerAttention,
             MLAAttention: AllGatherKVMLAFlexAttention if has_gpu else UlyssesMLAAttention,
+            **TITAN.context_parallel_attention(),
         }
-        if SINCE_0_5:
-            stock: Any = importlib.import_module("torchtitan.models.common.attention.cp_attention")
-            kernels[stock.SlidingWindowVarlenInnerAttention] = stock.UlyssesSlidingWindowVarlenInnerAttention
         transforms.append(ContextParallelTransform(inner_attention_map=kernels))
     asynchronous = tables.get("parallelism", {}).get("enable_async_tensor_parallel")
     if asynchronous and parallelism.tensor_parallel_degree > 1:
@@ -275,10 +260,10 @@ def _model(tables: Tables, length: int, parallelism: ParallelismConfig) -> Any:
     root = SimpleNamespace(model=model)
     regions = [
         region
-        for region in value_of(root, _REGIONS)
+        for region in TITAN.value_of(root, _REGIONS)
         if ("loss" if region == "loss" else "model") in components
     ]
-    set_value(root, _REGIONS, regions)
+    TITAN.set_value(root, _REGIONS, regions)
     return transform_model_config_(model, transforms)
 
 
@@ -307,7 +292,7 @@ def _validator(tables: Tables) -> Any:
     table = _table(tables, "validation")
     if not table.take("enable"):
         return None
-    conversion.take_validation_shape(table, tables, VERSION)
+    conversion.take_validation_shape(table, tables, TITAN.version)
     return table.build(Validator.Config, dataloader=_dataloader(table, "validation", "c4_validation"))
 
 
@@ -315,7 +300,7 @@ def _activation_remat(table: dict[str, Any]) -> Any:
     mode = table.get("mode", "selective")
     if mode == "memory_budget":
         raise ConfigError(
-            f'activation_checkpoint.mode is "memory_budget", which has no counterpart in torchtitan {VERSION}:'
+            f'activation_checkpoint.mode is "memory_budget", which has no counterpart in torchtitan {TITAN.version}:'
             ' use "selective" or "full", or torchtitan 0.3.'
         )
     kind = FullActivationRematConfig if mode == "full" else DefaultActivationRematConfig
@@ -326,6 +311,7 @@ def _comm(table: Table) -> Any:
     mode = table.take("mode", "default")
     if mode == "local_tensor":
         raise ConfigError(
-            f'comm.mode is "local_tensor", which has no counterpart in torchtitan {VERSION}: remove it, or use torchtitan 0.3.'
+            f'comm.mode is "local_tensor", which has no counterpart in torchtitan {TITAN.version}:'
+            " remove it, or use torchtitan 0.3."
         )
     return table.build(CommConfig, backend="fake" if mode == "fake_backend" else "default")

@@ -1,4 +1,4 @@
-"""Support for the recipes of torchtitan 0.4 and 0.5: functions that return a ``Trainer.Config``, possibly for a custom trainer."""
+"""Calls the recipes of torchtitan 0.4 and later: functions that return a ``Trainer.Config``, possibly for a custom trainer."""
 
 from __future__ import annotations
 
@@ -21,16 +21,17 @@ from torchft_plus.titan.setup_errors import SetupError, setting_up
 from torchft_plus.titan.v04 import old_names
 from torchft_plus.titan.v04.config import fit_to_machine, with_dotted_values
 from torchft_plus.titan.v04.flags import parse_flags
-from torchft_plus.titan.v04.new_names import SINCE_0_5, VERSION, installed_name, set_value, value_of
+from torchft_plus.titan.v04.installed import TITAN
 from torchft_plus.titan.v04.refusals import FURTHER_GRAPHS, NO_GRAPHS
 
 _STOCK_RECIPES = ("torchtitan_recipes.models", "torchtitan_recipes.tests.models")
-_LENGTH = installed_name("training.max_context_length")
+_LENGTH = TITAN.key_for("training.max_context_length")
 _BUILT_INTO_MODEL = ("enable_sequence_parallel", "expert_parallel_degree")
 """The fields of ``parallelism`` that torchtitan reads when it creates a model's config."""
+_OLDER_EXTRAS = " or ".join(f'".[{extra}]"' for extra in TITAN.older_extras)
 _OLDER_RECIPE = (
-    f". If the recipe was written for an older torchtitan, port it to {VERSION}, or install that version in a clone of"
-    ' torchft-plus: pip install ".[titan03]"' + (' or ".[titan04]".' if SINCE_0_5 else ".")
+    f". If the recipe was written for an older torchtitan, port it to {TITAN.version}, or install that version in a clone of"
+    f" torchft-plus: pip install {_OLDER_EXTRAS}."
 )
 
 
@@ -60,7 +61,7 @@ def call(config: TitanConfig) -> TitanConfig:
     if warnings:
         warnings[0] += (
             f": it trains on {made.training.num_tokens_per_microbatch_per_dp_rank} tokens per micro-batch, with a"
-            f" context length of {value_of(made, _LENGTH)}"
+            f" context length of {TITAN.value_of(made, _LENGTH)}"
         )
     if prints:
         pprint.pprint(made)
@@ -89,7 +90,10 @@ def _find(function: str) -> tuple[Callable[..., Any], list[str]]:
             modules = [candidate for candidate in stock if importlib.util.find_spec(candidate)] or [module]
             for candidate in modules:
                 if callable(recipe := getattr(importlib.import_module(candidate), name, None)):
-                    warning = f"{function} is {candidate}:{name} in torchtitan {VERSION}, and its values may differ from 0.3's"
+                    warning = (
+                        f"{function} is {candidate}:{name} in torchtitan {TITAN.version}, and its values may"
+                        " differ from 0.3's"
+                    )
                     return recipe, [] if candidate == module else [warning]
         except ImportError as error:
             raise ConfigError(f"{function} cannot be called: {error}{_version_hint(error)}") from error
@@ -125,7 +129,7 @@ def _build(function: str, recipe: Callable[..., Any], values: dict[str, Any]) ->
     arguments: dict[str, Any] = {"seq_len": length} if length is not None and "seq_len" in parameters else {}
     made = called(**arguments)
     _refuse_other_trainers(function, made)
-    if length not in (None, value_of(made, _LENGTH)):
+    if length not in (None, TITAN.value_of(made, _LENGTH)):
         raise _fixed(function, _LENGTH, "seq_len")
     given = {name: value for name, value in values.items() if name.startswith("parallelism.")}
     if not given:
@@ -159,13 +163,13 @@ def _refuse_other_trainers(function: str, made: Any) -> None:
 def _fit_to_fault_tolerance(made: Any, enabled: bool) -> list[str]:
     if not enabled:
         return ["fault_tolerance.enable is not set, so torchtitan's trainer runs without fault tolerance"]
-    if value_of(made, NO_GRAPHS):
+    if TITAN.value_of(made, NO_GRAPHS):
         return []
-    set_value(made, NO_GRAPHS, True)
+    TITAN.set_value(made, NO_GRAPHS, True)
     for key in FURTHER_GRAPHS:
-        set_value(made, key, False)
+        TITAN.set_value(made, key, False)
     return [
-        f"{installed_name(NO_GRAPHS)} is set, because gradient hooks do not run in a graph's replay. Under DiLoCo, the"
+        f"{TITAN.key_for(NO_GRAPHS)} is set, because gradient hooks do not run in a graph's replay. Under DiLoCo, the"
         " run file may set it to false"
     ]
 
@@ -179,7 +183,7 @@ def _for_group(config: TitanConfig, *, in_sequences: bool) -> TitanConfig:
         )
     tables = _tables(made)
     # A batch that was given in sequences is divided, and reported, in sequences.
-    unit = value_of(made, _LENGTH) if in_sequences and training.num_tokens_per_train_step > 0 else 1
+    unit = TITAN.value_of(made, _LENGTH) if in_sequences and training.num_tokens_per_train_step > 0 else 1
     tables["training"]["global_batch_size"] = training.num_tokens_per_train_step // unit
     config = for_group(dataclasses.replace(config, tables=tables, batch_in_tokens=unit == 1))
     training.num_tokens_per_train_step = config.tables["training"]["global_batch_size"] * unit
@@ -201,7 +205,7 @@ def _tables(made: Any) -> Tables:
         "model": {"hf_assets_path": made.hf_assets_path},
         "training": {
             "steps": training.steps,
-            "seq_len": value_of(made, _LENGTH),
+            "seq_len": TITAN.value_of(made, _LENGTH),
             "dataset": "c4_test" if path else "",
             "dataset_path": path,
             "local_batch_size": training.num_tokens_per_microbatch_per_dp_rank * micro_batches,

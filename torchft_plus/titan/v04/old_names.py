@@ -16,7 +16,7 @@ from torchtitan.components.data import (
 from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.titan.fields import typed_value
 from torchft_plus.titan.v04.config import dataset_at, stock_dataset
-from torchft_plus.titan.v04.new_names import installed_name, value_of
+from torchft_plus.titan.v04.installed import TITAN
 
 _RENAMED = {
     r"training\.seq_len$": "training.max_context_length",
@@ -41,7 +41,7 @@ def renamed(values: dict[str, Any]) -> dict[str, Any]:
         for old, new in _RENAMED.items():
             name = re.sub(f"^{old}", new, name)
         # This one is not a field of `parallelism` any more, and must not reach the recipe.
-        result[_MICRO_ROWS if name == f"parallelism.{_MICRO_ROWS}" else installed_name(name)] = value
+        result[_MICRO_ROWS if name == f"parallelism.{_MICRO_ROWS}" else TITAN.key_for(name)] = value
     return result
 
 
@@ -117,7 +117,7 @@ def _set_batch(made: Any, values: dict[str, Any]) -> bool:
     def take(key: str, default: int | None = None) -> Any:
         return typed_value(values.pop(key), int, key) if key in values else default
 
-    length = value_of(made, "training.max_context_length")
+    length = TITAN.value_of(made, "training.max_context_length")
     rows, global_rows = take("training.local_batch_size"), take("training.global_batch_size")
     micro_rows = take(_MICRO_ROWS)
     key = "parallelism.pipeline_parallel_degree"

@@ -1,4 +1,4 @@
-"""The fault-tolerant trainer for torchtitan 0.4 and 0.5. It overrides public methods only."""
+"""The fault-tolerant trainer for torchtitan 0.4 and later. It overrides public methods only."""
 
 from __future__ import annotations
 
@@ -26,16 +26,14 @@ from torchft_plus.titan.conversion import torchtitan_validation
 from torchft_plus.titan.fields import with_members
 from torchft_plus.titan.setup_errors import setting_up
 from torchft_plus.titan.stock import outputs
-from torchft_plus.titan.stock.loggers import curves_for_loggers, with_curves
 from torchft_plus.titan.stock.weights import are_stock, drawing_zeros
 from torchft_plus.titan.training.session import Session
 from torchft_plus.titan.v04.config import trainer_config
 from torchft_plus.titan.v04.hooks import refuse_qk_clip, refuse_unknown_hooks
+from torchft_plus.titan.v04.installed import TITAN
 from torchft_plus.titan.v04.loader_state import LoaderState, to_stock, write_cursors_as_json
-from torchft_plus.titan.v04.new_names import SINCE_0_5, value_of
 from torchft_plus.titan.v04.port import Port
-from torchft_plus.titan.v04.port_0_5 import Port05
-from torchft_plus.titan.v04.refusals import refuse_cuda_graphs, refuse_features_of_0_5
+from torchft_plus.titan.v04.refusals import refuse_cuda_graphs
 from torchft_plus.titan.v04.sources import with_shared_sources
 
 
@@ -49,7 +47,7 @@ class FaultTolerantEngine(TrainingEngine):
         # Logged auxiliary losses are divided by these counts, which an earlier incarnation in this process has left.
         AuxLoss._group_counts.clear()  # pyright: ignore[reportPrivateUsage]
         super().__init__(config, *arguments, **named)
-        compiles = bool(value_of(config, "model.local_compile_regions"))
+        compiles = bool(TITAN.value_of(config, "model.local_compile_regions"))
         self.ft_session.groups_formed(
             self.device,
             trains=not config.create_seed_checkpoint,
@@ -57,9 +55,8 @@ class FaultTolerantEngine(TrainingEngine):
             pipeline_degree=self.parallelism_context.pp,
         )
         # Overrides have been applied by now, and the trainer builds its loggers and its dataloader next.
-        refuse_features_of_0_5(config)
-        if SINCE_0_5:
-            config.metrics = with_curves(config.metrics, self.ft_session.plugin, self.ft_session.curves)
+        TITAN.refuse_features(config)
+        TITAN.configure_loggers(config, self.ft_session)
         is_pipelined = self.parallelism_context.pp_enabled
         pipeline_batches = config.parallelism.num_pp_microbatches if is_pipelined else 1
         config.dataloader = _sharded(config.dataloader, self.ft_session, pipeline_batches)
@@ -130,8 +127,7 @@ class FaultTolerantTrainer(Trainer):
         bases, members = (FaultTolerantEngine, self.engine_cls), {"ft_session": session, "ft_trainer": self}
         self.engine_cls = cast(Any, type(self.engine_cls.__name__, bases, members))
         write_cursors_as_json()
-        patched_loggers = curves_for_loggers("torchtitan.observability.metrics", self.plugin, session.curves)
-        with setting_up(), nullcontext() if SINCE_0_5 else patched_loggers:
+        with setting_up(), TITAN.patch_loggers(session):
             super().__init__(config)
         if not isinstance(self.engine, FaultTolerantEngine):
             raise ConfigError(
@@ -140,7 +136,7 @@ class FaultTolerantTrainer(Trainer):
             )
         refuse_qk_clip(self.plugin, (module for part in self.engine.model_parts for module in part.modules()))
         refuse_unknown_hooks(self.plugin, self.engine.optim.optimizers)
-        session.built((Port05 if SINCE_0_5 else Port)(session, self))
+        session.built(TITAN.port_class(session, self))
         config.profiler = outputs.with_job_profiler(config.profiler, session)
         outputs.copy_saved_config(self.plugin, config.dump_folder, config.debug.save_config_file)
 
@@ -216,7 +212,7 @@ def settings(config: TitanConfig) -> Any:
         if not config.fault_tolerance.enable:
             return made
         refuse_cuda_graphs(config, made)
-        refuse_features_of_0_5(made)
+        TITAN.refuse_features(made)
         refuse_qk_clip(config, _configs_in(made.model))
         trainer = type(made._owner.__name__, (FaultTolerantTrainer, made._owner), {"plugin": config})
         return with_members(made, _owner=trainer)
@@ -230,12 +226,10 @@ def stock_loaders(settings: Any) -> StockLoaders:
     build = partial(
         with_shared_sources(settings.dataloader).build,
         tokenizer=settings.tokenizer.build(tokenizer_path=settings.hf_assets_path),
-        max_context_length=value_of(settings, "training.max_context_length"),
+        max_context_length=TITAN.value_of(settings, "training.max_context_length"),
         num_tokens_per_microbatch=settings.training.num_tokens_per_microbatch_per_dp_rank,
+        **TITAN.dataloader_arguments(settings),
     )
-    if SINCE_0_5:
-        vision = settings.vision_processor
-        build = partial(build, vision_processor=vision and vision.build(), dp_ranks=None)
     return StockLoaders(build, LoaderState, lambda loader: to_stock(loader.state_dict()))
 
 

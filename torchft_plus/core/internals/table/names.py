@@ -602,7 +602,8 @@ INTERFACES = (
         "The adapter calls, overrides or reads these. Its imports are checked too. A new field of `Optim.Config`"
         " may add state that changes in each step.",
         if_wrong="The job would fail later, or a restarted group would lack that state.",
-        files="titan/v04/config.py titan/v04/port.py titan/v04/port_0_5.py titan/v04/trainer.py",
+        files="titan/v04/config.py titan/v04/port.py titan/v04/trainer.py titan/v04/version_0_4.py"
+        " titan/v04/version_0_5.py",
         names=(
             Names("torchtitan.train", has="main", since=(0, 4)),
             Names("torchtitan.train:ConfigLoader", has="load", since=(0, 4)),

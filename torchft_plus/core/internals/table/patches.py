@@ -150,8 +150,8 @@ LASTING_PATCHES = (
         "The trainer's own optimizers, schedulers, clipper, EMA, checkpointer, validator and metrics get methods"
         " that wait for the vote or for the writer's role. Their classes stay as they are.",
         if_wrong="An update, a save or a log line would happen for a step that was not committed.",
-        files="titan/stock/checkpoints.py titan/stock/mixin.py titan/stock/port.py titan/v04/port.py titan/v04/port_0_5.py"
-        " titan/stock/validator.py",
+        files="titan/stock/checkpoints.py titan/stock/mixin.py titan/stock/port.py titan/v04/port.py"
+        " titan/v04/version_0_5.py titan/stock/validator.py",
         names=(
             Names("torchtitan.components.checkpoint:CheckpointManager", has="load save", before=(0, 3)),
             Names("torchtitan.components.checkpointer:BaseCheckpointManager", has="load save", since=(0, 4)),

@@ -1,0 +1,96 @@
+"""What the adapter does for torchtitan 0.4 wherever a later version differs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
+from operator import attrgetter
+from typing import Any, ClassVar
+
+from torchtitan.models.common.attention import VarlenInnerAttention
+
+from torchft_plus.titan.stock.loggers import curves_for_loggers
+from torchft_plus.titan.training.session import Session
+from torchft_plus.titan.v04.port import Port
+
+
+class Titan04:
+    """The behavior of torchtitan 0.4 at each point where a later version differs.
+
+    A later version subclasses its predecessor, and overrides what it has changed. The rest of the adapter reaches the
+    installed one through ``installed.TITAN``, and names config keys as 0.4 does. ``made`` is always torchtitan's config.
+    """
+
+    version: ClassVar[str] = "0.4"
+    older_extras: ClassVar[tuple[str, ...]] = ("titan03",)
+    """The extras of torchft-plus that install an older torchtitan with recipes."""
+    moved_keys: ClassVar[Mapping[str, str]] = {}
+    """Maps a dotted config key of 0.4 to this version's, if they differ."""
+    port_class: ClassVar[type[Port]] = Port
+
+    # --- config keys -------------------------------------------------------------------------------------------------
+
+    def key_for(self, key: str) -> str:
+        """Return this version's name for a dotted key of 0.4."""
+        return self.moved_keys.get(key, key)
+
+    def value_of(self, made: Any, key: str) -> Any:
+        """Return the value of a dotted key of 0.4 in ``made``."""
+        return attrgetter(self.key_for(key))(made)
+
+    def set_value(self, made: Any, key: str, value: object) -> None:
+        """Set a dotted key of 0.4 in ``made``, without validation."""
+        parent, _, field = self.key_for(key).rpartition(".")
+        setattr(attrgetter(parent)(made), field, value)
+
+    def translate(self, made: Any, values: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+        """Translate ``values``, which may have dotted keys of 0.4, so that one run file works on every version.
+
+        Returns:
+            ``made``, or a copy with those values applied that have no key in this version, and the remaining values.
+
+        Raises:
+            ConfigError: A value that is applied here has the wrong type.
+        """
+        return made, values
+
+    def refuse_features(self, made: Any) -> None:
+        """Raise ConfigError if ``made`` selects a feature that is newer than 0.4 and cannot work with fault tolerance."""
+
+    # --- run files without a recipe ----------------------------------------------------------------------------------
+
+    def training_fields(self, context_length: int) -> dict[str, Any]:
+        """Return the arguments of ``TrainingConfig`` that turn graphs off and, if it has one, set the context length."""
+        return {"disable_cuda_graphs": True, "max_context_length": context_length}
+
+    def model_defaults(self, name: str, has_gpu: bool) -> dict[str, Any]:
+        """Return default arguments for the ``build_model_config`` of the model ``name``."""
+        return {}
+
+    def context_parallel_attention(self) -> dict[type, type]:
+        """Map each attention class that is newer than 0.4 to its counterpart under context parallelism."""
+        return {}
+
+    # --- attention on CPUs -------------------------------------------------------------------------------------------
+
+    def sliding_window_as_varlen(self, flex: Any) -> Any:
+        """Return the config of a varlen attention with the window of the ``SlidingWindowFlexInnerAttention.Config``."""
+        window = (flex.window_size - 1, 0)
+        return VarlenInnerAttention.Config(sharding_config=flex.sharding_config, window_size=window)
+
+    def attention_window(self, attention: Any, metadata: Any) -> tuple[int, int]:
+        """Return how far a varlen ``attention`` that is called with ``metadata`` sees to the left and to the right."""
+        return attention.window_size
+
+    # --- the trainer -------------------------------------------------------------------------------------------------
+
+    def patch_loggers(self, session: Session) -> AbstractContextManager[object]:
+        """Return the context in which the trainer is built, so that it gets the loggers that all groups share."""
+        return curves_for_loggers("torchtitan.observability.metrics", session.plugin, session.curves)
+
+    def configure_loggers(self, made: Any, session: Session) -> None:
+        """Put the shared loggers into ``made``, in a version that configures them. Called just before they are built."""
+
+    def dataloader_arguments(self, made: Any) -> dict[str, Any]:
+        """Return the arguments that the stock trainer passes to its dataloader's ``build`` beyond those of 0.4."""
+        return {}
