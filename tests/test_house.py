@@ -196,3 +196,19 @@ def test_only_a_backends_own_files_compare_its_name() -> None:
     assert [
         path.name for path in found if path.name != "run_job.py"
     ] == []  # Its argument hosts is Monarch's.
+
+
+def test_only_one_module_tells_torchtitan_0_4_from_its_successors() -> None:
+    """The others call a method of ``TITAN``. Outside the adapter, a comparison may tell it from those for 0.2 and 0.3."""
+    compared = r"(==|!=|<=?|>=?| in) "
+    anywhere = re.compile(
+        rf"{compared}(\(0, |.0\.)[5-9]\b|(>|<=|==|!=) \(0, 4\)|TITAN\.version {compared}|isinstance\(TITAN"
+    )
+    in_adapter = re.compile(r"versions\.(check_)?installed|__version__|importlib\.metadata")
+    found = [
+        path.name
+        for path in (ROOT / "torchft_plus/titan").rglob("*.py")
+        if anywhere.search(path.read_text())
+        or (path.parent.name == "v04" and in_adapter.search(path.read_text()))
+    ]
+    assert found == ["installed.py"]
