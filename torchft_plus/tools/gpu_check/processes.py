@@ -106,7 +106,7 @@ def run(
     With further environment ``variables`` they are not forked, because a library may read those as it is loaded.
     """
     context = multiprocessing.get_context("spawn") if variables else multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["torch._dynamo", "torchft_plus.tools.gpu_check.collectives"])
+    context.set_forkserver_preload(["torchft_plus.tools.gpu_check.collectives"])
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     running = {}
     for number in range(size):
