@@ -103,7 +103,7 @@ NOT_FOREIGN = {
     "process_group/__init__.py": "_ErrorSwallowingWork",
     "ranks.py": "without_communicator",
     "recording/loops.py": "accumulation_begins",
-    "recording/trainers.py": "_dir",
+    "autopatch/trainer_recording.py": "_dir",
     "saved_files.py": "exists",
     "loss_collectives.py": "_thread",
     "state/donor/session.py": "start",

@@ -1,4 +1,4 @@
-"""What ``torchft-plus verify`` says of a TorchTitan recipe."""
+"""What ``torchft-plus verify`` says of a TorchTitan recipe, in a copy of the product without ``scripting/``."""
 
 import os
 import subprocess
@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from cluster import ROOT
+from without_scripting import copy_without_scripting
 
 from torchft_plus.titan import assets
 
@@ -46,12 +47,13 @@ def verify(folder: Path, recipe: str, *options: str) -> tuple[int, str]:
     (folder / "run.toml").write_text(
         'run = "recipe:recipe"\n[fault_tolerance]\nenable = true\nbatch = "constant"\nprocess_group = "gloo"\n'
     )
+    source = copy_without_scripting(folder / "source")
     # verify runs each trial in a fork, which cannot use the fork server.
     done = subprocess.run(
         [sys.executable, "-m", "torchft_plus", "verify", "run.toml", "--launch.replicas=2", *options],
         check=False,
         cwd=folder,
-        env=os.environ | {"PYTHONPATH": f"{ROOT}:{ROOT}/tests:{ROOT}/tests/e2e"},
+        env=os.environ | {"PYTHONPATH": f"{source}:{ROOT}/tests:{ROOT}/tests/e2e"},
         capture_output=True,
         text=True,
         timeout=850,

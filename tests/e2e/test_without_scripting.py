@@ -1,25 +1,21 @@
-"""TorchTitan needs nothing of the support for scripts and frameworks: it recovers and resumes in a copy that lacks it."""
+"""TorchTitan needs nothing of the support for scripts and frameworks: it recovers and resumes in a copy that lacks it.
+
+Its other commands work there too. ``test_verified_configs.py`` runs ``verify`` and the rehearsal in such a copy.
+"""
 
 import json
 import os
-import shutil
 import subprocess
 import sys
 
 import pytest
 from cluster import ROOT
 from event_logs import events_in
+from without_scripting import copy_without_scripting
 
 from torchft_plus.titan import assets
 
 pytestmark = [pytest.mark.e2e, pytest.mark.titan, pytest.mark.timeout(900)]
-
-
-def copy_without_scripting(folder):
-    for package in ("torchft_plus", "lighthouse"):
-        shutil.copytree(ROOT / package, folder / package, ignore=shutil.ignore_patterns("scripting"))
-    # An editable installation would otherwise supply the checkout's.
-    (folder / "torchft_plus/scripting.py").write_text("raise SystemExit('scripting/ has been deleted')")
 
 
 def test_torchtitan_survives_a_kill_and_resumes(tmp_path):
@@ -34,7 +30,7 @@ def test_torchtitan_survives_a_kill_and_resumes(tmp_path):
         done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
         return done.returncode, done.stdout + done.stderr
 
-    def run(name, steps):
+    def flags(name, steps):
         settings = {
             "job.dump_folder": tmp_path / "dump",
             "model.hf_assets_path": tmp_path / "tokenizer",
@@ -47,14 +43,20 @@ def test_torchtitan_survives_a_kill_and_resumes(tmp_path):
             "launch.folder": tmp_path / name,
             "fault_tolerance.min_replica_size": 2,  # The run cannot end before its victim has returned.
         }
-        flags = [f"--{key}={value}" for key, value in settings.items()]
-        status, output = python("-m", "torchft_plus", "run", "run.toml", *flags)
+        return [f"--{key}={value}" for key, value in settings.items()]
+
+    def run(name, steps):
+        status, output = python("-m", "torchft_plus", "run", "run.toml", *flags(name, steps))
         assert status == 0, output[-6000:]
         events = events_in(tmp_path / name / "events/replica_0.0.jsonl")
         commits = [event["step"] for event in events if event["kind"] == "commit"]
         return json.loads((tmp_path / name / "summary.json").read_text()), commits
 
     assert python("-c", "import torchft_plus.data") == (1, "scripting/ has been deleted\n")
+    status, output = python("-m", "torchft_plus", "check", "run.toml", *flags("first", 8))
+    assert status == 0, output
+    status, output = python("-m", "torchft_plus.gpu_check", "--help")
+    assert status == 0, output
     summary, _ = run("first", 8)
     assert [failure["healed"] for failure in summary["failures"]] == [True]
     assert summary["digests"]["compared"] and not summary["digests"]["unequal"]

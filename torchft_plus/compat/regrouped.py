@@ -33,6 +33,13 @@ _HOMES = {
         f"manager.job.saves.{name}": f"scripting.checkpoints.{name}"
         for name in ("contents", "files", "folder", "folder_save", "folder_writer", "script_checkpoints")
     },
+    **{
+        f"autopatch.{name}": f"core.process.{name}"
+        for name in ("nested_store", "nested_torchrun", "training_process")
+    },
+    "autopatch.recording": "core.recording",
+    "autopatch.recording.trainers": "scripting.autopatch.trainer_recording",
+    "autopatch.startup": "tools.startup",
     "compat.prefixed_checkpoints": "scripting.torchft_api.prefixed_checkpoints",
     "compat.stock_trainer": "scripting.torchft_api.stock_trainer",
     "config.stock_size": "scripting.watch.stock_size",

@@ -94,7 +94,7 @@ def test_a_child_forms_its_own_process_group_although_its_parent_has_one(start, 
 
 
 def test_a_second_training_process_of_a_rank_is_refused(start, tmp_path):
-    claim = "from torchft_plus.scripting.autopatch.training_process import claim_rank\nclaim_rank()\n"
+    claim = "from torchft_plus.core.process.training_process import claim_rank\nclaim_rank()\n"
     (tmp_path / "first.py").write_text(claim + WRAPPER)
     (tmp_path / "second.py").write_text(claim)
     status, output = finish(start("first.py", "second.py"))
@@ -103,7 +103,7 @@ def test_a_second_training_process_of_a_rank_is_refused(start, tmp_path):
 
 def test_the_training_process_dies_with_the_launcher(start, tmp_path):
     (tmp_path / "child.py").write_text(
-        "import os, signal\nfrom torchft_plus.scripting.autopatch.training_process import claim_rank\n"
+        "import os, signal\nfrom torchft_plus.core.process.training_process import claim_rank\n"
         "claim_rank()\nos.symlink(str(os.getpid()), 'pid')\nsignal.alarm(200)\nsignal.pause()\n"
     )
     launcher = start("wrapper.py", "child.py")
@@ -163,5 +163,5 @@ def test_an_agent_gets_the_command_and_the_option_without_a_run_file(start, tmp_
     binds = ["--launch.bind=127.0.0.1:0", "--lighthouse.bind=127.0.0.1:0", "--launch.env.RECIPE=x.toml"]
     status, output = finish(start(*hosts, *binds, "show.py", "$HOME/a b", "--"))
     path, words = json.loads((tmp_path / "seen").read_text())
-    assert path == f"{ROOT}/torchft_plus/scripting/autopatch/startup:{ROOT}" and words == ["$HOME/a b", "--"]
+    assert path == f"{ROOT}/torchft_plus/tools/startup:{ROOT}" and words == ["$HOME/a b", "--"]
     assert status == 1 and "without a committed step" in output

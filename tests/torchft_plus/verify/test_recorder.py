@@ -10,7 +10,7 @@ import torch
 
 from torchft_plus.core.launch.host.rank_environment import patching_path
 from torchft_plus.core.process import recorder_notes, verify_orders
-from torchft_plus.scripting.autopatch.recording.measures import print_of
+from torchft_plus.core.recording.measures import print_of
 from torchft_plus.tools.verify import stock_job
 
 SCRIPT = """

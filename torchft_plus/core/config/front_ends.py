@@ -22,5 +22,5 @@ class FrontEndTraits:
 TORCHTITAN = FrontEndTraits(preload="torchft_plus.titan.preload", remembers_comparison=False)
 SCRIPT = FrontEndTraits(preload="torchft_plus.scripting.preload", remembers_comparison=True)
 
-STARTUP_FOLDER = Path(__file__).absolute().parents[2] / "scripting" / "autopatch" / "startup"
+STARTUP_FOLDER = Path(__file__).absolute().parents[2] / "tools" / "startup"
 """Holds the ``sitecustomize`` that applies the front ends' patches, for ``launch.patch_trainers`` and for ``verify``."""

@@ -10,7 +10,7 @@ from typing import Any, cast
 
 from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.manager.job import single_use
-from torchft_plus.scripting.autopatch.training_process import announce, claim_rank, refuse_command
+from torchft_plus.core.process.training_process import announce, claim_rank, refuse_command
 from torchft_plus.scripting.integrations.common.public_sizes import SIZES
 from torchft_plus.scripting.watch.stock_size import stock_groups
 

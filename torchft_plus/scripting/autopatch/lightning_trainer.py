@@ -9,7 +9,7 @@ import os
 from typing import Any
 
 from torchft_plus.core.manager.job import single_use
-from torchft_plus.scripting.autopatch.training_process import announce, claim_rank, refuse_command
+from torchft_plus.core.process.training_process import announce, claim_rank, refuse_command
 from torchft_plus.scripting.integrations.common.public_sizes import SIZES
 
 _OBSTACLE = "_torchft_plus_obstacle"

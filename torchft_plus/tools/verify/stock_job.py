@@ -82,6 +82,6 @@ def run_torchrun(run: RunFile, variables: Mapping[str, str], log: Path, limit_s:
 
 
 def testimony_in(marks: Marks) -> Testimony:
-    """Return what ``autopatch.recording`` has noted in one run."""
+    """Return what ``core.recording`` has noted in one run."""
     texts = [(marks.folder / name).read_text() for name in sorted(marks.names(NOTES))]
     return testimony_of([note for text in texts for note in read_notes(text)])

@@ -210,7 +210,7 @@ GUESSES = (
     Entry(
         "The class or the text of another package's error shows its cause.",
         if_wrong="A passing failure ends the process, a lasting one is retried, or a message names the wrong cause.",
-        files="scripting/autopatch/nested_store.py core/launch/cluster/exit_cause.py core/launch/host/preloading.py"
+        files="core/process/nested_store.py core/launch/cluster/exit_cause.py core/launch/host/preloading.py"
         " lighthouse/server/registers.py core/manager/job/saves/storage_errors.py titan/setup_errors.py"
         " titan/training/checkpoint.py tools/verify/readers.py",
         marks="error reason",
@@ -281,7 +281,7 @@ GUESSES = (
     Entry(
         "`verify` takes the precision from the autograd graph, and the settings to compare from their names.",
         if_wrong="Its tolerance is too wide or too narrow, or a setting is not compared.",
-        files="scripting/autopatch/recording/measures.py scripting/autopatch/recording/trainers.py",
+        files="core/recording/measures.py scripting/autopatch/trainer_recording.py",
         marks="autograd walk",
     ),
     Entry(

@@ -82,7 +82,7 @@ PRIVATE_NAMES = (
     Entry(
         "The autograd engine tells when a backward ends, and what its nodes take.",
         if_wrong="No step would finish.",
-        files="scripting/autopatch/recording/measures.py scripting/integrations/hf/world_size_factor.py"
+        files="core/recording/measures.py scripting/integrations/hf/world_size_factor.py"
         " core/reduce/backward.py",
         names=(
             Names("torch._C", has="_current_graph_task_id _current_autograd_node"),

@@ -334,7 +334,7 @@ LASTING_PATCHES = (
         "With `--patch-trainers` and under `verify`, an import hook applies the following patches when their"
         " modules are imported.",
         if_wrong="A Python that ignores `PYTHONPATH` trains without fault tolerance, and never joins the run.",
-        files="scripting/autopatch/startup/sitecustomize.py",
+        files="tools/startup/sitecustomize.py",
         names=(Names("sys", has="meta_path"),),
         marks="exec_module",
     ),
@@ -385,7 +385,7 @@ LASTING_PATCHES = (
     Entry(
         "A torchrun within a rank becomes that rank's one worker, and a child process shares its parent's store.",
         if_wrong="The tool would start too many workers, or fail because the port is taken.",
-        files="scripting/autopatch/nested_store.py scripting/autopatch/nested_torchrun.py",
+        files="core/process/nested_store.py core/process/nested_torchrun.py",
         names=(
             Names("torch.distributed.launcher.api", has="launch_agent"),
             Names("torch.distributed.rendezvous", has="_create_c10d_store"),
@@ -397,7 +397,7 @@ LASTING_PATCHES = (
         " record both jobs. A stock job that is cut short does not save, and an audit hook kills a writer in its"
         " save.",
         if_wrong="`verify` fails at its start, or reports a quantity as not compared.",
-        files="scripting/autopatch/recording/loops.py scripting/autopatch/recording/trainers.py"
+        files="core/recording/loops.py scripting/autopatch/trainer_recording.py titan/recording.py"
         " core/manager/injected/verify_observer.py",
         names=(
             Names("torch", has="_disable_dynamo"),
@@ -422,7 +422,7 @@ LASTING_PATCHES = (
             ),
             Names("sys", has="addaudithook"),
         ),
-        marks="around() watch_titan() save on_train_end",
+        marks="around() _watch_titan() save on_train_end",
     ),
 )
 

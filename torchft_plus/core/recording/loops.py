@@ -11,15 +11,27 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from torchft_plus.core.process import gloo_workers
 from torchft_plus.core.process.recorder_notes import first_seed
 from torchft_plus.core.process.verify_orders import stock_group_size
-from torchft_plus.scripting.autopatch.recording import channel, generators, measures
-from torchft_plus.scripting.autopatch.recording.recorder import Recorder
+from torchft_plus.core.recording import channel, generators, measures
+from torchft_plus.core.recording.recorder import RECORDER, Recorder
 
 if TYPE_CHECKING:
     from torchft_plus.core.manager.manager import Manager
 
 _torch: Any = torch
+
+
+def patch(module: Any) -> None:
+    """Patch torch or a module of the core, which has just been imported."""
+    if module.__name__ == "torch":
+        _watch_torch(RECORDER)
+        gloo_workers.await_idle_at_exit()  # An abort would count as a failure of the stock job.
+    elif module.__name__ == "torchft_plus.core.manager.manager":
+        _watch_manager(RECORDER, module.Manager)
+    else:
+        _watch_accumulations(RECORDER, module.AccumulationSums)
 
 
 def around(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
@@ -36,7 +48,7 @@ def around(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
     return replace
 
 
-def watch_torch(recorder: Recorder) -> None:
+def _watch_torch(recorder: Recorder) -> None:
     """Call as soon as torch is imported, before the script can seed it."""
     if (seed := first_seed()) is not None:
         torch.default_generator.manual_seed(seed)
@@ -45,7 +57,7 @@ def watch_torch(recorder: Recorder) -> None:
     _watch_updates(recorder)
 
 
-def watch_manager(recorder: Recorder, owner: Any) -> None:
+def _watch_manager(recorder: Recorder, owner: Any) -> None:
     """Tell ``recorder`` of each Manager."""
 
     @around(owner, "__init__")
@@ -59,7 +71,7 @@ def watch_manager(recorder: Recorder, owner: Any) -> None:
         recorder.manager = manager
 
 
-def watch_accumulations(recorder: Recorder, owner: Any) -> None:
+def _watch_accumulations(recorder: Recorder, owner: Any) -> None:
     """Tell ``recorder`` of each accumulation."""
 
     @around(owner, "accumulation_begins")

@@ -9,8 +9,8 @@ import os
 import sys
 from typing import Any
 
+from torchft_plus.core.process.training_process import announce, refuse_command
 from torchft_plus.core.process.verify_orders import stock_group_size
-from torchft_plus.scripting.autopatch.training_process import announce, refuse_command
 
 
 def patch(module: Any) -> None:

@@ -12,32 +12,40 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
+_HF_TRAINER = "scripting.autopatch.hf_trainer"
+_LIGHTNING_TRAINER = "scripting.autopatch.lightning_trainer"
+_NESTED_TORCHRUN = "core.process.nested_torchrun"
+_NESTED_STORE = "core.process.nested_store"
 _PATCHES = {
-    "transformers.trainer": "hf_trainer",
-    "transformers.training_args": "going_first",
-    "accelerate.state": "accelerate_state",
-    "lightning.pytorch.trainer.trainer": "lightning_trainer",
-    "pytorch_lightning.trainer.trainer": "lightning_trainer",
-    "swift.trainers.arguments": "job_size",
-    "axolotl.utils.trainer": "job_size",
-    "torch.distributed.launcher.api": "nested_torchrun",
-    "torch.distributed.rendezvous": "nested_store",
+    "transformers.trainer": _HF_TRAINER,
+    "transformers.training_args": "scripting.autopatch.going_first",
+    "accelerate.state": "scripting.autopatch.accelerate_state",
+    "lightning.pytorch.trainer.trainer": _LIGHTNING_TRAINER,
+    "pytorch_lightning.trainer.trainer": _LIGHTNING_TRAINER,
+    "swift.trainers.arguments": "scripting.autopatch.job_size",
+    "axolotl.utils.trainer": "scripting.autopatch.job_size",
+    "torch.distributed.launcher.api": _NESTED_TORCHRUN,
+    "torch.distributed.rendezvous": _NESTED_STORE,
 }
-"""For each module, the module of ``torchft_plus.scripting.autopatch`` whose ``patch`` receives it."""
-_NEEDED = ("hf_trainer", "lightning_trainer", "nested_torchrun")
+"""For each module that ``--patch-trainers`` changes, the module of ``torchft_plus`` whose ``patch`` receives it."""
+_NEEDED = (_HF_TRAINER, _LIGHTNING_TRAINER, _NESTED_TORCHRUN)
 """A Python without torchft_plus exits rather than go without these. The others also meet programs that do not train."""
+_FOR_PLAIN_TORCHRUN = (_NESTED_TORCHRUN, _NESTED_STORE)
+"""In the stock job of ``verify``, only these apply, so that a tool that starts its own workers can run at all."""
 _RECORDED = {
-    "torch",
-    "torchft_plus.core.manager.manager",
-    "torchft_plus.core.reduce.accumulation_sums",
-    *(name for name, patch in _PATCHES.items() if patch.endswith("_trainer")),
-    *(f"torchtitan.{name}" for name in ("train", "trainer", "training_engine")),
+    "torch": "core.recording.loops",
+    "torchft_plus.core.manager.manager": "core.recording.loops",
+    "torchft_plus.core.reduce.accumulation_sums": "core.recording.loops",
+    "torchtitan.train": "titan.recording",
+    "torchtitan.trainer": "titan.recording",
+    "torchtitan.training_engine": "titan.recording",
+    "transformers.trainer": "scripting.autopatch.trainer_recording",
+    "lightning.pytorch.trainer.trainer": "scripting.autopatch.trainer_recording",
+    "pytorch_lightning.trainer.trainer": "scripting.autopatch.trainer_recording",
 }
-"""The modules that ``verify`` watches."""
+"""Like ``_PATCHES``, for the modules that ``verify`` watches."""
 _RECORDER = os.environ.get("TORCHFT_PLUS_RECORDER", "")
 _WATCHED = {*_PATCHES, *(_RECORDED if _RECORDER else ())}
-_FOR_PLAIN_TORCHRUN = ("nested_torchrun", "nested_store")
-"""In the stock job of ``verify``, only these apply, so that a tool that starts its own workers can run at all."""
 
 
 class _Finder:
@@ -76,17 +84,18 @@ def _patch_after(loader: Any, name: str) -> None:
 
 
 def _patch(module: ModuleType) -> None:
-    name, is_stock = _PATCHES.get(module.__name__), os.environ.get("TORCHFT_PLUS_STOCK_JOB")
+    name = _PATCHES.get(module.__name__)
+    is_stock = os.environ.get("TORCHFT_PLUS_STOCK_JOB")
     is_wanted = name in _FOR_PLAIN_TORCHRUN if is_stock else "patches_trainers=0" not in _RECORDER
     if name and is_wanted:
         _apply(name, module)
     if module.__name__ in _RECORDED and _RECORDER:
-        _apply("recording", module)
+        _apply(_RECORDED[module.__name__], module)
 
 
 def _apply(name: str, module: ModuleType) -> None:
     try:
-        patches = importlib.import_module(f"torchft_plus.scripting.autopatch.{name}")
+        patches = importlib.import_module(f"torchft_plus.{name}")
     except ImportError as error:
         if name not in _NEEDED:
             return
@@ -96,7 +105,7 @@ def _apply(name: str, module: ModuleType) -> None:
             file=sys.stderr,
         )
         raise SystemExit(2) from error
-    if name != "recording":
+    if name in _PATCHES.values():
         from torchft_plus.core.internals.check import Feature, require
 
         lightning = "pytorch_lightning" if module.__name__.startswith("pytorch_lightning.") else "lightning"

@@ -20,7 +20,7 @@ import torch
 from torchft_plus.core.device import usage
 from torchft_plus.core.process.recorder_notes import COMPARED_STEPS, TOTAL_STEPS, BatchPrint, Brief, StepNote
 from torchft_plus.core.process.verify_orders import stock_group_size
-from torchft_plus.scripting.autopatch.recording import channel, generators, measures
+from torchft_plus.core.recording import channel, generators, measures
 
 if TYPE_CHECKING:
     from torchft_plus.core.manager.manager import Manager
@@ -263,6 +263,14 @@ class Recorder:
             weighted = sum((own_weight if one is None else one) * float(loss) for one, loss in self._losses)
             is_sum = self.framework is not None and self.framework.sums_losses
             note.loss = weighted / total_weight / (1 if is_sum else ranks)
+
+
+RECORDER = Recorder()
+"""The recorder of this process."""
+
+
+def skip(*_: Any, **__: Any) -> None:
+    """Do nothing, in place of a trainer's method that would save."""
 
 
 def end_process(*_: Any, **__: Any) -> NoReturn:

@@ -1,25 +1,28 @@
-"""Watches the trainers of transformers, Lightning and TorchTitan, which know their batches, steps and settings."""
+"""Shows the recorder of ``verify`` the trainers of transformers and Lightning, which know their batches, steps and settings."""
 
 from __future__ import annotations
 
 import functools
-import itertools
 import os
 import sys
-from collections.abc import Callable, Iterator, Mapping
-from types import SimpleNamespace
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from torchft_plus.core.process.recorder_notes import TOTAL_STEPS
 from torchft_plus.core.process.verify_orders import stock_group_size
-from torchft_plus.scripting.autopatch.recording import measures
-from torchft_plus.scripting.autopatch.recording.loops import around
-from torchft_plus.scripting.autopatch.recording.recorder import Framework, Recorder, end_process
+from torchft_plus.core.recording.loops import around
+from torchft_plus.core.recording.recorder import RECORDER, Framework, Recorder, end_process, skip
 
 _OF_ONE_PROCESS = ("_dir", "run_name", "local_rank", "token", "disable_tqdm", "resume_from_checkpoint")
 """The endings of Trainer's arguments that rightly differ between two runs or two processes."""
-_NO_LOSS = -1.0
-"""What TorchTitan returns in the stages of a pipeline before the last."""
+
+
+def patch(module: Any) -> None:
+    """Patch the module of a ``Trainer``, which has just been imported."""
+    if module.__name__ == "transformers.trainer":
+        _watch_trainer(RECORDER, module.Trainer)
+    else:
+        _watch_lightning(RECORDER, module)
 
 
 def _forward(recorder: Recorder, batch: object, run: Callable[[], Any]) -> Any:
@@ -29,13 +32,13 @@ def _forward(recorder: Recorder, batch: object, run: Callable[[], Any]) -> Any:
         return run()
 
 
-def watch_trainer(recorder: Recorder, owner: Any) -> None:
+def _watch_trainer(recorder: Recorder, owner: Any) -> None:
     """Patch ``transformers.Trainer``."""
     framework = Framework(
         lambda trainer: trainer.state.global_step,
         _of_trainer,
         _stop_trainer,
-        lambda trainer: vars(trainer).update(_save_checkpoint=_skip, _finalize_training=end_process),
+        lambda trainer: vars(trainer).update(_save_checkpoint=skip, _finalize_training=end_process),
     )
 
     @around(owner, "training_step")
@@ -44,14 +47,14 @@ def watch_trainer(recorder: Recorder, owner: Any) -> None:
         return _forward(recorder, inputs, lambda: stock(trainer, model, inputs, *args, **kwargs))
 
 
-def watch_lightning(recorder: Recorder, module: Any) -> None:
+def _watch_lightning(recorder: Recorder, module: Any) -> None:
     """Patch the module of the ``Trainer`` of either package of Lightning."""
     framework = Framework(
         lambda trainer: trainer.global_step,
         _of_lightning,
         _stop_lightning,
         lambda trainer: vars(trainer.strategy).update(
-            save_checkpoint=_skip, remove_checkpoint=_skip, on_train_end=end_process
+            save_checkpoint=skip, remove_checkpoint=skip, on_train_end=end_process
         ),
     )
 
@@ -73,54 +76,6 @@ def watch_lightning(recorder: Recorder, module: Any) -> None:
 
     if stock_group_size():
         _use_all_ranks(module._AcceleratorConnector)
-
-
-def watch_titan(recorder: Recorder, module: Any) -> None:
-    """Wrap the forward and backward of 0.4's engine, or of an earlier version's trainer."""
-    has_engine = module.__name__ == "torchtitan.training_engine"
-    owner = module.TrainingEngine if has_engine else getattr(module, "Trainer", None)
-    name = "forward_backward" if has_engine else "forward_backward_step"
-    if getattr(owner, "__module__", "") != module.__name__ or not hasattr(owner, name):
-        return
-    framework = Framework(
-        lambda trainer: trainer.num_completed_steps if has_engine else trainer.step - 1,
-        lambda trainer: {TOTAL_STEPS: _training_of(trainer).steps},
-        lambda trainer: setattr(_training_of(trainer), "steps", framework.steps_done(trainer) + 1),
-        lambda trainer: setattr(getattr(trainer, "checkpointer", None) or SimpleNamespace(), "save", _skip),
-        sums_losses=True,
-    )
-    coming: Iterator[object] = iter(())
-
-    def micro_batch(stock: Any, *args: Any, **named: Any) -> Any:
-        with recorder.forward(next(coming, None)):
-            return stock(*args, **named)
-
-    @around(owner, name)
-    def _(stock: Any, trainer: Any, **named: Any) -> Any:
-        nonlocal coming
-        recorder.follow_trainer(framework, trainer)
-        batches = named["microbatch_groups"] if has_engine else [named["labels"]]
-        prints = list(map(measures.print_of, batches)) if recorder.is_noting else []
-        coming = itertools.cycle(batches)  # The check for silent corruption repeats them.
-        result = stock(trainer, **named) if has_engine else micro_batch(stock, trainer, **named)
-        if prints:
-            loss = measures.local(result.loss if has_engine else result)
-            recorder.unseen = prints
-            recorder.backward_ended([] if float(loss) == _NO_LOSS * len(batches) else [loss])
-        return result
-
-    # The engine takes all micro-batches of a step at once. Without these methods, dropout is reported as not compared.
-    for inner in ("_non_pp_forward_backward_microbatch", "_pp_forward_backward_microbatch_group"):
-        if has_engine and hasattr(owner, inner):
-            around(owner, inner)(micro_batch)
-
-
-def _training_of(trainer: Any) -> Any:
-    return (getattr(trainer, "job_config", None) or trainer.config).training
-
-
-def _skip(*_: Any, **__: Any) -> None:
-    pass
 
 
 def _of_trainer(trainer: Any) -> Mapping[str, object]:

@@ -1,6 +1,6 @@
 """Gives both jobs the same random numbers. A seed is derived from the batch, so it is the same whichever rank has that.
 
-The stock job runs this too, so it must not import ``torchft_plus.scripting.loaders``, which would count towards that job's memory.
+The stock job runs this too, so it must not import our loaders, which would count towards that job's memory.
 """
 
 from __future__ import annotations
