@@ -10,7 +10,6 @@ from typing import Any, Protocol
 
 import torch
 
-from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.core.border import MAX_WEIGHT
 from torchft_plus.core.manager.core.topology import DEFAULT_SHAPE
@@ -170,18 +169,8 @@ class Stepper:
         """Return whether the state was replaced."""
         if not self._first_start():
             return False
-        # A prepared loader begins the step before it draws, so its batch is that of the loaded step.
-        if not self._job.step.data and any(
-            observer.opens_step_unasked() for observer in self._job.parts.observers
-        ):
-            self._job.events.warn(
-                "the autosave was loaded only when the first step began, so any batch, seed or learning rate that the script"
-                " chose before that is of an earlier step: call manager.start_quorum() at the top of the loop",
-                reservation=Reservation(
-                    Code.AUTOSAVE_LOADED_LATE,
-                    "the first step after an autosave may have had the batch of an earlier one",
-                ),
-            )
+        for observer in self._job.parts.observers:
+            observer.loaded_at_first_step()
         return True
 
     def _close_last_update(self, checks_state: bool) -> None:

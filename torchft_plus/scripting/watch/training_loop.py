@@ -21,7 +21,9 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
+from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.training.outcome import (
     ManagerError,
@@ -118,8 +120,19 @@ class TrainingLoop(StepObserver):
     def has_requested_step(self) -> bool:
         return self.votes.wanted
 
-    def opens_step_unasked(self) -> bool:
-        return self._opening is not OpenedBy.CALL
+    def loaded_at_first_step(self) -> None:
+        job = job_of(self._manager)
+        # A call for that purpose, or a prepared loader, begins the step before the script chooses its batch.
+        if self._opening is OpenedBy.CALL or job.step.data:
+            return
+        job.events.warn(
+            "the autosave was loaded only when the first step began, so any batch, seed or learning rate that the script"
+            " chose before that is of an earlier step: call manager.start_quorum() at the top of the loop",
+            reservation=Reservation(
+                Code.AUTOSAVE_LOADED_LATE,
+                "the first step after an autosave may have had the batch of an earlier one",
+            ),
+        )
 
     @property
     def has_accumulations(self) -> bool:

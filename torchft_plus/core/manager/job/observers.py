@@ -106,9 +106,8 @@ class StepObserver:
         """Return whether the script has asked for a step that has not begun. An error then applies to that step."""
         return False
 
-    def opens_step_unasked(self) -> bool:
-        """Return whether ``zero_grad``, a forward or a backward is opening the step, and not a call for that purpose."""
-        return False
+    def loaded_at_first_step(self) -> None:
+        """Called if a saved state has replaced this group's own while its first step was beginning."""
 
     def applies_updates(self) -> bool:
         """Return whether every update goes through ``record_or_step``, so that the state lags behind a commit until then."""
