@@ -22,7 +22,7 @@ RECORDER = '''
 """Runs the plugin, and writes down the tokens of each micro-batch whose step this group committed."""
 import hashlib, json, os, re, runpy
 
-from torchft_plus.core.data.step import Step
+from torchft_plus.core.data.step import StepRunner
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.titan.training.data import CommittedBatches
 
@@ -51,13 +51,13 @@ def clearing_start(self, start=Manager.start_step):
     return start(self)
 
 
-def unrecorded_proof(self, order, prove=Step._prove):
+def unrecorded_proof(self, order, prove=StepRunner._prove):
     before = len(drawn)
     yield from prove(self, order)
     del drawn[before:]
 
 
-Step._prove = unrecorded_proof
+StepRunner._prove = unrecorded_proof
 CommittedBatches._give, Manager.finish_step, Manager.start_step = recording_give, recording_finish, clearing_start
 runpy.run_module("torchft_plus.titan", run_name="__main__")
 '''

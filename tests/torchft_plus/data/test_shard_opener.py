@@ -73,5 +73,5 @@ def test_a_shard_that_a_top_up_has_read_is_not_opened_again() -> None:
         per_rank=False,
     )
     batch.run(MagicMock(shards=(0,)))
-    batch._opener.wait()
+    batch._runner._feed.opener.wait()
     assert calls == [("load", 0), ("open", 1), ("load", 1)]

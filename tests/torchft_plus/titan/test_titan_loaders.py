@@ -134,7 +134,7 @@ def test_a_loader_that_has_failed_to_open_is_replaced(virtual_group, monkeypatch
 
 def test_the_helper_thread_leaves_the_trainers_loader_alone():
     group = Group(0, {})
-    group.readers.open_shard(0, 4)
+    group.readers.open_ahead(0, 4)
     assert [batch[0] for batch in group.step(2, [0])] == [10, 12]
     assert group.context.port.loader.position == 0
 

@@ -1,12 +1,13 @@
-"""Steps with a constant global batch, however many groups are present. See docs/constant-batch.md."""
+"""Steps with a constant global batch, however many groups are present. See docs/constant-batch.md.
 
-# A step is a part of its ConstantBatch:
-# pyright: reportPrivateUsage=false
+``ConstantBatch`` is for scripts, whose data comes from a function. It hands its work to a ``ConstantBatchRunner``, which a
+front end with dataloaders of its own builds directly, with its own ``BatchReader``.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 import torch
@@ -17,10 +18,8 @@ from torchft_plus.core.config.batch import ShardOptions
 from torchft_plus.core.config.strict_table import load_table
 from torchft_plus.core.data.policy import batch_policy
 from torchft_plus.core.data.randomness.run_seed import propose_seed
-from torchft_plus.core.data.randomness.seeding import generators_kept, host_states, seed_all, seed_of
-from torchft_plus.core.data.sources.background_opener import BackgroundOpener
-from torchft_plus.core.data.sources.opening import Openings
-from torchft_plus.core.data.step import Role, Step, StepSetup
+from torchft_plus.core.data.sources.batch_reader import BatchFeed, BatchReader
+from torchft_plus.core.data.step import Role, StepRunner, StepSetup
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.core.control_blocks import LOSS_SUM, LOSS_WEIGHT
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
@@ -31,10 +30,12 @@ from torchft_plus.core.manager.training.outcome import ManagerError, StepOutcome
 from torchft_plus.core.reduce.accumulation_sums import ModelSums
 from torchft_plus.core.reduce.model_buffers import persistent_buffers
 from torchft_plus.core.reduce.reducer import GradientReducer
+from torchft_plus.pb import peer_pb2 as pb
 
 logger = get_logger("core.data.constant_batch", former="data.constant_batch")
 
 B = TypeVar("B")
+T = TypeVar("T")
 
 
 class ConstantBatch(Generic[B]):
@@ -87,12 +88,6 @@ class ConstantBatch(Generic[B]):
         ManagerError: training has begun, or the model is already wrapped.
     """
 
-    _scalars_count_all_loads = True
-    """The script's ``load`` and ``backward`` cannot tell a micro-batch that counts from one that is only compared."""
-
-    _loads_audit_batch = True
-    """If False, a subclass overrides ``_audit_batches``."""
-
     def __init__(
         self,
         manager: Manager,
@@ -108,67 +103,30 @@ class ConstantBatch(Generic[B]):
         per_rank: bool | None = None,
         **options: Any,
     ) -> None:
-        policy = self._policy = batch_policy(load_table(ShardOptions, options, "ConstantBatch"), shards)
-        policy.proves_idle = self._scalars_count_all_loads
-        policy.opens_ahead = open_shard is not None
+        policy = batch_policy(load_table(ShardOptions, options, "ConstantBatch"), shards)
+        # The script's ``load`` and ``backward`` cannot tell a micro-batch that counts from one that is only compared.
+        policy.proves_idle = True
         if attach and manager.attached:
             raise ManagerError(
                 "ConstantBatch averages the gradients itself: do not wrap the model in DistributedDataParallel"
             )
-        self._manager, self._model, self._stride = manager, model, stride
-        self._load, self._count, self._backward = load, count, backward
         settings = job_of(manager).settings
         may_be_audited = policy.audit_every or settings.version
-        self._audited = [load(0, 0)] if may_be_audited and self._loads_audit_batch else []
-        manager.use_shards(policy)
-        job_of(manager).parts.add(_SeedProposal(manager))
-        self._openings = Openings(manager)
-        self._opener = BackgroundOpener(open_shard, stride, self._openings)
-        self._read_from: dict[int, int] = {}
-        """Where the last accumulation of each virtual group began. It is the same on all ranks of the group."""
-        if attach:
-            parameters, buffers = list(model.named_parameters()), persistent_buffers(model)
-            manager.attach(
-                GradientReducer(
-                    parameters, check_finite=True, buffers=buffers, module=model, **manager.wire_options()
-                )
-            )
-        reducers = [attachment for attachment in manager.attached if isinstance(attachment, GradientReducer)]
-        if not per_rank:
-            for reducer in reducers:
-                reducer.contribution.leave_ranks_to_script()
-        self._sums = ModelSums(reducers, model, first_buffers=policy.top_up and not policy.max_micro_batches)
-        self._setup = StepSetup(
+        audit_batches = [load(0, 0)] if may_be_audited else []
+        self._runner = ConstantBatchRunner(
             manager,
-            job_of(manager).step.calls,
-            self._sums,
-            seed=0,
-            virtual_rank=lambda virtual_group: virtual_group,
-            open=self._await_opener,
-            read=self._read,
-            filler=self._audit_batches,
-            is_stream=True,
-            weighed=True,
+            model,
+            policy,
+            _FunctionReader(load, open_shard),
+            count=count,
+            forward_backward=lambda micro_batch: backward(micro_batch.data, micro_batch.divisor),
+            audit_batches=lambda: audit_batches,
+            stride=stride,
+            attach=attach,
+            per_rank=bool(per_rank),
         )
-        self._starts: Mapping[str, int] = {}
-        """The committed positions when the running step began."""
-        self._counted: list[B] = []
-        """The micro-batches of the running step whose gradients count."""
-        self._counts_for: int | None = None
-        """The virtual group of the running micro-batch, or None if its gradient does not count."""
-        self._round_continues = False
-        """Another micro-batch will add to the gradients before anything reads them."""
-        self._batches_computed = 0
-        self._draws_on_host = False
-        """A forward was seen to use a generator from which a loader that opens in the background may draw too."""
-        self._seed_rank = manager.ranks.rank if per_rank else 0
-        """Ranks that may hold parts of one model must draw the same numbers."""
-        self._reading_seed_rank = self._seed_rank
-        """Ranks that share a batch must load the same one, even if their models draw different numbers."""
-        ranks = settings.group_world_size
-        # Scalars are summed over the ranks of a group, while their weights are averaged.
-        self._loss_share = 1 / ranks if per_rank else 1.0
-        if per_rank is None and attach and ranks > 1 and any(map(_averages_ranks, model.modules())):
+        may_need_per_rank = per_rank is None and attach and settings.group_world_size > 1
+        if may_need_per_rank and any(map(_averages_ranks, model.modules())):
             logger.warning(
                 "FSDP2 and DDP average the gradients of a group's ranks by default, so a count that is summed over the ranks "
                 "makes them too small. Pass per_rank=True to ConstantBatch and let count return the mean, or pass "
@@ -178,16 +136,7 @@ class ConstantBatch(Generic[B]):
     @property
     def opening(self) -> set[int]:
         """The virtual groups whose readers must stay open although this group does not hold them yet."""
-        return {
-            *self._setup.by_virtual_group([*self._setup.calls.coming, *self._compared]),
-            *self._opener.running,
-        }
-
-    @property
-    def _compared(self) -> list[int]:
-        """The index of the micro-batch that this group compares with another in the running step, if any."""
-        order = self._setup.calls.proof
-        return [] if order is None else [order.shard]
+        return self._runner.opening
 
     def run(
         self, plan: StepPlan, scalars: Callable[[Mapping[str, int]], Mapping[str, float]] = lambda _: {}
@@ -204,139 +153,217 @@ class ConstantBatch(Generic[B]):
         Raises:
             ManagerError: this group cannot continue.
         """
-        self._starts, self._counted = self._manager.positions, []
-        self._open_ahead([*plan.shards, *self._compared])
-        step = _MicroBatches(self, plan.shards, scalars)
-        for batch in step:
-            self._compute(step, batch)
-        outcome = step.outcome
-        assert outcome is not None
-        if outcome.applied and not outcome.catching_up and 0 < outcome.micro_batches < self._policy.shards:
-            self._sums.step_was_short()
-        return outcome
-
-    def _compute(self, step: _MicroBatches[B], batch: B) -> None:
-        tokens = step.weigh_ahead(self._count, batch)
-        self._batches_computed += 1
-        is_watched = self._batches_computed.bit_count() == 1 and not (
-            self._draws_on_host or self._opener.running
-        )
-        before = host_states() if is_watched else None
-        self._counts_for = step._virtual_group if step.counts else None
-        self._round_continues = step.round_continues
-        loss = self._backward(batch, tokens or 1.0).detach().sum()
-        self._draws_on_host |= is_watched and before != host_states()
-        step.add_loss(loss.double() * tokens * self._loss_share)
-        if step.counts:
-            self._counted.append(batch)
-
-    def _audit_batches(self) -> list[B]:
-        return self._audited
-
-    def _open_ahead(self, assigned: Sequence[int]) -> list[int]:
-        """Open the readers of the coming virtual groups in the background. Return the micro-batch indices that are ready.
-
-        The readers of ``assigned`` are in use, and opening them again would rewind them.
-        """
-        setup = self._setup
-        used = setup.by_virtual_group(assigned).keys()
-        ready = used | self._opener.advance(
-            sorted(setup.by_virtual_group(setup.calls.coming).keys() - used), self._starts
-        )
-        return [index for index in setup.calls.coming if index // setup.splits in ready]
-
-    def _await_opener(self, virtual_group: int) -> None:
-        """Wait for the helper thread if it opens ``virtual_group``, or if it could take random numbers that a result depends on."""
-        calls = self._setup.calls
-        if virtual_group in self._opener.running:
-            self._opener.wait()
-        elif self._draws_on_host or calls.exact is not None or calls.proof is not None:
-            self._opener.join()
-
-    def _read(self, virtual_group: int) -> list[B]:
-        start = self._starts.get(str(virtual_group), 0)
-        is_open = self._read_from.get(virtual_group) in (start, start - self._setup.splits * self._stride)
-        self._read_from[virtual_group] = start
-        if is_open or not self._policy.opens_ahead:
-            return self._read_accumulation(virtual_group, start)
-        with self._openings.awaited():
-            batches = self._read_first_accumulation(virtual_group, start)
-            # A rank that went ahead would wait in a collective, whose timeout ends the process.
-            job_of(self._manager).group.exchange(None)
-        return batches
-
-    def _read_first_accumulation(self, virtual_group: int, start: int) -> list[B]:
-        return self._openings.retried(lambda: self._read_accumulation(virtual_group, start))
-
-    def _read_accumulation(self, virtual_group: int, start: int) -> list[B]:
-        with self._seeded(virtual_group, start):
-            return self._load_accumulation(virtual_group, start)
-
-    @contextmanager
-    def _seeded(self, virtual_group: int, position: int) -> Generator[None]:
-        with generators_kept():
-            self._seed(virtual_group, position)
-            yield
-
-    def _load_accumulation(self, virtual_group: int, start: int) -> list[B]:
-        """Return the micro-batches that a step takes from a virtual group: one for each of ``StepSetup.splits``."""
-        return [self._load(virtual_group, start)]
-
-    def _seed(self, virtual_group: int, position: int, *purpose: str) -> None:
-        """Seed the global generators. A run that began in release 0.3.0 or earlier has no seed of its own."""
-        of_run = job_of(self._manager).record.get(SHARDS_SEED)
-        rank = self._seed_rank if purpose else self._reading_seed_rank
-        seed_all(seed_of(virtual_group, position, rank, *purpose, *([] if of_run is None else [of_run])))
+        return self._runner.compute_and_vote(plan, scalars)
 
 
-class _MicroBatches(Step, Generic[B]):
-    """A step of a ``ConstantBatch``. It counts the tokens of all its micro-batches at once, which takes one collective."""
+class _FunctionReader(BatchReader[B]):
+    """Reads with the ``load`` and ``open_shard`` of a ``ConstantBatch``."""
+
+    def __init__(
+        self, load: Callable[[int, int], B], open_ahead: Callable[[int, int], object] | None
+    ) -> None:
+        self._load = load
+        self._open_ahead = open_ahead
+        self.opens_ahead = open_ahead is not None
+
+    def load(self, virtual_group: int, position: int, micro_batches: int) -> list[B]:
+        assert micro_batches == 1  # A script has as many virtual groups as micro-batches.
+        return [self._load(virtual_group, position)]
+
+    def open_ahead(self, virtual_group: int, position: int) -> None:
+        assert self._open_ahead is not None
+        self._open_ahead(virtual_group, position)
+
+
+@dataclass(frozen=True, slots=True)
+class MicroBatch(Generic[B]):
+    """A micro-batch whose forward and backward are due."""
+
+    data: B
+    """What the ``BatchReader`` has returned."""
+    divisor: float
+    """Its summed loss must be divided by this, so that ``.grad`` remains a mean over tokens."""
+    virtual_group: int | None
+    """None if it is only computed for a comparison, so that its gradient does not count."""
+    more_follow: bool
+    """Whether another micro-batch will add to the gradients before anything reads them."""
+
+
+class ConstantBatchRunner(Generic[B]):
+    """Computes the micro-batches that the quorum assigns to this group, and votes. Create it before the first step.
+
+    Args:
+        manager, model, count, stride, attach, per_rank: see ``ConstantBatch``.
+        policy: how the quorum assigns micro-batches. Its ``opens_ahead`` is set to that of ``reader``.
+        reader: reads the micro-batches.
+        forward_backward: computes a micro-batch, and returns this rank's part of its summed loss over its ``divisor``.
+        audit_batches: returns the one micro-batch that all groups compute in an audit.
+        model_seed_rank: ranks with the same number draw the same random numbers in the forward. By default, those
+            that share a batch do.
+    """
 
     def __init__(
         self,
-        owner: ConstantBatch[B],
-        shards: Sequence[int],
+        manager: Manager,
+        model: nn.Module,
+        policy: pb.BatchPolicy,
+        reader: BatchReader[B],
+        *,
+        count: Callable[[Sequence[B]], float],
+        forward_backward: Callable[[MicroBatch[B]], torch.Tensor],
+        audit_batches: Callable[[], list[B]],
+        stride: int,
+        attach: bool = False,
+        per_rank: bool = False,
+        model_seed_rank: int | None = None,
+    ) -> None:
+        job = job_of(manager)
+        self._policy = policy
+        self._count = count
+        self._forward_backward = forward_backward
+        policy.opens_ahead = reader.opens_ahead
+        manager.use_shards(policy)
+        job.parts.add(_SeedProposal(manager))
+        if attach:
+            _attach_reducer(manager, model)
+        reducers = [attachment for attachment in manager.attached if isinstance(attachment, GradientReducer)]
+        if not per_rank:
+            for reducer in reducers:
+                reducer.contribution.leave_ranks_to_script()
+        self._sums = ModelSums(reducers, model, first_buffers=policy.top_up and not policy.max_micro_batches)
+        # Without ``per_rank``, the ranks may hold parts of one model and share a batch, so they must draw the same numbers.
+        reading_seed_rank = manager.ranks.rank if per_rank else 0
+        if model_seed_rank is None:
+            model_seed_rank = reading_seed_rank
+        self._feed = BatchFeed(manager, reader, stride, reading_seed_rank, model_seed_rank)
+        self._setup = StepSetup(
+            manager,
+            job.step.calls,
+            self._sums,
+            seed=0,
+            virtual_rank=lambda virtual_group: virtual_group,
+            open=self._feed.await_opener,
+            read=self._read,
+            filler=audit_batches,
+            is_stream=True,
+            is_repeatable=reader.is_repeatable,
+            weighed=True,
+        )
+        # Scalars are summed over the ranks of a group, while their weights are averaged.
+        self._loss_share = 1 / job.settings.group_world_size if per_rank else 1.0
+        self.counted: list[B] = []
+        """The micro-batches of the running step whose gradients count."""
+
+    # --- before the step is computed ---
+
+    def begin_step(self, plan: StepPlan, virtual_groups: int) -> set[int]:
+        """Return the virtual groups whose data must stay open for ``plan``. The caller may close that of all others.
+
+        This is optional. Without it, each micro-batch of a step has a virtual group of its own.
+
+        Args:
+            plan: the result of ``Manager.start_step``.
+            virtual_groups: the number of parts that the data is split into. It divides the number of micro-batches.
+        """
+        setup = self._setup
+        setup.splits = self._policy.shards // virtual_groups
+        read = setup.by_virtual_group([*plan.shards, *_compared(setup)])
+        self._feed.keep_only(read)
+        return {*read, *self.opening}
+
+    @property
+    def opening(self) -> set[int]:
+        """The virtual groups whose readers must stay open although this group does not hold them yet."""
+        setup = self._setup
+        return {*setup.by_virtual_group([*setup.calls.coming, *_compared(setup)]), *self._feed.opener.running}
+
+    def peek(self, plan: StepPlan) -> B:
+        """Return the first micro-batch of the first virtual group in ``plan``. The step asks the reader for it again."""
+        virtual_group = plan.shards[0] // self._setup.splits
+        self._feed.begin_step()
+        self._feed.await_opener(virtual_group)
+        return self._read(virtual_group)[0]
+
+    def open_in_step(self, read: Callable[[], T]) -> T:
+        """See ``BatchFeed.open_in_step``."""
+        return self._feed.open_in_step(read)
+
+    # --- the step ---
+
+    def compute_and_vote(
+        self, plan: StepPlan, scalars: Callable[[Mapping[str, int]], Mapping[str, float]]
+    ) -> StepOutcome:
+        """Run the forward and the backward of each micro-batch, including top-ups, and vote. See ``ConstantBatch.run``."""
+        self.counted = []
+        self._feed.begin_step()
+        step = _ConstantStep(self._setup, self._feed, self._sums, self._policy.shards, scalars)
+        step.open_ahead(in_use=plan.shards)
+        for batch in step.run(plan.shards):
+            self._compute(step, batch)
+        outcome = step.outcome
+        assert outcome is not None
+        is_short = 0 < outcome.micro_batches < self._policy.shards
+        if is_short and outcome.applied and not outcome.catching_up:
+            self._sums.step_was_short()
+        return outcome
+
+    def _read(self, virtual_group: int) -> list[B]:
+        return self._feed.read(virtual_group, self._setup.splits)
+
+    def _compute(self, step: _ConstantStep[B], batch: B) -> None:
+        tokens = step.weigh_ahead(self._count, batch)
+        micro_batch = MicroBatch(
+            batch,
+            divisor=tokens or 1.0,
+            virtual_group=step.accumulation.virtual_group if step.counts else None,
+            more_follow=step.more_follow,
+        )
+        loss = self._feed.watch_forward(lambda: self._forward_backward(micro_batch)).detach().sum()
+        step.add_loss(loss.double() * tokens * self._loss_share)
+        if step.counts:
+            self.counted.append(batch)
+
+
+class _ConstantStep(StepRunner, Generic[B]):
+    """One step of a ``ConstantBatchRunner``. It counts the tokens of a round's micro-batches at once, in one collective."""
+
+    def __init__(
+        self,
+        setup: StepSetup,
+        feed: BatchFeed[B],
+        sums: ModelSums,
+        micro_batches: int,
         scalars: Callable[[Mapping[str, int]], Mapping[str, float]],
     ) -> None:
-        super().__init__(owner._setup, shards, epoch=0, first_batch=0)
-        self._owner, self._scalars = owner, scalars
+        super().__init__(setup, epoch=0, first_batch=0)
+        self._feed = feed
+        self._model_sums = sums
+        self._virtual_groups = micro_batches // setup.splits
+        self._scalars = scalars
         self._uncounted: list[B] | None = None
         """The micro-batches of the running round, until they are counted. None while each is counted by itself."""
         self._tokens = 0.0
+        """The tokens of this group's micro-batches that count."""
         self._ends: dict[str, int] = {}
         """The positions after this step of the virtual groups that this group has computed."""
 
-    @property
-    def counts(self) -> bool:
-        """Whether the running micro-batch is part of the step."""
-        return self._role is Role.COUNTS
+    def open_ahead(self, in_use: Sequence[int]) -> list[int]:
+        """Open the readers of the coming micro-batches in the background, and return the indices of those that are ready.
 
-    @property
-    def round_continues(self) -> bool:
-        """Whether another micro-batch will add to the gradients before anything reads them."""
-        is_in_round = self._uncounted is not None  # Not under exact sums, nor in a comparison.
-        return is_in_round and self.counts and not self._is_last
+        The readers of the indices ``in_use`` are left alone, because opening them again would rewind them.
+        """
+        setup = self._setup
+        coming = setup.calls.coming
+        used = setup.by_virtual_group([*in_use, *_compared(setup)]).keys()
+        ready = used | self._feed.open_ahead(sorted(setup.by_virtual_group(coming).keys() - used))
+        return [index for index in coming if index // setup.splits in ready]
 
-    def weigh_ahead(self, count: Callable[[Sequence[B]], float], batch: B) -> float:
-        """Return the number by which the summed loss of ``batch`` is divided. ``.grad`` remains a mean over tokens."""
-        batches = [batch] if self._uncounted is None else self._uncounted
-        if self._role is Role.FILLS:
-            return float(count(batches))
-        if batches:
-            tokens = float(count(batches))
-            self._tokens += tokens if self.counts else 0.0
-            if self._weight and tokens:
-                self._owner._sums.scale(self._weight / (self._weight + tokens))
-            self._set_weight(self._weight + tokens, self._weight + tokens)
-            batches.clear()
-        return self._weight
-
-    def add_loss(self, loss_sum: torch.Tensor) -> None:
-        """Record this rank's part of the running micro-batch's summed loss."""
-        self._note_loss(loss_sum)
-        self.add(loss_sum=loss_sum)
+    def _audit(self) -> Iterator[Any]:
+        self._feed.opener.join()  # The helper thread could take random numbers that the result depends on.
+        return super()._audit()
 
     def _accumulations(self, work: Mapping[int, Collection[int]]) -> list[tuple[int, Collection[int]]]:
+        """Read all micro-batches of the round, so that ``weigh_ahead`` can count them together."""
         if self._setup.calls.exact is not None:
             # Each micro-batch is computed as if it were this group's only one.
             return [
@@ -351,53 +378,81 @@ class _MicroBatches(Step, Generic[B]):
             self._uncounted += [self._read_batches[virtual_group][offset] for offset in sorted(offsets)]
         return super()._accumulations(work)
 
-    def _fill(self) -> Iterator[Any]:
-        """A group without work computes nothing."""
-        return iter(())
+    def seed_batch(self, *purpose: str) -> None:
+        """Seed by the position in the data, since a constant batch has no epochs."""
+        accumulation = self.accumulation
+        if accumulation.role is Role.FILLS:
+            self._feed.seed_forward(0, self.number, "audit")
+        else:
+            position = self._feed.position(accumulation.virtual_group, accumulation.index)
+            self._feed.seed_forward(accumulation.virtual_group, position, "backward")
 
-    def _audit(self) -> Iterator[Any]:
-        self._owner._opener.join()
-        return super()._audit()
+    @property
+    def counts(self) -> bool:
+        """Whether the running micro-batch is part of the step."""
+        return self.accumulation.role is Role.COUNTS
+
+    @property
+    def more_follow(self) -> bool:
+        """See ``MicroBatch``."""
+        is_in_round = self._uncounted is not None  # Not under exact sums, nor in a comparison.
+        return is_in_round and self.counts and not self._is_last
+
+    def weigh_ahead(self, count: Callable[[Sequence[B]], float], batch: B) -> float:
+        """Return the number by which the summed loss of ``batch`` is divided. ``.grad`` remains a mean over tokens."""
+        # scripting/watch/loss_collectives.py recognizes a collective in ``count`` by the name of this method.
+        batches = [batch] if self._uncounted is None else self._uncounted
+        if self.accumulation.role is Role.FILLS:
+            return float(count(batches))
+        if batches:
+            tokens = float(count(batches))
+            if self.counts:
+                self._tokens += tokens
+            total = self._weight + tokens
+            if self._weight and tokens:
+                self._model_sums.scale(self._weight / total)  # ``.grad`` is a mean over the earlier tokens.
+            self._set_weight(total, total)
+            batches.clear()
+        return self._weight
+
+    def add_loss(self, loss_sum: torch.Tensor) -> None:
+        """Record this rank's part of the running micro-batch's summed loss."""
+        self.note_loss(loss_sum)
+        self.add({"loss_sum": loss_sum})
+
+    def _check_batch(self) -> None:
+        """Check nothing, because the loop is not the script's."""
 
     def _count_accumulation(self, virtual_group: int) -> None:
         super()._count_accumulation(virtual_group)
         self._ends[str(virtual_group)] = self._end_of(virtual_group)
 
     def _end_of(self, virtual_group: int) -> int:
-        return self._owner._starts.get(str(virtual_group), 0) + self._setup.splits * self._owner._stride
+        return self._feed.position(virtual_group, self._setup.splits)
 
-    def _seed_batch(self, *purpose: str) -> None:
-        owner = self._owner
-        if self._role is Role.FILLS:
-            owner._seed(0, self.number, "audit")
-        else:
-            start = owner._starts.get(str(self._virtual_group), 0)
-            owner._seed(self._virtual_group, start + self._index * owner._stride, "backward")
+    def _fill(self) -> Iterator[Any]:
+        """Yield nothing, because no script's loop needs a batch."""
+        return iter(())
 
-    def _check_batch(self) -> None:
-        self._setup.sums.batch_ended()
-
-    def _finish(self) -> StepOutcome:
-        owner, setup = self._owner, self._setup
+    def _vote(self) -> StepOutcome:
+        setup = self._setup
         setup.sums.vote_begins()
-        if not self._ends:
-            owner._opener.linger()
-        setup.calls.opened(
-            owner._open_ahead(
-                [*(int(virtual_group) * setup.splits for virtual_group in self._ends), *owner._compared]
-            )
-        )
+        if not self._ends:  # This group has no work, and may get some as soon as a reader is open.
+            self._feed.opener.linger()
+        computed = [int(virtual_group) * setup.splits for virtual_group in self._ends]
+        setup.calls.opened(self.open_ahead(in_use=computed))
         loss_sum = self._totals().get("loss_sum", 0.0)
-        own = {"loss": loss_sum / (self._tokens or 1), "loss_sum": loss_sum}
-        own |= {LOSS_SUM: loss_sum, LOSS_WEIGHT: self._tokens / setup.manager.ranks.size}
+        losses = {
+            "loss": loss_sum / (self._tokens or 1),
+            "loss_sum": loss_sum,
+            LOSS_SUM: loss_sum,
+            LOSS_WEIGHT: self._tokens / setup.manager.ranks.size,
+        }
         ends = self._ends
         if setup.calls.exact is not None and ends:
             # A step that is skipped must advance all virtual groups, also those of a group that has died in it.
-            ends = {
-                str(virtual_group): self._end_of(virtual_group)
-                for virtual_group in range(owner._policy.shards // setup.splits)
-            }
-        return setup.manager.finish_step({**self._scalars(dict(self._ends)), **own}, ends)
+            ends = {str(group): self._end_of(group) for group in range(self._virtual_groups)}
+        return setup.manager.finish_step({**self._scalars(dict(self._ends)), **losses}, ends)
 
 
 class _SeedProposal(StepObserver):
@@ -408,6 +463,22 @@ class _SeedProposal(StepObserver):
 
     def first_start(self) -> None:
         propose_seed(self._manager, bool(self._manager.positions), SHARDS_SEED)
+
+
+def _compared(setup: StepSetup) -> list[int]:
+    """Return the index of the micro-batch that this group compares with another in the running step, if any."""
+    order = setup.calls.proof
+    return [] if order is None else [order.shard]
+
+
+def _attach_reducer(manager: Manager, model: nn.Module) -> None:
+    parameters = list(model.named_parameters())
+    buffers = persistent_buffers(model)
+    manager.attach(
+        GradientReducer(
+            parameters, check_finite=True, buffers=buffers, module=model, **manager.wire_options()
+        )
+    )
 
 
 def _averages_ranks(module: nn.Module) -> bool:

@@ -6,33 +6,36 @@ of its backward.
 
 The data is split among virtual groups as in the stock job. Each gives a step as many consecutive micro-batches as that job
 accumulates. The quorum assigns single micro-batches, so several groups may read the data of one virtual group.
+
+``ConstantSteps`` follows the trainer through a step. It gives core's ``ConstantBatchRunner`` the forward and the backward, and
+``VirtualGroupReaders`` gives it the data.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, nullcontext
-from dataclasses import fields
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import closing, nullcontext
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from lighthouse.common.reservations import Code, Reservation
-from torchft_plus.core.config.batch import ShardOptions
 from torchft_plus.core.data.checks.batch_digest import Contents, contents_of
 from torchft_plus.core.data.checks.reservations import DataReservations
 from torchft_plus.core.data.checks.terms import JobTerms
-from torchft_plus.core.data.constant_batch import ConstantBatch
+from torchft_plus.core.data.constant_batch import ConstantBatchRunner, MicroBatch
+from torchft_plus.core.data.policy import batch_policy
 from torchft_plus.core.data.randomness.run_seed import script_seed
 from torchft_plus.core.data.randomness.seeding import generators_kept
+from torchft_plus.core.data.sources.batch_reader import BatchReader
 from torchft_plus.core.data.sources.held import held
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.run_record import VIRTUAL_GROUPS
 from torchft_plus.core.manager.job.services import job_of
-from torchft_plus.core.manager.training.outcome import ManagerError, StepOutcome, StepPlan
+from torchft_plus.core.manager.training.outcome import ManagerError, StepPlan
 from torchft_plus.core.manager.training.readers import ReaderState
 from torchft_plus.titan.setup_errors import setting_up
 from torchft_plus.titan.training.context import Context
@@ -43,214 +46,8 @@ from torchft_plus.titan.training.step_mode import GradientSteps
 
 logger = get_logger("titan.training.constant_batch")
 
-_T = TypeVar("_T")
 _IDLE_READERS = 2
 """So many further readers stay open after their last use, because the same group often fails again."""
-
-
-class VirtualGroupReaders:
-    """One of torchtitan's dataloaders for each virtual group that this group reads. It is a ``Reader`` of the Manager.
-
-    Args:
-        context: The rank's context.
-        virtual_groups: Returns the number of virtual groups.
-        own: The reader of the trainer's own dataloader, which stays open until the trainer closes it.
-    """
-
-    def __init__(self, context: Context, virtual_groups: Callable[[], int], own: VirtualGroupReader) -> None:
-        self._context = context
-        self._virtual_groups = virtual_groups
-        self._own = own
-        self._own_is_retired = False
-        self.reservations = DataReservations(self._emit, context.port.loader)
-        self._open: dict[int, VirtualGroupReader] = {}
-        self._used: dict[int, VirtualGroupReader] = {}
-        self._opening: tuple[int, ...] = ()
-        self.handover_expected = False
-        """If True, each step carries the readers' states, so that a group that takes over a virtual group rereads nothing."""
-
-    def step_begins(self, virtual_groups: Collection[int]) -> None:
-        """Close the readers of the virtual groups that are not in ``virtual_groups``, except for the newest few without workers."""
-        self._close_others(virtual_groups, _IDLE_READERS)
-
-    def _close_others(self, virtual_groups: Collection[int], kept: int) -> None:
-        readers = self._open.copy()  # The helper thread may add one.
-        idle = [
-            virtual_group
-            for virtual_group in reversed(readers)
-            if virtual_group not in virtual_groups and readers[virtual_group] is not self._own
-        ]
-        staying = [virtual_group for virtual_group in idle if not readers[virtual_group].has_workers][:kept]
-        for virtual_group in set(idle).difference(staying):
-            self._open.pop(virtual_group).close()
-        self._used = {}
-
-    def note_changes(self) -> None:
-        """Record what the trainer has done to its dataloader since the last step. Call before a step reads."""
-        changes = self._context.loaders.changes
-        assert changes is not None
-        positions = self._context.all_positions
-        position = min(
-            positions.get(str(virtual_group), 0) for virtual_group in range(self._virtual_groups())
-        )
-        with changes:
-            changes.date(position)
-        changes.batch_read(position - 1)
-
-    def is_own(self, virtual_group: int) -> bool:
-        """Return whether ``virtual_group`` is read from the trainer's own dataloader."""
-        if virtual_group in self._open:
-            return self._open[virtual_group] is self._own
-        return (
-            VirtualGroup(virtual_group, self._virtual_groups()) == self._context.loaders.virtual_group
-            and not self._own_is_retired
-        )
-
-    def retire_own(self) -> None:
-        """Use a further dataloader instead of the trainer's own, which must not be open."""
-        self._own_is_retired = True
-
-    def close(self) -> None:
-        """Close all readers, except one that the helper thread is opening."""
-        self._close_others(self._opening, kept=0)
-
-    def open_shard(self, virtual_group: int, position: int) -> None:
-        """Open the reader of a virtual group that another group still holds. Called on a helper thread."""
-        self._opening = (virtual_group,)
-        try:
-            # The trainer may change its own loader at any time, so this thread never reads that.
-            if self._open.get(virtual_group) is self._own:
-                del self._open[virtual_group]
-            self.prepare(virtual_group, position, may_be_own=False)
-        finally:
-            self._opening = ()
-
-    def prepare(self, virtual_group: int, position: int, may_be_own: bool = True) -> None:
-        """Bring the reader of ``virtual_group`` to ``position``. After an error, the next call begins with a new loader."""
-        reader = self._reader(virtual_group, may_be_own)
-        if reader.batches.is_at(position):
-            return
-        try:
-            reader.prepare(position)
-        except Exception:
-            del self._open[virtual_group]
-            if reader is self._own:
-                self.retire_own()
-            else:
-                reader.close()
-            raise
-
-    def _reader(self, virtual_group: int, may_be_own: bool = True) -> VirtualGroupReader:
-        if virtual_group not in self._open:
-            reader = (
-                self._own
-                if may_be_own and self.is_own(virtual_group)
-                else self._further_reader(virtual_group)
-            )
-            reader.reservations = self.reservations
-            self._open[virtual_group] = reader
-        return self._open[virtual_group]
-
-    def _further_reader(self, index: int) -> VirtualGroupReader:
-        virtual_group = VirtualGroup(index, self._virtual_groups())
-        return VirtualGroupReader(
-            self._context, self._context.loaders.further(virtual_group), virtual_group, follows=True
-        )
-
-    def _emit(self, kind: str, **named: Any) -> None:
-        self._context.manager.events.emit(kind, **named)
-
-    def load(self, virtual_group: int, position: int, micro_batches: int) -> list[list[Batch]]:
-        """Return consecutive micro-batches. Each is a list of batches: several with a pipeline."""
-        reader = self._used[virtual_group] = self._reader(virtual_group)
-        if position == reader.batches.position:
-            reader.batches.commit()
-        reader.seek(position)
-        batches = reader.batches.step()
-        return [list(islice(batches, self._context.batches_per_step)) for _ in range(micro_batches)]
-
-    def plan_seek(self) -> Callable[[], None] | None:
-        """See ``Reader``. A joiner does not know its virtual groups before it is in sync."""
-
-    def states(self) -> Mapping[str, ReaderState]:
-        """See ``Reader``."""
-        return dict(
-            item for reader in self._used.values() for item in reader.states(self.handover_expected).items()
-        )
-
-
-class _TitanBatch(ConstantBatch[list[Batch]]):
-    """A ``ConstantBatch`` that reads from torchtitan's dataloaders. The other arguments are those of that class."""
-
-    _scalars_count_all_loads = False
-    _loads_audit_batch = False
-
-    def __init__(self, readers: VirtualGroupReaders, *arguments: Any, **named: Any) -> None:
-        super().__init__(*arguments, open_shard=readers.open_shard, **named)
-        self._readers = readers
-        # torchtitan gives different seeds to pipeline stages, and to whichever ranks the config or the trainer names.
-        seeds = job_of(self._manager).group.exchange(script_seed())
-        self._seed_rank = seeds.index(script_seed())
-        self._setup.is_repeatable = lambda: readers.reservations.is_repeatable
-
-    def begin(self, plan: StepPlan, virtual_groups: int) -> None:
-        """Close the readers that the step of ``plan`` does not need."""
-        self._setup.splits = self._policy.shards // virtual_groups
-        read = self._setup.by_virtual_group([*plan.shards, *self._compared])
-        self._read_from = {
-            virtual_group: start for virtual_group, start in self._read_from.items() if virtual_group in read
-        }
-        self._readers.step_begins({*read, *self.opening})
-
-    @property
-    def counts_for(self) -> int | None:
-        """The virtual group of the running micro-batch, or None if that is only computed for a comparison."""
-        return self._counts_for
-
-    @property
-    def round_continues(self) -> bool:
-        """Whether another micro-batch will add to the gradients before anything reads them."""
-        return self._round_continues
-
-    def first_batch(self, plan: StepPlan) -> Batch:
-        """Return a batch of the first virtual group that ``plan`` assigns. ``run`` gets it again without reading it."""
-        virtual_group = plan.shards[0] // self._setup.splits
-        self._starts = self._manager.positions
-        self._await_opener(virtual_group)
-        return self._read(virtual_group)[0][0]
-
-    def opened_in_step(self, read: Callable[[], _T]) -> _T:
-        """Call ``read``, which opens a loader, while the other groups wait. Call on all ranks."""
-        self._opener.join()
-        with self._openings.awaited():
-            result = self._openings.retried(read)
-            # A rank that went ahead would wait in a collective, whose timeout ends the process.
-            job_of(self._manager).group.exchange(None)
-        return result
-
-    def _audit_batches(self) -> list[list[Batch]]:
-        return [self._load(0, 0)]
-
-    def counted(self) -> list[Batch]:
-        """Return the batches that count in the running step."""
-        return [batch for batches in self._counted for batch in batches]
-
-    def _read_first_accumulation(self, virtual_group: int, start: int) -> list[list[Batch]]:
-        """Only what another group has read before is retried. A new batch that fails would fail in the stock job too."""
-        if start:
-            with self._seeded(virtual_group, 0):
-                self._openings.retried(lambda: self._readers.prepare(virtual_group, start))
-        return self._read_accumulation(virtual_group, start)
-
-    @contextmanager
-    def _seeded(self, virtual_group: int, position: int) -> Generator[None]:
-        """The trainer's own dataloader sees the global generators as the trainer left them, except under exact sums."""
-        is_unseeded = self._readers.is_own(virtual_group) and self._setup.calls.exact is None
-        with nullcontext() if is_unseeded else super()._seeded(virtual_group, position):
-            yield
-
-    def _load_accumulation(self, virtual_group: int, start: int) -> list[list[Batch]]:
-        return self._readers.load(virtual_group, start, self._setup.splits)
 
 
 class ConstantSteps(GradientSteps):
@@ -280,6 +77,8 @@ class ConstantSteps(GradientSteps):
             " has logged above may be those of one group",
             self._full_micro_batches,
         )
+
+    # --- before the first step ---
 
     def follow_checkpoint(self, virtual_groups: int) -> None:
         """See ``StepMode``."""
@@ -321,46 +120,36 @@ class ConstantSteps(GradientSteps):
         if self._options.audit_every:
             source = VirtualGroup(0, self.virtual_groups)
             self._audited[source] = self._read_beginning(source)
-        self._batch = _TitanBatch(
-            self._readers,
+        self._runner = self._build_runner()
+
+    def _build_runner(self) -> ConstantBatchRunner[list[Batch]]:
+        context = self._context
+        # torchtitan gives different seeds to pipeline stages, and to whichever ranks the config or the trainer names.
+        seeds = job_of(context.manager).group.exchange(script_seed())
+        return ConstantBatchRunner(
             context.manager,
             torch.nn.ModuleList(self._port.model_parts),
-            self._full_micro_batches,
-            load=lambda virtual_group, position: self._audit_batch(),
-            count=self._count,
-            backward=self._backward,
+            batch_policy(self._options, self._full_micro_batches),
+            self._readers,
+            count=self._count_tokens,
+            forward_backward=self._forward_backward,
+            audit_batches=lambda: [self._audit_batch()],
             stride=context.batches_per_step,
-            attach=False,
-            **{field.name: getattr(self._options, field.name) for field in fields(ShardOptions)},
+            model_seed_rank=seeds.index(script_seed()),
         )
 
-    def _warn(self, text: str) -> None:
-        if dist.get_rank() == 0:
-            logger.warning("%s", text)
-            self._context.warn(text)
+    # --- a step begins, and the trainer gets placeholders ---
 
-    # --- the batch of an audit ---
-
-    def _audit_batch(self) -> list[Batch]:
-        """Without regular audits, only an update needs one. It is then read within that step, and not kept."""
-        source = VirtualGroup(0, self.virtual_groups)
-        if source in self._audited:
-            return self._audited[source]
-        batches = self._batch.opened_in_step(lambda: self._read_beginning(source))
-        if self._options.audit_every:  # The run has another split than this group expected.
-            self._audited = {source: batches}
-        return batches
-
-    def _read_beginning(self, virtual_group: VirtualGroup) -> list[Batch]:
-        """Return the first micro-batch of a new dataloader, which has none of the trainer's changes."""
-        context = self._context
-        with generators_kept():
-            reader = VirtualGroupReader(context, context.loaders.further(virtual_group), virtual_group)
-            with closing(reader):
-                reader.batches.seek(0)
-                return reader.batches.prefetch(context.batches_per_step)
-
-    # --- the placeholder ---
+    def _start_step(self) -> StepPlan:
+        manager = self._context.manager
+        self._changes_are_noted = False
+        self._plan = manager.start_step()
+        self.virtual_groups = job_of(manager).record.get(VIRTUAL_GROUPS) or self.virtual_groups
+        needed = self._runner.begin_step(self._plan, self.virtual_groups)
+        self._readers.step_begins(needed)
+        # A member of the quorum that does not train yet is about to take over micro-batches.
+        self._readers.handover_expected = manager.quorum_size() > manager.num_participants()
+        return self._plan
 
     def stand_ins(self) -> Iterator[Batch]:
         """See ``StepMode``. The first is read only when the trainer asks for it, since it may change its loader before."""
@@ -376,9 +165,9 @@ class ConstantSteps(GradientSteps):
         """Copy a batch that the running step needs anyway, if it needs any."""
         if self._plan.shards:
             self._note_changes()
-            self._keep_placeholder(self._batch.first_batch(self._plan))
+            self._keep_placeholder(self._runner.peek(self._plan)[0])
         else:
-            self._batch.opened_in_step(self.read_placeholder)
+            self._runner.open_in_step(self.read_placeholder)
             if job_of(self._context.manager).settings.exact_sums:
                 self._readers.retire_own()  # Its first batch was read without the seed that exact sums give it.
 
@@ -393,6 +182,11 @@ class ConstantSteps(GradientSteps):
         self._stand_in = held(batch)
         self._stand_in_contents = contents_of(self._stand_in)
 
+    def _note_changes(self) -> None:
+        if not self._changes_are_noted:
+            self._changes_are_noted = True
+            self._readers.note_changes()
+
     def check_placeholders(self, batches: Sequence[Batch]) -> None:
         """Give the verdict a reservation if ``train_step`` has changed its batches, because that has no effect."""
         given = self._stand_in_contents
@@ -402,6 +196,73 @@ class ConstantSteps(GradientSteps):
                 "the trainer's train_step has changed its batches",
                 "it only gets placeholders, so the change has no effect. Make it in microbatch_generator or in the engine",
             )
+
+    # --- the real micro-batches are computed ---
+
+    def compute_and_vote(self) -> None:
+        """Run the forward and the backward of this group's micro-batches, vote, and record the outcome."""
+        self._refuse_second_vote()
+        self._note_changes()
+        outcome = self._runner.compute_and_vote(self._plan, lambda _: self._scalars(self._counted_batches()))
+        if outcome.contributed:
+            self._readers.reservations.contributed()
+        self._record_outcome(outcome)
+
+    def _count_tokens(self, micro_batches: Sequence[list[Batch]]) -> float:
+        counts = self._context.token_counts(micro_batches)
+        self._counts = dict(zip(map(id, micro_batches), counts, strict=True))
+        return float(counts[:, 0].sum())
+
+    def _forward_backward(self, micro_batch: MicroBatch[list[Batch]]) -> torch.Tensor:
+        batches = micro_batch.data
+        virtual_group = micro_batch.virtual_group
+        counts = self._counts[id(batches)]
+        with self._context.computing():
+            loss = self._port.accumulate(batches, counts, micro_batch.divisor, micro_batch.more_follow)
+        self._losses.add_loss(virtual_group, loss, micro_batch.divisor)
+        if virtual_group is not None:
+            self._losses.add_batches(virtual_group, batches)
+        return loss * self._port.layout.loss_share
+
+    def _counted_batches(self) -> list[Batch]:
+        return [batch for micro_batch in self._runner.counted for batch in micro_batch]
+
+    def _audit_batch(self) -> list[Batch]:
+        """Without regular audits, only an update needs one. It is then read within that step, and not kept."""
+        source = VirtualGroup(0, self.virtual_groups)
+        if source in self._audited:
+            return self._audited[source]
+        batches = self._runner.open_in_step(lambda: self._read_beginning(source))
+        if self._options.audit_every:  # The run has another split than this group expected.
+            self._audited = {source: batches}
+        return batches
+
+    def _read_beginning(self, virtual_group: VirtualGroup) -> list[Batch]:
+        """Return the first micro-batch of a new dataloader, which has none of the trainer's changes."""
+        context = self._context
+        with generators_kept():
+            reader = VirtualGroupReader(context, context.loaders.further(virtual_group), virtual_group)
+            with closing(reader):
+                reader.batches.seek(0)
+                return reader.batches.prefetch(context.batches_per_step)
+
+    # --- after the vote ---
+
+    def mean_loss(self, own: float) -> float:
+        """Return the mean over all tokens of the step, or NaN if it was skipped. ``own`` is only the placeholder's zero."""
+        outcome = self._outcome
+        return outcome.scalars["loss_sum"] / outcome.total_weight if outcome and outcome.applied else math.nan
+
+    def close(self) -> None:
+        """See ``StepMode``."""
+        self._readers.close()
+
+    # --- warnings ---
+
+    def _warn(self, text: str) -> None:
+        if dist.get_rank() == 0:
+            logger.warning("%s", text)
+            self._context.warn(text)
 
     def _reserve(self, cause: str, effect: str) -> None:
         text = f'{cause}, but with batch = "constant" {effect}'
@@ -413,50 +274,154 @@ class ConstantSteps(GradientSteps):
             ),
         )
 
+
+class VirtualGroupReaders(BatchReader[list[Batch]]):
+    """One of torchtitan's dataloaders for each virtual group that this group reads.
+
+    It is also a ``Reader`` of the Manager. A micro-batch is a list of batches: several with a pipeline.
+
+    Args:
+        context: The rank's context.
+        virtual_groups: Returns the number of virtual groups.
+        own: The reader of the trainer's own dataloader, which stays open until the trainer closes it.
+    """
+
+    opens_ahead = True
+    prepares = True
+
+    def __init__(self, context: Context, virtual_groups: Callable[[], int], own: VirtualGroupReader) -> None:
+        self._context = context
+        self._virtual_groups = virtual_groups
+        self._own = own
+        self._own_is_retired = False
+        self.reservations = DataReservations(self._emit, context.port.loader)
+        self._open: dict[int, VirtualGroupReader] = {}
+        """The open readers by virtual group, the newest last."""
+        self._used: dict[int, VirtualGroupReader] = {}
+        """Those that the running step has read from."""
+        self._opening: tuple[int, ...] = ()
+        """The virtual group that the helper thread is opening, if any."""
+        self.handover_expected = False
+        """If True, each step carries the readers' states, so that a group that takes over a virtual group rereads nothing."""
+
+    def _emit(self, kind: str, **named: Any) -> None:
+        self._context.manager.events.emit(kind, **named)
+
     # --- a step ---
 
-    def _start_step(self) -> StepPlan:
-        manager = self._context.manager
-        self._changes_are_noted = False
-        self._plan = manager.start_step()
-        self.virtual_groups = job_of(manager).record.get(VIRTUAL_GROUPS) or self.virtual_groups
-        self._batch.begin(self._plan, self.virtual_groups)
-        self._readers.handover_expected = manager.quorum_size() > manager.num_participants()
-        return self._plan
+    def step_begins(self, virtual_groups: Collection[int]) -> None:
+        """Close the readers of the virtual groups that are not in ``virtual_groups``, except for the newest few without workers."""
+        self._close_others(virtual_groups, _IDLE_READERS)
 
-    def _note_changes(self) -> None:
-        if not self._changes_are_noted:
-            self._changes_are_noted = True
-            self._readers.note_changes()
+    def note_changes(self) -> None:
+        """Record what the trainer has done to its dataloader since the last step. Call before a step reads."""
+        changes = self._context.loaders.changes
+        assert changes is not None
+        positions = self._context.all_positions
+        position = min(
+            positions.get(str(virtual_group), 0) for virtual_group in range(self._virtual_groups())
+        )
+        with changes:
+            changes.date(position)
+        changes.batch_read(position - 1)
 
-    def _finish_step(self) -> StepOutcome:
-        self._note_changes()
-        outcome = self._batch.run(self._plan, lambda _: self._scalars(self._batch.counted()))
-        if outcome.contributed:
-            self._readers.reservations.contributed()
-        return outcome
+    def needs_seed(self, virtual_group: int) -> bool:
+        """See ``BatchReader``. The trainer's own dataloader sees the global generators as it does in the stock job."""
+        return not self._is_own(virtual_group)
 
-    def _count(self, micro_batches: Sequence[list[Batch]]) -> float:
-        counts = self._context.token_counts(micro_batches)
-        self._counts = dict(zip(map(id, micro_batches), counts, strict=True))
-        return float(counts[:, 0].sum())
+    def prepare(self, virtual_group: int, position: int, may_be_own: bool = True) -> None:
+        """Bring the reader of ``virtual_group`` to ``position``. After an error, the next call begins with a new loader."""
+        reader = self._reader(virtual_group, may_be_own)
+        if reader.batches.is_at(position):
+            return
+        try:
+            reader.prepare(position)
+        except Exception:
+            del self._open[virtual_group]
+            if reader is self._own:
+                self.retire_own()
+            else:
+                reader.close()
+            raise
 
-    def _backward(self, batches: list[Batch], tokens: float) -> torch.Tensor:
-        with self._context.computing():
-            loss = self._port.accumulate(
-                batches, self._counts[id(batches)], tokens, self._batch.round_continues
+    def load(self, virtual_group: int, position: int, micro_batches: int) -> list[list[Batch]]:
+        """See ``BatchReader``."""
+        reader = self._reader(virtual_group)
+        self._used[virtual_group] = reader
+        if position == reader.batches.position:
+            reader.batches.commit()
+        reader.seek(position)
+        batches = reader.batches.step()
+        return [list(islice(batches, self._context.batches_per_step)) for _ in range(micro_batches)]
+
+    def is_repeatable(self) -> bool:
+        """See ``BatchReader``."""
+        return self.reservations.is_repeatable
+
+    def states(self) -> Mapping[str, ReaderState]:
+        """See ``Reader``."""
+        return dict(
+            item for reader in self._used.values() for item in reader.states(self.handover_expected).items()
+        )
+
+    def plan_seek(self) -> Callable[[], None] | None:
+        """See ``Reader``. A joiner does not know its virtual groups before it is in sync."""
+
+    # --- opening and closing ---
+
+    def open_ahead(self, virtual_group: int, position: int) -> None:
+        """See ``BatchReader``. Called on a helper thread."""
+        self._opening = (virtual_group,)
+        try:
+            # The trainer may change its own loader at any time, so this thread never reads that.
+            if self._open.get(virtual_group) is self._own:
+                del self._open[virtual_group]
+            self.prepare(virtual_group, position, may_be_own=False)
+        finally:
+            self._opening = ()
+
+    def _reader(self, virtual_group: int, may_be_own: bool = True) -> VirtualGroupReader:
+        if virtual_group not in self._open:
+            reader = (
+                self._own
+                if may_be_own and self._is_own(virtual_group)
+                else self._further_reader(virtual_group)
             )
-        virtual_group = self._batch.counts_for
-        self._losses.add_loss(virtual_group, loss, tokens)
-        if virtual_group is not None:
-            self._losses.add_batches(virtual_group, batches)
-        return loss * self._port.layout.loss_share
+            reader.reservations = self.reservations
+            self._open[virtual_group] = reader
+        return self._open[virtual_group]
 
-    def mean_loss(self, own: float) -> float:
-        """Return the mean over all tokens of the step, or NaN if it was skipped. ``own`` is only the placeholder's zero."""
-        outcome = self._outcome
-        return outcome.scalars["loss_sum"] / outcome.total_weight if outcome and outcome.applied else math.nan
+    def _further_reader(self, index: int) -> VirtualGroupReader:
+        virtual_group = VirtualGroup(index, self._virtual_groups())
+        return VirtualGroupReader(
+            self._context, self._context.loaders.further(virtual_group), virtual_group, follows=True
+        )
+
+    def _is_own(self, virtual_group: int) -> bool:
+        """Return whether ``virtual_group`` is read from the trainer's own dataloader."""
+        if virtual_group in self._open:
+            return self._open[virtual_group] is self._own
+        return (
+            VirtualGroup(virtual_group, self._virtual_groups()) == self._context.loaders.virtual_group
+            and not self._own_is_retired
+        )
+
+    def retire_own(self) -> None:
+        """Use a further dataloader instead of the trainer's own, which must not be open."""
+        self._own_is_retired = True
 
     def close(self) -> None:
-        """See ``StepMode``."""
-        self._readers.close()
+        """Close all readers, except one that the helper thread is opening."""
+        self._close_others(self._opening, kept=0)
+
+    def _close_others(self, virtual_groups: Collection[int], kept: int) -> None:
+        readers = self._open.copy()  # The helper thread may add one.
+        idle = [
+            virtual_group
+            for virtual_group in reversed(readers)
+            if virtual_group not in virtual_groups and readers[virtual_group] is not self._own
+        ]
+        staying = [virtual_group for virtual_group in idle if not readers[virtual_group].has_workers][:kept]
+        for virtual_group in set(idle).difference(staying):
+            self._open.pop(virtual_group).close()
+        self._used = {}

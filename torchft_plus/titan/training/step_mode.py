@@ -253,23 +253,19 @@ class GradientSteps:
         self._losses.add_loss(self._context.virtual_group.index, loss, divisor)
 
     def compute_and_vote(self) -> None:
-        """Finish the step with the other groups, and record the outcome."""
+        """Vote, and record the outcome. The trainer has already computed this group's batches."""
+        self._refuse_second_vote()
+        self._record_outcome(self._vote())
+
+    def _refuse_second_vote(self) -> None:
         if self._outcome is not None:
             raise ConfigError(
                 "the trainer finished its backward twice in one step: its train_step must pass all micro-batches to one"
                 " call of engine.forward_backward."
             )
-        outcome = self._outcome = self._finish_step()
-        if not outcome.refused:
-            # A group whose replay was rejected in this step has nothing to validate or save.
-            self._head, self._catching_up = outcome.head, outcome.catching_up
-        # All ranks of all groups advance by the same amount, which includes the tokens of every group.
-        self._add_tokens(round(outcome.scalars.get("tokens", 0.0) / dist.get_world_size()), outcome.head.step)
-        if outcome.contributed:
-            self._report_short_step(outcome)
-        self.metrics.finished(outcome, self._context.manager.quorum_id())
 
-    def _finish_step(self) -> StepOutcome:
+    def _vote(self) -> StepOutcome:
+        """Average the gradients with the other groups, and vote."""
         context, batches = self._context, self._reader.batches
         if self._catching_up:
             return context.manager.finish_step(scalars=self._scalars(()), positions={})
@@ -281,6 +277,17 @@ class GradientSteps:
         if not outcome.refused:
             batches.commit()
         return outcome
+
+    def _record_outcome(self, outcome: StepOutcome) -> None:
+        self._outcome = outcome
+        if not outcome.refused:
+            # A group whose replay was rejected in this step has nothing to validate or save.
+            self._head, self._catching_up = outcome.head, outcome.catching_up
+        # All ranks of all groups advance by the same amount, which includes the tokens of every group.
+        self._add_tokens(round(outcome.scalars.get("tokens", 0.0) / dist.get_world_size()), outcome.head.step)
+        if outcome.contributed:
+            self._report_short_step(outcome)
+        self.metrics.finished(outcome, self._context.manager.quorum_id())
 
     def _scalars(self, batches: Sequence[Batch]) -> dict[str, float]:
         self._report_other_loss(batches)

@@ -13,9 +13,10 @@ from typing import Any, NamedTuple
 
 import torch
 
-from torchft_plus.core.data.step import Role, Step, StepSetup
+from torchft_plus.core.data.step import Role, Step, StepSetup, control_of
+from torchft_plus.core.manager.core.control_blocks import LOSS_SUM, LOSS_WEIGHT
 from torchft_plus.core.manager.manager import Manager
-from torchft_plus.core.manager.training.outcome import Left, StepOutcome, UnsupportedLoopError
+from torchft_plus.core.manager.training.outcome import Left, StepOutcome
 from torchft_plus.core.reduce.accumulation_sums import ScriptSums
 from torchft_plus.scripting.loaders.sources.epoch_source import Split
 from torchft_plus.scripting.loaders.sources.function_source import FunctionSource, LoaderFunction
@@ -46,78 +47,94 @@ class FrameworkStep(Step):
         self, setup: StepSetup, assigned: Sequence[int], epoch: int, first_batch: int, hooks: LoaderHooks
     ) -> None:
         super().__init__(setup, assigned, epoch, first_batch)
+        self._control = control_of(self)
+        self._gradient_sums = setup.sums
+        self._hooked_batches = self._with_hooks(hooks)
+        self.first_batch = first_batch
+        """How many batches of each virtual rank the epoch had before this step."""
         self.is_first_accumulation = True
         self.has_split_accumulation = False
         """Whether this group has computed only some batches of an accumulation that counts."""
-        self.advice = ""
-        """Ends the errors about what the script has done with a batch, and names the framework's way to do it."""
-        self._batches = self._with_hooks(self._batches, hooks)
 
-    @property
-    def first_batch(self) -> int:
-        """How many batches of each virtual rank the epoch had before this step."""
-        return self._first_batch
+    def __next__(self) -> Any:
+        return next(self._hooked_batches)
+
+    def _with_hooks(self, hooks: LoaderHooks) -> Iterator[Any]:
+        while True:
+            try:
+                batch = super().__next__()
+            except StopIteration:
+                break
+            self.has_split_accumulation |= self.counts and not self.is_whole_accumulation
+            yield batch
+            if self.is_first_accumulation and self.ends_accumulation:
+                self.is_first_accumulation = False
+                hooks.before_vote()
+        hooks.after_vote()
 
     @property
     def accumulation(self) -> list[Any]:
         """The batches of the running accumulation. If the groups split accumulations, others may compute some of them."""
-        return self._accumulation
+        return self._control.accumulation.batches
 
     @property
     def index(self) -> int:
         """The place of the running batch in ``accumulation``."""
-        return self._index
+        return self._control.accumulation.index
 
     @property
     def begins_accumulation(self) -> bool:
         """Whether the running batch is this group's first of its accumulation."""
-        return self._index == self._played[0]
+        return self.index == self._control.accumulation.own[0]
 
     @property
     def ends_accumulation(self) -> bool:
         """Whether the running batch is this group's last of its accumulation."""
-        return self._index == self._played[-1]
+        return self.index == self._control.accumulation.own[-1]
 
     @property
     def is_whole_accumulation(self) -> bool:
         """Whether this group computes all batches of the running accumulation."""
-        return len(self._played) == len(self._accumulation)
+        return len(self._control.accumulation.own) == len(self.accumulation)
 
     @property
     def virtual_rank(self) -> int:
         """The rank of the stock job whose accumulation is running."""
-        return self._virtual_rank
+        return self._control.accumulation.virtual_rank
 
     @property
     def counts(self) -> bool:
         """False in an accumulation whose gradients are dropped: that of a group without work, an audit's or a proof's."""
-        return self._role is Role.COUNTS
+        return self._control.accumulation.role is Role.COUNTS
+
+    def advise(self, advice: str) -> None:
+        """End the errors about what the script has done with a batch with ``advice``, which names the framework's way."""
+        self._control.advice = advice
 
     def note_loss(self, loss: torch.Tensor) -> None:
         """Give the running batch's loss, for the message about a returning group that computes another gradient."""
-        self._note_loss(loss)
+        self._control.note_loss(loss)
 
     def show_loss(self, weighted: torch.Tensor, weight: float) -> None:
         """Give the running batch's loss, multiplied by its ``weight``, for the mean that the console shows."""
-        self._show_loss(weighted, weight)
+        self.add(**{LOSS_SUM: weighted, LOSS_WEIGHT: weight})
 
     def weigh_accumulation(self, tokens: float | torch.Tensor) -> None:
         """Say that the losses of this accumulation add up to a mean over ``tokens`` tokens. Call it before every backward."""
-        self._weigh(float(tokens), whole_accumulation=True)
+        self._control.weigh(float(tokens), whole_accumulation=True)
 
     def let_fsdp_defer(self) -> None:
         """Say that the framework makes FSDP2 reduce the gradients with the last batch of each accumulation, which is enough."""
-        sums = self._setup.sums
-        assert isinstance(sums, ScriptSums)
-        sums.fsdp.may_defer = True
+        assert isinstance(self._gradient_sums, ScriptSums)
+        self._gradient_sums.fsdp.may_defer = True
 
     def seed(self, *purpose: str) -> None:
         """Seed the global generators for the running batch again, after code that does not run in every accumulation."""
-        self._seed_batch(*purpose)
+        self._control.seed_batch(*purpose)
 
     def gradients_were_cleared(self) -> None:
         """Call before the step's first backward if the framework has called ``zero_grad``, which does no harm there."""
-        self._setup.sums.batch_begins()
+        self._gradient_sums.batch_begins()
 
     def advance(self, compute: Callable[[Any], object]) -> bool:
         """Call after each backward of the first accumulation. Return whether the step has ended.
@@ -131,23 +148,6 @@ class FrameworkStep(Step):
         for batch in self:
             compute(batch)
         return True
-
-    def _check_batch(self) -> None:
-        try:
-            super()._check_batch()
-        except UnsupportedLoopError as error:
-            if not self.advice:
-                raise
-            raise UnsupportedLoopError(f"{error}. {self.advice}") from None
-
-    def _with_hooks(self, batches: Iterator[Any], hooks: LoaderHooks) -> Iterator[Any]:
-        for batch in batches:
-            self.has_split_accumulation |= self.counts and not self.is_whole_accumulation
-            yield batch
-            if self.is_first_accumulation and self.ends_accumulation:
-                self.is_first_accumulation = False
-                hooks.before_vote()
-        hooks.after_vote()
 
 
 class FrameworkLoader(StepLoader):

@@ -73,7 +73,8 @@ class TrainerSteps:
         assert isinstance(self._job.loader, FrameworkLoader)
         self._job.loader.read_ahead()  # What on_step_begin does to the data counts from the next step on.
         step_begins()
-        self.step, step.advice = step, f"Under Trainer, that loop calls training_step(). {_FIX}"
+        self.step = step
+        step.advise(f"Under Trainer, that loop calls training_step(). {_FIX}")
         step.let_fsdp_defer()
         next(step)
         self._calls = 0
