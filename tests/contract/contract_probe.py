@@ -215,10 +215,10 @@ class Probe:
 
     def _use_new_field(self):
         """Set a field of the run record that the product does not know. Only the run's first processes have a value."""
-        from torchft_plus.core.manager.job.run_record import run_field
+        from torchft_plus.core.manager.job.run_record import RunField
         from torchft_plus.core.manager.job.services import job_of
 
-        field, record = run_field("a new field"), job_of(self.manager).record
+        field, record = RunField("a new field"), job_of(self.manager).record
         if self.options["record"] is not None and not self.restarted:
             record.set(field, self.options["record"])
         self._recorded = lambda: record.get(field)

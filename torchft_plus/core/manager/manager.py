@@ -12,6 +12,7 @@ from typing import Any
 import torch
 
 from lighthouse.common.messages import Head
+from torchft_plus.compat.record_encoding import decode_positions, encode_positions, public_positions
 from torchft_plus.core.communicators.base import Backend
 from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.loggers import get_logger
@@ -26,7 +27,7 @@ from torchft_plus.core.manager.job.group.ranks import GroupRanks
 from torchft_plus.core.manager.job.peers.place import group_in_run
 from torchft_plus.core.manager.job.resuming.named_start import NamedStart
 from torchft_plus.core.manager.job.resuming.rehearsal_guard import RehearsalGuard
-from torchft_plus.core.manager.job.run_record import SavedProgress, shown
+from torchft_plus.core.manager.job.run_record import SavedProgress
 from torchft_plus.core.manager.job.services import JobServices, job_of
 from torchft_plus.core.manager.job.status import RankStatus
 from torchft_plus.core.manager.job.steps import iterate_steps
@@ -649,7 +650,7 @@ class Manager:
     @property
     def positions(self) -> dict[str, int]:
         """Data positions of all groups that ever contributed, as of the last committed step."""
-        return shown(self._data.positions)
+        return public_positions(self._data.positions, self._job.record.values)
 
     @property
     def reader_states(self) -> dict[str, list[Any]]:
@@ -694,7 +695,9 @@ class Manager:
                 "restore_head() was called after the first step: load the checkpoint before training starts"
             )
         self._loop.core.restore(head)
-        self._data.positions.update(positions or {})
+        data_positions, run_values = decode_positions(positions or {})
+        self._data.positions.update(data_positions)
+        self._job.record.values.update(run_values)
         self._runtime.readers.set_values(reader_states or {})
         if isinstance(self._agent, LeaderAgent):
             self._agent.set_head(head, head)
@@ -779,10 +782,14 @@ class Manager:
         return self._job
 
     def _get_values(self) -> dict[str, Any]:
-        return self._data.get_values() | self._generators.get_values() | self._loop.norms.get_values()
+        positions = encode_positions(self._data.positions, self._job.record.values)
+        data = {"batches": self._data.batches, "positions": dict(sorted(positions.items()))}
+        return data | self._generators.get_values() | self._loop.norms.get_values()
 
     def _set_values(self, values: dict[str, Any]) -> None:
-        self._data.set_values(values)
+        self._data.batches = int(values["batches"])
+        positions = {str(name): int(position) for name, position in values["positions"].items()}
+        self._data.positions, self._job.record.values = decode_positions(positions)
         self._generators.set_values(values)
         self._loop.norms.set_values(values)
 
@@ -823,6 +830,7 @@ def progress_of(manager: Manager) -> SavedProgress:
         attributes=attributes_of(manager.state).capture(),
         norms=job.step.norms.get_values(),
         epochs=dict(job.record.epochs),
+        run_values=dict(job.record.values),
     )
 
 
@@ -831,5 +839,6 @@ def restore_progress(manager: Manager, head: Head, progress: SavedProgress) -> N
     job = job_of(manager)
     manager.restore_head(head, progress.positions, progress.reader_states)
     job.step.norms.set_values(progress.norms)
+    job.record.values.update(progress.run_values)
     job.record.epochs.update(progress.epochs)
     attributes_of(manager.state).receive(progress.attributes, from_checkpoint=True)

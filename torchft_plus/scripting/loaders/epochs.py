@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from lighthouse.common.reservations import Code, Reservation, warning_fields
 from torchft_plus.core.data.checks.terms import JobTerms
 from torchft_plus.core.loggers import get_logger
-from torchft_plus.core.manager.job.run_record import LOADER_SEED
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.training.outcome import RegistrationError
@@ -19,8 +18,6 @@ from torchft_plus.scripting.loaders.sources.epoch_source import EpochSource
 from torchft_plus.scripting.watch.objects import ScriptState
 
 logger = get_logger("scripting.loaders.epochs", former="data.epochs")
-
-_ANY_SEED = LOADER_SEED.entries(0)
 
 
 class DataLoopError(RegistrationError):
@@ -260,9 +257,10 @@ class EpochLoop(ABC):
         """Begin a step, which tells a restarted group the run's position. The script may still be setting up."""
         manager, own = self._manager, self._source.name
         if not manager.in_step and (manager.started or manager.attached):
-            before = manager.positions if manager.started else {}
+            data = job_of(manager).step.data
+            before = dict(data.positions) if manager.started else {}
             manager.start_step()
-            if manager.positions | _ANY_SEED != before | _ANY_SEED:
+            if data.positions != before:
                 self._held.hold(manager.state)
         for name in manager.positions:
             if name.startswith(f"{self._name}: ") and name != own:

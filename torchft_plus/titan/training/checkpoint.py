@@ -12,6 +12,7 @@ from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.stateful import Stateful
 
 from lighthouse.common.formats import check_format
+from torchft_plus.compat.record_encoding import RunValues, decode_positions, encode_positions
 from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.core.manager.job.run_record import of_whole_run
 from torchft_plus.titan.training.outer_state import OuterState
@@ -47,10 +48,18 @@ class SavedHead:
     """The launch that wrote it, if that has an ``exclude_from_loading``."""
     virtual_groups: int = 0
     """Number of virtual groups that the virtual ranks formed. Release 0.6.0 and earlier did not store it."""
+    run_values: RunValues = field(default_factory=dict[str, int])
+    """See ``RankRecord.values``."""
+
+    @property
+    def has_data_state(self) -> bool:
+        """Whether the checkpoint says anything about the run's data: a position, a seed or the number of virtual groups."""
+        return bool(self.positions or self.run_values)
 
     def without_data(self, virtual_ranks: int) -> SavedHead:
         """Return the head of a run that reads its data from the beginning. It keeps its seed."""
-        return replace(self, virtual_ranks=virtual_ranks, positions=of_whole_run(self.positions), norms={})
+        run_values = of_whole_run(self.run_values)
+        return replace(self, virtual_ranks=virtual_ranks, positions={}, run_values=run_values, norms={})
 
     def for_virtual_ranks(self, virtual_ranks: int) -> SavedHead:
         """Adapt to a run with this many virtual ranks.
@@ -60,7 +69,7 @@ class SavedHead:
         """
         if self.virtual_ranks == virtual_ranks:
             return self
-        if self.positions:
+        if self.has_data_state:
             raise ConfigError(
                 f"the checkpoint holds the data positions of {self.virtual_ranks} virtual ranks (groups x data-parallel ranks of a"
                 f" group), but this run has {virtual_ranks}, so it would train on the same batches again. Resume with"
@@ -86,7 +95,7 @@ class SavedHead:
                 "step": self.step,
                 "quorum_id": self.quorum_id,
                 "shares": self.virtual_ranks,
-                "positions": dict(self.positions),
+                "positions": encode_positions(self.positions, self.run_values),
                 "steps_per_commit": self.steps_per_commit,
                 "metrics": dict(self.metrics),
                 **({"norms": dict(self.norms)} if self.norms else {}),
@@ -104,7 +113,8 @@ class SavedHead:
         """
         value = json.loads(text)
         check_format(f"the entry train_state.{KEY}", value.get("format_version"), FORMAT)
-        positions = {str(name): int(count) for name, count in value["positions"].items()}
+        stored = {str(name): int(count) for name, count in value["positions"].items()}
+        positions, run_values = decode_positions(stored)
         return cls(
             int(value["step"]),
             int(value["quorum_id"]),
@@ -115,6 +125,7 @@ class SavedHead:
             value.get("norms", {}),
             value.get("run", ""),
             int(value.get("virtual_groups", 0)),
+            run_values,
         )
 
 

@@ -47,7 +47,7 @@ class Context:
 
     @property
     def all_positions(self) -> dict[str, int]:
-        """The Manager's committed positions themselves, with the entries that ``Manager.positions`` leaves out."""
+        """The Manager's committed positions themselves, of which ``Manager.positions`` makes a copy."""
         return job_of(self.manager).step.data.positions
 
     @property

@@ -15,7 +15,7 @@ from torch.distributed.checkpoint.api import CheckpointException
 from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.core.data.streams.checked_reader import CheckedReader
 from torchft_plus.core.data.streams.reader_state import from_stored, stored_attributes, stored_metric_rows
-from torchft_plus.core.manager.job.run_record import VIRTUAL_GROUPS
+from torchft_plus.core.manager.job.run_record import of_whole_run
 from torchft_plus.core.manager.job.saves.storage_errors import cause_of
 from torchft_plus.titan.training.checkpoint import READERS, SavedHead
 from torchft_plus.titan.training.checkpoint_origin import texts_in
@@ -118,7 +118,7 @@ class SavedRanks:
         new_head = head if before == now.data_ranks else _regrouped(head, before, now)
         entry = RankEntry(
             now,
-            self._readers(head, new_head, now) if head.positions else {},
+            self._readers(head, new_head, now) if head.has_data_state else {},
             # Attributes are kept by virtual group. The stock job restores none.
             self._own.attributes if before == now.data_ranks else None,
             self._metric_rows(),
@@ -167,14 +167,16 @@ class SavedRanks:
 
 def _regrouped(head: SavedHead, before: int, now: DataLayout) -> SavedHead:
     """Give each new virtual group the position of its furthest virtual rank. The others get a lag."""
-    positions = {
-        name: value
-        for name, value in head.positions.items()
-        if not name.isdecimal() and name != VIRTUAL_GROUPS.name
-    }
+    positions = {name: value for name, value in head.positions.items() if not name.isdecimal()}
     for virtual_rank in range(head.virtual_ranks):
         if (position := head.positions.get(str(virtual_rank // before))) is not None:
             name = str(virtual_rank // now.data_ranks)
             positions[name] = max(position, positions.get(name, 0))
     # The gradient of a larger or smaller group has another norm, which would look like a spike.
-    return replace(head, virtual_groups=now.virtual_groups, positions=positions, norms={})
+    return replace(
+        head,
+        virtual_groups=now.virtual_groups,
+        positions=positions,
+        run_values=of_whole_run(head.run_values),
+        norms={},
+    )

@@ -258,7 +258,11 @@ class Session:
                 manager.rely_on_peers()
             if (saved := self._saved) is not None:
                 progress = SavedProgress(
-                    saved.positions, self._saved_readers, self._saved_attributes, saved.norms
+                    positions=saved.positions,
+                    reader_states=self._saved_readers,
+                    attributes=self._saved_attributes,
+                    norms=saved.norms,
+                    run_values=saved.run_values,
                 )
                 restore_progress(manager, Head(saved.step, saved.quorum_id), progress)
             self._disk.joined()
@@ -469,6 +473,7 @@ class Session:
             norms=progress.norms,
             run=run_name() if has_exclusions else "",
             virtual_groups=self._mode.virtual_groups,
+            run_values=progress.run_values,
         )
         state = {KEY: saved.to_text()}
         if self._checkpoints.expects_readers:
@@ -511,16 +516,16 @@ class Session:
         self._saved = saved.for_steps_per_commit(self._mode.steps_per_commit)
         self._saved_attributes = entry.attributes
         self._saved_rows = list(entry.metric_rows)
-        self._saved_readers = dict(entry.readers) if saved.positions else {}
+        self._saved_readers = dict(entry.readers) if saved.has_data_state else {}
         self._data_doubt = ""
         if restarts_data:
             self._saved_readers = {}
-        elif saved.step and not saved.positions:
+        elif saved.step and not saved.has_data_state:
             self._data_doubt = (
                 f"the checkpoint of step {step} holds no data positions for {self._virtual_ranks} virtual ranks: every group"
                 " reads its data from the beginning"
             )
-        elif saved.positions and (doubt := saved_ranks.doubt(layout)):
+        elif saved.has_data_state and (doubt := saved_ranks.doubt(layout)):
             self._data_doubt = (
                 f"the checkpoint of step {step} {doubt}:"
                 " each virtual rank skips its saved number of batches, which may not be the same samples"

@@ -13,7 +13,7 @@ from __future__ import annotations
 import torch
 
 from torchft_plus.core.data.randomness.seeding import seed_of
-from torchft_plus.core.manager.job.run_record import NumberField
+from torchft_plus.core.manager.job.run_record import RunField
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
 
@@ -23,7 +23,7 @@ def script_seed() -> int:
     return seed_of(torch.initial_seed()) % 2**52
 
 
-def propose_seed(manager: Manager, has_positions: bool, field: NumberField) -> None:
+def propose_seed(manager: Manager, has_positions: bool, field: RunField) -> None:
     """Make this group's seed that of a run which begins here. Call on all ranks, just before the first step.
 
     If the groups propose different seeds, their initial states differ, and all take the state of the first.

@@ -8,18 +8,13 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from lighthouse.common.messages import Head
+from torchft_plus.compat.record_encoding import NOTE_PREFIX, is_offer
 from torchft_plus.core.sentinel.slices import agreed_slices
 from torchft_plus.pb import peer_pb2 as pb
 
-NOTE_PREFIX = "torchft_plus "
-"""The name prefix of the scalars that the Manager adds for its own checks."""
-OFFER = "offer "
-"""Follows ``NOTE_PREFIX`` in the names of scalars that count also from a member without weight."""
 LOSS_SUM = NOTE_PREFIX + "loss sum"
 LOSS_WEIGHT = NOTE_PREFIX + "loss weight"
 """The quotient of these two scalars is the job's mean loss, whichever groups have computed the batches."""
-NOT_DATA = "#"
-"""A position whose name starts with this holds a loader's own bookkeeping, and counts no samples."""
 MAX_BASES = 2
 """The most versions kept for joiners at once. Each costs memory once the donor has moved past it."""
 
@@ -149,7 +144,8 @@ def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
                     scalars[name] = scalars.get(name, 0.0) + own[name]
         else:
             own = block.scalars
-            for name in sorted(note for note in own if note.startswith(NOTE_PREFIX + OFFER)):
+            # An offer counts also from a member without weight.
+            for name in sorted(filter(is_offer, own)):
                 scalars[name] = scalars.get(name, 0.0) + own[name]
         if not finite:
             failed += ranks_of(blocks, at)

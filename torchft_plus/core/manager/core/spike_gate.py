@@ -6,7 +6,8 @@ import math
 from collections import defaultdict
 from collections.abc import Sequence
 
-from torchft_plus.core.manager.core.control_blocks import NOT_DATA, to_dict
+from torchft_plus.compat.record_encoding import counts_samples
+from torchft_plus.core.manager.core.control_blocks import to_dict
 from torchft_plus.core.manager.core.effects import Outbox
 from torchft_plus.core.manager.core.group_info import GroupInfo
 from torchft_plus.core.manager.core.shards import Coverage
@@ -111,7 +112,7 @@ class SpikeGate:
             return ""
         norm = own[0].norm
         ends = sorted(to_dict(block.positions).items())
-        positions = {name: end for name, end in ends if not name.startswith(NOT_DATA)}
+        positions = {name: end for name, end in ends if counts_samples(name)}
         shards = sorted(shard for work in block.work for shard in work.shards)
         text = (
             f"gradient spike in {'sync' if self._group.windowed else 'step'} {block.step}{_place(positions, shards)}:"

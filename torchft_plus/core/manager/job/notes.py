@@ -11,13 +11,8 @@ from typing import Any
 
 import torch
 
-from torchft_plus.core.manager.core.control_blocks import (
-    LOSS_SUM,
-    LOSS_WEIGHT,
-    NOTE_PREFIX,
-    script_scalars,
-)
-from torchft_plus.core.manager.job.run_record import StepOffer, offers_in
+from torchft_plus.compat.record_encoding import NOTE_PREFIX, StepOffer, offers_in
+from torchft_plus.core.manager.core.control_blocks import LOSS_SUM, LOSS_WEIGHT, script_scalars
 
 _SUM, _COUNT, _ADDED = "sum ", "count ", "added "
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Protocol, runtime_checkable
 
+from torchft_plus.compat.record_encoding import offered_in
 from torchft_plus.core.communicators.base import Communicator
 from torchft_plus.core.manager.job.checkpoints import Checkpoints
 from torchft_plus.core.manager.job.events import JobEvents
@@ -25,7 +26,7 @@ from torchft_plus.core.manager.job.peers.prelude import PRELUDE
 from torchft_plus.core.manager.job.peers.role import Role
 from torchft_plus.core.manager.job.resuming.held_values import HeldValues
 from torchft_plus.core.manager.job.resuming.resuming import Resuming
-from torchft_plus.core.manager.job.run_record import RankRecord, offered_in
+from torchft_plus.core.manager.job.run_record import RankRecord
 from torchft_plus.core.manager.job.saves.saved_files import SavedFiles
 from torchft_plus.core.manager.job.saves.saves import Saves
 from torchft_plus.core.manager.job.saves.writer import SavingManager, Writer
@@ -93,7 +94,7 @@ class JobServices:
             norms=runtime.loop.norms,
             current_communicator=runtime.communicators.current,
         )
-        self.record = RankRecord(self.step.data, runtime.readers, runtime.state)
+        self.record = RankRecord(runtime.readers, runtime.state)
         self.events = JobEvents(settings, status, runtime.events)
 
         role = Role(settings.replica_id)

@@ -25,6 +25,11 @@ class ReaderState(NamedTuple):
     json: str
 
 
+def as_reader_states(plain: Mapping[str, Sequence[Any]]) -> dict[str, ReaderState]:
+    """Convert pairs of a position and a text."""
+    return {name: ReaderState(int(position), str(text)) for name, (position, text) in plain.items()}
+
+
 class Reader(Protocol):
     """A reader of one virtual rank's data (``Manager.add_reader``). Called on the training thread."""
 
@@ -68,9 +73,7 @@ class Readers:
 
     def set_values(self, values: Mapping[str, Sequence[Any]]) -> None:
         """Inverse of ``get_values``."""
-        self.states = {
-            name: ReaderState(int(position), str(text)) for name, (position, text) in values.items()
-        }
+        self.states = as_reader_states(values)
 
     def unsent_states(self, senders: int) -> list[pb.ReaderState]:
         """Return the states of this rank's readers that the other groups do not have yet.

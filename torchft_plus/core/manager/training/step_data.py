@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Protocol
+from typing import Protocol
 
 from lighthouse.common.events import EventLog
 from lighthouse.common.reservations import Code, Reservation
-from torchft_plus.core.manager.core.control_blocks import NOT_DATA
+from torchft_plus.compat.record_encoding import counts_samples
 from torchft_plus.core.manager.training.outcome import StepOutcome
 from torchft_plus.core.manager.training.step_loop import StepLoop
 from torchft_plus.pb import peer_pb2 as pb
@@ -115,21 +115,12 @@ class StepData:
         """Advance the positions by a committed step. Log the samples whose gradients were not applied."""
         for name, end in self._own.items():
             is_skipped = outcome.positions.get(name) == end and (outcome.skipped or not outcome.contributed)
-            if is_skipped and not self._is_spare and not name.startswith(NOT_DATA):
+            if is_skipped and not self._is_spare and counts_samples(name):
                 start = self.positions.get(name, 0)
                 self._events.emit("samples_skipped", step=outcome.head.step, data=name, start=start, end=end)
         self.positions.update(outcome.positions)
         if not outcome.replaced:
             self.batches += outcome.contributors
-
-    def get_values(self) -> dict[str, Any]:
-        """Return the values that a joiner receives."""
-        return {"batches": self.batches, "positions": dict(sorted(self.positions.items()))}
-
-    def set_values(self, values: dict[str, Any]) -> None:
-        """Inverse of ``get_values``."""
-        self.batches = int(values["batches"])
-        self.positions = {str(name): int(position) for name, position in values["positions"].items()}
 
     def _abstention(self) -> str | None:
         for data in self._all:

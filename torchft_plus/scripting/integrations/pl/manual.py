@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from lightning_utilities import apply_to_collection
 
+from torchft_plus.compat.record_encoding import encode_positions
 from torchft_plus.core.data.randomness.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.manager.job.run_record import of_whole_run
@@ -165,13 +166,17 @@ class ManualLoop(TrainingLoader):
     def for_checkpoint(self) -> dict[str, Any]:
         """Return what overrides ``Manager.progress``: the run's place, and the gradients, which later batches may add to."""
         start = self._data.start
-        positions = self._job.services.step.data.positions
+        run_values = self._job.services.record.values
+        if start is None:
+            positions = encode_positions(self._job.services.step.data.positions, run_values)
+        else:
+            # The place of the run's first batch was noted before the seed was chosen.
+            positions = encode_positions(start, of_whole_run(run_values))
         may_take_over = (
             self._job.services.saves.checkpoints.stands_by
         )  # It would write after the next backward.
         return {
-            # The place of the run's first batch was noted before the seed was chosen.
-            "positions": dict(positions) if start is None else {**start, **of_whole_run(positions)},
+            "positions": positions,
             "batches": self._batches_done,
             "gradients": self._copy_gradients() if may_take_over else [one.grad for one in self._parameters],
         }

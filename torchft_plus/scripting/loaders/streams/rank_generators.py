@@ -6,10 +6,10 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from typing import NamedTuple
 
+from torchft_plus.compat.record_encoding import ReaderStates, TextField
 from torchft_plus.core.data.randomness.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.core.data.streams.reader_state import from_json, to_json
-from torchft_plus.core.manager.job.run_record import ReaderStates, TextField
-from torchft_plus.core.manager.training.readers import ReaderState
+from torchft_plus.core.manager.training.readers import ReaderState, as_reader_states
 from torchft_plus.scripting.loaders.copies.rank_loaders import EPOCH
 from torchft_plus.scripting.loaders.randomness.stream_generators import (
     States,
@@ -72,7 +72,7 @@ class RankGenerators:
         text = to_json(
             {"states": packed(draws.of(self._began.generators)), "in_reads": sorted(draws.in_reads)}
         )
-        return self._field.entries(version, text or "")
+        return as_reader_states(self._field.entries(version, text or ""))
 
     @contextmanager
     def reading(self, epoch: int, repeats: bool) -> Generator[None]:

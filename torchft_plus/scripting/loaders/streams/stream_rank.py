@@ -12,12 +12,12 @@ from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from typing import Any
 
+from torchft_plus.compat.record_encoding import StreamFields
 from torchft_plus.core.data.randomness.seeding import generators_kept
 from torchft_plus.core.data.sources.closing import one_pass
 from torchft_plus.core.data.streams.checked_reader import CheckedReader, Match
 from torchft_plus.core.data.streams.reader_state import from_json, to_json
-from torchft_plus.core.manager.job.run_record import StreamFields
-from torchft_plus.core.manager.training.readers import ReaderState
+from torchft_plus.core.manager.training.readers import ReaderState, as_reader_states
 from torchft_plus.scripting.loaders.copies.rank_loaders import EPOCH
 from torchft_plus.scripting.loaders.indexed.sampling import exhaust
 from torchft_plus.scripting.loaders.randomness.stream_generators import (
@@ -155,7 +155,7 @@ class StreamRank:
         )
         if changes and (text := to_json(changes)):
             last_position, *_ = changes[-1]
-            states |= self._fields.changes.entries(last_position, text)
+            states |= as_reader_states(self._fields.changes.entries(last_position, text))
         return states
 
     def began_differently(self) -> bool:
