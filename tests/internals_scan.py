@@ -114,7 +114,6 @@ NOT_FOREIGN = {
     "titan/conversion.py": "_flex _flex_attn _varlen _varlen_attn",
     "titan/export.py": "_copy()",
     "titan/stock/port.py": "__setattr__()",
-    "titan/training/constant_batch.py": "is_repeatable",
     "titan/v03/function.py": "call()",
     "titan/v04/config.py": "_convert()",
     "titan/v04/contract.py": "_HostLRScheduler _create_checkpoint_id _group_counts _is_valid_checkpoint "
