@@ -29,7 +29,7 @@ NOT_DEADLINES = {
     "torchft_plus/core/device/environment.py": "_WATCHDOG_MARGIN_S",
     "torchft_plus/core/launch/display/scheduler_news.py": "_PERIOD_S",
     "torchft_plus/core/launch/host/oom_kills.py": "_FRESH_S",
-    "torchft_plus/core/manager/core/relay.py": "WATCHED_MS",
+    "torchft_plus/core/manager/protocol/relay.py": "WATCHED_MS",
     "torchft_plus/core/manager/injected/faults.py": "CLOCK_JUMP_S",
     "torchft_plus/core/manager/job/peers/meetings.py": "_BUSY_AFTER_MS _LONG_LOAD_S",
     "torchft_plus/core/reduce/recorded_work.py": "PATIENCE_S",

@@ -8,7 +8,7 @@ from scripted import SHORT, Scripted
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.manager.agent.leader import LeaderAgent
 from torchft_plus.core.manager.agent.mesh import Mesh
-from torchft_plus.core.manager.core.topology import TreeShape
+from torchft_plus.core.manager.protocol.topology import TreeShape
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.tools.simulator.faults import Faults
 from torchft_plus.tools.simulator.network import LIGHTHOUSE_ADDRESS

@@ -11,7 +11,7 @@ from seeding import FIRST_SEED
 
 from lighthouse.common.messages import Quorum
 from torchft_plus.core.manager.agent.preparation import Preparation
-from torchft_plus.core.manager.core.topology import TreeShape
+from torchft_plus.core.manager.protocol.topology import TreeShape
 from torchft_plus.tools.simulator.faults import PROFILES
 from torchft_plus.tools.simulator.group import Group
 from torchft_plus.tools.simulator.seeds import settings_of

@@ -8,7 +8,7 @@ import pytest
 from scripted import SHORT, Scripted
 from seeding import FIRST_SEED
 
-from torchft_plus.core.manager.core.topology import TreeShape
+from torchft_plus.core.manager.protocol.topology import TreeShape
 from torchft_plus.core.state.errors import DigestError
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.tools.simulator.doubles.donors import Directory, Server

@@ -4,7 +4,7 @@ import pytest
 from scripted import Scripted
 from test_slow_work import evicted, play_to, three_groups
 
-from torchft_plus.core.manager.core.topology import TreeShape
+from torchft_plus.core.manager.protocol.topology import TreeShape
 
 pytestmark = pytest.mark.slow
 

@@ -8,9 +8,9 @@ from scripted import Scripted
 
 from lighthouse.common.messages import Head, Member, Process, Quorum, QuorumRequest, Vote
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.core.manager.core.control_blocks import from_head
-from torchft_plus.core.manager.core.effects import Effect, SendPeers, SendUp, Tell
-from torchft_plus.core.manager.core.step_core import GroupInfo, StepCore
+from torchft_plus.core.manager.protocol.control_blocks import from_head
+from torchft_plus.core.manager.protocol.effects import Effect, SendPeers, SendUp, Tell
+from torchft_plus.core.manager.protocol.step_core import GroupInfo, StepCore
 from torchft_plus.pb import peer_pb2 as pb
 
 ME = Process("a", "1")

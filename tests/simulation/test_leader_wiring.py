@@ -11,7 +11,7 @@ from scripted import SHORT, Scripted
 from lighthouse.common.events import EventLog
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.manager.agent.leader import LeaderAgent
-from torchft_plus.core.manager.core.step_core import StepCore
+from torchft_plus.core.manager.protocol.step_core import StepCore
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.tools.simulator.group import Group
 

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from torchft_plus.core.manager.core import voting
+from torchft_plus.core.manager.protocol import voting
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.tools.simulator.seeds import settings_of
 from torchft_plus.tools.simulator.simulation import Simulation

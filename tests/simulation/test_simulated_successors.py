@@ -8,9 +8,9 @@ import pytest
 from scripted import Scripted
 
 from lighthouse.common.messages import Process
-from torchft_plus.core.manager.core.rank_core import RankCore
-from torchft_plus.core.manager.core.succession import Succession
-from torchft_plus.core.manager.core.topology import TreeShape
+from torchft_plus.core.manager.protocol.rank_core import RankCore
+from torchft_plus.core.manager.protocol.succession import Succession
+from torchft_plus.core.manager.protocol.topology import TreeShape
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.tools.simulator.world import Violation
 

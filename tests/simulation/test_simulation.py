@@ -10,7 +10,7 @@ from collections import Counter
 import pytest
 from seeding import FIRST_SEED
 
-from torchft_plus.core.manager.core.topology import DEFAULT_SHAPE
+from torchft_plus.core.manager.protocol.topology import DEFAULT_SHAPE
 from torchft_plus.tools.simulator.faults import PROFILES
 from torchft_plus.tools.simulator.seeds import explain, run_seed, settings_of
 from torchft_plus.tools.simulator.simulation import Simulation

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.core.manager.core.topology import DEFAULT_SHAPE, TreeShape
+from torchft_plus.core.manager.protocol.topology import DEFAULT_SHAPE, TreeShape
 from torchft_plus.tools.simulator.doubles.collective import Seat
 from torchft_plus.tools.simulator.doubles.donors import Directory
 from torchft_plus.tools.simulator.group import Group

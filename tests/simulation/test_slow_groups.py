@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.core.manager.core.effects import Outbox
-from torchft_plus.core.manager.core.topology import DEFAULT_SHAPE, TreeShape
+from torchft_plus.core.manager.protocol.effects import Outbox
+from torchft_plus.core.manager.protocol.topology import DEFAULT_SHAPE, TreeShape
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.tools.simulator.simulation import Simulation
 from torchft_plus.tools.simulator.world import Settings

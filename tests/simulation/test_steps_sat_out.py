@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from scripted import SHORT, Scripted
 
-from torchft_plus.core.manager.core.topology import TreeShape
+from torchft_plus.core.manager.protocol.topology import TreeShape
 from torchft_plus.pb import peer_pb2 as pb
 
 

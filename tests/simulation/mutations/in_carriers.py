@@ -6,8 +6,8 @@ import pytest
 import test_carriers
 
 from mutations.registry import mutation
-from torchft_plus.core.manager.core.membership import Membership
-from torchft_plus.core.manager.core.replica import Replica, Sync
+from torchft_plus.core.manager.protocol.membership import Membership
+from torchft_plus.core.manager.protocol.replica import Replica, Sync
 from torchft_plus.core.manager.training.carrier import Carrier
 
 

@@ -9,11 +9,11 @@ from lighthouse.core.failure_detector import FailureDetector
 from mutations.registry import mutation
 from torchft_plus.core.manager.agent import thread_watch
 from torchft_plus.core.manager.agent.agent import RankAgent
-from torchft_plus.core.manager.core.rank_progress import RankProgress
-from torchft_plus.core.manager.core.stall_watch import StallWatch
-from torchft_plus.core.manager.core.step_core import StepCore
-from torchft_plus.core.manager.core.step_limit import StepLimit
-from torchft_plus.core.manager.core.voting import Voting
+from torchft_plus.core.manager.protocol.rank_progress import RankProgress
+from torchft_plus.core.manager.protocol.stall_watch import StallWatch
+from torchft_plus.core.manager.protocol.step_core import StepCore
+from torchft_plus.core.manager.protocol.step_limit import StepLimit
+from torchft_plus.core.manager.protocol.voting import Voting
 
 
 @mutation("M19: every rank's progress counts", "hangs")

@@ -9,7 +9,7 @@ from mutations.registry import mutation
 from torchft_plus.core.launch.policy.hangs import HangClocks
 from torchft_plus.core.manager.agent.agent import RankAgent
 from torchft_plus.core.manager.agent.leader import LeaderAgent
-from torchft_plus.core.manager.core.step_core import StepCore
+from torchft_plus.core.manager.protocol.step_core import StepCore
 
 
 @mutation("M27: a silent rank does not end its group", "waits")

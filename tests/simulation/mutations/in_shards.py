@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from mutations.registry import mutation
-from torchft_plus.core.manager.core import proof, voting
-from torchft_plus.core.manager.core.audit import AuditVerdict
-from torchft_plus.core.manager.core.rank_core import RankCore
-from torchft_plus.core.manager.core.shards import cover
+from torchft_plus.core.manager.protocol import proof, voting
+from torchft_plus.core.manager.protocol.audit import AuditVerdict
+from torchft_plus.core.manager.protocol.rank_core import RankCore
+from torchft_plus.core.manager.protocol.shards import cover
 from torchft_plus.pb import peer_pb2 as pb
 
 

@@ -16,9 +16,9 @@ from lighthouse.server.storage import StorageError
 from mutations.registry import mutation
 from torchft_plus.core.communicators.base import Communicator
 from torchft_plus.core.manager.agent.leader import LeaderAgent
-from torchft_plus.core.manager.core.rank_core import RankCore
-from torchft_plus.core.manager.core.replica import Sync
-from torchft_plus.core.manager.core.voting import Voting
+from torchft_plus.core.manager.protocol.rank_core import RankCore
+from torchft_plus.core.manager.protocol.replica import Sync
+from torchft_plus.core.manager.protocol.voting import Voting
 from torchft_plus.core.manager.training.step_loop import StepLoop
 from torchft_plus.core.reduce.recorded import RecordedOperations
 from torchft_plus.core.reduce.recorded_work import RecordedWork

@@ -11,15 +11,15 @@ from lighthouse.common.messages import Head, Position
 from lighthouse.core import forming
 from lighthouse.core.interface import Effect
 from mutations.registry import mutation
-from torchft_plus.core.manager.core import control_blocks, tally, voting
-from torchft_plus.core.manager.core.attempt import Phase
-from torchft_plus.core.manager.core.control_blocks import Summary
-from torchft_plus.core.manager.core.membership import Membership
-from torchft_plus.core.manager.core.relay import Relay
-from torchft_plus.core.manager.core.replica import Replica
-from torchft_plus.core.manager.core.step_core import StepCore
-from torchft_plus.core.manager.core.verification import Verification
-from torchft_plus.core.manager.core.voting import Voting
+from torchft_plus.core.manager.protocol import control_blocks, tally, voting
+from torchft_plus.core.manager.protocol.attempt import Phase
+from torchft_plus.core.manager.protocol.control_blocks import Summary
+from torchft_plus.core.manager.protocol.membership import Membership
+from torchft_plus.core.manager.protocol.relay import Relay
+from torchft_plus.core.manager.protocol.replica import Replica
+from torchft_plus.core.manager.protocol.step_core import StepCore
+from torchft_plus.core.manager.protocol.verification import Verification
+from torchft_plus.core.manager.protocol.voting import Voting
 from torchft_plus.core.sentinel import verdict, watch
 from torchft_plus.pb import peer_pb2 as pb
 

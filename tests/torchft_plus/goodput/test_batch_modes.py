@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from torchft_plus.cli import main
 from torchft_plus.core.config import RunFile
-from torchft_plus.core.manager.core.shards import assign
+from torchft_plus.core.manager.protocol.shards import assign
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.tools.goodput.absence import absence_of
 from torchft_plus.tools.goodput.failures import Failure, failures_of

@@ -6,11 +6,11 @@ from typing import Any
 
 from lighthouse.common.messages import Head, Member, Process, Quorum
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.core.manager.core.control_blocks import from_head
-from torchft_plus.core.manager.core.effects import Effect, Emit, SendPeers, SendUp, Tell, TellEach
-from torchft_plus.core.manager.core.gradient_check import REVISION
-from torchft_plus.core.manager.core.step_core import GroupInfo, StepCore
-from torchft_plus.core.manager.core.topology import TreeShape
+from torchft_plus.core.manager.protocol.control_blocks import from_head
+from torchft_plus.core.manager.protocol.effects import Effect, Emit, SendPeers, SendUp, Tell, TellEach
+from torchft_plus.core.manager.protocol.gradient_check import REVISION
+from torchft_plus.core.manager.protocol.step_core import GroupInfo, StepCore
+from torchft_plus.core.manager.protocol.topology import TreeShape
 from torchft_plus.pb import peer_pb2 as pb
 
 BASE, NEXT, LATER = Head(3, 5), Head(4, 7), Head(9, 6)

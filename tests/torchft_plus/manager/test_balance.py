@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 from step_driver import Driver
 
-from torchft_plus.core.manager.core import tally
-from torchft_plus.core.manager.core.shards import assign, cover
-from torchft_plus.core.manager.core.speeds import LAST_RETRY_STEPS, CostEstimate
+from torchft_plus.core.manager.protocol import tally
+from torchft_plus.core.manager.protocol.shards import assign, cover
+from torchft_plus.core.manager.protocol.speeds import LAST_RETRY_STEPS, CostEstimate
 from torchft_plus.pb import peer_pb2 as pb
 
 COST_US = 100_000

@@ -6,10 +6,10 @@ import pytest
 import torch
 
 from torchft_plus.core.data.checks.fingerprint import gradient_result
-from torchft_plus.core.manager.core.audit import judge
-from torchft_plus.core.manager.core.canary import Trial, try_canaries
-from torchft_plus.core.manager.core.gradient_check import Rules
-from torchft_plus.core.manager.core.proof import InSyncMember, Outcome, Trust, judge_proofs
+from torchft_plus.core.manager.protocol.audit import judge
+from torchft_plus.core.manager.protocol.canary import Trial, try_canaries
+from torchft_plus.core.manager.protocol.gradient_check import Rules
+from torchft_plus.core.manager.protocol.proof import InSyncMember, Outcome, Trust, judge_proofs
 from torchft_plus.pb import peer_pb2 as pb
 
 CPU = {}

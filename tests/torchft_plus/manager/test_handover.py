@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from torchft_plus.core.manager.core.handover import await_readers
-from torchft_plus.core.manager.core.proof import Finding, InSyncMember, Order, Outcome, Trust, order_proof
-from torchft_plus.core.manager.core.shards import cover
+from torchft_plus.core.manager.protocol.handover import await_readers
+from torchft_plus.core.manager.protocol.proof import Finding, InSyncMember, Order, Outcome, Trust, order_proof
+from torchft_plus.core.manager.protocol.shards import cover
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.tools.simulator.seeds import settings_of
 from torchft_plus.tools.simulator.simulation import Simulation

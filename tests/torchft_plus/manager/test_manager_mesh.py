@@ -18,8 +18,8 @@ from lighthouse.common.security import Security
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.manager.agent.mesh import Mesh, MeshError, PeerService, can_reach
 from torchft_plus.core.manager.agent.transport import MAX_FRAME_BYTES, FrameConnection
-from torchft_plus.core.manager.core.relay import Relay
-from torchft_plus.core.manager.core.topology import Topology
+from torchft_plus.core.manager.protocol.relay import Relay
+from torchft_plus.core.manager.protocol.topology import Topology
 from torchft_plus.core.manager.settings import SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from lighthouse.common.messages import Head
-from torchft_plus.core.manager.core.rank_core import Begin, Post, RankCore, RankPhase, Serve, done
+from torchft_plus.core.manager.protocol.rank_core import Begin, Post, RankCore, RankPhase, Serve, done
 from torchft_plus.pb import peer_pb2 as pb
 
 FIRST = pb.Attempt(quorum_id=7, step=1)

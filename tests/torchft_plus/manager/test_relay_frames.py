@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from lighthouse.common.messages import Head
-from torchft_plus.core.manager.core import tally
-from torchft_plus.core.manager.core.control_blocks import for_verdict, summarise, wrong_head
-from torchft_plus.core.manager.core.relay import Deliver, Ready, Relay, RelayEffect, Write
-from torchft_plus.core.manager.core.topology import DEFAULT_SHAPE, Topology, TreeShape, to_bitmap
+from torchft_plus.core.manager.protocol import tally
+from torchft_plus.core.manager.protocol.control_blocks import for_verdict, summarise, wrong_head
+from torchft_plus.core.manager.protocol.relay import Deliver, Ready, Relay, RelayEffect, Write
+from torchft_plus.core.manager.protocol.topology import DEFAULT_SHAPE, Topology, TreeShape, to_bitmap
 from torchft_plus.pb import peer_pb2 as pb
 
 

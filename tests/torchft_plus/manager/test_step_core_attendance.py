@@ -9,9 +9,9 @@ from test_step_core_leaving import ME, core_in, quorum, requests
 from test_step_core_shown import block, core_of, posted, told, yes
 
 from lighthouse.common.messages import AWAY, BUSY, Progress
-from torchft_plus.core.manager.core.control_blocks import MAX_BASES, plan_fetches, summarise
-from torchft_plus.core.manager.core.effects import Exit
-from torchft_plus.core.manager.core.step_core import StepCore
+from torchft_plus.core.manager.protocol.control_blocks import MAX_BASES, plan_fetches, summarise
+from torchft_plus.core.manager.protocol.effects import Exit
+from torchft_plus.core.manager.protocol.step_core import StepCore
 from torchft_plus.pb import peer_pb2 as pb
 
 

@@ -6,7 +6,7 @@ import pytest
 from step_driver import BASE, LATER, NEXT, Driver
 
 from lighthouse.common.messages import Head
-from torchft_plus.core.manager.core.control_blocks import from_head, plan_fetches
+from torchft_plus.core.manager.protocol.control_blocks import from_head, plan_fetches
 from torchft_plus.pb import peer_pb2 as pb
 
 FETCHES = {"weight": 0, "fetching": from_head(BASE)}

@@ -7,8 +7,8 @@ from step_driver import Driver
 
 from lighthouse.common.messages import Head, Member, Process, Quorum, QuorumRequest
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.core.manager.core.effects import Effect, SendUp, Tell
-from torchft_plus.core.manager.core.step_core import GroupInfo, StepCore
+from torchft_plus.core.manager.protocol.effects import Effect, SendUp, Tell
+from torchft_plus.core.manager.protocol.step_core import GroupInfo, StepCore
 from torchft_plus.pb import peer_pb2 as pb
 
 ME, OTHER = Process("a", "1"), Process("b", "1")

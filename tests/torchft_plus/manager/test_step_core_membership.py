@@ -6,7 +6,7 @@ import pytest
 from step_driver import BASE, FAULT, FENCE, LATER, NEXT, TIMEOUTS, Driver
 
 from lighthouse.common.messages import Fault, Head, Hello, LinkTestInfo, Position, Progress, QuorumRequest
-from torchft_plus.core.manager.core.control_blocks import from_head
+from torchft_plus.core.manager.protocol.control_blocks import from_head
 from torchft_plus.pb import peer_pb2 as pb
 
 

@@ -8,7 +8,7 @@ import pytest
 from step_driver import FAULT, TIMEOUTS, Driver
 
 from torchft_plus.core.manager.agent.transfer_watch import TransferWatch
-from torchft_plus.core.manager.core.attempt import sample_interval_ms
+from torchft_plus.core.manager.protocol.attempt import sample_interval_ms
 from torchft_plus.pb import peer_pb2 as pb
 
 REDUCING, FETCHING = pb.RankMoving(quorum_id=7), pb.RankMoving(fetching=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from step_driver import TIMEOUTS, Driver
 
 from lighthouse.common.messages import BUSY, Progress
-from torchft_plus.core.manager.core.attempt import sample_interval_ms
+from torchft_plus.core.manager.protocol.attempt import sample_interval_ms
 from torchft_plus.pb import peer_pb2 as pb
 
 COMPUTING = Progress(3, "compute", 1)

@@ -6,8 +6,8 @@ import pytest
 from step_driver import Driver
 
 from lighthouse.common import exit_status
-from torchft_plus.core.manager.core.gradient_check import Rules
-from torchft_plus.core.manager.core.proof import (
+from torchft_plus.core.manager.protocol.gradient_check import Rules
+from torchft_plus.core.manager.protocol.proof import (
     MAX_TRIES,
     InSyncMember,
     Outcome,

@@ -10,9 +10,9 @@ import pytest
 from step_driver import NEXT, Driver
 
 from lighthouse.common import exit_status
-from torchft_plus.core.manager.core.audit import judge
-from torchft_plus.core.manager.core.gradient_check import Rules
-from torchft_plus.core.manager.core.shards import assign
+from torchft_plus.core.manager.protocol.audit import judge
+from torchft_plus.core.manager.protocol.gradient_check import Rules
+from torchft_plus.core.manager.protocol.shards import assign
 from torchft_plus.pb import peer_pb2 as pb
 
 

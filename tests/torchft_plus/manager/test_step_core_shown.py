@@ -8,9 +8,9 @@ import pytest
 
 from lighthouse.common.messages import WAITING_PHASES, Head, Member, Process, Progress, Quorum
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.core.manager.core.control_blocks import from_head
-from torchft_plus.core.manager.core.effects import Effect, Emit, SendPeers, Tell
-from torchft_plus.core.manager.core.step_core import GroupInfo, StepCore
+from torchft_plus.core.manager.protocol.control_blocks import from_head
+from torchft_plus.core.manager.protocol.effects import Effect, Emit, SendPeers, Tell
+from torchft_plus.core.manager.protocol.step_core import GroupInfo, StepCore
 from torchft_plus.pb import peer_pb2 as pb
 
 START = Head(0, 0, "digest")

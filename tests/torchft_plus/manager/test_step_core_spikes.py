@@ -9,8 +9,8 @@ import pytest
 from step_driver import Driver
 
 from lighthouse.common import exit_status
-from torchft_plus.core.manager.core import tally
-from torchft_plus.core.manager.core.spikes import MAX_IN_A_ROW, PERIOD, WARM_UP_STEPS, Action, judge_norms
+from torchft_plus.core.manager.protocol import tally
+from torchft_plus.core.manager.protocol.spikes import MAX_IN_A_ROW, PERIOD, WARM_UP_STEPS, Action, judge_norms
 from torchft_plus.core.manager.training.spike_support import NormHistory
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.pb import peer_pb2 as pb

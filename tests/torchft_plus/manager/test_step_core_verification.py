@@ -6,9 +6,9 @@ import pytest
 from step_driver import BASE, NEXT, TIMEOUTS, Driver, Effects
 
 from lighthouse.common.messages import WAITING_PHASES, Progress
-from torchft_plus.core.manager.core import tally
-from torchft_plus.core.manager.core.control_blocks import from_head
-from torchft_plus.core.manager.core.verification import verify
+from torchft_plus.core.manager.protocol import tally
+from torchft_plus.core.manager.protocol.control_blocks import from_head
+from torchft_plus.core.manager.protocol.verification import verify
 from torchft_plus.pb import peer_pb2 as pb
 
 UNVERIFIED = {"unverified": True}

@@ -9,8 +9,8 @@ from step_driver import BASE, CHAIN, FAULT, FENCE, NEXT, TIMEOUTS, Driver
 
 from lighthouse.common import exit_status
 from lighthouse.common.messages import Fault, Head, Vote
-from torchft_plus.core.manager.core import tally
-from torchft_plus.core.manager.core.control_blocks import from_head, same_head
+from torchft_plus.core.manager.protocol import tally
+from torchft_plus.core.manager.protocol.control_blocks import from_head, same_head
 from torchft_plus.pb import peer_pb2 as pb
 
 NAN = {"finite": False, "weight": 0}

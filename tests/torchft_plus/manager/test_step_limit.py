@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.core.manager.core.step_limit import StepLimit
+from torchft_plus.core.manager.protocol.step_limit import StepLimit
 
 DEFAULTS = Timeouts()
 

@@ -13,7 +13,7 @@ import torch
 from forks import LAUNCHER, Forked
 
 from lighthouse.common.messages import Head, Process
-from torchft_plus.core.manager.core.group_info import GroupInfo
+from torchft_plus.core.manager.protocol.group_info import GroupInfo
 from torchft_plus.core.state.joiner import shares, siblings
 from torchft_plus.core.state.joiner.fetch import _Fetch
 from torchft_plus.core.state.model.manifest import PIECE_BYTES

@@ -15,7 +15,7 @@ from lighthouse.common.messages import Head
 from torchft_plus.core.config.batch import BatchOptions
 from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.core.config.windows import WindowOptions
-from torchft_plus.core.manager.core.control_blocks import LOSS_SUM, LOSS_WEIGHT
+from torchft_plus.core.manager.protocol.control_blocks import LOSS_SUM, LOSS_WEIGHT
 from torchft_plus.core.manager.training.outcome import Speed, StepOutcome, StepPlan
 from torchft_plus.titan.metrics.curve import Row, Term
 from torchft_plus.titan.metrics.ledger import BATCHES, CLOCK, HEAL_SECONDS, HEALS, REFUSALS

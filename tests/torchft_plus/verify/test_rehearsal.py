@@ -21,9 +21,9 @@ from lighthouse.pb.lighthouse_pb2 import StatusReply
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.config.run_file import NO_FILE
 from torchft_plus.core.launch.host.rank_environment import Place, rank_environment
-from torchft_plus.core.manager.core.proof_gate import RESERVATIONS
 from torchft_plus.core.manager.injected import faults
 from torchft_plus.core.manager.job.resuming.rehearsal_guard import RehearsalGuard
+from torchft_plus.core.manager.protocol.proof_gate import RESERVATIONS
 from torchft_plus.core.process.verify_orders import REHEARSAL_VARIABLE
 from torchft_plus.tools.verify.rehearsal import lighthouse_check, one_job
 from torchft_plus.tools.verify.rehearsal.measurements import Span

@@ -21,11 +21,11 @@ from torchft_plus.core.data.randomness.run_seed import propose_seed
 from torchft_plus.core.data.sources.batch_reader import BatchFeed, BatchReader
 from torchft_plus.core.data.step import Role, StepRunner, StepSetup
 from torchft_plus.core.loggers import get_logger
-from torchft_plus.core.manager.core.control_blocks import LOSS_SUM, LOSS_WEIGHT
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.run_record import SHARDS_SEED
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
+from torchft_plus.core.manager.protocol.control_blocks import LOSS_SUM, LOSS_WEIGHT
 from torchft_plus.core.manager.training.outcome import ManagerError, StepOutcome, StepPlan
 from torchft_plus.core.reduce.accumulation_sums import ModelSums
 from torchft_plus.core.reduce.model_buffers import persistent_buffers

@@ -11,7 +11,7 @@ from itertools import combinations
 from typing import NamedTuple
 
 from lighthouse.history.programs import some
-from torchft_plus.core.manager.core.gradient_check import (
+from torchft_plus.core.manager.protocol.gradient_check import (
     LEAST_TOLERANCE,
     ROUNDING_IN_16_BITS,
     Difference,

@@ -10,9 +10,9 @@ import torch
 import torch.distributed as dist
 
 from lighthouse.common.reservations import Reservation, warning_fields
-from torchft_plus.core.manager.core.control_blocks import LOSS_SUM, LOSS_WEIGHT
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
+from torchft_plus.core.manager.protocol.control_blocks import LOSS_SUM, LOSS_WEIGHT
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.metrics.curve import Curve
 from torchft_plus.titan.setup_errors import setting_up

@@ -22,7 +22,7 @@ from __future__ import annotations
 import math
 from random import Random
 
-from torchft_plus.core.manager.core.proof import REPEATS
+from torchft_plus.core.manager.protocol.proof import REPEATS
 from torchft_plus.tools.goodput.elastic import NEVER, Elastic
 from torchft_plus.tools.goodput.failures import Failure
 from torchft_plus.tools.goodput.rounds import Recovery

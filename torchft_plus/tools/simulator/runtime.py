@@ -10,7 +10,7 @@ from lighthouse.common.wire import Order
 from torchft_plus.core.manager.agent.agent import Agent, RankAgent
 from torchft_plus.core.manager.agent.dispatcher import Dispatcher
 from torchft_plus.core.manager.agent.leader import LeaderAgent
-from torchft_plus.core.manager.core.effects import Effect, Emit, SendPeers, SendUp
+from torchft_plus.core.manager.protocol.effects import Effect, Emit, SendPeers, SendUp
 from torchft_plus.core.manager.runtime import Runtime, StateParts
 from torchft_plus.core.manager.settings import Settings
 from torchft_plus.pb import peer_pb2 as pb

@@ -8,7 +8,7 @@ from random import Random
 from typing import Any, TypeVar
 
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.core.manager.core.topology import DEFAULT_SHAPE, TreeShape
+from torchft_plus.core.manager.protocol.topology import DEFAULT_SHAPE, TreeShape
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.tools.simulator.faults import PROFILES
 from torchft_plus.tools.simulator.simulation import Report, Simulation

@@ -7,8 +7,8 @@ from typing import Any, cast
 
 from lighthouse.common.messages import Head
 from torchft_plus.core.manager.agent.leader import LeaderAgent
-from torchft_plus.core.manager.core.proof import THOROUGH_REPEATS
-from torchft_plus.core.manager.core.spikes import WARM_UP_STEPS
+from torchft_plus.core.manager.protocol.proof import THOROUGH_REPEATS
+from torchft_plus.core.manager.protocol.spikes import WARM_UP_STEPS
 from torchft_plus.core.manager.runtime import Runtime
 from torchft_plus.core.manager.training.outcome import StepOutcome, left_after
 from torchft_plus.core.semi_sync.schedule import Schedule

@@ -10,8 +10,8 @@ from typing import Any, Literal, NoReturn
 
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.interface import CoreConfig
-from torchft_plus.core.manager.core.step_limit import FLOOR_MS
-from torchft_plus.core.manager.core.topology import DEFAULT_SHAPE, TreeShape
+from torchft_plus.core.manager.protocol.step_limit import FLOOR_MS
+from torchft_plus.core.manager.protocol.topology import DEFAULT_SHAPE, TreeShape
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.tools.simulator.scheduler import Scheduler
 

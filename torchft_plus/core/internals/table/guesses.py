@@ -183,7 +183,7 @@ GUESSES = (
         " model.",
         if_wrong="**A smaller real error passes proofs, audits and canaries without a reservation.** Set"
         " `audit_tolerance`.",
-        files="core/manager/core/gradient_check.py",
+        files="core/manager/protocol/gradient_check.py",
         marks="ROUNDING_IN_16_BITS",
     ),
     Entry(

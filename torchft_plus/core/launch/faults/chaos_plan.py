@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.history.event import Event
 from torchft_plus.core.launch.faults.chaos import Injection
-from torchft_plus.core.manager.core.spikes import WARM_UP_STEPS
+from torchft_plus.core.manager.protocol.spikes import WARM_UP_STEPS
 
 RECOVERY_S = deadlines.CHAOS_RECOVERY.s
 """All groups must be training again within this time after a fault has ended."""

@@ -28,7 +28,7 @@ from torchft_plus.core.manager.agent.event_relay import FLUSH_EVERY_S, UnsentEve
 from torchft_plus.core.manager.agent.group_link import RankLink
 from torchft_plus.core.manager.agent.system import SYSTEM, System
 from torchft_plus.core.manager.agent.transport import PeerRefused
-from torchft_plus.core.manager.core.attempt import sample_interval_ms
+from torchft_plus.core.manager.protocol.attempt import sample_interval_ms
 from torchft_plus.core.manager.settings import Settings, SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
 

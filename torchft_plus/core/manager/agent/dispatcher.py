@@ -7,7 +7,7 @@ from collections.abc import Callable
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.manager.agent.builder import CommunicatorBuilder
 from torchft_plus.core.manager.agent.mailbox import Mailbox
-from torchft_plus.core.manager.core.control_blocks import to_head
+from torchft_plus.core.manager.protocol.control_blocks import to_head
 from torchft_plus.core.manager.settings import SharedTimeouts
 from torchft_plus.core.state.donor.server import StateServer
 from torchft_plus.pb import peer_pb2 as pb

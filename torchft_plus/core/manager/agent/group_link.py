@@ -17,7 +17,7 @@ from lighthouse.common.security import Security
 from torchft_plus.core.manager.agent.handshake import FrameServer
 from torchft_plus.core.manager.agent.system import SYSTEM, System
 from torchft_plus.core.manager.agent.transport import FrameConnection
-from torchft_plus.core.manager.core.border import WireError, check_report
+from torchft_plus.core.manager.protocol.border import WireError, check_report
 from torchft_plus.core.manager.settings import SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
 

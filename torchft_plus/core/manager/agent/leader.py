@@ -55,7 +55,7 @@ from torchft_plus.core.manager.agent.group_link_test import GroupLinkTest
 from torchft_plus.core.manager.agent.mesh import Mesh, MeshError, OnFrame, OnLost, PeerService, can_reach
 from torchft_plus.core.manager.agent.preparation import Preparation
 from torchft_plus.core.manager.agent.system import SYSTEM, System
-from torchft_plus.core.manager.core.effects import (
+from torchft_plus.core.manager.protocol.effects import (
     ConnectMesh,
     Effect,
     Emit,
@@ -65,11 +65,11 @@ from torchft_plus.core.manager.core.effects import (
     Tell,
     TellEach,
 )
-from torchft_plus.core.manager.core.gradient_check import REVISION
-from torchft_plus.core.manager.core.relay import Relay
-from torchft_plus.core.manager.core.step_core import GroupInfo, StepCore
-from torchft_plus.core.manager.core.step_limit import FLOOR_MS
-from torchft_plus.core.manager.core.topology import DEFAULT_SHAPE, Topology
+from torchft_plus.core.manager.protocol.gradient_check import REVISION
+from torchft_plus.core.manager.protocol.relay import Relay
+from torchft_plus.core.manager.protocol.step_core import GroupInfo, StepCore
+from torchft_plus.core.manager.protocol.step_limit import FLOOR_MS
+from torchft_plus.core.manager.protocol.topology import DEFAULT_SHAPE, Topology
 from torchft_plus.core.manager.settings import Settings, SharedTimeouts
 from torchft_plus.core.process.launch_id import launch_id
 from torchft_plus.pb import peer_pb2 as pb

@@ -25,8 +25,8 @@ from torchft_plus.core.manager.agent.alarm import Alarm
 from torchft_plus.core.manager.agent.handshake import FrameServer
 from torchft_plus.core.manager.agent.system import SYSTEM, System
 from torchft_plus.core.manager.agent.transport import FrameConnection, PeerRefused
-from torchft_plus.core.manager.core.border import FrameValidator, WireError
-from torchft_plus.core.manager.core.relay import Deliver, Relay, RelayEffect, Write
+from torchft_plus.core.manager.protocol.border import FrameValidator, WireError
+from torchft_plus.core.manager.protocol.relay import Deliver, Relay, RelayEffect, Write
 from torchft_plus.core.manager.settings import SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
 

@@ -8,9 +8,9 @@ from collections.abc import Callable
 from lighthouse.common.messages import FINISHED, WAITING_PHASES, Progress
 from torchft_plus.core.manager.agent.compiler import Compiler
 from torchft_plus.core.manager.agent.mailbox import Mailbox
-from torchft_plus.core.manager.core.rank_core import RankCore
-from torchft_plus.core.manager.core.rank_progress import NOT_WAITING
-from torchft_plus.core.manager.core.slow_work import COMPILING
+from torchft_plus.core.manager.protocol.rank_core import RankCore
+from torchft_plus.core.manager.protocol.rank_progress import NOT_WAITING
+from torchft_plus.core.manager.protocol.slow_work import COMPILING
 from torchft_plus.core.manager.settings import SharedTimeouts
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from torchft_plus.compat.record_encoding import NOTE_PREFIX, StepOffer, offers_in
-from torchft_plus.core.manager.core.control_blocks import LOSS_SUM, LOSS_WEIGHT, script_scalars
+from torchft_plus.core.manager.protocol.control_blocks import LOSS_SUM, LOSS_WEIGHT, script_scalars
 
 _SUM, _COUNT, _ADDED = "sum ", "count ", "added "
 

@@ -18,8 +18,8 @@ from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.agent.builder import CommunicatorBuilder
 from torchft_plus.core.manager.agent.mailbox import Mailbox
 from torchft_plus.core.manager.agent.system import System
-from torchft_plus.core.manager.core.control_blocks import to_head
-from torchft_plus.core.manager.core.rank_core import done
+from torchft_plus.core.manager.protocol.control_blocks import to_head
+from torchft_plus.core.manager.protocol.rank_core import done
 from torchft_plus.core.state.donor.server import StateServer
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.transport.link import Link

@@ -22,8 +22,8 @@ from torchft_plus.core.manager.agent.agent import Agent
 from torchft_plus.core.manager.agent.builder import CommunicatorBuilder
 from torchft_plus.core.manager.agent.mailbox import Mailbox
 from torchft_plus.core.manager.agent.system import SYSTEM, System
-from torchft_plus.core.manager.core.control_blocks import to_dict, to_head
-from torchft_plus.core.manager.core.rank_core import (
+from torchft_plus.core.manager.protocol.control_blocks import to_dict, to_head
+from torchft_plus.core.manager.protocol.rank_core import (
     Begin,
     Post,
     RankCore,

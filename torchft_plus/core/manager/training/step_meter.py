@@ -12,7 +12,7 @@ from torchft_plus.pb import peer_pb2 as pb
 
 
 class StepMeter:
-    """The measurements of one rank, which its leader combines (``core/speeds.py``). Training thread only.
+    """The measurements of one rank, which its leader combines (``protocol/speeds.py``). Training thread only.
 
     Args:
         now_s: Returns monotonic seconds.

@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 import torch
 
 from torchft_plus.core.data.step import Role, Step, StepSetup, control_of
-from torchft_plus.core.manager.core.control_blocks import LOSS_SUM, LOSS_WEIGHT
 from torchft_plus.core.manager.manager import Manager
+from torchft_plus.core.manager.protocol.control_blocks import LOSS_SUM, LOSS_WEIGHT
 from torchft_plus.core.manager.training.outcome import Left, StepOutcome
 from torchft_plus.core.reduce.accumulation_sums import ScriptSums
 from torchft_plus.scripting.loaders.sources.epoch_source import Split

@@ -16,9 +16,9 @@ from torch.utils._pytree import tree_leaves
 from torchft_plus.core.data.checks.batch_digest import LABEL_BITS, digest_of, sketches_of
 from torchft_plus.core.data.checks.fingerprint import gradient_result
 from torchft_plus.core.data.randomness.seeding import seed_of
-from torchft_plus.core.manager.core.proof import REPEATS, THOROUGH_REPEATS
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
+from torchft_plus.core.manager.protocol.proof import REPEATS, THOROUGH_REPEATS
 from torchft_plus.core.state.model.registry import attributes_of
 from torchft_plus.scripting.autosave.autosave import Autosave
 from torchft_plus.scripting.autosave.evidence import (

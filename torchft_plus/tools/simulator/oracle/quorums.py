@@ -7,8 +7,8 @@ import re
 from lighthouse.common.messages import Down, Head, Process, Quorum, QuorumFormed
 from lighthouse.core import interface
 from lighthouse.core.interface import Record
-from torchft_plus.core.manager.core.effects import Effect, Emit, Exit, SendPeers
-from torchft_plus.core.manager.core.step_core import StepCore
+from torchft_plus.core.manager.protocol.effects import Effect, Emit, Exit, SendPeers
+from torchft_plus.core.manager.protocol.step_core import StepCore
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.tools.simulator.network import Network
 from torchft_plus.tools.simulator.oracle.lineage import Key, Lineage, key_of

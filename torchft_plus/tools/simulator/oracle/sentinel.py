@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
-from torchft_plus.core.manager.core.effects import Effect, Emit, Tell
+from torchft_plus.core.manager.protocol.effects import Effect, Emit, Tell
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.tools.simulator.content import WRONG
 from torchft_plus.tools.simulator.doubles.replica import Fetched

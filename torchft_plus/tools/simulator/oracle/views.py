@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from lighthouse.common.messages import Head, Process
 from lighthouse.core.quorum_core import QuorumCore
 from lighthouse.server.job import Job
-from torchft_plus.core.manager.core.rank_core import RankCore
-from torchft_plus.core.manager.core.step_core import StepCore
+from torchft_plus.core.manager.protocol.rank_core import RankCore
+from torchft_plus.core.manager.protocol.step_core import StepCore
 from torchft_plus.tools.simulator.doubles.replica import Replica
 from torchft_plus.tools.simulator.network import Life
 

@@ -11,7 +11,7 @@ from lighthouse.common.event_schema import Refusal
 from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.event import Event
 from torchft_plus.core.launch.faults.chaos import RESTORE_LINK, Injection
-from torchft_plus.core.manager.core.proof_gate import RESERVATIONS
+from torchft_plus.core.manager.protocol.proof_gate import RESERVATIONS
 from torchft_plus.core.process.recorder_notes import COMPARED_STEPS
 from torchft_plus.tools.verify.rehearsal.link_trial import LinkTrial
 from torchft_plus.tools.verify.rehearsal.measurements import Measurements

@@ -14,8 +14,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from torchft_plus.core.manager.core import balance
-from torchft_plus.core.manager.core.proof import Finding, Order
+from torchft_plus.core.manager.protocol import balance
+from torchft_plus.core.manager.protocol.proof import Finding, Order
 from torchft_plus.pb import peer_pb2 as pb
 
 

@@ -6,10 +6,10 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from lighthouse.common.messages import Head, Process, Vote
-from torchft_plus.core.manager.core.control_blocks import Summary, from_head, same_head
-from torchft_plus.core.manager.core.effects import Outbox
-from torchft_plus.core.manager.core.shards import Coverage
-from torchft_plus.core.manager.core.spikes import SpikeVerdict
+from torchft_plus.core.manager.protocol.control_blocks import Summary, from_head, same_head
+from torchft_plus.core.manager.protocol.effects import Outbox
+from torchft_plus.core.manager.protocol.shards import Coverage
+from torchft_plus.core.manager.protocol.spikes import SpikeVerdict
 from torchft_plus.pb import peer_pb2 as pb
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from lighthouse.common.messages import Quorum
-from torchft_plus.core.manager.core.attendance import Attendance
-from torchft_plus.core.manager.core.control_blocks import ranks_of
+from torchft_plus.core.manager.protocol.attendance import Attendance
+from torchft_plus.core.manager.protocol.control_blocks import ranks_of
 from torchft_plus.pb import peer_pb2 as pb
 
 

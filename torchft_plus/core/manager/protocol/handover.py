@@ -9,9 +9,16 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from torchft_plus.core.manager.core.balance import Move
-from torchft_plus.core.manager.core.proof import Finding, InSyncMember, Outcome, Trust, kept_out, order_proof
-from torchft_plus.core.manager.core.shards import Coverage, cover
+from torchft_plus.core.manager.protocol.balance import Move
+from torchft_plus.core.manager.protocol.proof import (
+    Finding,
+    InSyncMember,
+    Outcome,
+    Trust,
+    kept_out,
+    order_proof,
+)
+from torchft_plus.core.manager.protocol.shards import Coverage, cover
 from torchft_plus.pb import peer_pb2 as pb
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.core.manager.core.group_info import GroupInfo
+from torchft_plus.core.manager.protocol.group_info import GroupInfo
 
 MOST_GROWTH = 16
 """A build over a broken link also lasts until the limit, and stalls healthy groups. So the limit does not grow for ever."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from lighthouse.common.messages import Head
-from torchft_plus.core.manager.core.control_blocks import to_head
+from torchft_plus.core.manager.protocol.control_blocks import to_head
 from torchft_plus.pb import peer_pb2 as pb
 
 DECISION_LOG_LINES = 50

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from enum import Enum
 from typing import NamedTuple
 
-from torchft_plus.core.manager.core.border import MAX_PROGRESS, MAX_WEIGHT
+from torchft_plus.core.manager.protocol.border import MAX_PROGRESS, MAX_WEIGHT
 from torchft_plus.pb import peer_pb2 as pb
 
 WARM_UP_STEPS = 10

@@ -8,8 +8,8 @@ from lighthouse.common.deadlines.launcher import STOP_GRACE
 from lighthouse.common.messages import Process
 from lighthouse.common.timeouts import DEFAULT_BUSY_TIMEOUT_MS
 from torchft_plus.core.config.options import DEFAULT_NONFINITE_STEPS, DEFAULT_SPIKE_FACTOR
-from torchft_plus.core.manager.core.step_limit import FLOOR_MS
-from torchft_plus.core.manager.core.topology import DEFAULT_SHAPE, TreeShape
+from torchft_plus.core.manager.protocol.step_limit import FLOOR_MS
+from torchft_plus.core.manager.protocol.topology import DEFAULT_SHAPE, TreeShape
 from torchft_plus.pb import peer_pb2 as pb
 
 

@@ -14,8 +14,8 @@ from collections.abc import Collection, Sequence
 from enum import Enum, auto
 from itertools import combinations
 
-from torchft_plus.core.manager.core.audit import grades_of, noise_among
-from torchft_plus.core.manager.core.gradient_check import Grade, Rules
+from torchft_plus.core.manager.protocol.audit import grades_of, noise_among
+from torchft_plus.core.manager.protocol.gradient_check import Grade, Rules
 from torchft_plus.pb import peer_pb2 as pb
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from lighthouse.common.wire import MAX_NAME_CHARS, MAX_TEXT_CHARS, DecodeError
 from lighthouse.common.wire import WireError as WireError
-from torchft_plus.core.manager.core.topology import Topology
+from torchft_plus.core.manager.protocol.topology import Topology
 from torchft_plus.core.sentinel.slices import MAX_SLICES
 from torchft_plus.pb import peer_pb2 as pb
 

@@ -6,8 +6,8 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from torchft_plus.core.manager.core import gradient_check as check
-from torchft_plus.core.manager.core.gradient_check import Grade, Rules
+from torchft_plus.core.manager.protocol import gradient_check as check
+from torchft_plus.core.manager.protocol.gradient_check import Grade, Rules
 from torchft_plus.pb import peer_pb2 as pb
 
 _CENTERS = 3

@@ -32,8 +32,8 @@ from lighthouse.common.messages import (
 )
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.ids import quorum_number
-from torchft_plus.core.manager.core.attempt import Phase, sample_interval_ms
-from torchft_plus.core.manager.core.attendance import (
+from torchft_plus.core.manager.protocol.attempt import Phase, sample_interval_ms
+from torchft_plus.core.manager.protocol.attendance import (
     LEAVE_PATIENCE_MS,
     LOOK_MS,
     Attendance,
@@ -41,16 +41,16 @@ from torchft_plus.core.manager.core.attendance import (
     Stopwatch,
     busy_grace_ms,
 )
-from torchft_plus.core.manager.core.build_limit import BuildLimit
-from torchft_plus.core.manager.core.control_blocks import same_head
-from torchft_plus.core.manager.core.effects import ConnectMesh, Effect, Exit, Outbox, SendUp, fatal
-from torchft_plus.core.manager.core.group_info import GroupInfo as GroupInfo
-from torchft_plus.core.manager.core.last_window import LastWindow
-from torchft_plus.core.manager.core.membership import Membership, Standing
-from torchft_plus.core.manager.core.pins import Pins
-from torchft_plus.core.manager.core.replica import Replica, Sync, Way
-from torchft_plus.core.manager.core.stall_watch import StallWatch
-from torchft_plus.core.manager.core.voting import Voting
+from torchft_plus.core.manager.protocol.build_limit import BuildLimit
+from torchft_plus.core.manager.protocol.control_blocks import same_head
+from torchft_plus.core.manager.protocol.effects import ConnectMesh, Effect, Exit, Outbox, SendUp, fatal
+from torchft_plus.core.manager.protocol.group_info import GroupInfo as GroupInfo
+from torchft_plus.core.manager.protocol.last_window import LastWindow
+from torchft_plus.core.manager.protocol.membership import Membership, Standing
+from torchft_plus.core.manager.protocol.pins import Pins
+from torchft_plus.core.manager.protocol.replica import Replica, Sync, Way
+from torchft_plus.core.manager.protocol.stall_watch import StallWatch
+from torchft_plus.core.manager.protocol.voting import Voting
 from torchft_plus.core.reduce.scale import first_exponent
 from torchft_plus.core.sentinel.watch import Watch
 from torchft_plus.pb import peer_pb2 as pb

@@ -6,15 +6,15 @@ from collections.abc import Mapping, Sequence
 from enum import Enum, auto
 
 from lighthouse.common.messages import Fault, Head, Position, Process, Quorum, QuorumRequest
-from torchft_plus.core.manager.core import carriers
-from torchft_plus.core.manager.core.attendance import Attendance, Intent
-from torchft_plus.core.manager.core.control_blocks import from_head
-from torchft_plus.core.manager.core.effects import Outbox, SendPeers, SendUp, TellEach, fatal
-from torchft_plus.core.manager.core.group_info import GroupInfo
-from torchft_plus.core.manager.core.replica import Replica, Sync, Way
-from torchft_plus.core.manager.core.shards import assign
-from torchft_plus.core.manager.core.succession import Succession
-from torchft_plus.core.manager.core.topology import Topology
+from torchft_plus.core.manager.protocol import carriers
+from torchft_plus.core.manager.protocol.attendance import Attendance, Intent
+from torchft_plus.core.manager.protocol.control_blocks import from_head
+from torchft_plus.core.manager.protocol.effects import Outbox, SendPeers, SendUp, TellEach, fatal
+from torchft_plus.core.manager.protocol.group_info import GroupInfo
+from torchft_plus.core.manager.protocol.replica import Replica, Sync, Way
+from torchft_plus.core.manager.protocol.shards import assign
+from torchft_plus.core.manager.protocol.succession import Succession
+from torchft_plus.core.manager.protocol.topology import Topology
 from torchft_plus.core.sentinel.watch import Watch
 from torchft_plus.pb import peer_pb2 as pb
 

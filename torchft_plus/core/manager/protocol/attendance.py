@@ -7,8 +7,8 @@ from enum import Enum, auto
 from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.messages import AWAY, BUSY, FINISHED, MAX_NAMED_RANKS, SILENT, WAITING_PHASES, Progress
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.core.manager.core.rank_progress import RankProgress
-from torchft_plus.core.manager.core.slow_work import COMPILING, SlowWork, StalledBatches
+from torchft_plus.core.manager.protocol.rank_progress import RankProgress
+from torchft_plus.core.manager.protocol.slow_work import COMPILING, SlowWork, StalledBatches
 from torchft_plus.pb import peer_pb2 as pb
 
 LEAVE_PATIENCE_MS = deadlines.LEAVE_IN_A_WAIT.ms

@@ -6,7 +6,7 @@ A rank that is blocked before its first step, or before it has posted, is not wa
 from __future__ import annotations
 
 from lighthouse.common.messages import FINISHED, WAITING_PHASES, Progress
-from torchft_plus.core.manager.core.slow_work import COMPILING
+from torchft_plus.core.manager.protocol.slow_work import COMPILING
 from torchft_plus.pb import peer_pb2 as pb
 
 NOT_WAITING = {"start": "prepare", "reduce": "post"}

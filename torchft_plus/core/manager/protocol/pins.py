@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from lighthouse.common.messages import Head
-from torchft_plus.core.manager.core.control_blocks import from_head
-from torchft_plus.core.manager.core.effects import Outbox
+from torchft_plus.core.manager.protocol.control_blocks import from_head
+from torchft_plus.core.manager.protocol.effects import Outbox
 from torchft_plus.pb import peer_pb2 as pb
 
 

@@ -7,11 +7,11 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from torchft_plus.compat.record_encoding import counts_samples
-from torchft_plus.core.manager.core.control_blocks import to_dict
-from torchft_plus.core.manager.core.effects import Outbox
-from torchft_plus.core.manager.core.group_info import GroupInfo
-from torchft_plus.core.manager.core.shards import Coverage
-from torchft_plus.core.manager.core.spikes import Action, SpikeVerdict, judge_norms
+from torchft_plus.core.manager.protocol.control_blocks import to_dict
+from torchft_plus.core.manager.protocol.effects import Outbox
+from torchft_plus.core.manager.protocol.group_info import GroupInfo
+from torchft_plus.core.manager.protocol.shards import Coverage
+from torchft_plus.core.manager.protocol.spikes import Action, SpikeVerdict, judge_norms
 from torchft_plus.pb import peer_pb2 as pb
 
 _MAX_NAMED = 8

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.core.manager.core.topology import Topology
+from torchft_plus.core.manager.protocol.topology import Topology
 from torchft_plus.pb import peer_pb2 as pb
 
 

@@ -22,8 +22,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from torchft_plus.core.manager.core import tally
-from torchft_plus.core.manager.core.topology import Topology, to_bitmap
+from torchft_plus.core.manager.protocol import tally
+from torchft_plus.core.manager.protocol.topology import Topology, to_bitmap
 from torchft_plus.pb import peer_pb2 as pb
 
 WATCHED_MS = 10

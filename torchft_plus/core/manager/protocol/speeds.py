@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Sequence
 from statistics import median_low
 
-from torchft_plus.core.manager.core.group_info import GroupInfo
+from torchft_plus.core.manager.protocol.group_info import GroupInfo
 from torchft_plus.pb import peer_pb2 as pb
 
 REPORT_EVERY = 10

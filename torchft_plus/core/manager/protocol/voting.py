@@ -13,11 +13,11 @@ from dataclasses import replace
 from lighthouse.common import exit_status
 from lighthouse.common.messages import Head, Quorum, Vote
 from lighthouse.common.reservations import Code, Reservation, warning_fields
-from torchft_plus.core.manager.core import proof, spikes
-from torchft_plus.core.manager.core.attempt import Attempt, Phase, RoundMessages
-from torchft_plus.core.manager.core.attendance import Attendance
-from torchft_plus.core.manager.core.audit import judge, suspect_ranks
-from torchft_plus.core.manager.core.canary import (
+from torchft_plus.core.manager.protocol import proof, spikes
+from torchft_plus.core.manager.protocol.attempt import Attempt, Phase, RoundMessages
+from torchft_plus.core.manager.protocol.attendance import Attendance
+from torchft_plus.core.manager.protocol.audit import judge, suspect_ranks
+from torchft_plus.core.manager.protocol.canary import (
     Trial,
     canaries_of,
     explain_audit,
@@ -26,8 +26,8 @@ from torchft_plus.core.manager.core.canary import (
     returning_canaries,
     try_canaries,
 )
-from torchft_plus.core.manager.core.carriers import Choice
-from torchft_plus.core.manager.core.control_blocks import (
+from torchft_plus.core.manager.protocol.carriers import Choice
+from torchft_plus.core.manager.protocol.control_blocks import (
     Summary,
     for_verdict,
     from_head,
@@ -42,18 +42,18 @@ from torchft_plus.core.manager.core.control_blocks import (
     to_dict,
     wrong_head,
 )
-from torchft_plus.core.manager.core.effects import Outbox, Tell, TellEach, commits
-from torchft_plus.core.manager.core.gradient_check import Rules
-from torchft_plus.core.manager.core.handover import await_readers, first_announcements, next_work
-from torchft_plus.core.manager.core.membership import Membership, Standing
-from torchft_plus.core.manager.core.pins import Pins
-from torchft_plus.core.manager.core.proof_gate import ProofGate
-from torchft_plus.core.manager.core.replica import OpenVote, Replica, Sync
-from torchft_plus.core.manager.core.shards import Coverage, cover
-from torchft_plus.core.manager.core.speeds import Speedometer
-from torchft_plus.core.manager.core.spike_gate import SpikeGate
-from torchft_plus.core.manager.core.tally import blocks_of
-from torchft_plus.core.manager.core.verification import (
+from torchft_plus.core.manager.protocol.effects import Outbox, Tell, TellEach, commits
+from torchft_plus.core.manager.protocol.gradient_check import Rules
+from torchft_plus.core.manager.protocol.handover import await_readers, first_announcements, next_work
+from torchft_plus.core.manager.protocol.membership import Membership, Standing
+from torchft_plus.core.manager.protocol.pins import Pins
+from torchft_plus.core.manager.protocol.proof_gate import ProofGate
+from torchft_plus.core.manager.protocol.replica import OpenVote, Replica, Sync
+from torchft_plus.core.manager.protocol.shards import Coverage, cover
+from torchft_plus.core.manager.protocol.speeds import Speedometer
+from torchft_plus.core.manager.protocol.spike_gate import SpikeGate
+from torchft_plus.core.manager.protocol.tally import blocks_of
+from torchft_plus.core.manager.protocol.verification import (
     MAX_DIGESTS,
     MAX_ITEMS,
     differing_items,

@@ -12,17 +12,17 @@ from typing import NamedTuple
 from lighthouse.common.deadlines.ranks import SLOWEST_GROUP
 from lighthouse.common.messages import AWAY, BUSY, FINISHED, SILENT, WAITING_PHASES, Progress
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.core.manager.core.attempt import Attempt, Phase
-from torchft_plus.core.manager.core.attendance import Attendance, Stopwatch, busy_grace_ms
-from torchft_plus.core.manager.core.common_work import UNNAMED, CommonWork
-from torchft_plus.core.manager.core.effects import Outbox
-from torchft_plus.core.manager.core.listing import first_few
-from torchft_plus.core.manager.core.membership import Membership, Standing
-from torchft_plus.core.manager.core.rank_progress import Marks
-from torchft_plus.core.manager.core.replica import Replica
-from torchft_plus.core.manager.core.slow_work import COMPILING, SlowWork
-from torchft_plus.core.manager.core.step_limit import StepLimit
-from torchft_plus.core.manager.core.voting import Voting
+from torchft_plus.core.manager.protocol.attempt import Attempt, Phase
+from torchft_plus.core.manager.protocol.attendance import Attendance, Stopwatch, busy_grace_ms
+from torchft_plus.core.manager.protocol.common_work import UNNAMED, CommonWork
+from torchft_plus.core.manager.protocol.effects import Outbox
+from torchft_plus.core.manager.protocol.listing import first_few
+from torchft_plus.core.manager.protocol.membership import Membership, Standing
+from torchft_plus.core.manager.protocol.rank_progress import Marks
+from torchft_plus.core.manager.protocol.replica import Replica
+from torchft_plus.core.manager.protocol.slow_work import COMPILING, SlowWork
+from torchft_plus.core.manager.protocol.step_limit import StepLimit
+from torchft_plus.core.manager.protocol.voting import Voting
 from torchft_plus.pb import peer_pb2 as pb
 
 _MAX_NAMED = 8

@@ -14,8 +14,8 @@ from enum import Enum, auto
 from itertools import combinations
 from typing import NamedTuple
 
-from torchft_plus.core.manager.core import gradient_check as check
-from torchft_plus.core.manager.core.gradient_check import (
+from torchft_plus.core.manager.protocol import gradient_check as check
+from torchft_plus.core.manager.protocol.gradient_check import (
     HIDES_THE_ANSWER,
     LEAST_TOLERANCE,
     NOISE_FACTOR,

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from lighthouse.common.messages import Fault, Quorum, QuorumRequest
-from torchft_plus.core.manager.core.topology import Topology
+from torchft_plus.core.manager.protocol.topology import Topology
 from torchft_plus.pb import peer_pb2 as pb
 
 DECISION_LOG_LINES = 200
