@@ -11,8 +11,8 @@ from torchft_plus.compat.record_encoding import (
     public_positions,
 )
 from torchft_plus.core.manager.job.run_record import (
+    CONSTANT_BATCH_SEED,
     LOADER_SEED,
-    SHARDS_SEED,
     VIRTUAL_GROUPS,
     SavedProgress,
     of_whole_run,
@@ -20,7 +20,7 @@ from torchft_plus.core.manager.job.run_record import (
 from torchft_plus.titan.training.checkpoint import SavedHead
 
 POSITIONS = {"0": 7, "#data: epochs ended": 1}
-VALUES = {LOADER_SEED.name: 11, SHARDS_SEED.name: 12, VIRTUAL_GROUPS.name: 3, "a later field": 0}
+VALUES = {LOADER_SEED.name: 11, CONSTANT_BATCH_SEED.name: 12, VIRTUAL_GROUPS.name: 3, "a later field": 0}
 STORED = POSITIONS | {"#rng seed": 11, "##rng seed": 12, "##data shares": 3, "##run: a later field": 0}
 
 

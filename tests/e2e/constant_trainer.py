@@ -25,19 +25,19 @@ def build(noisy: bool = False) -> tuple[nn.Module, torch.optim.Optimizer]:
     return model, torch.optim.AdamW(model.parameters(), lr=1e-3)
 
 
-def load(shard: int, position: int) -> torch.Tensor:
-    generator = torch.Generator().manual_seed(1_000_003 * shard + position)
-    return torch.randn((5 + 3 * shard + position) % 7, 6, generator=generator, dtype=torch.float64)
+def load(microbatch: int, position: int) -> torch.Tensor:
+    generator = torch.Generator().manual_seed(1_000_003 * microbatch + position)
+    return torch.randn((5 + 3 * microbatch + position) % 7, 6, generator=generator, dtype=torch.float64)
 
 
 def summed_loss(model: nn.Module, rows: torch.Tensor) -> torch.Tensor:
     return (model(rows[:, :5]) - rows[:, 5:]).square().sum()
 
 
-def by_torch_alone(shards: int, steps: int) -> torch.Tensor:
+def by_torch_alone(microbatches: int, steps: int) -> torch.Tensor:
     model, optimizer = build()
     for step in range(steps):
-        rows = torch.cat([load(shard, step) for shard in range(shards)])
+        rows = torch.cat([load(microbatch, step) for microbatch in range(microbatches)])
         optimizer.zero_grad()
         (summed_loss(model, rows) / len(rows)).backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
@@ -63,14 +63,16 @@ def main() -> None:
         model[0].bias.register_hook(lambda gradient: spoil(gradient, how))
     read: list[tuple[int, int]] = []
     results = Path(os.environ["TORCHFT_PLUS_EVENTS"]).parent
-    # The speeds come from this clock, so the machine's load moves no shard. A file makes a group slow.
+    # The speeds come from this clock, so the machine's load moves no micro-batch. A file makes a group slow.
     now_s = [0.0]
     manager._loop.meter.now_s = lambda: now_s[0]
 
-    def noting_load(shard: int, position: int) -> torch.Tensor:
-        read.append((shard, position))
-        is_spoiled = shard == 2 and (every := setting("nan_every")) and position % every == every - 1
-        return torch.full((1, 6), torch.nan, dtype=torch.float64) if is_spoiled else load(shard, position)
+    def noting_load(microbatch: int, position: int) -> torch.Tensor:
+        read.append((microbatch, position))
+        is_spoiled = microbatch == 2 and (every := setting("nan_every")) and position % every == every - 1
+        return (
+            torch.full((1, 6), torch.nan, dtype=torch.float64) if is_spoiled else load(microbatch, position)
+        )
 
     def backward(rows: torch.Tensor, tokens: float) -> torch.Tensor:
         time.sleep(setting("micro_batch_ms", 3) / 1000)
@@ -97,7 +99,9 @@ def main() -> None:
             plan = manager.start_step()
             optimizer.zero_grad()
             read.clear()
-            outcome = batch.run(plan, lambda _: {f"read {shard} {position}": 1 for shard, position in read})
+            outcome = batch.run(
+                plan, lambda _: {f"read {microbatch} {position}": 1 for microbatch, position in read}
+            )
             if outcome.applied:
                 nn.utils.clip_grad_norm_(model.parameters(), 1.0)
                 manager.record_or_step([optimizer], optimizer.step)

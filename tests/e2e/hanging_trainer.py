@@ -21,7 +21,7 @@ from torch.distributed.tensor import DTensor
 
 import torchft_plus as ft
 
-SHARDS, SAVE_EVERY = 2, 5
+MICROBATCHES, SAVE_EVERY = 2, 5
 
 
 def build() -> nn.Module:
@@ -33,8 +33,8 @@ def optimizer_of(model: nn.Module) -> torch.optim.Optimizer:
     return torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
 
 
-def rows_of(shard: int, position: int) -> torch.Tensor:
-    generator = torch.Generator().manual_seed(1_000_003 * shard + position)
+def rows_of(microbatch: int, position: int) -> torch.Tensor:
+    generator = torch.Generator().manual_seed(1_000_003 * microbatch + position)
     return torch.randn(4, 7, generator=generator, dtype=torch.float64)
 
 
@@ -45,7 +45,7 @@ def summed_loss(model: nn.Module, rows: torch.Tensor) -> torch.Tensor:
 def by_torch_alone(steps: int) -> list[torch.Tensor]:
     optimizer = optimizer_of(model := build())
     for step in range(steps):
-        rows = torch.cat([rows_of(shard, step) for shard in range(SHARDS)])
+        rows = torch.cat([rows_of(microbatch, step) for microbatch in range(MICROBATCHES)])
         optimizer.zero_grad()
         (summed_loss(model, rows) / len(rows)).backward()
         optimizer.step()
@@ -88,9 +88,9 @@ def main() -> None:
             return
         globals()[f"hang_in_{place}"](*arguments)
 
-    def load(shard: int, position: int) -> torch.Tensor:
+    def load(microbatch: int, position: int) -> torch.Tensor:
         reach("loader")
-        return rows_of(shard, position).chunk(ranks)[rank].to(device)
+        return rows_of(microbatch, position).chunk(ranks)[rank].to(device)
 
     def backward(rows: torch.Tensor, count: float) -> torch.Tensor:
         time.sleep(0.05)
@@ -124,7 +124,7 @@ def main() -> None:
     batch = ft.ConstantBatch(
         manager,
         model,
-        SHARDS,
+        MICROBATCHES,
         load=load,
         count=lambda all_: sum(map(len, all_)),
         backward=backward,

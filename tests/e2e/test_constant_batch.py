@@ -15,13 +15,13 @@ from lighthouse.common import exit_status
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
-SHARDS = 6
+MICROBATCHES = 6
 
 
 def prepared(make: MakeCluster, groups: int, noisy: int = 0, **options: object) -> Cluster:
     script, chosen = Path(constant_trainer.__file__), json.dumps(options)
     return make(
-        expected=groups, script=script, shards=SHARDS, noisy=noisy, timeout_ms=120_000, options=chosen
+        expected=groups, script=script, shards=MICROBATCHES, noisy=noisy, timeout_ms=120_000, options=chosen
     )
 
 
@@ -50,16 +50,20 @@ def assert_each_batch_once(cluster: Cluster) -> None:
     for one in committed(cluster).values():
         read.update({name: times for name, times in one["scalars"].items() if name.startswith("read")})
     ends = Counter(name.split()[1] for name in read)
-    assert read == {f"read {shard} {at}": 1 for shard in range(SHARDS) for at in range(ends[str(shard)])}
+    assert read == {
+        f"read {microbatch} {at}": 1
+        for microbatch in range(MICROBATCHES)
+        for at in range(ends[str(microbatch)])
+    }
 
 
 def assert_as_without_failures(cluster: Cluster) -> None:
     end(cluster, list(cluster.processes))
     cluster.assert_digests_equal(list(cluster.processes))
     assert_each_batch_once(cluster)
-    assert {one["micro_batches"] for one in committed(cluster).values()} == {SHARDS}
+    assert {one["micro_batches"] for one in committed(cluster).values()} == {MICROBATCHES}
     steps, parameters = torch.load(cluster.folder / "a.0.pt")
-    difference = float((parameters - constant_trainer.by_torch_alone(SHARDS, steps)).abs().max())
+    difference = float((parameters - constant_trainer.by_torch_alone(MICROBATCHES, steps)).abs().max())
     print(f"after {steps} steps the parameters differ by {difference:.1e}")
     assert difference < 1e-12
 

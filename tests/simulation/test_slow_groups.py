@@ -1,4 +1,4 @@
-"""Whole runs in virtual time in which a group computes slowly, and the others take over its shards (rule M13)."""
+"""Whole runs in virtual time in which a group computes slowly, and the others take over its micro-batches (rule M13)."""
 
 from __future__ import annotations
 

@@ -36,21 +36,21 @@ def evicted(run: Scripted) -> list[str]:
 
 
 def slow_batch(monkeypatch: pytest.MonkeyPatch, seconds: int, position: int = 8) -> None:
-    """Make one batch of shard 1 take that long, on rank 1 of whichever group computes it."""
-    compute = Trainer._compute_shards
+    """Make one batch of micro-batch 1 take that long, on rank 1 of whichever group computes it."""
+    compute = Trainer._compute_microbatches
 
-    def slowly(self: Trainer, shards: tuple[int, ...]) -> None:
+    def slowly(self: Trainer, microbatches: tuple[int, ...]) -> None:
         if (
-            1 in shards
+            1 in microbatches
             and self._replica.positions.get("1", 0) == position
             and self.runtime.settings.group_rank
         ):
             self.runtime.touch("compute")
             self.view.group.hung |= seconds == FOR_EVER_S
             sleep(self._life, 1000 * seconds)
-        compute(self, shards)
+        compute(self, microbatches)
 
-    monkeypatch.setattr(Trainer, "_compute_shards", slowly)
+    monkeypatch.setattr(Trainer, "_compute_microbatches", slowly)
 
 
 @pytest.mark.parametrize(

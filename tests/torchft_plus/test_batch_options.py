@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from torchft_plus.core.config import ConfigError, RunFile
-from torchft_plus.core.config.batch import BatchOptions, ShardOptions
+from torchft_plus.core.config.batch import BatchOptions, MicrobatchOptions
 
 
 def run_file(**table: object) -> RunFile:
@@ -60,5 +60,5 @@ def test_lr_scale_gives_the_factor_for_a_quarter_of_the_batch() -> None:
 
 @pytest.mark.parametrize(("most", "active", "read"), [(0, 0, None), (4, 0, None), (3, 0, 9), (4, 2, 8)])
 def test_a_limit_that_leaves_shards_unread_is_reported(most: int, active: int, read: int | None) -> None:
-    said = ShardOptions(max_micro_batches=most, active_groups=active).unread_micro_batches(12, 3)
+    said = MicrobatchOptions(max_micro_batches=most, active_groups=active).unread_micro_batches(12, 3)
     assert said is None if read is None else f"only {read} of the 12 micro-batches" in said

@@ -9,7 +9,7 @@ from benchmarks.harness.bench import Result, Table, option, table_of
 from benchmarks.harness.report import counted
 from benchmarks.harness.stage import Stage
 
-GROUPS, SHARDS, AUDIT_EVERY = 4, 12, 5
+GROUPS, MICROBATCHES, AUDIT_EVERY = 4, 12, 5
 MICRO_BATCH_S = 0.1
 
 
@@ -20,7 +20,7 @@ def add_options(parser: ArgumentParser) -> None:
 def measure(options: Namespace) -> Result:
     return {
         "rows": [_kill_one(options, spares) for spares in counted((0, 1), "row")],
-        "steps": [_kill_one(options, 0, SHARDS // GROUPS)],
+        "steps": [_kill_one(options, 0, MICROBATCHES // GROUPS)],
     }
 
 
@@ -29,7 +29,9 @@ def _kill_one(options: Namespace, spares: int, accumulate: int = 0) -> Result:
     with Stage(options, f"spares-{spares}-{accumulate}") as stage:
         _, address = stage.lighthouse(1, GROUPS + spares)
         workers = [stage.worker(f"replica_{index}", "batch.worker") for index in range(GROUPS + spares)]
-        batch = {"virtual_groups": GROUPS, "accumulate": accumulate} if accumulate else {"shards": SHARDS}
+        batch = (
+            {"virtual_groups": GROUPS, "accumulate": accumulate} if accumulate else {"shards": MICROBATCHES}
+        )
         batch |= {"active_groups": GROUPS, "audit_every": AUDIT_EVERY}
         for index, worker in enumerate(workers):
             worker.send(
@@ -45,12 +47,12 @@ def _kill_one(options: Namespace, spares: int, accumulate: int = 0) -> Result:
         "audited step": median(line["seconds"] for line in calm[AUDIT_EVERY - 1 :: AUDIT_EVERY]) / normal_s,
         "step of the kill": after[0]["seconds"] / normal_s,
         "steps after it": median(line["seconds"] for line in after) / normal_s,
-        "short steps": sum(line["micro_batches"] != SHARDS for line in calm + after),
+        "short steps": sum(line["micro_batches"] != MICROBATCHES for line in calm + after),
     }
 
 
 def tables(result: Result) -> list[Table]:
-    titles = {"rows": "ConstantBatch", "steps": f"loader.steps() with accumulate={SHARDS // GROUPS}"}
+    titles = {"rows": "ConstantBatch", "steps": f"loader.steps() with accumulate={MICROBATCHES // GROUPS}"}
     return [
         table_of(
             f"{title}: step times, as multiples of a normal step",
@@ -68,5 +70,5 @@ def failures(result: Result) -> list[str]:
 
 
 NOTES = [
-    f"{GROUPS} groups share {SHARDS} micro-batches. A sleep of {MICRO_BATCH_S} s in each simulates the device."
+    f"{GROUPS} groups share {MICROBATCHES} micro-batches. A sleep of {MICRO_BATCH_S} s in each simulates the device."
 ]

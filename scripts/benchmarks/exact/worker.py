@@ -26,7 +26,7 @@ def main() -> None:
     manager.state.register_module("model", model)
     manager.state.register_optimizer("optimizer", optimizer)
 
-    def load(shard: int, position: int) -> torch.Tensor:
+    def load(microbatch: int, position: int) -> torch.Tensor:
         return samples[: sizes[position % len(sizes)]]
 
     def backward(rows: torch.Tensor, count: float) -> torch.Tensor:

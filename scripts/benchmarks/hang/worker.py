@@ -12,8 +12,8 @@ from benchmarks.harness.channel import Channel
 from torchft_plus import ConstantBatch, Manager, ProcessGroupGloo
 
 
-def _load(shard: int, position: int) -> torch.Tensor:
-    generator = torch.Generator().manual_seed(1_000 * position + shard)
+def _load(microbatch: int, position: int) -> torch.Tensor:
+    generator = torch.Generator().manual_seed(1_000 * position + microbatch)
     return torch.randn(8, 16, generator=generator, dtype=torch.float64)
 
 
@@ -44,7 +44,9 @@ def main() -> None:
             continue
         manager.record_or_step([optimizer], optimizer.step)
         plain_optimizer.zero_grad()
-        rows = torch.cat([_load(shard, manager.current_step() - 1) for shard in range(setup["shards"])])
+        rows = torch.cat(
+            [_load(microbatch, manager.current_step() - 1) for microbatch in range(setup["shards"])]
+        )
         plain(rows).square().mean().backward()
         plain_optimizer.step()
         difference = (model.weight - plain.weight).abs().max().item()

@@ -13,7 +13,7 @@ from benchmarks.harness.stage import Stage
 
 GROUPS, FACTOR = 3, 3
 STEP_S = 0.14
-SHARDS, WINDOW = 21, 6
+MICROBATCHES, WINDOW = 21, 6
 PHASE_STEPS, SETTLING_STEPS = 11, 4
 CALM_STEP_S, JITTER = 0.07, 0.1
 MODES = {
@@ -51,7 +51,13 @@ def _run(options: Namespace, name: str, mode: str, steps: int, **setup: Any) -> 
     with Stage(options, name, _system(mode)) as stage:
         address = "" if mode == "ddp" else stage.lighthouse(GROUPS, GROUPS)[1]
         workers = [stage.worker(f"replica_{index}", "straggler.worker") for index in range(GROUPS)]
-        setup |= {"mode": mode, "groups": GROUPS, "shards": SHARDS, "window": WINDOW, "lighthouse": address}
+        setup |= {
+            "mode": mode,
+            "groups": GROUPS,
+            "shards": MICROBATCHES,
+            "window": WINDOW,
+            "lighthouse": address,
+        }
         for index, worker in enumerate(workers):
             worker.send(index=index, store=str(stage.folder / "store"), **setup)
         logs: list[dict[int, Any]] = [{} for _ in workers]
@@ -101,7 +107,7 @@ def failures(result: Result) -> list[str]:
 NOTES = [
     f"{GROUPS} single-process groups alternate between calm phases and phases in which one is {FACTOR} times slower, "
     f"{PHASE_STEPS} steps each. Sleeping simulates the device, for {STEP_S} s in a calm step. The ideal share is 0.78.",
-    f"The constant batch has {SHARDS} micro-batches, and a DiLoCo window {WINDOW} inner steps. sync_seconds is an hour.",
+    f"The constant batch has {MICROBATCHES} micro-batches, and a DiLoCo window {WINDOW} inner steps. sync_seconds is an hour.",
     f"median and range leave out the first {SETTLING_STEPS} steps of each phase. The last column includes them, and "
     "so the time until the straggler is detected.",
     f"With jitter, each group's step of {CALM_STEP_S} s is scaled by a random factor within {JITTER:.0%} of 1.",

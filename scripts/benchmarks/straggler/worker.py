@@ -22,7 +22,7 @@ from benchmarks.systems import managers
 
 Backward = Callable[[nn.Module, float], torch.Tensor]
 Steps = Iterator[tuple[int, tuple[int, ...]]]
-"""After each commit, its number and this group's shards."""
+"""After each commit, its number and this group's micro-batches."""
 
 
 def constant(
@@ -99,8 +99,8 @@ def main() -> None:
 
     member = managers.Membership(f"replica_{setup['index']}", setup["lighthouse"], setup["groups"])
     loop = {"constant": constant, "timed": windows, "diloco": windows}.get(setup["mode"], each_step)
-    for step, shards in loop(setup, member, managers.mlp([4, 1]), backward):
-        channel.send(step=step, time=time.monotonic(), done=done, shards=shards)
+    for step, microbatches in loop(setup, member, managers.mlp([4, 1]), backward):
+        channel.send(step=step, time=time.monotonic(), done=done, shards=microbatches)
         is_slow = setup["index"] == 0 and "phase" in setup and step // setup["phase"] % 2
         factor = setup["factor"] if is_slow else 1 + setup.get("jitter", 0) * chance.uniform(-1, 1)
         done = 0

@@ -9,17 +9,17 @@ import pytest
 from mutations.registry import mutation
 from torchft_plus.core.manager.protocol import proof, voting
 from torchft_plus.core.manager.protocol.audit import AuditVerdict
+from torchft_plus.core.manager.protocol.microbatches import cover
 from torchft_plus.core.manager.protocol.rank_core import RankCore
-from torchft_plus.core.manager.protocol.shards import cover
 from torchft_plus.pb import peer_pb2 as pb
 
 
-@mutation("F43: missing shards are computed before the commit", "shards")
+@mutation("F43: missing micro-batches are computed before the commit", "shards")
 def nothing_is_topped_up(m: pytest.MonkeyPatch) -> None:
     m.setattr(voting, "cover", lambda *given: replace(cover(*given), top_ups={}))
 
 
-@mutation("F44: of two groups with the same shard one takes its contribution back", "shards")
+@mutation("F44: of two groups with the same micro-batch one takes its contribution back", "shards")
 def shard_counts_twice(m: pytest.MonkeyPatch) -> None:
     def lenient(policy, work, distrusted, *more):
         found = cover(policy, work, distrusted, *more)
@@ -28,13 +28,13 @@ def shard_counts_twice(m: pytest.MonkeyPatch) -> None:
     m.setattr(voting, "cover", lenient)
 
 
-@mutation("F45: a new quorum does not change the shards of a running step", "shards")
+@mutation("F45: a new quorum does not change the micro-batches of a running step", "shards")
 def shards_of_each_quorum(m: pytest.MonkeyPatch) -> None:
     original = RankCore.command
 
     def command(self: RankCore, command: pb.Command):
         if command.HasField("configure"):
-            self.shards = tuple(command.configure.shards)
+            self.microbatches = tuple(command.configure.shards)
         return original(self, command)
 
     m.setattr(RankCore, "command", command)
@@ -55,7 +55,7 @@ def returning_group_is_trusted(m: pytest.MonkeyPatch) -> None:
     m.setattr(proof, "kept_out", lambda findings: set())
 
 
-@mutation("M13: a batch that waits is not voted on without a joiner's shard", "shards")
+@mutation("M13: a batch that waits is not voted on without a joiner's micro-batch", "shards")
 def vote_is_not_held(m: pytest.MonkeyPatch) -> None:
     def impatient(policy, work, distrusted, *more):
         found = cover(policy, work, distrusted, *more)

@@ -180,9 +180,9 @@ class Group(Training):
         manager.state.register_module("model", self.net)
         manager.state.register_optimizer("optimizer", self.optimizer)
 
-        def load(shard, position):
+        def load(microbatch, position):
             return torch.stack(
-                [samples[(GROUPS * (SIZE * position + row) + shard) % SAMPLES] for row in range(SIZE)]
+                [samples[(GROUPS * (SIZE * position + row) + microbatch) % SAMPLES] for row in range(SIZE)]
             )
 
         def backward(rows, count):

@@ -141,8 +141,8 @@ def test_torchtitan_has_workers_only_for_the_shards_that_it_holds(manager, worke
     )
     own = VirtualGroupReader(context, loaders.own, virtual_group)
     readers = VirtualGroupReaders(context, lambda: 2, own)
-    for shard, position in (0, 2), (1, 0), (0, 0):
-        assert readers.load(shard, position, 1)[0][0].tolist() == [2 * position, 2 * position + 1]
+    for microbatch, position in (0, 2), (1, 0), (0, 0):
+        assert readers.load(microbatch, position, 1)[0][0].tolist() == [2 * position, 2 * position + 1]
     assert len(workers()) == 2
     readers.step_begins([1])
     assert len(workers()) == 1

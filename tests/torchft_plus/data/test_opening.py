@@ -34,9 +34,9 @@ def constant_steps(manager, open_shard, loaded):
     manager.state.register_module("model", model)
     manager.state.register_optimizer("optimizer", optimizer)
 
-    def load(shard, position):
-        loaded.append(shard)
-        return torch.tensor([shard + position / 100])
+    def load(microbatch, position):
+        loaded.append(microbatch)
+        return torch.tensor([microbatch + position / 100])
 
     def backward(row, count):
         loss = model(row).sum() / count
@@ -58,13 +58,13 @@ def test_the_others_train_while_a_returning_group_opens_its_shards(managers):
     failures, opened, loaded = [ConnectionError("429")], [], []
     steps_meanwhile = []
 
-    def open_slowly(shard, position):
+    def open_slowly(microbatch, position):
         if failures:
             raise failures.pop()
         for _ in range(3):
             has_stepped.clear()
             steps_meanwhile.append(has_stepped.wait(60))
-        opened.append(shard)
+        opened.append(microbatch)
 
     def train():
         for outcome in constant_steps(first, lambda *_: None, []):

@@ -1,4 +1,4 @@
-"""Readers of announced shards open in the background, and count as ready only near their committed position."""
+"""Readers of announced micro-batches open in the background, and count as ready only near their committed position."""
 
 from __future__ import annotations
 
@@ -46,12 +46,12 @@ def test_a_shard_that_is_announced_again_is_opened_again() -> None:
 
 def test_a_failed_opening_is_reported_and_tried_again(caplog) -> None:
     divisors = [1, 0]
-    until_ready(BackgroundOpener(lambda shard, position: shard / divisors.pop(), stride=1), [3], {})
+    until_ready(BackgroundOpener(lambda microbatch, position: microbatch / divisors.pop(), stride=1), [3], {})
     assert not divisors and "ZeroDivisionError" in caplog.text
 
 
 def test_a_shard_that_a_top_up_has_read_is_not_opened_again() -> None:
-    """The slow group dies while its shard is being opened here. Opening it again would rewind a reader that is in use."""
+    """The slow group dies while its micro-batch is being opened here. Opening it again would rewind a reader that is in use."""
     manager, died, calls = MagicMock(positions={}), threading.Event(), []
     loop = MagicMock(exact=None)
     loop.core.configure_mock(coming=(1,), audit_is_due=False, proof=None)
@@ -65,10 +65,10 @@ def test_a_shard_that_a_top_up_has_read_is_not_opened_again() -> None:
         manager,
         torch.nn.Identity(),
         2,
-        load=lambda shard, _: calls.append(("load", shard)),
+        load=lambda microbatch, _: calls.append(("load", microbatch)),
         count=len,
         backward=lambda *_: torch.zeros(()),
-        open_shard=lambda shard, _: died.wait(60) and calls.append(("open", shard)),
+        open_shard=lambda microbatch, _: died.wait(60) and calls.append(("open", microbatch)),
         attach=False,
         per_rank=False,
     )

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from torchft_plus.cli import main
 from torchft_plus.core.config import RunFile
-from torchft_plus.core.manager.protocol.shards import assign
+from torchft_plus.core.manager.protocol.microbatches import assign
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.tools.goodput.absence import absence_of
 from torchft_plus.tools.goodput.failures import Failure, failures_of
@@ -72,9 +72,11 @@ def test_a_death_at_123_seconds_costs_what_a_worked_example_gives(changes, victi
 
 @settings(max_examples=30)
 @given(st.integers(1, 9), st.integers(1, 40), st.integers(0, 2), st.integers(0, 4))
-def test_the_load_is_that_of_the_real_assignment(present, shards, spares, most) -> None:
-    sharing = Sharing(groups=9, batch="constant", shards=shards, spares=spares, max_micro_batches=most)
-    policy = pb.BatchPolicy(shards=shards, active_groups=9 - spares, max_micro_batches=most)
+def test_the_load_is_that_of_the_real_assignment(present, num_microbatches, spares, most) -> None:
+    sharing = Sharing(
+        groups=9, batch="constant", num_microbatches=num_microbatches, spares=spares, max_micro_batches=most
+    )
+    policy = pb.BatchPolicy(shards=num_microbatches, active_groups=9 - spares, max_micro_batches=most)
     now, normal = (list(map(len, assign(policy, dict.fromkeys(range(n), ())).values())) for n in (present, 9))
     assert (sharing.load(present), sharing.batch_kept(present)) == (max(now), sum(now) / sum(normal))
 
@@ -101,7 +103,7 @@ def _scenario_of(capsys, *words: str) -> Scenario:
 @pytest.mark.parametrize("name", ["mi300", "h100"])
 def test_the_shipped_file_keeps_its_goodput_through_a_crash_every_180_seconds(name, capsys) -> None:
     scenario = _scenario_of(capsys, str(CONFIGS / f"llama3_8b_{name}.toml"), "--preset=crash-every-180s")
-    assert scenario.sharing == Sharing(groups=16, batch="constant", shards=96, min_groups=12)
+    assert scenario.sharing == Sharing(groups=16, batch="constant", num_microbatches=96, min_groups=12)
     assert scenario.sync_every == 1
     accounts = [
         run_policy("ours", scenario, failures_of(scenario, seed), RECOVERY, seed) for seed in range(3)
@@ -111,7 +113,7 @@ def test_the_shipped_file_keeps_its_goodput_through_a_crash_every_180_seconds(na
 
 def test_flags_override_the_file_and_imply_a_constant_batch(capsys) -> None:
     sharing = _scenario_of(capsys, str(LLAMA), "--replicas=17", "--spares=1").sharing
-    assert (sharing.groups, sharing.active, sharing.shards) == (17, 16, 96)
+    assert (sharing.groups, sharing.active, sharing.num_microbatches) == (17, 16, 96)
     assert _scenario_of(capsys, str(LLAMA), "--batch=elastic").batch == "elastic"
     assert _scenario_of(capsys, "--micro-batches=4").batch == "constant"
 

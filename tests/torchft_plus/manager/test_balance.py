@@ -1,4 +1,4 @@
-"""Shards assigned by speed (rule M13): the estimate and the assignment together, and then in the step core."""
+"""Micro-batches assigned by speed (rule M13): the estimate and the assignment together, and then in the step core."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from step_driver import Driver
 
 from torchft_plus.core.manager.protocol import tally
-from torchft_plus.core.manager.protocol.shards import assign, cover
+from torchft_plus.core.manager.protocol.microbatches import assign, cover
 from torchft_plus.core.manager.protocol.speeds import LAST_RETRY_STEPS, CostEstimate
 from torchft_plus.pb import peer_pb2 as pb
 
@@ -21,8 +21,10 @@ COST_US = 100_000
 class Run:
     """Groups whose micro-batches take given times, and which open a reader within a step."""
 
-    def __init__(self, groups: int, shards: int, noise: Callable[[], float] = lambda: 1.0, **policy: Any):
-        self.policy = pb.BatchPolicy(shards=shards, top_up=True, balance=True, **policy)
+    def __init__(
+        self, groups: int, microbatches: int, noise: Callable[[], float] = lambda: 1.0, **policy: Any
+    ):
+        self.policy = pb.BatchPolicy(shards=microbatches, top_up=True, balance=True, **policy)
         self.shares = assign(self.policy, dict.fromkeys(range(groups), ()))
         self.estimates = [CostEstimate() for _ in range(groups)]
         self.noise, self.opens, self.moved = noise, True, 0
@@ -40,7 +42,7 @@ class Run:
             for (rank, share), estimate in zip(self.shares.items(), self.estimates, strict=True):
                 factor = (factors[rank] if rank < len(factors) else 1.0) * self.noise()
                 estimate.add(round(COST_US * factor)) if share else estimate.idle(has_spares)
-                opened = [move.shard for move in self.announced if move.target == rank and self.opens]
+                opened = [move.microbatch for move in self.announced if move.target == rank and self.opens]
                 work.append(pb.ShardWork(replica_rank=rank, shards=share, opened=opened))
                 estimate.fill(work[-1])
                 times.append(factor * len(share))
@@ -56,12 +58,13 @@ class Run:
 
 
 @pytest.mark.parametrize(
-    ("groups", "shards", "active"), [(2, 200, 0), (3, 21, 0), (3, 4, 0), (4, 2, 0), (3, 8, 2), (12, 100, 0)]
+    ("groups", "microbatches", "active"),
+    [(2, 200, 0), (3, 21, 0), (3, 4, 0), (4, 2, 0), (3, 8, 2), (12, 100, 0)],
 )
-def test_timing_noise_moves_no_shards(groups: int, shards: int, active: int) -> None:
-    chance = random.Random(shards)
+def test_timing_noise_moves_no_shards(groups: int, microbatches: int, active: int) -> None:
+    chance = random.Random(microbatches)
     for noise in (lambda: chance.uniform(0.9, 1.1), lambda: chance.gauss(1, 0.1)):
-        run = Run(groups, shards, noise, active_groups=active)
+        run = Run(groups, microbatches, noise, active_groups=active)
         run.steps(500)
         assert run.moved == 0
 
@@ -79,7 +82,7 @@ def test_a_short_stall_at_any_step_moves_no_shards(slow_steps: int, active: int)
 
 
 @pytest.mark.parametrize(
-    ("shards", "factors", "counts"),
+    ("microbatches", "factors", "counts"),
     [
         (21, (3, 1, 1), [3, 9, 9]),
         (20, (3, 3, 1), [4, 4, 12]),
@@ -90,9 +93,9 @@ def test_a_short_stall_at_any_step_moves_no_shards(slow_steps: int, active: int)
     ],
 )
 def test_shares_follow_the_speeds_and_are_even_again_after_a_recovery(
-    shards: int, factors: tuple[float, ...], counts: list[int]
+    microbatches: int, factors: tuple[float, ...], counts: list[int]
 ) -> None:
-    run = Run(len(factors), shards)
+    run = Run(len(factors), microbatches)
     run.steps(10)
     run.steps(100, *factors)
     assert run.counts == counts
@@ -170,13 +173,19 @@ def test_a_spare_that_is_even_slower_is_exchanged_back() -> None:
 def test_any_round_gives_a_valid_assignment() -> None:
     chance = random.Random(0)
     for _ in range(1_000):
-        shards, most, active = chance.randint(1, 12), chance.choice((0, 0, 2, 5)), chance.choice((0, 0, 1, 2))
-        policy = pb.BatchPolicy(shards=shards, max_micro_batches=most, active_groups=active)
+        microbatches, most, active = (
+            chance.randint(1, 12),
+            chance.choice((0, 0, 2, 5)),
+            chance.choice((0, 0, 1, 2)),
+        )
+        policy = pb.BatchPolicy(shards=microbatches, max_micro_batches=most, active_groups=active)
         work = [
             pb.ShardWork(
                 replica_rank=rank,
-                shards=chance.sample(range(shards + 1), chance.randint(0, shards) * chance.randrange(2)),
-                opened=chance.choices(range(shards + 1), k=chance.randint(0, 2 * shards)),
+                shards=chance.sample(
+                    range(microbatches + 1), chance.randint(0, microbatches) * chance.randrange(2)
+                ),
+                opened=chance.choices(range(microbatches + 1), k=chance.randint(0, 2 * microbatches)),
                 cost_us=chance.choice((0, 1, COST_US, 3 * COST_US, 2**64 - 1)),
                 best_us=chance.choice((0, COST_US)),
                 samples=chance.choice((0, 2, 100)),
@@ -187,8 +196,12 @@ def test_any_round_gives_a_valid_assignment() -> None:
         ]
         shares = cover(policy, work, by_speed=True).next_step.values()
         dealt, working = list(itertools.chain(*shares)), min(len(work), active or len(work))
-        assert len(dealt) == len(set(dealt) & set(range(shards))) == min(shards, working * (most or shards))
-        assert max(map(len, shares)) <= (most or shards) and sum(map(bool, shares)) <= working
+        assert (
+            len(dealt)
+            == len(set(dealt) & set(range(microbatches)))
+            == min(microbatches, working * (most or microbatches))
+        )
+        assert max(map(len, shares)) <= (most or microbatches) and sum(map(bool, shares)) <= working
 
 
 def test_a_fast_group_tops_up_for_a_dead_one() -> None:
@@ -226,9 +239,9 @@ def test_with_a_member_of_an_earlier_version_all_spread_the_shards_evenly() -> N
     """That member computes ``assign`` from the same blocks, even if it is only a joiner."""
     a, ours = balancing("abC"), OURS | {"shards": range(6), "compute_us": 6 * COST_US}
     slow = {"work": [SLOW_PEER["work"][0] | {"shards": [6, 7]}], "balances": True}
-    for joiner, shards in (({"balances": True}, range(6)), ({}, range(4))):
+    for joiner, microbatches in (({"balances": True}, range(6)), ({}, range(4))):
         commit = [a.step(slow, {"weight": 0} | joiner, **ours) for _ in range(5)][-1].of["commit"]
-        assert (commit.shards, commit.coming) == (list(shards), [])
+        assert (commit.shards, commit.coming) == (list(microbatches), [])
 
 
 def test_every_tenth_step_reports_the_mean_of_the_slowest_rank() -> None:

@@ -28,8 +28,10 @@ def plain(model, factor):
     model = copy.deepcopy(model)
     optimizer = torch.optim.SGD(model.parameters(), 1e-4, momentum=0.9)
     for step in range(STEPS):
-        factors = {shard: factor(step, shard) for shard in range(GROUPS)}
-        if losses := [one * loss_of(model, ROWS[step, shard]) for shard, one in factors.items() if one]:
+        factors = {microbatch: factor(step, microbatch) for microbatch in range(GROUPS)}
+        if losses := [
+            one * loss_of(model, ROWS[step, microbatch]) for microbatch, one in factors.items() if one
+        ]:
             optimizer.zero_grad()
             torch.stack(losses).mean().backward()
             optimizer.step()
@@ -109,7 +111,7 @@ def test_a_constant_batch_tells_a_faulty_host_from_bad_data(run, cause, exact_su
             manager,
             model,
             GROUPS,
-            load=lambda shard, step: (step, shard),
+            load=lambda microbatch, step: (step, microbatch),
             count=len,
             backward=backward,
             balance=False,

@@ -1,12 +1,12 @@
-"""A returning group gets neither shards nor a proof before it has opened their readers (rules M13, M29)."""
+"""A returning group gets neither micro-batches nor a proof before it has opened their readers (rules M13, M29)."""
 
 from dataclasses import replace
 
 import pytest
 
 from torchft_plus.core.manager.protocol.handover import await_readers
+from torchft_plus.core.manager.protocol.microbatches import cover
 from torchft_plus.core.manager.protocol.proof import Finding, InSyncMember, Order, Outcome, Trust, order_proof
-from torchft_plus.core.manager.protocol.shards import cover
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.tools.simulator.seeds import settings_of
 from torchft_plus.tools.simulator.simulation import Simulation
@@ -18,13 +18,13 @@ def next_step(shares, opened, by_speed=True, opens_ahead=True, **options):
     work = [
         pb.ShardWork(
             replica_rank=rank,
-            shards=shards,
-            cost_us=1000 * bool(shards),
+            shards=microbatches,
+            cost_us=1000 * bool(microbatches),
             opened=opened.get(rank),
             opens_ahead=opens_ahead or rank > 0,
             proof={"need": pb.Proof.RETURNED * (rank in opened)},
         )
-        for rank, shards in shares.items()
+        for rank, microbatches in shares.items()
     ]
     findings = dict.fromkeys(opened, Finding(Outcome.PENDING))
     coverage = cover(policy, work, (), by_speed, opened)
@@ -36,7 +36,7 @@ def next_step(shares, opened, by_speed=True, opens_ahead=True, **options):
 
 
 def coming(coverage, rank):
-    return sorted(move.shard for move in coverage.announced if move.target == rank)
+    return sorted(move.microbatch for move in coverage.announced if move.target == rank)
 
 
 @pytest.mark.parametrize("by_speed", [True, False])
@@ -46,7 +46,7 @@ def test_the_others_keep_their_shards_until_the_announced_ones_are_open(by_speed
     waiting = next_step(shares, {2: []}, by_speed, **options)
     assert {2: []} | waiting.next_step == shares and waiting.next_proof is None
     ready = next_step(shares, {2: coming(waiting, 2)}, by_speed, **options)
-    assert sorted([ready.next_proof.shard, *ready.next_step.get(2, ())]) == coming(waiting, 2)
+    assert sorted([ready.next_proof.microbatch, *ready.next_step.get(2, ())]) == coming(waiting, 2)
     assert not ready.announced and not ready.moved
 
 
@@ -55,15 +55,17 @@ def test_one_returning_group_does_not_wait_for_another():
     announced = coming(next_step(shares, {2: [], 3: []}), 3)
     coverage = next_step(shares, {2: [], 3: announced})
     assert list(coverage.next_proof.repeats) == [3] and not coverage.next_step[2]
-    assert sorted(shard for share in coverage.next_step.values() for shard in share) == list(range(8))
+    assert sorted(microbatch for share in coverage.next_step.values() for microbatch in share) == list(
+        range(8)
+    )
 
 
 @pytest.mark.parametrize("ready", [[1], [2], [1, 2]])
 def test_a_second_witness_and_the_returning_group_wait_for_each_other(ready):
     policy, shares = pb.BatchPolicy(shards=2, top_up=True), {0: [0], 1: [1], 2: []}
     work = [
-        pb.ShardWork(replica_rank=rank, shards=shards, opened=[0] * (rank in ready), opens_ahead=True)
-        for rank, shards in shares.items()
+        pb.ShardWork(replica_rank=rank, shards=microbatches, opened=[0] * (rank in ready), opens_ahead=True)
+        for rank, microbatches in shares.items()
     ]
     order = Order(0, 0, {1: 1, 2: 8}, shares)
     coverage = await_readers(policy, work, replace(cover(policy, work), next_proof=order))

@@ -172,7 +172,7 @@ def test_a_rank_that_was_busy_reports_ready_once() -> None:
 
 def test_shards_come_with_the_first_quorum_with_commits_and_with_top_ups() -> None:
     core = RankCore(100)
-    core.use_shards(pb.BatchPolicy(shards=4))
+    core.use_constant_batch(pb.BatchPolicy(shards=4))
     tell(core, configure={"quorum_id": 7, "shards": [1]})
     tell(core, configure={"quorum_id": 8, "shards": [2]})
     assert core.begin(1.0, True) == [Begin(1.0, True)]

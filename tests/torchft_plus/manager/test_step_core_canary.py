@@ -13,14 +13,14 @@ from torchft_plus.pb import peer_pb2 as pb
 POLICY = pb.BatchPolicy(shards=4, top_up=True)
 
 
-def block(rank: int, *shards: int, digest: int = 0, **fields: Any) -> dict[str, Any]:
+def block(rank: int, *microbatches: int, digest: int = 0, **fields: Any) -> dict[str, Any]:
     fingerprints = [{"digest": digest, "for_canary": True}] * bool(digest)
-    work = {"replica_rank": rank, "shards": shards, "fingerprints": fingerprints}
-    return {"work": [work], "weight": float(bool(shards)), "version": 1} | fields
+    work = {"replica_rank": rank, "shards": microbatches, "fingerprints": fingerprints}
+    return {"work": [work], "weight": float(bool(microbatches)), "version": 1} | fields
 
 
-def own(digest: int, *shards: int) -> dict[str, Any]:
-    return {"shards": shards, "fingerprint": {"digest": digest, "for_canary": True}}
+def own(digest: int, *microbatches: int) -> dict[str, Any]:
+    return {"shards": microbatches, "fingerprint": {"digest": digest, "for_canary": True}}
 
 
 def canary(members: str = "ab") -> Driver:

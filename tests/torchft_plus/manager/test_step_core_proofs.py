@@ -25,9 +25,11 @@ def results(*values, **fields):
     return [{"gradient": {"bins": [value], "norm": abs(value)}, "batches": 1} | fields for value in values]
 
 
-def member(rank, *values, need=0, shards=(), missed=None, version=0, tries=0, trust=Trust.FULL, **fields):
+def member(
+    rank, *values, need=0, microbatches=(), missed=None, version=0, tries=0, trust=Trust.FULL, **fields
+):
     proof = {"need": need, "tries": tries, "results": results(*values, **fields)}
-    work = pb.ShardWork(replica_rank=rank, shards=shards, proof=proof)
+    work = pb.ShardWork(replica_rank=rank, shards=microbatches, proof=proof)
     return InSyncMember(work, version, 9 * bool(need) if missed is None else missed, trust)
 
 
@@ -90,7 +92,7 @@ def test_an_audit_that_doubts_the_only_witness_admits_nobody(own):
 
 
 @pytest.mark.parametrize(
-    ("shares", "most", "shard", "witness", "after"),
+    ("shares", "most", "microbatch", "witness", "after"),
     [
         ({0: [0], 1: [2], 2: [1, 3]}, 0, 3, 1, {0: [0], 1: [2, 3], 2: [1]}),
         ({0: [0], 1: [2], 2: [1]}, 0, 1, 0, {0: [0, 1], 1: [2], 2: []}),
@@ -98,25 +100,29 @@ def test_an_audit_that_doubts_the_only_witness_admits_nobody(own):
         ({0: [0, 1], 1: [2, 3], 2: []}, 0, 3, 1, {0: [0, 1], 1: [2, 3], 2: []}),
     ],
 )
-def test_the_witness_is_the_oldest_group_that_has_the_reader_open(shares, most, shard, witness, after):
-    members = [member(0, shards=[0, 1], missed=3), member(1, shards=[2, 3]), member(2, need=RETURNED)]
+def test_the_witness_is_the_oldest_group_that_has_the_reader_open(shares, most, microbatch, witness, after):
+    members = [
+        member(0, microbatches=[0, 1], missed=3),
+        member(1, microbatches=[2, 3]),
+        member(2, need=RETURNED),
+    ]
     policy = pb.BatchPolicy(shards=4, max_micro_batches=most)
     assert order_proof(policy, members, judge_proofs(members, Rules()), shares) == (
-        shard,
+        microbatch,
         witness,
         {2: 2},
         after,
     )
 
 
-def block(rank, *shards, values=(), need=0, shard=2):
-    proof = {"need": need, "shard": shard, "results": results(*values)}
-    work = {"replica_rank": rank, "shards": shards, "proof": proof}
-    return {"work": [work], "weight": float(bool(shards)), "unproven": bool(need)}
+def block(rank, *microbatches, values=(), need=0, microbatch=2):
+    proof = {"need": need, "shard": microbatch, "results": results(*values)}
+    work = {"replica_rank": rank, "shards": microbatches, "proof": proof}
+    return {"work": [work], "weight": float(bool(microbatches)), "unproven": bool(need)}
 
 
-def own(*shards, values, shard=2):
-    return {"shards": shards, "proof": {"shard": shard, "results": results(*values)}}
+def own(*microbatches, values, microbatch=2):
+    return {"shards": microbatches, "proof": {"shard": microbatch, "results": results(*values)}}
 
 
 def returned():

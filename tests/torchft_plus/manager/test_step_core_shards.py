@@ -12,7 +12,7 @@ from step_driver import NEXT, Driver
 from lighthouse.common import exit_status
 from torchft_plus.core.manager.protocol.audit import judge
 from torchft_plus.core.manager.protocol.gradient_check import Rules
-from torchft_plus.core.manager.protocol.shards import assign
+from torchft_plus.core.manager.protocol.microbatches import assign
 from torchft_plus.pb import peer_pb2 as pb
 
 
@@ -20,22 +20,29 @@ def group(members: str = "ab", ranks: int = 1, **policy: Any) -> Driver:
     return Driver(members, ranks, batch=pb.BatchPolicy(**{"shards": 4, "top_up": True} | policy))
 
 
-def has(rank: int, *shards: int, digests: tuple[int, ...] = (), **fields: Any) -> dict[str, Any]:
-    work = {"replica_rank": rank, "shards": shards, "fingerprints": [{"digest": one} for one in digests]}
-    return {"work": [work | fields], "weight": float(bool(shards) and not fields)}
+def has(rank: int, *microbatches: int, digests: tuple[int, ...] = (), **fields: Any) -> dict[str, Any]:
+    work = {
+        "replica_rank": rank,
+        "shards": microbatches,
+        "fingerprints": [{"digest": one} for one in digests],
+    }
+    return {"work": [work | fields], "weight": float(bool(microbatches) and not fields)}
 
 
 def test_every_assignment_is_complete_even_and_stable() -> None:
-    for shards, before, now, most, active in itertools.product(
+    for microbatches, before, now, most, active in itertools.product(
         (1, 4, 7), (1, 3, 4), (1, 2, 5), (0, 2), (0, 2)
     ):
-        policy = pb.BatchPolicy(shards=shards, max_micro_batches=most, active_groups=active)
+        policy = pb.BatchPolicy(shards=microbatches, max_micro_batches=most, active_groups=active)
         old = assign(policy, dict.fromkeys(range(before), ()))
         held = {rank: old.get(now - rank, []) for rank in range(now)}
         new, working = assign(policy, held), min(now, active or now)
         everything, sizes = list(itertools.chain(*new.values())), sorted(map(len, new.values()))[-working:]
         assert (
-            len(everything) == len(set(everything)) == sum(sizes) == min(shards, working * (most or shards))
+            len(everything)
+            == len(set(everything))
+            == sum(sizes)
+            == min(microbatches, working * (most or microbatches))
         )
         assert sizes[-1] - sizes[0] <= 1
         assert all(set(new[rank]) <= set(own) or set(own) <= set(new[rank]) for rank, own in held.items())
@@ -43,10 +50,10 @@ def test_every_assignment_is_complete_even_and_stable() -> None:
 
 
 def test_the_first_quorum_gives_shards_to_the_holders_of_the_state() -> None:
-    for members, shards in (("baC", [2, 3]), ("bA", [])):
+    for members, microbatches in (("baC", [2, 3]), ("bA", [])):
         a = group("")
         a.adopt(7, members)
-        assert a.connect().of["configure"].shards == shards
+        assert a.connect().of["configure"].shards == microbatches
 
 
 def test_a_whole_batch_is_committed_and_a_newcomer_gets_its_part_of_the_next() -> None:

@@ -123,12 +123,14 @@ def test_a_damaged_history_in_a_checkpoint_is_named(entry: object) -> None:
 
 
 def test_with_exact_sums_the_history_does_not_depend_on_which_group_has_computed_a_shard() -> None:
-    def peak(members: str, *theirs: dict[str, Any], shards: dict[int, float]) -> float:
+    def peak(members: str, *theirs: dict[str, Any], microbatches: dict[int, float]) -> float:
         driver = Driver(members, exact_sums=True)
-        norms = [{"shard": shard, "norm": norm, "weight": 1} for shard, norm in shards.items()]
+        norms = [
+            {"shard": microbatch, "norm": norm, "weight": 1} for microbatch, norm in microbatches.items()
+        ]
         for rank in driver.peers:
             driver.block(rank, **theirs[0])
         driver.post(shard_norms=norms, history=WARM)
         return [driver.done(), *map(driver.yes, driver.peers)][-1].of["commit"].history.peak
 
-    assert peak("a", shards={0: 2, 1: 3}) == peak("ab", peer(3), shards={0: 2}) == 3
+    assert peak("a", microbatches={0: 2, 1: 3}) == peak("ab", peer(3), microbatches={0: 2}) == 3

@@ -138,7 +138,7 @@ def test_constant_batch_takes_the_mean_over_tokens_and_the_buffers_of_shard_0(ex
     loss = backward(batches[0], 10, reference)
     buffers = copy.deepcopy(list(reference.buffers()))
     loss += sum(backward(rows, 10, reference) for rows in batches[1:])
-    options = {"load": lambda shard, _: batches[shard], "count": lambda some: sum(map(len, some))}
+    options = {"load": lambda microbatch, _: batches[microbatch], "count": lambda some: sum(map(len, some))}
     batch = ft.ConstantBatch(exact, model, 3, backward=backward, **options)
     outcome = batch.run(exact.start_step())
     torch.testing.assert_close(*([one.grad for one in both.parameters()] for both in (model, reference)))

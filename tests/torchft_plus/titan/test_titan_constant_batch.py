@@ -42,7 +42,7 @@ def train(
     runs.start_lighthouse(expected=groups)
     lives = [{"REPLICA_ID": f"replica_{index}", "TITAN_SAVE": "1", **more} for index in range(groups)]
     lives[-1]["TITAN_DIE_IN_STEP"] = str(dies_in_step or "")
-    # It dies only when the others have committed the previous step, and have begun this one with their own shards.
+    # It dies only when the others have committed the previous step, and have begun this one with their own micro-batches.
     marks = [str(runs.folder / f"{name}{'_' * at}.mark") for at in range(groups - 1)]
     lives[-1]["TITAN_DIE_AFTER"] = json.dumps(marks)
     for life in lives[:-1]:

@@ -14,7 +14,7 @@ MAX_MICRO_BATCHES = 65_536
 
 
 @dataclass(frozen=True, kw_only=True)
-class ShardOptions:
+class MicrobatchOptions:
     """Settings of a constant batch. docs/constant-batch.md explains each."""
 
     on_death: Literal["top_up", "short"] = aliased("top_up", values={"recompute": "top_up", "skip": "short"})
@@ -24,16 +24,19 @@ class ShardOptions:
     audit_every: int = number(0, 0)
     audit_tolerance: float = number(0.0, 0)
 
-    def unread_micro_batches(self, shards: int, groups: int) -> str | None:
+    def unread_micro_batches(self, num_microbatches: int, groups: int) -> str | None:
         """Return a warning if ``max_micro_batches`` leaves data unread even when all ``groups`` are training."""
         most = (self.active_groups or groups) * self.max_micro_batches
-        if not 0 < most < shards:
+        if not 0 < most < num_microbatches:
             return None
-        return f"only {most} of the {shards} micro-batches of a step are ever read: raise fault_tolerance.max_micro_batches"
+        return (
+            f"only {most} of the {num_microbatches} micro-batches of a step are ever read: "
+            "raise fault_tolerance.max_micro_batches"
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
-class LoaderOptions(ShardOptions):
+class LoaderOptions(MicrobatchOptions):
     """The keys that the launcher passes on to the loader of a script, as variables."""
 
     batch: BatchMode | None = None
@@ -45,7 +48,7 @@ class LoaderOptions(ShardOptions):
         """Return the environment variables from which ``resolve_batch`` reads the same values."""
         return {variable_of(key): str(getattr(self, key)) for key in self.changed(LoaderOptions)}
 
-    def changed(self, table: type[ShardOptions]) -> list[str]:
+    def changed(self, table: type[MicrobatchOptions]) -> list[str]:
         """Return the keys of ``table`` that differ from their defaults."""
         return [field.name for field in fields(table) if getattr(self, field.name) != field.default]
 

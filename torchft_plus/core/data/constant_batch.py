@@ -14,7 +14,7 @@ import torch
 from torch import nn
 from torch.distributed.fsdp import FSDPModule
 
-from torchft_plus.core.config.batch import ShardOptions
+from torchft_plus.core.config.batch import MicrobatchOptions
 from torchft_plus.core.config.strict_table import load_table
 from torchft_plus.core.data.policy import batch_policy
 from torchft_plus.core.data.randomness.run_seed import propose_seed
@@ -22,7 +22,7 @@ from torchft_plus.core.data.sources.batch_reader import BatchFeed, BatchReader
 from torchft_plus.core.data.step import Role, StepRunner, StepSetup
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
-from torchft_plus.core.manager.job.run_record import SHARDS_SEED
+from torchft_plus.core.manager.job.run_record import CONSTANT_BATCH_SEED
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.protocol.control_blocks import LOSS_SUM, LOSS_WEIGHT
@@ -103,7 +103,7 @@ class ConstantBatch(Generic[B]):
         per_rank: bool | None = None,
         **options: Any,
     ) -> None:
-        policy = batch_policy(load_table(ShardOptions, options, "ConstantBatch"), shards)
+        policy = batch_policy(load_table(MicrobatchOptions, options, "ConstantBatch"), shards)
         # The script's ``load`` and ``backward`` cannot tell a micro-batch that counts from one that is only compared.
         policy.proves_idle = True
         if attach and manager.attached:
@@ -462,7 +462,7 @@ class _SeedProposal(StepObserver):
         self._manager = manager
 
     def first_start(self) -> None:
-        propose_seed(self._manager, bool(self._manager.positions), SHARDS_SEED)
+        propose_seed(self._manager, bool(self._manager.positions), CONSTANT_BATCH_SEED)
 
 
 def _compared(setup: StepSetup) -> list[int]:

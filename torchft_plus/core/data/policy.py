@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from torchft_plus.core.config.batch import MAX_MICRO_BATCHES, ShardOptions
+from torchft_plus.core.config.batch import MAX_MICRO_BATCHES, MicrobatchOptions
 from torchft_plus.pb import peer_pb2 as pb
 
 
-def batch_policy(options: ShardOptions, shards: int) -> pb.BatchPolicy:
-    """Return the policy for ``shards`` micro-batches.
+def batch_policy(options: MicrobatchOptions, num_microbatches: int) -> pb.BatchPolicy:
+    """Return the policy for ``num_microbatches`` micro-batches.
 
     Raises:
-        ValueError: ``shards`` is out of range.
+        ValueError: ``num_microbatches`` is out of range.
     """
-    if not 1 <= shards <= MAX_MICRO_BATCHES:
-        raise ValueError(f"shards is {shards}: it must be from 1 to {MAX_MICRO_BATCHES}")
+    if not 1 <= num_microbatches <= MAX_MICRO_BATCHES:
+        raise ValueError(f"shards is {num_microbatches}: it must be from 1 to {MAX_MICRO_BATCHES}")
     return pb.BatchPolicy(
-        shards=shards,
+        shards=num_microbatches,
         top_up=options.on_death == "top_up",
-        max_micro_batches=min(options.max_micro_batches, shards),
-        active_groups=min(options.active_groups, shards),
+        max_micro_batches=min(options.max_micro_batches, num_microbatches),
+        active_groups=min(options.active_groups, num_microbatches),
         balance=options.balance,
         audit_every=options.audit_every,
         audit_tolerance=options.audit_tolerance,

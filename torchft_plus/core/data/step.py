@@ -61,11 +61,13 @@ class BatchSample(Protocol):
         """The virtual group whose first batch is compared in the running step, if any."""
         ...
 
-    def watches(self, shard: int) -> bool:
+    def watches(self, microbatch: int) -> bool:
         """Return whether ``computed`` must follow the first batch of this virtual group, if that begins the step."""
         ...
 
-    def computed(self, shard: int, gradients: Sequence[torch.Tensor], loss: float, ends_turn: bool) -> None:
+    def computed(
+        self, microbatch: int, gradients: Sequence[torch.Tensor], loss: float, ends_turn: bool
+    ) -> None:
         """Take the result of a batch that is watched."""
         ...
 

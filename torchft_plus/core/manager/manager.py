@@ -267,7 +267,7 @@ class Manager:
             raise ManagerError(
                 "ConstantBatch was set up twice, or after the first step: create it once, before training starts"
             )
-        self._loop.core.use_shards(policy)
+        self._loop.core.use_constant_batch(policy)
         return ShardStep(self._loop, self._runtime.touch)
 
     # --- windows of inner steps (DiLoCo, LocalSGD) -----------------------------------------------------------------

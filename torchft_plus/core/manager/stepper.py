@@ -134,7 +134,7 @@ class Stepper:
                 ),
             )
         self._begin_computing()
-        plan = StepPlan(core.head.step + 1, core.catching_up, has_caught_up or is_restored, core.shards)
+        plan = StepPlan(core.head.step + 1, core.catching_up, has_caught_up or is_restored, core.microbatches)
         for observer in self._job.parts.observers:
             observer.step_begins(plan, at_boundary=not in_backward)
         # Only errors reported since the step was requested make it fail.

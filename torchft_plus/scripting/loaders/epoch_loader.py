@@ -7,13 +7,13 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from torchft_plus.core.config.batch import ShardOptions
+from torchft_plus.core.config.batch import MicrobatchOptions
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.scripting.loaders.epochs import DataLoopError as DataLoopError
 from torchft_plus.scripting.loaders.sources.epoch_source import Split, split_of
 from torchft_plus.scripting.loaders.step_loader import StepLoader
 
-_STEP_OPTIONS = {"batch", "virtual_groups"} | {field.name for field in fields(ShardOptions)}
+_STEP_OPTIONS = {"batch", "virtual_groups"} | {field.name for field in fields(MicrobatchOptions)}
 
 
 class EpochDataLoader(StepLoader):

@@ -474,7 +474,7 @@ class StepLoader(EpochLoop):
             draw.count = self.accumulate
             self._follow_seed()
             if self._place.group is None:
-                assigned = self._calls.shards
+                assigned = self._calls.microbatches
             else:
                 assigned = (self._place.group,) if manager.is_participating() else ()
             if assigned:

@@ -40,11 +40,11 @@ def absence_of(batch: RunBatch) -> Absence:
         return Absence(
             kept, f"{start} the batch shrinks, and the run keeps {kept:.2f} of its samples a second."
         )
-    if sharing.spares and sharing.shards % sharing.active:
+    if sharing.spares and sharing.num_microbatches % sharing.active:
         return Absence(
             kept,
             f"{start} the run keeps its speed. But every step is longer than it need be, because {sharing.active} active"
-            f" groups cannot share {sharing.shards} micro-batches evenly.",
+            f" groups cannot share {sharing.num_microbatches} micro-batches evenly.",
             f"Make the number of micro-batches a multiple of {sharing.active}, through the global batch size or"
             " fault_tolerance.virtual_groups.",
         )
@@ -70,7 +70,9 @@ def _smaller_micro_batches(batch: RunBatch) -> str:
         return ""
     most = batch.sequences or _SCRIPT_PARTS
     speeds = {
-        parts: replace(sharing, shards=sharing.shards * parts).speed_kept(sharing.groups - 1)
+        parts: replace(sharing, num_microbatches=sharing.num_microbatches * parts).speed_kept(
+            sharing.groups - 1
+        )
         for parts in range(1, most + 1)
         if most % parts == 0
     }
@@ -78,13 +80,11 @@ def _smaller_micro_batches(batch: RunBatch) -> str:
     if parts == 1:
         return ""
     if batch.sequences is None:
-        change = (
-            f"Divide the script's batch size by {parts}, and set virtual_groups = {sharing.shards * parts}"
-        )
+        change = f"Divide the script's batch size by {parts}, and set virtual_groups = {sharing.num_microbatches * parts}"
     else:
         change = (
             f"Divide the size of a micro-batch by {parts}, and set the global batch size to"
-            f" {sharing.shards * parts} such micro-batches of a group"
+            f" {sharing.num_microbatches * parts} such micro-batches of a group"
         )
     return f"{change}. A new run then keeps about {speeds[parts]:.2f}, with the same devices and global batch size."
 
@@ -92,7 +92,7 @@ def _smaller_micro_batches(batch: RunBatch) -> str:
 def _spare(batch: RunBatch) -> str:
     sharing = batch.sharing
     groups = sharing.groups
-    key = "virtual_groups" if sharing.shards == groups else "active_groups"
+    key = "virtual_groups" if sharing.num_microbatches == groups else "active_groups"
     size = f" and group_size = {groups + 1}" if batch.names_groups else ""
     idle_share = 1 / (groups + 1)
     break_even = idle_share / (1 - sharing.speed_kept(groups - 1))

@@ -188,7 +188,7 @@ def _values_of(run: RunFile) -> dict[str, Any]:
     return {
         "replicas": sharing.groups,
         "batch": sharing.batch,
-        "micro_batches": sharing.shards / sharing.active,
+        "micro_batches": sharing.num_microbatches / sharing.active,
         "spares": sharing.spares,
         "max_micro_batches": sharing.max_micro_batches,
         "recomputes": run.fault_tolerance.batching.on_death == "top_up",

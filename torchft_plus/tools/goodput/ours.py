@@ -117,7 +117,7 @@ class Ours(Elastic):
         sharing = self._sharing
         busy: float = sharing.active
         if sharing.spares:  # Leaving them idle may make the others share a step unevenly.
-            busy = min(busy, sharing.shards / sharing.load(sharing.groups))
+            busy = min(busy, sharing.num_microbatches / sharing.load(sharing.groups))
         return busy * min(sharing.batch_kept(len(self.contributors)), 1 - self._skipped_share)
 
     def resumed(self) -> None:
@@ -150,7 +150,7 @@ class Ours(Elastic):
             self.contribute(group)
         self._share_out()
         load = self._sharing.load(len(self.contributors))
-        own = self._sharing.shards // (len(self.contributors) - len(self._spares))
+        own = self._sharing.num_microbatches // (len(self.contributors) - len(self._spares))
         computed = REPEATS if joiners <= self._spares else min(own, load) - 1 + REPEATS
         self.finish_s = self.now_s + self.unit_s
         self.delay((computed - load) * self._micro_batch_s)

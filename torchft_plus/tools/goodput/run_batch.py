@@ -37,7 +37,7 @@ def batch_of(run: RunFile, config: TitanConfig | None = None) -> RunBatch | None
         return None
     options = table.batching
     groups = run.launch.replicas if run.has_launch else table.group_size or 1
-    shards = options.virtual_groups or table.group_size or groups
+    num_microbatches = options.virtual_groups or table.group_size or groups
     runs_titan = run.launch.front_end is TORCHTITAN or TITAN in run.launch.command
     is_elastic_by_default = runs_titan or table.windows.semi_sync_method is not None
     batch = options.batch or ("elastic" if is_elastic_by_default else "constant")
@@ -48,16 +48,19 @@ def batch_of(run: RunFile, config: TitanConfig | None = None) -> RunBatch | None
         from torchft_plus.titan.check import config_of, micro_batches_of
 
         in_global_batch, sequences = micro_batches_of(run, config or config_of(run))
-        shards = in_global_batch or shards
+        num_microbatches = in_global_batch or num_microbatches
         if in_global_batch is None:
-            assumption = f"This assumes {shards} micro-batches, since the file does not give a group's ranks."
+            assumption = f"This assumes {num_microbatches} micro-batches, since the file does not give a group's ranks."
     elif batch == "constant":
-        assumption = f"This assumes that the script uses a constant batch of {shards} virtual groups, without split_turns."
+        assumption = (
+            f"This assumes that the script uses a constant batch of {num_microbatches} virtual groups, "
+            "without split_turns."
+        )
     sharing = Sharing(
         groups=groups,
         batch=batch,
-        shards=shards if batch == "constant" else groups,
-        spares=groups - min(groups, options.active_groups or groups, shards),
+        num_microbatches=num_microbatches if batch == "constant" else groups,
+        spares=groups - min(groups, options.active_groups or groups, num_microbatches),
         max_micro_batches=options.max_micro_batches,
         min_groups=max(table.min_replica_size, run.lighthouse.min_replicas or 1),
     )

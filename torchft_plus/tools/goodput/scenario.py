@@ -126,7 +126,7 @@ class Scenario:
         return Sharing(
             groups=self.replicas,
             batch=self.batch,
-            shards=round(self.micro_batches * active) if self.batch == "constant" else active,
+            num_microbatches=round(self.micro_batches * active) if self.batch == "constant" else active,
             spares=self.spares,
             max_micro_batches=self.max_micro_batches,
             min_groups=self.min_replicas,

@@ -13,7 +13,7 @@ class Sharing:
     groups: int
     """All groups, including the hot spares."""
     batch: str
-    shards: int
+    num_microbatches: int
     """The micro-batches of a whole step. Without a constant batch, each group has one."""
     spares: int = 0
     max_micro_batches: int = 0
@@ -33,7 +33,10 @@ class Sharing:
         """Return the micro-batches of the busiest group, for which all others wait."""
         if self.batch != "constant":
             return 1
-        return min(math.ceil(self.shards / min(present, self.active)), self.max_micro_batches or self.shards)
+        return min(
+            math.ceil(self.num_microbatches / min(present, self.active)),
+            self.max_micro_batches or self.num_microbatches,
+        )
 
     def batch_kept(self, present: int) -> float:
         """Return the size of a step's batch, relative to that with all groups."""
@@ -46,4 +49,4 @@ class Sharing:
         return self.batch_kept(present) * self.load(self.groups) / self.load(present)
 
     def _computed(self, present: int) -> int:
-        return min(self.shards, min(present, self.active) * self.load(present))
+        return min(self.num_microbatches, min(present, self.active) * self.load(present))

@@ -296,7 +296,7 @@ def _with_constant_batch(settings: Settings) -> Settings:
     moments = ("top_up", "top_up", "top_up", "block", "vote", "quorum", "fault")
     if (
         random.random() < 0.25
-    ):  # The groups wait for each other. Failed fetches leave a shard without a holder.
+    ):  # The groups wait for each other. Failed fetches leave a micro-batch without a holder.
         batch, moments = pb.BatchPolicy(shards=settings.groups, wait=True), ("transfer", *moments[3:])
         settings = settings.but(bad_transfer_chance=0.3, min_replica_size=settings.groups)
     return settings.but(

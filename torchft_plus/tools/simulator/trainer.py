@@ -55,7 +55,7 @@ class Trainer:
         settings = self._settings = cluster.world.settings
         self._schedule = Schedule(settings.fragments * max(1, settings.window), settings.fragments)
         pinned = int(view.group.process.replica_id.rpartition("_")[2]) if settings.batch.wait else None
-        self._core.use_shards(settings.batch, pinned)
+        self._core.use_constant_batch(settings.batch, pinned)
         self._gradients = Gradients(cluster.world, cluster.steps.dropped)
         runtime.loop.norms.update(pb.NormHistory(steps=WARM_UP_STEPS, peak=1.0, earlier_peak=1.0))
         runtime.loop.reductions.append(cast(Any, self._gradients))
@@ -112,7 +112,7 @@ class Trainer:
         if self._settings.batch.shards:
             self._audit()
             self._compare()
-            self._compute_shards(self._core.shards)
+            self._compute_microbatches(self._core.microbatches)
         elif not self._core.catching_up:
             self._compute(caught_up)
         script.run(self._gradients.own, self._meet)
@@ -123,7 +123,7 @@ class Trainer:
             return
         while (outcome := self._finish()).top_up:
             self._world.hit("a top-up")
-            self._compute_shards(outcome.top_up)
+            self._compute_microbatches(outcome.top_up)
         own = self._gradients.own
         runtime.touch("apply")
         self._core.validate()
@@ -178,19 +178,21 @@ class Trainer:
             results.append(pb.TurnResult(gradient=pb.Sketch(bins=bins, norm=10.0), batches=1))
         core.compared(results, ())
 
-    def _compute_shards(self, shards: tuple[int, ...]) -> None:
-        """Compute the micro-batches of ``shards`` as ``ConstantBatch`` does, with one token in each."""
+    def _compute_microbatches(self, microbatches: tuple[int, ...]) -> None:
+        """Compute ``microbatches`` as ``ConstantBatch`` does, with one token in each."""
         gradients, replica = self._gradients, self._replica
         batches = () if gradients.own is None else gradients.own.batches
-        batches += tuple((str(shard), replica.positions.get(str(shard), 0)) for shard in shards)
+        batches += tuple(
+            (str(microbatch), replica.positions.get(str(microbatch), 0)) for microbatch in microbatches
+        )
         meter = self._loop.meter
         since_s = meter.now_s()
-        for shard in shards:
+        for microbatch in microbatches:
             self.runtime.touch("compute")
-            self._loop.weigh(len(batches), at_once=shard == shards[-1])
+            self._loop.weigh(len(batches), at_once=microbatch == microbatches[-1])
             self._forward()
             gradients.own = Gradient(batches, replica.content, flaw=self._flaw)
-            self._maybe_spike(str(shard))
+            self._maybe_spike(str(microbatch))
             self._post_in_backward()
         meter.compute_s += meter.now_s() - since_s
         if coming := self._core.coming:

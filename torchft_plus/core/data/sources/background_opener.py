@@ -19,19 +19,19 @@ MAX_LAG = 4
 
 
 class BackgroundOpener:
-    """Runs ``open_shard(virtual_group, position)`` on a helper thread. All methods are for the training thread.
+    """Runs ``open_reader(virtual_group, position)`` on a helper thread. All methods are for the training thread.
 
     Args:
-        open_shard: Prepares the reading of a virtual group from a position. None: virtual groups need no preparation.
+        open_reader: Prepares the reading of a virtual group from a position. None: virtual groups need no preparation.
         stride: How far one micro-batch advances the position of its virtual group.
         openings: Reports failures and waits. A virtual group that fails to open is not ready, and is tried again.
     """
 
     def __init__(
-        self, open_shard: Callable[[int, int], object] | None, stride: int, openings: Openings | None = None
+        self, open_reader: Callable[[int, int], object] | None, stride: int, openings: Openings | None = None
     ) -> None:
         self._openings = openings or Openings()
-        self._open_shard, self._max_lag = open_shard, MAX_LAG * stride
+        self._open_reader, self._max_lag = open_reader, MAX_LAG * stride
         self._thread: threading.Thread | None = None
         self._failure: Exception | None = None
         self._failures = 0
@@ -44,7 +44,7 @@ class BackgroundOpener:
 
     def advance(self, coming: Collection[int], positions: Mapping[str, int]) -> list[int]:
         """Open the readers of ``coming`` at their committed ``positions``, and return those that are ready."""
-        if self._open_shard is None:
+        if self._open_reader is None:
             return list(coming)
         if self._thread is not None and not self._thread.is_alive():
             finished = self.running if self._failure is None else {}
@@ -64,7 +64,7 @@ class BackgroundOpener:
             self.running = {virtual_group: positions.get(str(virtual_group), 0) for virtual_group in wanted}
             device = torch.accelerator.current_device_index() if torch.cuda.is_initialized() else None
             self._thread = threading.Thread(
-                target=self._run, args=(self._open_shard, self.running, device), name="open", daemon=True
+                target=self._run, args=(self._open_reader, self.running, device), name="open", daemon=True
             )
             self._thread.start()
         return sorted(self._ready)
@@ -93,12 +93,12 @@ class BackgroundOpener:
         self._start_s = time.monotonic() + pause_s(self._failures)
 
     def _run(
-        self, open_shard: Callable[[int, int], object], positions: Mapping[int, int], device: int | None
+        self, open_reader: Callable[[int, int], object], positions: Mapping[int, int], device: int | None
     ) -> None:
         try:
             if device is not None:  # A loader pins memory for the device of its thread.
                 torch.accelerator.set_device_index(device)
             for virtual_group, position in positions.items():
-                open_shard(virtual_group, position)
+                open_reader(virtual_group, position)
         except Exception as error:  # noqa: BLE001 - reported on the training thread
             self._failure = error

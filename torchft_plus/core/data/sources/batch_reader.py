@@ -10,7 +10,7 @@ from typing import Generic, TypeVar
 from torchft_plus.core.data.randomness.seeding import generators_kept, host_states, seed_all, seed_of
 from torchft_plus.core.data.sources.background_opener import BackgroundOpener
 from torchft_plus.core.data.sources.opening import Openings
-from torchft_plus.core.manager.job.run_record import SHARDS_SEED
+from torchft_plus.core.manager.job.run_record import CONSTANT_BATCH_SEED
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
 
@@ -181,7 +181,7 @@ class BatchFeed(Generic[B]):
 
     def _seed(self, *parts: int | str) -> None:
         # A run that began in release 0.3.0 or earlier has no seed of its own.
-        of_run = job_of(self._manager).record.get(SHARDS_SEED)
+        of_run = job_of(self._manager).record.get(CONSTANT_BATCH_SEED)
         seed_all(seed_of(*parts) if of_run is None else seed_of(*parts, of_run))
 
     def watch_forward(self, forward: Callable[[], T]) -> T:

@@ -37,7 +37,7 @@ class RunField(NamedTuple):
 
 LOADER_SEED = RunField("loader seed")
 """The script's seed, for every ``StepLoader``. A run that began in release 0.3.0 or earlier has none."""
-SHARDS_SEED = RunField("constant batch seed")
+CONSTANT_BATCH_SEED = RunField("constant batch seed")
 """The same for a ``ConstantBatch``."""
 VIRTUAL_GROUPS = RunField("virtual groups")
 """The number of TorchTitan's virtual groups. A joiner cannot derive it, because it may come from a checkpoint."""

@@ -31,7 +31,7 @@ _EXCHANGE_FACTOR = 1.3
 class Move(NamedTuple):
     """A micro-batch that changes hands because of the members' speeds. Members are identified by replica rank."""
 
-    shard: int
+    microbatch: int
     source: int
     target: int
 
@@ -77,7 +77,7 @@ def top_ups(
     return {
         member.rank: more
         for member in members
-        if (more := [shard for shard in member.held if shard in missing])
+        if (more := [microbatch for microbatch in member.held if microbatch in missing])
     }
 
 
@@ -99,7 +99,9 @@ def deal(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork]) -> Deal:
     if exchange := _exchange(members, active):
         slow, spare = exchange
         is_ready = set(slow.held).issubset(spare.work.opened)
-        (moved if is_ready else announced).extend(Move(shard, slow.rank, spare.rank) for shard in slow.held)
+        (moved if is_ready else announced).extend(
+            Move(microbatch, slow.rank, spare.rank) for microbatch in slow.held
+        )
         if is_ready:
             slow.held, spare.held = [], slow.held
     elif _is_uneven(active, most):
@@ -114,7 +116,7 @@ def _members(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork]) -> tuple[list
     # A micro-batch that was computed again for a member that abstained stays with the member whose gradient counted.
     for member in sorted(members, key=lambda member: member.work.abstains):
         if len(member.held) > most or not free.issuperset(member.held):
-            member.held = [shard for shard in member.held if shard in free][:most]
+            member.held = [microbatch for microbatch in member.held if microbatch in free][:most]
         free.difference_update(member.held)
     measured = [member for member in members if member.measured_us]
     if not (working := [member for member in measured if member.held] or measured):
@@ -145,19 +147,19 @@ def _active(policy: pb.BatchPolicy, members: list[_Member]) -> list[_Member]:
     return sorted(members, key=lambda member: (not member.held, member.cost, member.rank))[:limit]
 
 
-def _fill(active: Sequence[_Member], shards: Collection[int], most: int) -> None:
-    """Give each of ``shards`` to the member that would finish it first, until each holds ``most``."""
+def _fill(active: Sequence[_Member], microbatches: Collection[int], most: int) -> None:
+    """Give each of ``microbatches`` to the member that would finish it first, until each holds ``most``."""
     takers = [
         ((len(candidate.held) + 1) * candidate.cost, candidate.rank, candidate)
         for candidate in active
         if len(candidate.held) < most
     ]
     heapq.heapify(takers)
-    for shard in sorted(shards):
+    for microbatch in sorted(microbatches):
         if not takers:
             return
         _, rank, member = heapq.heappop(takers)
-        member.held.append(shard)
+        member.held.append(microbatch)
         if len(member.held) < most:
             heapq.heappush(takers, ((len(member.held) + 1) * member.cost, rank, member))
 
@@ -200,10 +202,10 @@ def _level(active: Sequence[_Member], most: int) -> tuple[list[Move], list[Move]
     """Move micro-batches from the members that finish last to those that finish first. Returns (moved, announced)."""
     counts = _counts(active, most)
     surplus = {
-        shard: member
+        microbatch: member
         for member in active
         if counts[member.rank] < len(member.held)
-        for shard in reversed(member.held)
+        for microbatch in reversed(member.held)
     }
     # The number of micro-batches that each member has to give up, or to receive if negative.
     excess = {member.rank: len(member.held) - counts[member.rank] for member in active}
@@ -211,21 +213,21 @@ def _level(active: Sequence[_Member], most: int) -> tuple[list[Move], list[Move]
     moved: list[Move] = []
     announced: list[Move] = []
 
-    def hand_over(shard: int, taker: _Member, moves: list[Move]) -> None:
-        giver = surplus.pop(shard, None)
+    def hand_over(microbatch: int, taker: _Member, moves: list[Move]) -> None:
+        giver = surplus.pop(microbatch, None)
         if giver is not None and excess[giver.rank] > 0:
             excess[giver.rank] -= 1
             excess[taker.rank] += 1
-            moves.append(Move(shard, giver.rank, taker.rank))
+            moves.append(Move(microbatch, giver.rank, taker.rank))
             if moves is not announced:
-                giver.held.remove(shard)
-                taker.held.append(shard)
+                giver.held.remove(microbatch)
+                taker.held.append(microbatch)
 
     for taker in takers:
         moves: list[Move] = [] if taker.is_new else moved
-        for shard in taker.work.opened:
+        for microbatch in taker.work.opened:
             if excess[taker.rank]:
-                hand_over(shard, taker, moves)
+                hand_over(microbatch, taker, moves)
     for taker in takers:
         moves = [] if taker.is_new else announced
         while excess[taker.rank]:

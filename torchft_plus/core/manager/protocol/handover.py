@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from torchft_plus.core.manager.protocol.balance import Move
+from torchft_plus.core.manager.protocol.microbatches import Coverage, cover
 from torchft_plus.core.manager.protocol.proof import (
     Finding,
     InSyncMember,
@@ -18,7 +19,6 @@ from torchft_plus.core.manager.protocol.proof import (
     kept_out,
     order_proof,
 )
-from torchft_plus.core.manager.protocol.shards import Coverage, cover
 from torchft_plus.pb import peer_pb2 as pb
 
 
@@ -34,35 +34,35 @@ def await_readers(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork], coverage
         return coverage
     unproven = kept_out(coverage.proofs)
     holders = {
-        shard: entry.replica_rank
+        microbatch: entry.replica_rank
         for entry in work
         if not entry.abstains and entry.replica_rank in coverage.next_step
-        for shard in entry.shards
+        for microbatch in entry.shards
     }
-    opened = {entry.replica_rank: _open_shards(entry) for entry in work}
+    opened = {entry.replica_rank: _open_microbatches(entry) for entry in work}
     coverage = _with_ready_provers(coverage, holders, opened)
     order = coverage.next_proof
-    assignment = {rank: list(shards) for rank, shards in coverage.next_step.items()}
+    assignment = {rank: list(microbatches) for rank, microbatches in coverage.next_step.items()}
     working = set(holders.values())
     announced = list(coverage.announced)
-    for rank, shards in coverage.next_step.items():
+    for rank, microbatches in coverage.next_step.items():
         may_count = rank not in unproven or (order is not None and rank in order.repeats)
         # An idle member takes all at once, because computing may have to wait for the thread that opens the rest.
-        may_count &= rank in working or opened[rank].issuperset(shards)
-        for shard in shards:
-            holder = holders.get(shard, rank)
-            is_compared = order is not None and shard == order.shard
-            if holder == rank or is_compared or (may_count and shard in opened[rank]):
+        may_count &= rank in working or opened[rank].issuperset(microbatches)
+        for microbatch in microbatches:
+            holder = holders.get(microbatch, rank)
+            is_compared = order is not None and microbatch == order.microbatch
+            if holder == rank or is_compared or (may_count and microbatch in opened[rank]):
                 continue
             if len(assignment[holder]) < (policy.max_micro_batches or policy.shards):
-                assignment[rank].remove(shard)
-                assignment[holder].append(shard)
-                announced.append(Move(shard, holder, rank))
+                assignment[rank].remove(microbatch)
+                assignment[holder].append(microbatch)
+                announced.append(Move(microbatch, holder, rank))
     for entry in work:
         if set(assignment.get(entry.replica_rank, ())) == set(entry.shards) and entry.shards:
             # The next assignment depends on the order, and should name the same micro-batches again.
             assignment[entry.replica_rank] = entry.shards[:]
-    moved = [move for move in coverage.moved if move.shard in assignment[move.target]]
+    moved = [move for move in coverage.moved if move.microbatch in assignment[move.target]]
     return replace(coverage, next_step=assignment, moved=moved, announced=announced)
 
 
@@ -108,7 +108,7 @@ def first_announcements(
     return await_readers(policy, work, final).announced
 
 
-def _open_shards(entry: pb.ShardWork) -> set[int]:
+def _open_microbatches(entry: pb.ShardWork) -> set[int]:
     compared = [entry.proof.shard] if entry.proof.results else []
     return {*entry.shards, *entry.opened, *compared}
 
@@ -118,13 +118,13 @@ def _with_ready_provers(
 ) -> Coverage:
     """Take the members that are still opening readers out of the next proof, unless their work is needed now."""
     order = coverage.next_proof
-    if order is None or order.shard not in holders:
+    if order is None or order.microbatch not in holders:
         return coverage
     waiting = [
         rank
         for rank in order.repeats
-        if not opened[rank].issuperset([order.shard, *coverage.next_step.get(rank, ())])
-        and all(shard in holders for shard in coverage.next_step.get(rank, ()))
+        if not opened[rank].issuperset([order.microbatch, *coverage.next_step.get(rank, ())])
+        and all(microbatch in holders for microbatch in coverage.next_step.get(rank, ()))
     ]
     if waiting and order.has_second_witness:
         waiting = list(order.repeats)  # Their results can only be compared within one step.
@@ -132,5 +132,5 @@ def _with_ready_provers(
     return replace(
         coverage,
         next_proof=order._replace(repeats=repeats) if repeats else None,
-        announced=[*coverage.announced, *(Move(order.shard, order.witness, rank) for rank in waiting)],
+        announced=[*coverage.announced, *(Move(order.microbatch, order.witness, rank) for rank in waiting)],
     )

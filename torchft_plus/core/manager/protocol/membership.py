@@ -11,8 +11,8 @@ from torchft_plus.core.manager.protocol.attendance import Attendance, Intent
 from torchft_plus.core.manager.protocol.control_blocks import from_head
 from torchft_plus.core.manager.protocol.effects import Outbox, SendPeers, SendUp, TellEach, fatal
 from torchft_plus.core.manager.protocol.group_info import GroupInfo
+from torchft_plus.core.manager.protocol.microbatches import assign
 from torchft_plus.core.manager.protocol.replica import Replica, Sync, Way
-from torchft_plus.core.manager.protocol.shards import assign
 from torchft_plus.core.manager.protocol.succession import Succession
 from torchft_plus.core.manager.protocol.topology import Topology
 from torchft_plus.core.sentinel.watch import Watch

@@ -126,7 +126,7 @@ class InSyncMember(NamedTuple):
 class Order(NamedTuple):
     """The comparison of the next step. Members are identified by replica rank."""
 
-    shard: int
+    microbatch: int
     witness: int
     repeats: Mapping[int, int]
     """How often the unproven members and a second witness compute the micro-batch, without counting it."""
@@ -175,8 +175,8 @@ def _without_witness(own: InSyncMember, peers: Sequence[InSyncMember], has_other
     )
 
 
-def _has_result(proof: pb.Proof, shard: int) -> bool:
-    if not proof.results or proof.shard != shard:
+def _has_result(proof: pb.Proof, microbatch: int) -> bool:
+    if not proof.results or proof.shard != microbatch:
         return False
     return proof.results[0].batches > 0 and math.isfinite(proof.results[0].gradient.norm)
 
@@ -331,11 +331,11 @@ def order_proof(
         and member.rank not in out
         and member.rank in assignment
     ]
-    changed = {rank: list(shards) for rank, shards in assignment.items()}
+    changed = {rank: list(microbatches) for rank, microbatches in assignment.items()}
     most = policy.max_micro_batches or policy.shards
-    takers = {shard: rank for rank in repeats for shard in assignment.get(rank, ())}
+    takers = {microbatch: rank for rank in repeats for microbatch in assignment.get(rank, ())}
     for witness in witnesses:
-        given = [shard for shard in witness.work.shards if shard in takers]
+        given = [microbatch for microbatch in witness.work.shards if microbatch in takers]
         if given and len(assignment[witness.rank]) < most:
             changed[takers[given[0]]].remove(given[0])
             changed[witness.rank].append(given[0])
@@ -344,10 +344,10 @@ def order_proof(
         if assignment[witness.rank]:
             return Order(assignment[witness.rank][-1], witness.rank, repeats, changed)
     for witness in witnesses[:1] if takers else ():  # All proven members are spares.
-        shard = min(takers)
-        changed[takers[shard]].remove(shard)
-        changed[witness.rank].append(shard)
-        return Order(shard, witness.rank, repeats, changed)
+        microbatch = min(takers)
+        changed[takers[microbatch]].remove(microbatch)
+        changed[witness.rank].append(microbatch)
+        return Order(microbatch, witness.rank, repeats, changed)
     return None
 
 

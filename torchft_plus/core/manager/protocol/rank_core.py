@@ -115,7 +115,7 @@ class RankCore:
         self.ended = False
         """The leader's final command has been received, so there is nothing left to wait for."""
         self.batch = pb.BatchPolicy()
-        self.shards: tuple[int, ...] = ()
+        self.microbatches: tuple[int, ...] = ()
         """With a constant batch, this group's micro-batches for the step after the head (rule M13)."""
         self.coming: tuple[int, ...] = ()
         """Micro-batches that this group gets once all its ranks have opened their readers."""
@@ -147,7 +147,7 @@ class RankCore:
     @property
     def is_spare(self) -> bool:
         """Whether the batch is constant, and this group has no part of it in the running step."""
-        return self.batch.shards > 0 and not (self.shards or self._step.top_up)
+        return self.batch.shards > 0 and not (self.microbatches or self._step.top_up)
 
     @property
     def audit_is_due(self) -> bool:
@@ -191,7 +191,10 @@ class RankCore:
             self.head, self._round = to_head(command.commit.head), 0
             self.leaving, self.digest_slices = command.commit.leaving, command.commit.digest_slices
             if self.batch.shards:
-                self.shards, self.coming = tuple(command.commit.shards[:]), tuple(command.commit.coming[:])
+                self.microbatches, self.coming = (
+                    tuple(command.commit.shards[:]),
+                    tuple(command.commit.coming[:]),
+                )
                 self._audits_canary = command.commit.audits_canary
                 self.proof = command.commit.proof if command.commit.HasField("proof") else None
             self.unverified, self.check_may_come = False, command.commit.joiners
@@ -200,7 +203,7 @@ class RankCore:
         elif body == "configure":
             if self.quorum is None:
                 # Ranks receive later quorums at different points, so only the first may set the micro-batches (F45).
-                self.shards = tuple(command.configure.shards)
+                self.microbatches = tuple(command.configure.shards)
             self.quorum, self.quorum_id, self._round = command.configure, command.configure.quorum_id, 0
             self.leaving = False  # The group is still needed (F35).
             if self.head.step == 0:
@@ -233,14 +236,14 @@ class RankCore:
             self.unverified = self.check_may_come = self.check_comes = False
             self.catching_up = True
             self.head, self.join_epoch = to_head(command.join.head), command.join.epoch
-            self.phase, self._reported_fetch, self.shards = RankPhase.BETWEEN_STEPS, None, ()
+            self.phase, self._reported_fetch, self.microbatches = RankPhase.BETWEEN_STEPS, None, ()
             self.coming, self.proof, self._audits_canary = (), None, False
         elif body == "boundary":
             self.catching_up, self._reported_fetch = not command.boundary.replay, None
             self.unverified = command.boundary.unverified
             self.coming = tuple(command.boundary.coming)
             if self.catching_up:
-                self.shards = ()  # It has failed to fetch the initial state, so the others compute them.
+                self.microbatches = ()  # It has failed to fetch the initial state, so the others compute them.
             if self.unverified:
                 # A logged digest of a state that is then rejected would look like a divergence.
                 self.digest_slices = 0
@@ -248,7 +251,7 @@ class RankCore:
         elif body in ("left", "fatal"):
             self.ended = True
         if self._pinned is not None:
-            self.shards = () if self.catching_up else (self._pinned,)
+            self.microbatches = () if self.catching_up else (self._pinned,)
         return [command]
 
     # --- between steps ---------------------------------------------------------------------------------------
@@ -257,7 +260,7 @@ class RankCore:
         """Continue from ``head``, whose state was loaded from a checkpoint. Call before the first step."""
         self.head = head
 
-    def use_shards(self, policy: pb.BatchPolicy, pinned: int | None = None) -> None:
+    def use_constant_batch(self, policy: pb.BatchPolicy, pinned: int | None = None) -> None:
         """Train with a constant batch (rule M13). Call before the first step. ``policy.wait`` needs a ``pinned`` micro-batch."""
         self.batch, self._pinned = policy, pinned
 
@@ -318,9 +321,9 @@ class RankCore:
         proof = pb.Proof(shard=self.proof.shard, results=results)
         self._step.proof = pb.RankPosted(proof=proof, proof_names=names)
 
-    def opened(self, shards: Sequence[int]) -> None:
+    def opened(self, microbatches: Sequence[int]) -> None:
         """Record the coming micro-batches whose readers are ready on this rank."""
-        self._step.opened = shards
+        self._step.opened = microbatches
 
     def reposted(self) -> None:
         """Record that the script's reductions were posted again, on the adopted quorum's communicator."""
@@ -402,7 +405,9 @@ class RankCore:
         report.stale = report.stale or (report.abstains and step.weight > 0)
         report.weight, report.finite, report.reposts = step.weight, step.finite, step.reposts
         if self.batch.shards:
-            report.MergeFrom(pb.RankPosted(shards=self.shards + step.top_up, fingerprint=step.fingerprint))
+            report.MergeFrom(
+                pb.RankPosted(shards=self.microbatches + step.top_up, fingerprint=step.fingerprint)
+            )
             report.opened.extend(step.opened)
             if step.proof is not None:
                 report.MergeFrom(step.proof)

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from lighthouse.common.messages import Head, Process, Vote
 from torchft_plus.core.manager.protocol.control_blocks import Summary, from_head, same_head
 from torchft_plus.core.manager.protocol.effects import Outbox
-from torchft_plus.core.manager.protocol.shards import Coverage
+from torchft_plus.core.manager.protocol.microbatches import Coverage
 from torchft_plus.core.manager.protocol.spikes import SpikeVerdict
 from torchft_plus.pb import peer_pb2 as pb
 

@@ -10,7 +10,7 @@ from torchft_plus.compat.record_encoding import counts_samples
 from torchft_plus.core.manager.protocol.control_blocks import to_dict
 from torchft_plus.core.manager.protocol.effects import Outbox
 from torchft_plus.core.manager.protocol.group_info import GroupInfo
-from torchft_plus.core.manager.protocol.shards import Coverage
+from torchft_plus.core.manager.protocol.microbatches import Coverage
 from torchft_plus.core.manager.protocol.spikes import Action, SpikeVerdict, judge_norms
 from torchft_plus.pb import peer_pb2 as pb
 
@@ -32,14 +32,14 @@ class SpikeGate:
         """Consecutive steps in which this group's batch was dropped."""
         self._first: tuple[float, float] | None = None
         """The norm and the weight in this group's first block of the step, before any top-up."""
-        self._first_shards: frozenset[int] | None = None
+        self._first_microbatches: frozenset[int] | None = None
         """With exact sums, the micro-batches in that block."""
         self._left_out: SpikeVerdict | None = None
         """The verdict that made this group abstain. It is the only outlier in it."""
 
     def forget_step(self) -> None:
         """Call when the step is committed or abandoned."""
-        self._first = self._first_shards = self._left_out = None
+        self._first = self._first_microbatches = self._left_out = None
 
     def fill(self, block: pb.ControlBlock, reports: Sequence[pb.RankPosted], rank: int) -> None:
         """Add the history and the norm of this group, whose replica rank is ``rank``, to its ``block``."""
@@ -54,7 +54,7 @@ class SpikeGate:
                 own = left_out.outliers[0]
                 block.norms.add(replica_rank=rank, norm=own.norm, weight=own.weight, suspect=True)
         elif self._group.exact_sums:
-            self._fill_by_shard(block, reports, rank)
+            self._fill_by_microbatch(block, reports, rank)
         elif self._group.on_spike != "off":
             weight = block.weight
             norm = math.hypot(
@@ -66,19 +66,21 @@ class SpikeGate:
                 added = 0.0 if weight == first_weight else norm * weight + first_norm * first_weight
                 block.norms.add(replica_rank=rank, norm=norm, weight=weight, added=added)
 
-    def _fill_by_shard(self, block: pb.ControlBlock, reports: Sequence[pb.RankPosted], rank: int) -> None:
+    def _fill_by_microbatch(
+        self, block: pb.ControlBlock, reports: Sequence[pb.RankPosted], rank: int
+    ) -> None:
         """Add a norm for each micro-batch, so that the verdict does not depend on which group has computed it."""
-        shards: defaultdict[int, list[pb.ShardNorm]] = defaultdict(list)
+        microbatches: defaultdict[int, list[pb.ShardNorm]] = defaultdict(list)
         for report in reports:
             for measured in report.shard_norms:
-                shards[measured.shard].append(measured)
-        if self._first_shards is None:
-            self._first_shards = frozenset(shards)
-        for shard, ranks in shards.items() if block.weight else ():
+                microbatches[measured.shard].append(measured)
+        if self._first_microbatches is None:
+            self._first_microbatches = frozenset(microbatches)
+        for microbatch, ranks in microbatches.items() if block.weight else ():
             weight = math.fsum(one.weight for one in ranks) / len(reports)
             norm = math.hypot(*[one.norm * (one.weight / weight) for one in ranks]) if weight > 0 else 0.0
             if norm > 0:
-                added = 0.0 if shard in self._first_shards else norm * weight
+                added = 0.0 if microbatch in self._first_microbatches else norm * weight
                 block.norms.add(replica_rank=rank, norm=norm, weight=weight, added=added)
 
     def judge(self, blocks: Sequence[pb.ControlBlock], coverage: Coverage | None) -> SpikeVerdict | None:
@@ -113,9 +115,9 @@ class SpikeGate:
         norm = own[0].norm
         ends = sorted(to_dict(block.positions).items())
         positions = {name: end for name, end in ends if counts_samples(name)}
-        shards = sorted(shard for work in block.work for shard in work.shards)
+        microbatches = sorted(microbatch for work in block.work for microbatch in work.shards)
         text = (
-            f"gradient spike in {'sync' if self._group.windowed else 'step'} {block.step}{_place(positions, shards)}:"
+            f"gradient spike in {'sync' if self._group.windowed else 'step'} {block.step}{_place(positions, microbatches)}:"
             f" norm {norm:.3g}, against at most {verdict.usual:.3g} recently. {_OUTCOMES[verdict.action]}"
         )
         self._out.emit(
@@ -126,13 +128,13 @@ class SpikeGate:
             alone=verdict.alone,
             action=verdict.action.value,
             positions=positions,
-            shards=shards,
+            shards=microbatches,
             text=text,
         )
         return text
 
 
-def _place(positions: dict[str, int], shards: list[int]) -> str:
-    parts = [f"micro-batches {shards}"] if 0 < len(shards) <= _MAX_NAMED else []
+def _place(positions: dict[str, int], microbatches: list[int]) -> str:
+    parts = [f"micro-batches {microbatches}"] if 0 < len(microbatches) <= _MAX_NAMED else []
     parts += [f"{name!r} up to position {end}" for name, end in list(positions.items())[:_MAX_NAMED]]
     return f" ({', '.join(parts)})" if parts else ""

@@ -108,7 +108,7 @@ class StepCore:
             grown_build_ms=self._build_limit.grown_ms,
             missed_steps=self._replica.missed_steps,
             carrier=self._member.carrier_offer(),
-            shards=self._voting.next_shards,
+            shards=self._voting.next_microbatches,
         )
 
     @property
@@ -453,7 +453,7 @@ class StepCore:
                 self._member.update_request()
             boundary = pb.BoundaryCommand(replay=replay, unverified=replica.unverified)
             if replay:
-                boundary.coming.extend(self._voting.first_shards())
+                boundary.coming.extend(self._voting.first_microbatches())
             self._out.tell(pb.Command(boundary=boundary))
 
     def rank_recovery(self, rank: int, report: pb.RankRecovery) -> list[Effect]:

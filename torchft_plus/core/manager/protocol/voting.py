@@ -46,10 +46,10 @@ from torchft_plus.core.manager.protocol.effects import Outbox, Tell, TellEach, c
 from torchft_plus.core.manager.protocol.gradient_check import Rules
 from torchft_plus.core.manager.protocol.handover import await_readers, first_announcements, next_work
 from torchft_plus.core.manager.protocol.membership import Membership, Standing
+from torchft_plus.core.manager.protocol.microbatches import Coverage, cover
 from torchft_plus.core.manager.protocol.pins import Pins
 from torchft_plus.core.manager.protocol.proof_gate import ProofGate
 from torchft_plus.core.manager.protocol.replica import OpenVote, Replica, Sync
-from torchft_plus.core.manager.protocol.shards import Coverage, cover
 from torchft_plus.core.manager.protocol.speeds import Speedometer
 from torchft_plus.core.manager.protocol.spike_gate import SpikeGate
 from torchft_plus.core.manager.protocol.tally import blocks_of
@@ -100,7 +100,7 @@ class Voting:
         self._nonfinite_steps = self._nonfinite_skips = 0
         """Consecutive steps in which this group's gradients were not finite, and in which no group's were finite."""
         self._last_commit: tuple[Quorum, RoundMessages] | None = None
-        self.next_shards: tuple[int, ...] = ()
+        self.next_microbatches: tuple[int, ...] = ()
         """The micro-batches that the last commit has assigned to this group."""
         self._next_work: dict[int, pb.ShardWork] = {}
         """For a joiner, by replica rank, what the last commit of this quorum has assigned to those that compute."""
@@ -351,7 +351,7 @@ class Voting:
             summary = replace(summary, skip=True)
         exponent = next_exponent(self.scale_exponent, [block.heaviest or block.weight for block in blocks])
         if coverage and coverage.awaited:
-            self._await_shards(blocks, coverage.awaited)
+            self._await_microbatches(blocks, coverage.awaited)
         elif coverage and not coverage.is_final:
             self.scale_exponent = exponent
             # A member must withdraw its micro-batches or compute further ones, which changes every sum (F43, F44).
@@ -416,17 +416,18 @@ class Voting:
             self._member.fence("this group's loop has not reached its next batch")
         return not late
 
-    def _await_shards(self, blocks: list[pb.ControlBlock], shards: Sequence[int]) -> None:
+    def _await_microbatches(self, blocks: list[pb.ControlBlock], microbatches: Sequence[int]) -> None:
         """Hold the vote for micro-batches that only a joiner can compute. A new quorum restarts its fetch (rule M13)."""
         if not any(block.fetch_failed or block.HasField("fetching") for block in blocks):
             self._member.end_fatally(
-                f'with batch = "wait" every group computes the micro-batch of its index, but none has micro-batch {shards[0]}: '
+                'with batch = "wait" every group computes the micro-batch of its index, '
+                f"but none has micro-batch {microbatches[0]}: "
                 "give the groups replica ids that end in different numbers, from 0 up"
             )
             return
         if not self._replica.computes:
             self._replica.sync = Sync.NEEDS_BASE
-        self._member.fence(f"the step waits for micro-batch {shards[0]}")
+        self._member.fence(f"the step waits for micro-batch {microbatches[0]}")
 
     def _verify(self, blocks: list[pb.ControlBlock]) -> bool:
         """Check returning members before anything is concluded from their blocks (rules M15, M17).
@@ -746,7 +747,7 @@ class Voting:
             self._follow_proofs(coverage, command)
             if self._replica.in_sync:
                 self._member.succession.inherit(attempt.heard.complete or (), assignment, command)
-            self.next_shards = tuple(command.shards)
+            self.next_microbatches = tuple(command.shards)
             if not self._replica.computes:
                 self._next_work = next_work(attempt.heard.complete or (), coverage)
             # A group that only waits for its readers or its proof is idle too, but it is no spare.
@@ -796,13 +797,13 @@ class Voting:
     def _follow_moves(self, coverage: Coverage, command: pb.CommitCommand) -> None:
         """Announce the micro-batches that this group is about to read, and log those that it gets now because of its speed."""
         rank, names = self._member.rank, self._member.names
-        command.coming.extend(move.shard for move in coverage.announced if move.target == rank)
+        command.coming.extend(move.microbatch for move in coverage.announced if move.target == rank)
         if moves := [move for move in coverage.moved if move.target == rank]:
             sources = sorted({names[move.source] for move in moves})
-            shards = sorted(move.shard for move in moves)
-            self._out.emit("shards_moved", step=command.head.step, shards=shards, source=sources)
+            microbatches = sorted(move.microbatch for move in moves)
+            self._out.emit("shards_moved", step=command.head.step, shards=microbatches, source=sources)
 
-    def first_shards(self) -> list[int]:
+    def first_microbatches(self) -> list[int]:
         """Return the micro-batches that will probably be announced first to this joiner, which has the state (rule M13)."""
         member, policy = self._member, self._group.batch
         successors = member.succession.successors
@@ -816,7 +817,7 @@ class Voting:
         }
         missed = {rank: steps for rank, steps in enumerate(member.missed_steps) if rank not in successors}
         moves = first_announcements(policy, work, missed)
-        return [move.shard for move in moves if move.target == member.rank]
+        return [move.microbatch for move in moves if move.target == member.rank]
 
     def _follow_proofs(self, coverage: Coverage, command: pb.CommitCommand) -> None:
         """Conclude this group's proof, and tell its ranks about their part in the next one."""
@@ -824,7 +825,7 @@ class Voting:
         if (finding := coverage.proofs.get(rank)) is not None:
             self._proof.committed(finding, *self._own_proof(finding))
         if order is not None and (rank == order.witness or rank in order.repeats):
-            command.proof.CopyFrom(pb.ProofOrder(shard=order.shard, repeats=order.repeats.get(rank, 0)))
+            command.proof.CopyFrom(pb.ProofOrder(shard=order.microbatch, repeats=order.repeats.get(rank, 0)))
 
     def _follow_fetches(self, head: Head, summary: Summary) -> None:
         """Update the pins before the commit, so that the ranks keep the new head from its boundary on (rule M6)."""

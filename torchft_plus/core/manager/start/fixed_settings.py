@@ -26,7 +26,7 @@ from lighthouse.common import ownership
 from lighthouse.common.formats import check_format
 from lighthouse.common.versions import PROTOCOL
 from torchft_plus.core.loggers import get_logger
-from torchft_plus.core.manager.protocol.shards import common_policy
+from torchft_plus.core.manager.protocol.microbatches import common_policy
 from torchft_plus.core.manager.settings import Settings, SettingsError
 from torchft_plus.core.process import version
 from torchft_plus.core.process.heap import instances_of

@@ -13,7 +13,7 @@ from torchft_plus.core.manager.agent.leader import LeaderAgent
 from torchft_plus.core.manager.job import single_use
 from torchft_plus.core.manager.job.peers.place import refuse_split_if_alone
 from torchft_plus.core.manager.job.services import JobServices
-from torchft_plus.core.manager.protocol.shards import common_policy
+from torchft_plus.core.manager.protocol.microbatches import common_policy
 from torchft_plus.core.manager.runtime import Runtime
 from torchft_plus.core.manager.start import fixed_settings, identity, same_program
 from torchft_plus.core.manager.start.memory_table import memory_table

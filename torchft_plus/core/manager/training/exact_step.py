@@ -64,19 +64,19 @@ class ExactStep:
                 "set TorchTitan's debug.deterministic"
             )
 
-    def add_accumulation(self, shard: int, unit: float, weight: float) -> None:
+    def add_accumulation(self, microbatch: int, unit: float, weight: float) -> None:
         """Move ``unit`` times the gradients into the sums, and add the accumulation's ``weight``, which must be positive."""
         if norms := [norm for reducer in self._reducers() for norm in reducer.add_exactly(unit)]:
             together = torch.stack([norm.to(norms[0].device) for norm in norms])
-            self._norms[shard] = together.square().sum().sqrt() * (unit / weight), weight
+            self._norms[microbatch] = together.square().sum().sqrt() * (unit / weight), weight
         self._weights.append(weight)
 
-    def shard_norms(self) -> list[pb.ShardNorm]:
+    def microbatch_norms(self) -> list[pb.ShardNorm]:
         """Return the norm of each accumulation. An overflow is no spike if a ``GradScaler`` handles it."""
         is_checked = all(reducer.check_finite for reducer in self._reducers())
         return [
-            pb.ShardNorm(shard=shard, norm=math.inf if math.isnan(number) else number, weight=weight)
-            for shard, (norm, weight) in self._norms.items()
+            pb.ShardNorm(shard=microbatch, norm=math.inf if math.isnan(number) else number, weight=weight)
+            for microbatch, (norm, weight) in self._norms.items()
             if math.isfinite(number := float(norm)) or is_checked
         ]
 

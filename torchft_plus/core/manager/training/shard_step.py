@@ -65,7 +65,7 @@ class StepCalls(ShardStep):
                 "the loaders of one Manager have different batch settings, or one is combined with ConstantBatch or "
                 "FIXED_WITH_SPARES: use one loader, or give all the same batch and virtual_groups"
             )
-        core.use_shards(policy, pinned)
+        core.use_constant_batch(policy, pinned)
 
     @property
     def exact(self) -> ExactStep | None:
@@ -78,9 +78,9 @@ class StepCalls(ShardStep):
         return self._loop.core.batch
 
     @property
-    def shards(self) -> tuple[int, ...]:
+    def microbatches(self) -> tuple[int, ...]:
         """The micro-batches of the running step, without top-ups."""
-        return self._loop.core.shards
+        return self._loop.core.microbatches
 
     @property
     def weight(self) -> float:

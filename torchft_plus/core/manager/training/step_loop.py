@@ -336,7 +336,7 @@ class StepLoop:
             positions=dict(positions),
             reader_states=reader_states,
             loop_phase=loop_phase,
-            shard_norms=None if self.exact is None else self.exact.shard_norms(),
+            shard_norms=None if self.exact is None else self.exact.microbatch_norms(),
         )
         with self._lock:
             self._carry_out(core.finish())

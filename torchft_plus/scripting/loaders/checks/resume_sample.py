@@ -98,13 +98,13 @@ class ResumeSample:
         """See ``BatchSample``."""
         return None if (sample := self.expected) is None else sample.shard
 
-    def read(self, shard: int, take: Callable[[], list[Read]], is_stream: bool) -> list[Read]:
-        """Return ``take()``, which reads the batches with which ``shard`` begins the step."""
+    def read(self, microbatch: int, take: Callable[[], list[Read]], is_stream: bool) -> list[Read]:
+        """Return ``take()``, which reads the batches with which ``microbatch`` begins the step."""
         reads = take()
-        if not self._concerns(shard):
+        if not self._concerns(microbatch):
             return reads
-        digest = self._digests[shard] = self._digest(reads)
-        batch = self._batches[shard] = self._batch(reads)
+        digest = self._digests[microbatch] = self._digest(reads)
+        batch = self._batches[microbatch] = self._batch(reads)
         if (expected := self.expected) is None or digest == expected.data:
             return reads
         if expected.batch is None:
@@ -131,23 +131,27 @@ class ResumeSample:
         self._of_data = Finding(Answer.DIFFERENT, "the next batch has other data")
         return reads
 
-    def watches(self, shard: int) -> bool:
-        """Return whether ``computed`` must follow the first batch of ``shard``, if that is the first of the step."""
-        return self._concerns(shard) and bool(self._digests.get(shard))
+    def watches(self, microbatch: int) -> bool:
+        """Return whether ``computed`` must follow the first batch of ``microbatch``, if that is the first of the step."""
+        return self._concerns(microbatch) and bool(self._digests.get(microbatch))
 
-    def _concerns(self, shard: int) -> bool:
-        return self.is_due or (self.expected is not None and self.expected.shard == shard)
+    def _concerns(self, microbatch: int) -> bool:
+        return self.is_due or (self.expected is not None and self.expected.shard == microbatch)
 
     def computed(
-        self, shard: int, gradients: Sequence[torch.Tensor] = (), loss: float = 0.0, ends_turn: bool = False
+        self,
+        microbatch: int,
+        gradients: Sequence[torch.Tensor] = (),
+        loss: float = 0.0,
+        ends_turn: bool = False,
     ) -> None:
         """Take the result of a batch that is watched. A flat loop has none, as it could not repeat the batch."""
         result = self._result(gradients, loss, ends_turn)
         if (expected := self.expected) is None:
             head = self._manager.head()
-            digest, batch = self._digests[shard], self._batches[shard]
+            digest, batch = self._digests[microbatch], self._batches[microbatch]
             self._autosave.note_sample(
-                Sample(head.step, head.quorum_id, self._name, shard, digest, result, batch)
+                Sample(head.step, head.quorum_id, self._name, microbatch, digest, result, batch)
             )
             return
         self._results.append(result)

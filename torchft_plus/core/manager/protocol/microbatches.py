@@ -1,8 +1,7 @@
 """Assigns the micro-batches of a constant global batch (rule M13). Pure, and the same on every member.
 
 A step has a fixed number of micro-batches, each with an index. An index reads from the same data in every step, so moving
-it to another group needs a new reader there. The wire messages call the indices ``shards``, and so does the code that
-handles those messages.
+it to another group needs a new reader there. The wire messages call the indices ``shards``.
 
 With ``wait``, a quorum with fewer members than micro-batches takes no step, and a joiner takes none before it has the state. If a
 round still lacks a micro-batch, because a fetch has failed, nobody votes: all fence, and the joiner fetches again in the next
@@ -79,7 +78,7 @@ def assign(
     }
     assignment: dict[int, list[int]] = {rank: [] for rank in held}
     for rank, quota in quotas.items():
-        assignment[rank] = [shard for shard in held[rank] if shard in free][:quota]
+        assignment[rank] = [microbatch for microbatch in held[rank] if microbatch in free][:quota]
         free.difference_update(assignment[rank])
     left = iter(sorted(free))
     for rank, quota in quotas.items():
@@ -139,7 +138,7 @@ def cover(
     top_ups = {
         rank: more
         for rank, assigned in assignment.items()
-        if (more := [shard for shard in assigned if shard not in taken])
+        if (more := [microbatch for microbatch in assigned if microbatch not in taken])
     }
     next_step = assign(policy, {entry.replica_rank: entry.shards for entry in takers})
     return Coverage(frozenset(excluded), top_ups, len(taken), next_step, postponed=postponed)
