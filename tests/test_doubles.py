@@ -23,7 +23,7 @@ import torch.distributed as dist
 from lighthouse.client import _Stream
 from torchft_plus import Manager
 from torchft_plus.core.communicators.base import Backend, Communicator
-from torchft_plus.core.manager.agent.system import System
+from torchft_plus.core.manager.control.system import System
 from torchft_plus.core.reduce.reducer import GradientReducer
 from torchft_plus.core.sentinel.sentinel import Sentinel
 from torchft_plus.core.state.donor.server import StateServer

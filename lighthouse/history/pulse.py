@@ -23,7 +23,7 @@ _SIGNS = frozenset(
     }
     | {"fetching", "fetched", "caught_up", "in_sync"}
 )
-"""Events that a hung group cannot log. Its agent thread may still log others, such as ``quorum``."""
+"""Events that a hung group cannot log. Its control thread may still log others, such as ``quorum``."""
 
 
 @dataclass(slots=True)

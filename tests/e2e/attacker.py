@@ -19,7 +19,7 @@ from lighthouse.common.challenge import respond
 from lighthouse.common.messages import Head, Hello, Position, Process
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import CHALLENGE, REPORT_EXIT, SERVICE, SESSION, STATUS
-from torchft_plus.core.manager.agent.handshake import GREETING
+from torchft_plus.core.manager.control.handshake import GREETING
 
 GUESSES = ("", "0" * 64, "token-token-token")
 IDLE = {"frames": 1300, "http": 1300, "grpc": 300, "torch": 20}

@@ -24,7 +24,7 @@ from torch import nn
 from trainer import build_model, setting, shard
 
 from torchft_plus import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
-from torchft_plus.core.manager.agent.system import SYSTEM
+from torchft_plus.core.manager.control.system import SYSTEM
 
 
 def flip(tensor: torch.Tensor) -> None:

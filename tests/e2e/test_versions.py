@@ -20,8 +20,8 @@ from lighthouse.common.security import WRONG_TOKEN, Security
 from lighthouse.common.versions import PROTOCOL
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, ProcessGroupGloo
-from torchft_plus.core.manager.agent import handshake
-from torchft_plus.core.manager.agent.transport import FrameConnection, PeerRefused
+from torchft_plus.core.manager.control import handshake
+from torchft_plus.core.manager.control.frame_connection import FrameConnection, PeerRefused
 
 pytestmark = pytest.mark.e2e
 

@@ -25,7 +25,7 @@ from torch import nn
 
 from lighthouse.common.messages import Head
 from torchft_plus import DistributedDataParallel, Manager, Optimizer, ProcessGroup
-from torchft_plus.core.manager.agent.system import SYSTEM
+from torchft_plus.core.manager.control.system import SYSTEM
 from torchft_plus.core.manager.protocol import step_core
 
 

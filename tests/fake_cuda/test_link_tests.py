@@ -16,8 +16,8 @@ from fake_cuda.members import Make, Member, build, check_sum, checked_members
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.link_search import Finding, Groups, search
 from torchft_plus.core.communicators.base import CommunicatorSpec
-from torchft_plus.core.manager.agent.link_tester import LinkTester
-from torchft_plus.core.manager.agent.system import System
+from torchft_plus.core.manager.control.link_tester import LinkTester
+from torchft_plus.core.manager.control.system import System
 from torchft_plus.core.manager.settings import SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import torch
 
 from torchft_plus import Manager
-from torchft_plus.core.manager.agent.system import System
+from torchft_plus.core.manager.control.system import System
 from torchft_plus.core.state.joiner.catch_up import CatchUp
 
 EXAMPLE = Path(__file__).parents[2] / "docs/examples/ppo_cartpole.py"

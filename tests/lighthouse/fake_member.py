@@ -34,7 +34,7 @@ QUIET_HOST = "127.0.0.77"
 
 
 class FakeMember:
-    """Runs its own event loop in a thread, as the agent of a Manager does."""
+    """Runs its own event loop in a thread, as the control thread of a Manager does."""
 
     def __init__(
         self,

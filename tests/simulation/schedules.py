@@ -6,8 +6,8 @@ import pytest
 from scripted import SHORT, Scripted
 
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.core.manager.agent.leader import LeaderAgent
-from torchft_plus.core.manager.agent.mesh import Mesh
+from torchft_plus.core.manager.control.leader import LeaderControlThread
+from torchft_plus.core.manager.control.mesh import Mesh
 from torchft_plus.core.manager.protocol.topology import TreeShape
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.tools.simulator.faults import Faults
@@ -20,22 +20,22 @@ STEPS = {"compute_ms": (350, 350)}
 
 def a_second_boundary_report_crosses_the_answer(m: pytest.MonkeyPatch) -> None:
     """A joiner reports that its state has arrived, just as its leader releases it to take a step without the state."""
-    report, send, held, crossed = LeaderAgent._on_report, LeaderAgent._send_commands, [], []
+    report, send, held, crossed = LeaderControlThread._on_report, LeaderControlThread._send_commands, [], []
 
-    def on_report(self: LeaderAgent, rank: int, frame: pb.RankFrame) -> None:
+    def on_report(self: LeaderControlThread, rank: int, frame: pb.RankFrame) -> None:
         if frame.boundary.fetched and not crossed:
             held.append(frame)
         else:
             report(self, rank, frame)
 
-    def send_commands(self: LeaderAgent, commands: list[pb.Command]) -> None:
+    def send_commands(self: LeaderControlThread, commands: list[pb.Command]) -> None:
         send(self, commands)
         if commands[0].HasField("boundary") and held:
             crossed.append(held.pop())
             self._call(report, self, 0, crossed[0])
 
-    m.setattr(LeaderAgent, "_on_report", on_report)
-    m.setattr(LeaderAgent, "_send_commands", send_commands)
+    m.setattr(LeaderControlThread, "_on_report", on_report)
+    m.setattr(LeaderControlThread, "_send_commands", send_commands)
     changes = {"window": 4, "compute_ms": (100, 100), "transfer_ms": (100, 100), "chaos_ms": 2_000}
     run = Scripted(timeouts=SHORT, equal_start=False, **changes)
     run.run()
@@ -149,7 +149,7 @@ def _leaves_while_hung(rank: int) -> None:
     run = Scripted(timeouts=SHORT, ranks=rank + 1, busy_timeout_ms=3_000, compute_ms=(50, 50), chaos_ms=2_500)
     run.hang(1, rank, "optimizer" if rank else "loader", after_step=5)
     leave = pb.RankFrame(leave_wanted=pb.RankLeaveWanted())
-    run.once(1, "lighthouse lost", lambda: run.trainer(1).runtime.agent.report(leave))
+    run.once(1, "lighthouse lost", lambda: run.trainer(1).runtime.control_thread.report(leave))
     if rank:  # The leader's process exits after it has left, as one that is not blocked in a collective does.
         run.once(1, "left", lambda: run.at(100, lambda: run.group(1).exit(run.group(1).lives[0], "left", 0)))
     assert run.run().incarnations == 3 and run.events("left", 1)

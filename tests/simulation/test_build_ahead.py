@@ -10,7 +10,7 @@ from scripted import Scripted
 from seeding import FIRST_SEED
 
 from lighthouse.common.messages import Quorum
-from torchft_plus.core.manager.agent.preparation import Preparation
+from torchft_plus.core.manager.control.preparation import Preparation
 from torchft_plus.core.manager.protocol.topology import TreeShape
 from torchft_plus.tools.simulator.faults import PROFILES
 from torchft_plus.tools.simulator.group import Group

@@ -100,7 +100,7 @@ def test_a_group_that_waits_to_send_ends_the_timed_window_of_a_slower_one() -> N
     waiting = []
 
     def ask_as_a_poll_does() -> None:
-        heard = run.trainer(1).runtime.agent.core._voting.attempt.heard
+        heard = run.trainer(1).runtime.control_thread.core._voting.attempt.heard
         if heard.ended and not run.world.hits[CARRIED]:
             waiting.append(heard.peers_wait(1, run.group(1).lives[0].now_ms))
         run.at(20, ask_as_a_poll_does)

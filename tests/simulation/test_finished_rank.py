@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.core.manager.agent.group_link import LeaderHub
+from torchft_plus.core.manager.control.group_link import LeaderHub
 from torchft_plus.core.manager.training.outcome import Left, ManagerError
 from torchft_plus.core.manager.training.step_loop import StepLoop
 from torchft_plus.tools.simulator.group import Processes

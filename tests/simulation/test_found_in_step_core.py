@@ -180,7 +180,7 @@ def test_a_last_holder_that_wants_to_leave_keeps_the_quorum_until_joiners_have_f
 
 
 def test_a_retired_group_has_no_deadline() -> None:
-    """Seed 620, names: the agent of a retired group ticked forever."""
+    """Seed 620, names: the control thread of a retired group ticked forever."""
     core = make_core()
     core.form(quorum(1, START, a=True, b=True), 0)
     assert core.deadline_ms() is not None

@@ -10,7 +10,7 @@ from scripted import SHORT, Scripted
 
 from lighthouse.common.events import EventLog
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.core.manager.agent.leader import LeaderAgent
+from torchft_plus.core.manager.control.leader import LeaderControlThread
 from torchft_plus.core.manager.protocol.step_core import StepCore
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.tools.simulator.group import Group
@@ -50,14 +50,14 @@ def test_the_timeouts_of_the_lighthouse_reach_the_core_and_every_rank(
 
 @pytest.mark.parametrize("rank", [0, 1])
 def test_a_different_layout_on_any_rank_ends_its_group(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    original = LeaderAgent._on_report
+    original = LeaderControlThread._on_report
 
-    def on_report(self: LeaderAgent, sender: int, frame: pb.RankFrame) -> None:
+    def on_report(self: LeaderControlThread, sender: int, frame: pb.RankFrame) -> None:
         if frame.HasField("ready") and (self.process.replica_id, sender) == ("replica_1", rank):
             frame.ready.layout_digest = "other"
         original(self, sender, frame)
 
-    monkeypatch.setattr(LeaderAgent, "_on_report", on_report)
+    monkeypatch.setattr(LeaderControlThread, "_on_report", on_report)
     run = Scripted(timeouts=SHORT, ranks=2)
     run.play(1_000)
     assert "same configuration" in run.events("fatal", 1)[0].fields["reason"] and not run.events("commit", 1)

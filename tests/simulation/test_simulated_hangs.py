@@ -97,7 +97,7 @@ def test_if_all_groups_hang_every_rank_is_told_at_the_limit(groups: int) -> None
 
     def listen() -> None:
         for trainer in (one for index in range(groups) for one in run.group(index).trainers):
-            dispatcher = trainer.runtime.agent._dispatcher
+            dispatcher = trainer.runtime.control_thread._dispatcher
             dispatcher._on_overdue = lambda command: told.append((command.step, *command.ranks))
 
     run.at(1_000, listen)

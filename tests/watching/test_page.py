@@ -342,7 +342,7 @@ def test_a_thousand_groups_render_quickly_and_markup_in_names_is_escaped(browser
 def test_stacks_name_the_place_of_a_hang_and_are_escaped(browser: Any) -> None:
     names, main = ["replica_0", "replica_1"], Frame("/src/train.py", 90, "<module>")
     stuck = Frame("/src/<img src=x onerror=alert(1)></script>.py", 42, "load_batch")
-    waiting = Frame("torchft_plus/core/manager/agent/mailbox.py", 93, "wait", "torchft_plus")
+    waiting = Frame("torchft_plus/core/manager/control/mailbox.py", 93, "wait", "torchft_plus")
     stacks = [
         Stack((RankName("replica_1", 1, "node7"),), (main, stuck)),
         Stack((RankName("replica_0", 0, "node6"), RankName("replica_0", 1, "node6")), (main, waiting)),

@@ -21,7 +21,7 @@ import numpy as np
 
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Progress
-from torchft_plus.core.manager.agent.leader import LeaderAgent
+from torchft_plus.core.manager.control.leader import LeaderControlThread
 from torchft_plus.core.manager.settings import Settings
 from torchft_plus.pb import peer_pb2 as pb
 
@@ -29,7 +29,7 @@ WARM_STEPS = 10
 
 
 class Rank:
-    """A stub rank that receives the agent's commands, and has every step's data at once."""
+    """A stub rank that receives the control thread's commands, and has every step's data at once."""
 
     def __init__(self, lighthouse: str, name: str, groups: int, results: Any, evict_mb: int = 0) -> None:
         self._name, self._results = name, results
@@ -40,17 +40,17 @@ class Rank:
             min_replica_size=1, replica_id=name, lighthouse_address=lighthouse, timeout_ms=600_000
         )
         events = EventLog.from_environment(name, name)
-        self._agent = LeaderAgent(
+        self._control_thread = LeaderControlThread(
             settings, self, events, None, "", lambda: Progress(self._step, "reduce", self._step)
         )
-        self._agent.start()
-        self._agent.report(pb.RankFrame(ready=pb.RankReady()))
+        self._control_thread.start()
+        self._control_thread.report(pb.RankFrame(ready=pb.RankReady()))
         time.sleep(900)
 
     def deliver(self, command: pb.Command) -> None:
         if command.HasField("configure"):
             self._quorum = command.configure
-            self._agent.report(
+            self._control_thread.report(
                 pb.RankFrame(configured=pb.RankConfigured(quorum_id=command.configure.quorum_id))
             )
         elif not command.HasField("commit") or not self._committed(command.commit):
@@ -88,8 +88,8 @@ class Rank:
             positions={self._name: self._step},
             evidence=evidence,
         )
-        self._agent._report(pb.RankFrame(posted=posted))
-        self._agent._report(pb.RankFrame(done=pb.RankDone(attempt=attempt)))
+        self._control_thread._report(pb.RankFrame(posted=posted))
+        self._control_thread._report(pb.RankFrame(done=pb.RankDone(attempt=attempt)))
 
 
 def main(lighthouse: str, groups: int, evict_mb: int = 0) -> None:

@@ -23,7 +23,7 @@ from typing import Any
 import torch
 from matrix_rows import REPLAYED_STEPS
 
-from torchft_plus.core.manager.agent.system import SYSTEM
+from torchft_plus.core.manager.control.system import SYSTEM
 from torchft_plus.core.reduce.local_tensors import local_part
 from torchft_plus.core.reduce.reducer import GradientReducer
 from torchft_plus.core.state.joiner.catch_up import LEAST_STEPS, CatchUp

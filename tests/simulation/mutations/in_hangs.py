@@ -7,8 +7,8 @@ import schedules
 
 from lighthouse.core.failure_detector import FailureDetector
 from mutations.registry import mutation
-from torchft_plus.core.manager.agent import thread_watch
-from torchft_plus.core.manager.agent.agent import RankAgent
+from torchft_plus.core.manager.control import thread_watch
+from torchft_plus.core.manager.control.control_thread import RankControlThread
 from torchft_plus.core.manager.protocol.rank_progress import RankProgress
 from torchft_plus.core.manager.protocol.stall_watch import StallWatch
 from torchft_plus.core.manager.protocol.step_core import StepCore
@@ -78,7 +78,7 @@ def watching_ends_with_the_membership(m: pytest.MonkeyPatch) -> None:
 
 @mutation("M9: so does any other rank", schedule=schedules.a_group_with_a_hung_rank_is_asked_to_leave)
 def hung_rank_outlives_its_leader(m: pytest.MonkeyPatch) -> None:
-    m.setattr(RankAgent, "_end_if_hung", lambda self, limit_ms: None)
+    m.setattr(RankControlThread, "_end_if_hung", lambda self, limit_ms: None)
 
 
 @mutation("M31: the others wait for a slower group", schedule=schedules.one_group_validates_twice_as_long)

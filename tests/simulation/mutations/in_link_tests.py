@@ -9,8 +9,8 @@ from lighthouse.core import link_search
 from lighthouse.core.link_faults import LinkFaults
 from lighthouse.core.suspects import Suspects
 from mutations.registry import mutation
-from torchft_plus.core.manager.agent import link_tester
-from torchft_plus.core.manager.agent.group_link_test import GroupLinkTest
+from torchft_plus.core.manager.control import link_tester
+from torchft_plus.core.manager.control.group_link_test import GroupLinkTest
 from torchft_plus.pb import peer_pb2 as pb
 
 

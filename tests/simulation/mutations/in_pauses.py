@@ -7,19 +7,21 @@ import schedules
 from lighthouse.core.reunion import Reunion
 from mutations.registry import mutation
 from torchft_plus.core.launch.policy.hangs import HangClocks
-from torchft_plus.core.manager.agent.agent import RankAgent
-from torchft_plus.core.manager.agent.leader import LeaderAgent
+from torchft_plus.core.manager.control.control_thread import RankControlThread
+from torchft_plus.core.manager.control.leader import LeaderControlThread
 from torchft_plus.core.manager.protocol.step_core import StepCore
 
 
 @mutation("M27: a silent rank does not end its group", "waits")
 def silent_rank_is_lost(m):
-    m.setattr(LeaderAgent, "_note_silence", lambda self: self.rank_lost("a rank is silent"))
+    m.setattr(LeaderControlThread, "_note_silence", lambda self: self.rank_lost("a rank is silent"))
 
 
 @mutation("M27: ranks wait for a silent leader", "waits")
 def silent_leader_is_lost(m):
-    m.setattr(RankAgent, "_leader_silent", lambda self, silent_ms: self.rank_lost("the leader is silent"))
+    m.setattr(
+        RankControlThread, "_leader_silent", lambda self, silent_ms: self.rank_lost("the leader is silent")
+    )
 
 
 @mutation("P14: the last holders get the watchdog's long limit", "waits")

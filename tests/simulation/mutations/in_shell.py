@@ -15,7 +15,7 @@ from lighthouse.server.job import Job
 from lighthouse.server.storage import StorageError
 from mutations.registry import mutation
 from torchft_plus.core.communicators.base import Communicator
-from torchft_plus.core.manager.agent.leader import LeaderAgent
+from torchft_plus.core.manager.control.leader import LeaderControlThread
 from torchft_plus.core.manager.protocol.rank_core import RankCore
 from torchft_plus.core.manager.protocol.replica import Sync
 from torchft_plus.core.manager.protocol.voting import Voting
@@ -225,11 +225,11 @@ def slice_by_a_local_counter(m: pytest.MonkeyPatch) -> None:
     schedule=schedules.the_lighthouse_is_unreachable_for_longer_than_the_outage_limit,
 )
 def outage_is_not_timed(m: pytest.MonkeyPatch) -> None:
-    m.setattr(LeaderAgent, "_advance_clock", lambda self: int(1000 * self._system.now_s()))
+    m.setattr(LeaderControlThread, "_advance_clock", lambda self: int(1000 * self._system.now_s()))
 
 
 @mutation(
     "F111: a joiner takes part in step 1", schedule=schedules.groups_without_a_seed_start_an_elastic_batch
 )
 def first_step_leaves_out_the_joiners(m: pytest.MonkeyPatch) -> None:
-    m.setattr(LeaderAgent, "_owes_part_of_first_step", lambda self, report: False)
+    m.setattr(LeaderControlThread, "_owes_part_of_first_step", lambda self, report: False)

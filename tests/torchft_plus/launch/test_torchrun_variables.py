@@ -12,7 +12,7 @@ from ports import free_port
 
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.host.rank_environment import Place, rank_environment
-from torchft_plus.core.manager.agent.leader import _must_unwind
+from torchft_plus.core.manager.control.leader import _must_unwind
 from torchft_plus.core.process.launch_id import new_incarnation
 
 OWN_VALUES = {"TORCHELASTIC_RUN_ID", "TORCHELASTIC_USE_AGENT_STORE", "TORCHELASTIC_ERROR_FILE"}

@@ -12,8 +12,8 @@ import pytest
 import torch
 
 from torchft_plus.core.communicators.errors import CommunicatorError
-from torchft_plus.core.manager.agent.mailbox import Mailbox
-from torchft_plus.core.manager.agent.system import System
+from torchft_plus.core.manager.control.mailbox import Mailbox
+from torchft_plus.core.manager.control.system import System
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.manager.start import state_settings
 from torchft_plus.core.manager.training.carrier import Carrier

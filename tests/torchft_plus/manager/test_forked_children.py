@@ -1,4 +1,4 @@
-"""A forked child, such as a data loader's worker, drops the agent's connections and nothing else."""
+"""A forked child, such as a data loader's worker, drops the control thread's connections and nothing else."""
 
 import os
 import socket
@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from torchft_plus.core.manager.agent.transport import FrameConnection
+from torchft_plus.core.manager.control.frame_connection import FrameConnection
 
 
 @pytest.fixture

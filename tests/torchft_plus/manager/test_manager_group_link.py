@@ -10,7 +10,7 @@ import pytest
 from lighthouse.common.messages import Progress
 from lighthouse.common.security import Security
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.core.manager.agent.group_link import LeaderHub, RankLink
+from torchft_plus.core.manager.control.group_link import LeaderHub, RankLink
 from torchft_plus.core.manager.settings import SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
 

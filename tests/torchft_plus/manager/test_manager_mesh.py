@@ -16,8 +16,8 @@ from lighthouse.common.addresses import parse_address
 from lighthouse.common.messages import Head, Member, Process, Quorum
 from lighthouse.common.security import Security
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.core.manager.agent.mesh import Mesh, MeshError, PeerService, can_reach
-from torchft_plus.core.manager.agent.transport import MAX_FRAME_BYTES, FrameConnection
+from torchft_plus.core.manager.control.frame_connection import MAX_FRAME_BYTES, FrameConnection
+from torchft_plus.core.manager.control.mesh import Mesh, MeshError, PeerService, can_reach
 from torchft_plus.core.manager.protocol.relay import Relay
 from torchft_plus.core.manager.protocol.topology import Topology
 from torchft_plus.core.manager.settings import SharedTimeouts

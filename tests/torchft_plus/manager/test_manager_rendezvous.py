@@ -12,7 +12,7 @@ from torch.distributed import TCPStore
 
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus import Manager, ProcessGroupGloo
-from torchft_plus.core.manager.agent.builder import CommunicatorBuilder, serve_store
+from torchft_plus.core.manager.control.communicator_builder import CommunicatorBuilder, serve_store
 from torchft_plus.core.manager.settings import SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
 

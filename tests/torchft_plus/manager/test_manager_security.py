@@ -16,8 +16,8 @@ from test_manager_mesh import Leader, connected, quorum_of, run
 
 from lighthouse.common.addresses import parse_address
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S, Security
-from torchft_plus.core.manager.agent.mesh import MeshError
-from torchft_plus.core.manager.agent.transport import MAX_HANDSHAKE_BYTES, PeerRefused
+from torchft_plus.core.manager.control.frame_connection import MAX_HANDSHAKE_BYTES, PeerRefused
+from torchft_plus.core.manager.control.mesh import MeshError
 from torchft_plus.pb import peer_pb2 as pb
 
 Cases = list[tuple[str, Security, Security, str]]

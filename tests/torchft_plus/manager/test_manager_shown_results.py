@@ -273,7 +273,7 @@ WAITS: dict[str, Callable[[Any], object]] = {
 def test_a_group_that_blocks_a_script_is_named_at_the_step_deadline(
     way: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its agent is alive and its training thread hangs. The communicator's own deadline could not name it."""
+    """Its control thread is alive and its training thread hangs. The communicator's own deadline could not name it."""
     # The Lighthouse has the same deadline and may come first. The derived ones would be too short for a busy machine.
     monkeypatch.setattr(FailureDetector, "find_overdue", lambda _: None)
     for name in ("heartbeat_timeout_ms", "configure_ms", "vote_ms", "shutdown_ms"):

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from step_driver import FAULT, TIMEOUTS, Driver
 
-from torchft_plus.core.manager.agent.transfer_watch import TransferWatch
+from torchft_plus.core.manager.control.transfer_watch import TransferWatch
 from torchft_plus.core.manager.protocol.attempt import sample_interval_ms
 from torchft_plus.pb import peer_pb2 as pb
 

@@ -8,7 +8,7 @@ import pytest
 
 from lighthouse.common.messages import Head, Member, Process, Quorum, QuorumRequest
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.core.manager.agent.mailbox import Mailbox
+from torchft_plus.core.manager.control.mailbox import Mailbox
 from torchft_plus.core.manager.protocol.control_blocks import from_head
 from torchft_plus.core.manager.protocol.effects import Effect, SendUp, Tell
 from torchft_plus.core.manager.protocol.step_core import GroupInfo, StepCore

@@ -14,7 +14,7 @@ from torch.optim import lr_scheduler as lrs
 from lighthouse.common.messages import Head
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import DiLoCo, Manager, ProcessGroupGloo
-from torchft_plus.core.manager.agent.system import System
+from torchft_plus.core.manager.control.system import System
 from torchft_plus.core.manager.training.outcome import StepOutcome
 from torchft_plus.scripting.watch.schedulers import schedulers_of
 from torchft_plus.scripting.windows.rate_schedule import RateSchedule

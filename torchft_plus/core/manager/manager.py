@@ -16,7 +16,7 @@ from torchft_plus.compat.record_encoding import decode_positions, encode_positio
 from torchft_plus.core.communicators.base import Backend
 from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.loggers import get_logger
-from torchft_plus.core.manager.agent.leader import LeaderAgent
+from torchft_plus.core.manager.control.leader import LeaderControlThread
 from torchft_plus.core.manager.end import process_end
 from torchft_plus.core.manager.end.rank_end import RankEnd
 from torchft_plus.core.manager.injected import faults, verify_observer
@@ -110,7 +110,7 @@ class Manager:
         if standby.was_one():
             self._runtime.rely_on_peers()
         self._loop = self._runtime.loop
-        self._agent = self._runtime.agent
+        self._control_thread = self._runtime.control_thread
         if settings.exact_sums:
             self._loop.exact = ExactStep(self.attached, settings.group_world_size)
         self.events = self._runtime.events
@@ -699,8 +699,8 @@ class Manager:
         self._data.positions.update(data_positions)
         self._job.record.values.update(run_values)
         self._runtime.readers.set_values(reader_states or {})
-        if isinstance(self._agent, LeaderAgent):
-            self._agent.set_head(head, head)
+        if isinstance(self._control_thread, LeaderControlThread):
+            self._control_thread.set_head(head, head)
 
     def rely_on_peers(self) -> None:
         """Declare that no state was loaded or initialised, because other groups hold it. Call before the first step.
@@ -716,7 +716,11 @@ class Manager:
 
     def story(self) -> list[str]:
         """Return the recent decisions of this group's leader, one message each. Empty on other ranks."""
-        return self._agent.decision_log() if isinstance(self._agent, LeaderAgent) else []
+        return (
+            self._control_thread.decision_log()
+            if isinstance(self._control_thread, LeaderControlThread)
+            else []
+        )
 
     def shutdown(self, wait: bool = True) -> None:
         """Leave the quorum gracefully, and stop everything that this Manager started.

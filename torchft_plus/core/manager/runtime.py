@@ -17,15 +17,15 @@ from torchft_plus.core.communicators.base import Backend, carries_state
 from torchft_plus.core.device.threads import note_training_thread
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager import survivor
-from torchft_plus.core.manager.agent.agent import Agent, RankAgent
-from torchft_plus.core.manager.agent.builder import CommunicatorBuilder, serve_store
-from torchft_plus.core.manager.agent.dispatcher import Dispatcher
-from torchft_plus.core.manager.agent.event_relay import UnsentEvents
-from torchft_plus.core.manager.agent.leader import LeaderAgent
-from torchft_plus.core.manager.agent.mailbox import Mailbox
-from torchft_plus.core.manager.agent.system import SYSTEM, System
-from torchft_plus.core.manager.agent.thread_watch import ThreadWatch
-from torchft_plus.core.manager.agent.transfer_watch import TransferWatch
+from torchft_plus.core.manager.control.communicator_builder import CommunicatorBuilder, serve_store
+from torchft_plus.core.manager.control.control_thread import ControlThread, RankControlThread
+from torchft_plus.core.manager.control.dispatcher import Dispatcher
+from torchft_plus.core.manager.control.event_relay import UnsentEvents
+from torchft_plus.core.manager.control.leader import LeaderControlThread
+from torchft_plus.core.manager.control.mailbox import Mailbox
+from torchft_plus.core.manager.control.system import SYSTEM, System
+from torchft_plus.core.manager.control.thread_watch import ThreadWatch
+from torchft_plus.core.manager.control.transfer_watch import TransferWatch
 from torchft_plus.core.manager.end import exit_report
 from torchft_plus.core.manager.rank_events import RankEvents
 from torchft_plus.core.manager.settings import Settings, SharedTimeouts
@@ -97,9 +97,9 @@ class Runtime:
             settings.job_id,
             settings.group_rank,
             self.timeouts,
-            lambda frame: self.agent.report(frame),
+            lambda frame: self.control_thread.report(frame),
             self.mailbox.wake,
-            lambda message: self.agent.group_lost(message),
+            lambda message: self.control_thread.group_lost(message),
             system,
             settings.build_timeout_ms,
             self.events.emit,
@@ -129,9 +129,9 @@ class Runtime:
             self.timeouts,
             system.now_s,
         ).sample
-        self.agent = self._make_agent(dispatcher)
+        self.control_thread = self._make_control_thread(dispatcher)
         self.loop = StepLoop(
-            self.agent,
+            self.control_thread,
             self.mailbox,
             self.communicators,
             self.fetcher,
@@ -148,15 +148,15 @@ class Runtime:
             self.loop,
             self.fetcher,
             self.readers,
-            self.agent,
+            self.control_thread,
             self.timeouts,
         )
-        self.agent.start()
-        self.agent.relay_events(self.unsent_events)
+        self.control_thread.start()
+        self.control_thread.relay_events(self.unsent_events)
         transfers = TransferWatch(
             lambda: self.loop.core.head.step, self.communicators.current, lambda: self.fetcher.received_bytes
         )
-        self.agent.watch_transfers(transfers.sample)
+        self.control_thread.watch_transfers(transfers.sample)
 
     @property
     def state(self) -> StateRegistry:
@@ -187,15 +187,15 @@ class Runtime:
     def rely_on_peers(self) -> None:
         """Declare that this group has no state to continue from. Call before the rank reports that it is ready."""
         self.has_state = False
-        if isinstance(self.agent, LeaderAgent):
-            self.agent.has_state = False
+        if isinstance(self.control_thread, LeaderControlThread):
+            self.control_thread.has_state = False
 
     def stand_by(self, ready: pb.RankReady, wait: Callable[[], object]) -> None:
         """Report ``ready`` as a standby, and take over when ``wait`` has returned (rule L9)."""
-        leader = self.agent if isinstance(self.agent, LeaderAgent) else None
+        leader = self.control_thread if isinstance(self.control_thread, LeaderControlThread) else None
         if leader is not None:
             leader.stands_by = True
-        self.agent.report(pb.RankFrame(ready=ready))
+        self.control_thread.report(pb.RankFrame(ready=ready))
         wait()
         self._begin_events(self.events)
         if leader is not None:
@@ -204,35 +204,35 @@ class Runtime:
     def leave(self, timeout_ms: int, confirmed: bool) -> None:
         """Leave the quorum gracefully and close. If ``confirmed``, first wait for the Lighthouse's answer."""
         self.sentinel.close()
-        self.agent.flush_events()
-        if isinstance(self.agent, LeaderAgent):
-            self.agent.leave_idle()
+        self.control_thread.flush_events()
+        if isinstance(self.control_thread, LeaderControlThread):
+            self.control_thread.leave_idle()
         else:
-            self.agent.report(pb.RankFrame(finished=pb.RankFinished()))
+            self.control_thread.report(pb.RankFrame(finished=pb.RankFinished()))
         if confirmed and not self.loop.core.ended and not self.loop.wait_left(timeout_ms):
             logger.warning("the Lighthouse did not confirm that %s left", self.settings.replica_id)
-        self.agent.report(pb.RankFrame(bye=pb.RankBye()))
+        self.control_thread.report(pb.RankFrame(bye=pb.RankBye()))
         self._close(max(timeout_ms, 1_000))
 
     def abandon(self, reason: str | None) -> None:
         """Break all connections at once and close, because the process ends; ``reason`` is its exception, if any."""
         self.sentinel.close()
-        self.agent.flush_events()
+        self.control_thread.flush_events()
         if self.loop.core.ended and reason is None:
-            self.agent.report(pb.RankFrame(bye=pb.RankBye()))
+            self.control_thread.report(pb.RankFrame(bye=pb.RankBye()))
         communicator = self.communicators.current()
         if communicator is not None:
             communicator.abort("the process is exiting")
-        self.agent.close(deadlines.COMPONENT_ENDS.ms, gracefully=reason is None)
-        if isinstance(self.agent, LeaderAgent):
-            self.agent.report_end(deadlines.COMPONENT_ENDS.ms)
+        self.control_thread.close(deadlines.COMPONENT_ENDS.ms, gracefully=reason is None)
+        if isinstance(self.control_thread, LeaderControlThread):
+            self.control_thread.report_end(deadlines.COMPONENT_ENDS.ms)
         self._close(deadlines.COMPONENT_ENDS.ms)
         if survivor.is_unwinding():
             survivor.keep_shard(self._state, self.loop.core.head)
 
     def _close(self, timeout_ms: int) -> None:
         self.loop.close(timeout_ms)
-        self.agent.close(timeout_ms)
+        self.control_thread.close(timeout_ms)
         self.fetcher.close(timeout_ms)
         self.readers.close(min(timeout_ms, deadlines.COMPONENT_ENDS.ms))
         self.communicators.close(timeout_ms)
@@ -291,7 +291,7 @@ class Runtime:
             self.events.close()
             self.events.share = self.unsent_events.put
             self._begin_events(self.events)
-            # The report reads files, which the agent's thread must not do.
+            # The report reads files, which the control thread must not do.
             self._system.spawn("program", lambda: same_program.report(self.settings, self.events))
 
     def _begin_events(self, events: EventLog) -> None:
@@ -309,15 +309,15 @@ class Runtime:
         )
         exit_report.watch(settings)
 
-    def _make_agent(self, dispatcher: Dispatcher) -> Agent:
+    def _make_control_thread(self, dispatcher: Dispatcher) -> ControlThread:
         settings = self.settings
         store = group_store.connect(settings) if settings.group_world_size > 1 else None
         if settings.group_rank > 0:
             assert store is not None
-            return RankAgent(
+            return RankControlThread(
                 settings, dispatcher, self.events, store, self._progress, self._system, self.timeouts
             )
         self._communicator_store, address = serve_store(settings.bind_host, settings.timeouts.timeout_ms)
-        return LeaderAgent(
+        return LeaderControlThread(
             settings, dispatcher, self.events, store, address, self._progress, self._system, self.timeouts
         )

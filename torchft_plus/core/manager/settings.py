@@ -42,7 +42,7 @@ _LOOK_UP_S = 0.5
 class SharedTimeouts:
     """The timeouts in force on one rank. Components keep this object and read ``current`` at each use.
 
-    The agent thread replaces ``current`` when the Lighthouse sends its own values.
+    The control thread replaces ``current`` when the Lighthouse sends its own values.
     """
 
     current: Timeouts

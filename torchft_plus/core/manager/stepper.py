@@ -244,7 +244,7 @@ class Stepper:
         if not 0 <= weight <= MAX_WEIGHT:
             raise ValueError(f"weight is {weight}: it must be a finite number from 0 to {MAX_WEIGHT}")
         self.weight = weight
-        self._runtime.agent.weight = weight
+        self._runtime.control_thread.weight = weight
         if (
             self._status.windowed
             or not (self._manager.in_step or self._status.is_unapplied)
@@ -299,7 +299,7 @@ class Stepper:
         self._phase = name
         self._runtime.touch()
         if not self._status.is_shut:
-            self._runtime.agent.report(pb.RankFrame(busy=pb.RankBusy(phase=name)))
+            self._runtime.control_thread.report(pb.RankFrame(busy=pb.RankBusy(phase=name)))
 
     # --- the end of a step ---
 

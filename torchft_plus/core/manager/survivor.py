@@ -53,7 +53,7 @@ class _Incarnation:
     def __init__(self) -> None:
         self.spared = open_descriptors()
         self.lost = ""
-        """Why the group has ended; empty until the agent detects it."""
+        """Why the group has ended; empty until the control thread detects it."""
         self.deadline = threading.Timer(
             deadlines.UNWIND.s,
             lambda: exit_status.end_now(
@@ -118,7 +118,7 @@ def run(program: Callable[[], T]) -> T:
 
 
 def outlives_group(reason: str) -> bool:
-    """Handle the loss of another rank (agent thread).
+    """Handle the loss of another rank (control thread).
 
     Return True if this process survives it. Its collectives then fail immediately.
     """
@@ -148,7 +148,7 @@ def keep_shard(state: StateRegistry, head: Head) -> None:
 
 
 def _is_connection_error(error: BaseException) -> bool:
-    """Return True if a collective failed for lack of a peer. That may happen before the agent has noticed the loss."""
+    """Return True if a collective failed for lack of a peer. That may happen before the control thread has noticed the loss."""
     text = "".join(traceback.format_exception(error))  # With its causes: a pipeline stage wraps the error.
     return re.search(r"gloo.*(by peer|Broken pipe)|ncclRemoteError", text) is not None
 

@@ -18,7 +18,7 @@ INTERLEAVE_CHANCE = 0.2
 
 
 class EventLoop:
-    """The event loop of one process. An unhandled exception fails the run, because it would terminate a real agent."""
+    """The event loop of one process. An unhandled exception fails the run, because it would terminate a real control thread."""
 
     def __init__(self, life: Life) -> None:
         self._life = life

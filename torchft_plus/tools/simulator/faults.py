@@ -505,7 +505,7 @@ class Faults:
             trainer.stall_ms = self._world.between((200, 4_000))
 
     def _hang(self, group: Processes) -> None:
-        """Hang one rank's training thread forever, while its agent keeps running (rule L6)."""
+        """Hang one rank's training thread forever, while its control thread keeps running (rule L6)."""
         settings = self._world.settings
         if self._world.absent == 0 and settings.groups > settings.lighthouse.min_replicas:
             for trainer in self._one_of(group):
@@ -588,7 +588,7 @@ class Faults:
         """Ask the group to leave gracefully (SIGTERM)."""
         group.view.preempted = True
         for trainer in group.trainers:
-            trainer.runtime.agent.report(pb.RankFrame(leave_wanted=pb.RankLeaveWanted()))
+            trainer.runtime.control_thread.report(pb.RankFrame(leave_wanted=pb.RankLeaveWanted()))
 
     def _crash_between_effects(self, group: Processes) -> None:
         """Kill the leader after it has sent only some of its next messages. Its ranks act on those."""

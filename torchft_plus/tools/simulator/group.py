@@ -8,7 +8,7 @@ from functools import partial
 from lighthouse.common.messages import Identity, Process
 from lighthouse.common.security import Security
 from lighthouse.core import kinship
-from torchft_plus.core.manager.agent.leader import LeaderAgent
+from torchft_plus.core.manager.control.leader import LeaderControlThread
 from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.manager.training.outcome import Ended, Left, ManagerError
 from torchft_plus.tools.simulator.cluster import Cluster
@@ -122,12 +122,12 @@ class Group(Processes):
             if not isinstance(error.__cause__, TimeoutError | None):
                 raise
             system.exit(str(error), 1)
-        if isinstance(runtime.agent, LeaderAgent):
+        if isinstance(runtime.control_thread, LeaderControlThread):
             # Each process has flags of its own, as after an update. Rule L14 must refuse none.
             traits = dict.fromkeys((kinship.COMMAND, kinship.OPTIMIZER), str(self.process))
-            runtime.agent.identity = Identity({**traits, kinship.LAUNCHER: "simulator"})
+            runtime.control_thread.identity = Identity({**traits, kinship.LAUNCHER: "simulator"})
             if self.world.settings.announces_groups:
-                runtime.agent.starting_groups = self.world.settings.groups
+                runtime.control_thread.starting_groups = self.world.settings.groups
         view = self.view.ranks[rank] = RankView(life.name, self.view, runtime.loop.core, replica)
         self.trainers.append(trainer := Trainer(cluster, life, view, runtime, partial(self._meet, life)))
         try:

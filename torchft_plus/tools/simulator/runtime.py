@@ -7,9 +7,9 @@ from typing import Any, cast
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Down, GiveUp, Head
 from lighthouse.common.wire import Order
-from torchft_plus.core.manager.agent.agent import Agent, RankAgent
-from torchft_plus.core.manager.agent.dispatcher import Dispatcher
-from torchft_plus.core.manager.agent.leader import LeaderAgent
+from torchft_plus.core.manager.control.control_thread import ControlThread, RankControlThread
+from torchft_plus.core.manager.control.dispatcher import Dispatcher
+from torchft_plus.core.manager.control.leader import LeaderControlThread
 from torchft_plus.core.manager.protocol.effects import Effect, Emit, SendPeers, SendUp
 from torchft_plus.core.manager.runtime import Runtime, StateParts
 from torchft_plus.core.manager.settings import Settings
@@ -74,10 +74,10 @@ class SimulatedRuntime(Runtime):
     def _hand_over(self, has_taken_over: bool) -> None:
         """Do nothing, because simulated ranks write no event logs."""
 
-    def _make_agent(self, dispatcher: Dispatcher) -> Agent:
+    def _make_control_thread(self, dispatcher: Dispatcher) -> ControlThread:
         common = (self.settings, dispatcher, self.events, self._store)
         if self.settings.group_rank > 0:
-            return RankAgent(*common, self._progress, self._system, self.timeouts)
+            return RankControlThread(*common, self._progress, self._system, self.timeouts)
         leader = _WatchedLeader(
             *common, f"{self._life.host}:2/secret", self._progress, self._system, self.timeouts
         )
@@ -86,7 +86,7 @@ class SimulatedRuntime(Runtime):
         return leader
 
 
-class _WatchedLeader(LeaderAgent):
+class _WatchedLeader(LeaderControlThread):
     """A leader that shows the oracles every decision of its core, even if the process dies before executing it."""
 
     cluster: Cluster

@@ -1,4 +1,4 @@
-"""The interfaces of ``manager.agent.system`` on the simulated network. Connections skip the handshake."""
+"""The interfaces of ``manager.control.system`` on the simulated network. Connections skip the handshake."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, NoReturn, cast
 
 from lighthouse.common.security import Security
-from torchft_plus.core.manager.agent.transport import FrameConnection
+from torchft_plus.core.manager.control.frame_connection import FrameConnection
 from torchft_plus.tools.simulator.doubles.donors import Directory
 from torchft_plus.tools.simulator.event_loop import EventLoop
 from torchft_plus.tools.simulator.network import LIGHTHOUSE_ADDRESS, End, Killed, Life, Network

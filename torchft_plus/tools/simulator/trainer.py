@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from lighthouse.common.messages import Head
-from torchft_plus.core.manager.agent.leader import LeaderAgent
+from torchft_plus.core.manager.control.leader import LeaderControlThread
 from torchft_plus.core.manager.protocol.proof import THOROUGH_REPEATS
 from torchft_plus.core.manager.protocol.spikes import WARM_UP_STEPS
 from torchft_plus.core.manager.runtime import Runtime
@@ -69,8 +69,8 @@ class Trainer:
         if disk_head is not None:
             self._core.restore(disk_head)
             self.view.took_every_step = False
-            if isinstance(runtime.agent, LeaderAgent):
-                runtime.agent.set_head(disk_head, disk_head)
+            if isinstance(runtime.control_thread, LeaderControlThread):
+                runtime.control_thread.set_head(disk_head, disk_head)
         runtime.prepare_recoveries(windowed)
         ready = pb.RankReady(
             initial_digest=self._replica.content,
@@ -80,7 +80,7 @@ class Trainer:
             batch=self._core.batch,
         )
         if await_order is None:
-            runtime.agent.report(pb.RankFrame(ready=ready))
+            runtime.control_thread.report(pb.RankFrame(ready=ready))
         else:
             runtime.rely_on_peers()
             runtime.stand_by(ready, await_order)
@@ -287,9 +287,11 @@ class Trainer:
         for inner in range(1, self._schedule.window):
             self.runtime.touch("compute")
             self.runtime.server.publish(self._core.head)
-            if isinstance(self.runtime.agent, LeaderAgent):
+            if isinstance(self.runtime.control_thread, LeaderControlThread):
                 # Every other window is too long for a group that is asked to leave (rule M10).
-                self.runtime.agent.expect_sync(self._core.head.step % 2 * self.runtime.settings.stop_grace_ms)
+                self.runtime.control_thread.expect_sync(
+                    self._core.head.step % 2 * self.runtime.settings.stop_grace_ms
+                )
             if caught_up and self._loop.poll(pb.RankPoll(count=inner), self.runtime.stall_limit_ms):
                 return 0.0
             self._forward()
@@ -311,8 +313,8 @@ class Trainer:
 
     def _saved(self, head: Head, state: State) -> None:
         folder, saved = self._cluster.folder_of(self.view.group.process.replica_id), self._cluster.checkpoints
-        if isinstance(self.runtime.agent, LeaderAgent) and (
+        if isinstance(self.runtime.control_thread, LeaderControlThread) and (
             folder not in saved or saved[folder][0].order < head.order
         ):
             saved[folder] = (head, state)
-            self.runtime.agent.disk_saved(head)
+            self.runtime.control_thread.disk_saved(head)

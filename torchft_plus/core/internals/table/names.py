@@ -123,7 +123,7 @@ PRIVATE_NAMES = (
     Entry(
         "A rank shows that it is compiling, and a hang's report includes torch's flight recorder.",
         if_wrong="A long compilation may be taken for a hang, or a hang's report has fewer details.",
-        files="core/manager/agent/compiler.py core/process/flight_recorder.py",
+        files="core/manager/control/compiler.py core/process/flight_recorder.py",
         names=(
             Names("torch._dynamo.callback", has="callback_handler"),
             Names("torch._dynamo.utils", has="compilation_time_metrics"),

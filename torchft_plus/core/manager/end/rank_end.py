@@ -31,7 +31,7 @@ class RankEnd:
             observer.before_shutdown()
         unsaved = self._job.end.before_leaving(wait)
         self._status.is_shut = True
-        self._runtime.agent.shutting_down = True
+        self._runtime.control_thread.shutting_down = True
         self._log_end()
         self._fail_if_given_up()
         finish = None if self._job.end.is_unwinding or unsaved is not None else self._final_state()

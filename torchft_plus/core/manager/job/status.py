@@ -6,7 +6,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 
 from lighthouse.common.messages import Head
-from torchft_plus.core.manager.agent.leader import LeaderAgent
+from torchft_plus.core.manager.control.leader import LeaderControlThread
 from torchft_plus.core.manager.runtime import Runtime
 from torchft_plus.core.manager.training.outcome import StepOutcome
 from torchft_plus.core.reduce.reduction import AttachedReduction
@@ -89,8 +89,8 @@ class RankStatus:
 
     def disk_saved(self, head: Head) -> None:
         """See ``Manager.disk_saved``."""
-        if isinstance(self._runtime.agent, LeaderAgent):
-            self._runtime.agent.disk_saved(head)
+        if isinstance(self._runtime.control_thread, LeaderControlThread):
+            self._runtime.control_thread.disk_saved(head)
 
     def _enter(self, activity: str) -> None:
         self.activity = activity

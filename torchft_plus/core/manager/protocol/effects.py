@@ -1,4 +1,4 @@
-"""The effects that the step core returns. They are plain data, which the agent carries out in order."""
+"""The effects that the step core returns. They are plain data, which the control thread carries out in order."""
 
 from __future__ import annotations
 

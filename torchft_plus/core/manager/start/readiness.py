@@ -9,7 +9,7 @@ import xxhash
 
 from torchft_plus.core.device.threads import note_training_thread
 from torchft_plus.core.loggers import get_logger
-from torchft_plus.core.manager.agent.leader import LeaderAgent
+from torchft_plus.core.manager.control.leader import LeaderControlThread
 from torchft_plus.core.manager.job import single_use
 from torchft_plus.core.manager.job.peers.place import refuse_split_if_alone
 from torchft_plus.core.manager.job.services import JobServices
@@ -54,15 +54,15 @@ def report_ready(job: JobServices, runtime: Runtime, data_groups: Callable[[], i
         fixed_settings.check(runtime.settings, job.state, ready)
     loaded_program.note_modules()
     same_program.check(runtime.settings)
-    if isinstance(runtime.agent, LeaderAgent):
-        runtime.agent.identity = identity.describe(
+    if isinstance(runtime.control_thread, LeaderControlThread):
+        runtime.control_thread.identity = identity.describe(
             runtime.settings, job.state.optimizers(), data_groups(), job.status.windowed
         )
-        runtime.agent.starting_groups = job.peers.starting_groups
+        runtime.control_thread.starting_groups = job.peers.starting_groups
     if standby.is_waiting():
         runtime.stand_by(ready, standby.wait)
     else:
-        runtime.agent.report(pb.RankFrame(ready=ready))
+        runtime.control_thread.report(pb.RankFrame(ready=ready))
     job.status.started = True
     single_use.note_training(runtime.settings, job.writer.role)
     job.events.report_lost_state(attributes_of(job.state).take_unrestored())

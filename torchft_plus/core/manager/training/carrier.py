@@ -15,9 +15,9 @@ from torchft_plus.core.communicators.base import Communicator
 from torchft_plus.core.communicators.errors import CommunicatorError
 from torchft_plus.core.device.threads import become_helper
 from torchft_plus.core.loggers import get_logger
-from torchft_plus.core.manager.agent.builder import CommunicatorBuilder
-from torchft_plus.core.manager.agent.mailbox import Mailbox
-from torchft_plus.core.manager.agent.system import System
+from torchft_plus.core.manager.control.communicator_builder import CommunicatorBuilder
+from torchft_plus.core.manager.control.mailbox import Mailbox
+from torchft_plus.core.manager.control.system import System
 from torchft_plus.core.manager.protocol.control_blocks import to_head
 from torchft_plus.core.manager.protocol.rank_core import done
 from torchft_plus.core.state.donor.server import StateServer

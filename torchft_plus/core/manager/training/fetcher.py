@@ -16,7 +16,7 @@ from lighthouse.common.security import Security
 from lighthouse.common.state_ways import COMMUNICATOR, DOWNLOAD, describe_way
 from torchft_plus.core.device.threads import become_helper
 from torchft_plus.core.loggers import get_logger
-from torchft_plus.core.manager.agent.system import SYSTEM, System
+from torchft_plus.core.manager.control.system import SYSTEM, System
 from torchft_plus.core.manager.settings import SharedTimeouts
 from torchft_plus.core.state.errors import DigestError, StalledError, StateError
 from torchft_plus.core.state.joiner.fetch import FetchReport

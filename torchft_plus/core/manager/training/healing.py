@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from torch.optim import Optimizer
 
 from torchft_plus.core.loggers import get_logger
-from torchft_plus.core.manager.agent.agent import Agent
+from torchft_plus.core.manager.control.control_thread import ControlThread
 from torchft_plus.core.manager.settings import SharedTimeouts
 from torchft_plus.core.manager.training.fetcher import Fetcher
 from torchft_plus.core.manager.training.outcome import ManagerError
@@ -55,7 +55,7 @@ class Healing:
         loop: This rank's step loop.
         fetcher: Fetches the state.
         readers: The data readers, which seek to their positions during the fetch.
-        agent: Sends reports to the leader.
+        control_thread: Sends reports to the leader.
         timeouts: The timeouts in force.
     """
 
@@ -66,7 +66,7 @@ class Healing:
         loop: StepLoop,
         fetcher: Fetcher,
         readers: Readers,
-        agent: Agent,
+        control_thread: ControlThread,
         timeouts: SharedTimeouts,
     ) -> None:
         self._state = state
@@ -74,7 +74,7 @@ class Healing:
         self._loop = loop
         self._fetcher = fetcher
         self._readers = readers
-        self._agent = agent
+        self._control_thread = control_thread
         self._timeouts = timeouts
         self._windowed = False
         self._recording = False
@@ -322,7 +322,7 @@ class Healing:
         """Report a failed or unusable fetch, so that the leader starts over at the next head (any thread)."""
         # Steps, ports and digests differ each time, and would hide that the cause is the same.
         self._failures[re.sub(r"[0-9a-f]*\d[0-9a-f]*", "#", reason)] += 1
-        self._agent.report(
+        self._control_thread.report(
             pb.RankFrame(fetch_failed=pb.RankFetchFailed(reason=reason, epoch=self._loop.core.join_epoch))
         )
 

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, Protocol
 import torch
 
 from torchft_plus.core.loggers import get_logger
-from torchft_plus.core.manager.agent.transport import MAX_FRAME_BYTES
+from torchft_plus.core.manager.control.frame_connection import MAX_FRAME_BYTES
 from torchft_plus.pb import peer_pb2 as pb
 
 logger = get_logger("core.manager.training.readers", former="manager.training.readers")

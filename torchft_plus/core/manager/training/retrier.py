@@ -12,13 +12,13 @@ from collections.abc import Callable
 
 from torchft_plus.core.device.threads import become_helper
 from torchft_plus.core.loggers import get_logger
-from torchft_plus.core.manager.agent.mailbox import Mailbox
-from torchft_plus.core.manager.agent.system import System
+from torchft_plus.core.manager.control.mailbox import Mailbox
+from torchft_plus.core.manager.control.system import System
 
 logger = get_logger("core.manager.training.retrier", former="manager.training.retrier")
 
 LOOK_MS = 1_000
-"""The interval at which an idle retrier checks that the agent is alive. A mailbox turn wakes it earlier."""
+"""The interval at which an idle retrier checks that the control thread is alive. A mailbox turn wakes it earlier."""
 
 
 class Retrier:

@@ -18,10 +18,10 @@ from typing import NoReturn
 
 from torchft_plus.core.communicators.base import Communicator, Operation
 from torchft_plus.core.loggers import get_logger
-from torchft_plus.core.manager.agent.agent import Agent
-from torchft_plus.core.manager.agent.builder import CommunicatorBuilder
-from torchft_plus.core.manager.agent.mailbox import Mailbox
-from torchft_plus.core.manager.agent.system import SYSTEM, System
+from torchft_plus.core.manager.control.communicator_builder import CommunicatorBuilder
+from torchft_plus.core.manager.control.control_thread import ControlThread
+from torchft_plus.core.manager.control.mailbox import Mailbox
+from torchft_plus.core.manager.control.system import SYSTEM, System
 from torchft_plus.core.manager.protocol.control_blocks import to_dict, to_head
 from torchft_plus.core.manager.protocol.rank_core import (
     Begin,
@@ -61,7 +61,7 @@ logger = get_logger("core.manager.training.step_loop", former="manager.training.
 _ENDS = ("join", "left", "fatal")
 """Commands that end a step, or the process, while it is open: only ``finish`` takes them."""
 WAIT_SLICE_MS = 1_000
-"""The interval between checks that the agent is alive. The core's deadlines are what ends a step's waits."""
+"""The interval between checks that the control thread is alive. The core's deadlines are what ends a step's waits."""
 
 
 class _Running:
@@ -100,7 +100,7 @@ class StepLoop:
 
     def __init__(
         self,
-        agent: Agent,
+        control_thread: ControlThread,
         mailbox: Mailbox,
         communicators: CommunicatorBuilder,
         fetcher: Fetcher,
@@ -111,9 +111,9 @@ class StepLoop:
         whole: WholeDigest,
         system: System = SYSTEM,
     ) -> None:
-        self.carrier = Carrier(server, communicators, mailbox, agent.report, system)
+        self.carrier = Carrier(server, communicators, mailbox, control_thread.report, system)
         self._first_quorum_id = 0
-        self._agent = agent
+        self._control_thread = control_thread
         self._mailbox = mailbox
         self._communicators = communicators
         self._fetcher = fetcher
@@ -201,7 +201,7 @@ class StepLoop:
 
     def recovering(self, activity: pb.RankRecovery.Activity) -> None:
         """Report to the leader what this rank of a joiner is doing between two steps."""
-        self._agent.report(pb.RankFrame(recovery=pb.RankRecovery(activity=activity)))
+        self._control_thread.report(pb.RankFrame(recovery=pb.RankRecovery(activity=activity)))
 
     def busy(self, activity: str) -> None:
         """Report that this rank starts an activity other than training. An empty ``activity`` ends it."""
@@ -274,7 +274,7 @@ class StepLoop:
         With ``at_once``, hooks may post on that communicator.
         """
         with self._lock:
-            self._agent.weight = weight
+            self._control_thread.weight = weight
             communicator = self._adopt("configure")
             self._carry_out(self.core.weigh(weight, at_once and communicator is not None), communicator)
             return communicator
@@ -300,7 +300,7 @@ class StepLoop:
             ManagerError: If they do not reach it in time, or the group has failed.
             Left: If the group has left the run.
         """
-        self._agent.report(pb.RankFrame(poll=poll))
+        self._control_thread.report(pb.RankFrame(poll=poll))
         for command in self._commands(timeout_ms, only=("poll", "left", "fatal")):
             if command is None or not command.HasField("poll"):
                 self._take(command)
@@ -402,7 +402,7 @@ class StepLoop:
         # No further quorum can be configured without the finished rank. In all these cases the script's wait must
         # end, so that it reaches ``finish``, which takes the command or raises the error.
         hopeless = communicator is None and self._mailbox.finished_rank is not None
-        if hopeless or self._mailbox.first() in _ENDS or not self._agent.alive:
+        if hopeless or self._mailbox.first() in _ENDS or not self._control_thread.alive:
             self._recorded.give_up()
         elif communicator is None:
             self._carry_out(self._breakage())
@@ -422,7 +422,7 @@ class StepLoop:
             needs_all_ranks: Whether the awaited command depends on a report from every rank.
 
         Raises:
-            ManagerError: If the awaited command can no longer come, because the agent or another rank has ended.
+            ManagerError: If the awaited command can no longer come, because the control thread or another rank has ended.
         """
         end_ms = 1000 * self._now_s() + timeout_ms
         while True:
@@ -431,8 +431,8 @@ class StepLoop:
             command = self._mailbox.take_first(*only) if only else self._mailbox.take()
             yield command
             if command is None:
-                if self._agent.lost:
-                    raise ManagerError(f"this group has lost a rank: {self._agent.lost}")
+                if self._control_thread.lost:
+                    raise ManagerError(f"this group has lost a rank: {self._control_thread.lost}")
                 if needs_all_ranks and finished_rank is not None:
                     raise ManagerError(
                         f"this group has lost a rank: rank {finished_rank} has called shutdown() or exited, but this "
@@ -443,8 +443,8 @@ class StepLoop:
                 left_ms = math.ceil(min(WAIT_SLICE_MS, end_ms - 1000 * since_s))
                 if left_ms <= 0:
                     return
-                if not self._mailbox.wait(mark, left_ms) and not self._agent.alive:
-                    raise ManagerError(f"the agent thread has ended: {self._agent.failure}")
+                if not self._mailbox.wait(mark, left_ms) and not self._control_thread.alive:
+                    raise ManagerError(f"the agent thread has ended: {self._control_thread.failure}")
                 if not only:  # A poll waits for this group's other ranks.
                     self.meter.waited_s += self._now_s() - since_s
 
@@ -482,7 +482,7 @@ class StepLoop:
         outcome = None
         for effect in effects:
             if isinstance(effect, pb.RankFrame):
-                self._agent.report(effect)
+                self._control_thread.report(effect)
             elif isinstance(effect, pb.Command):
                 outcome = self._handle_command(effect)
             elif isinstance(effect, Begin):
@@ -527,10 +527,10 @@ class StepLoop:
             [operation for operation in operations if not operation.poll() or operation.error is not None]
         )
         if running:
-            self._agent.report(*frames)
-            _Running(running, report.attempt, self._agent.report)
+            self._control_thread.report(*frames)
+            _Running(running, report.attempt, self._control_thread.report)
         else:
-            self._agent.report(*frames, done(report.attempt, None))
+            self._control_thread.report(*frames, done(report.attempt, None))
 
     def _handle_command(self, command: pb.Command) -> StepOutcome | None:
         body = command.WhichOneof("body")

@@ -137,7 +137,7 @@ class VersionStore:
             return copied_bytes
 
     def pin(self, head: Head, readers: int = 1) -> None:
-        """Keep ``head`` for ``readers`` readers. Never blocks, because it is called by agents that must answer heartbeats.
+        """Keep ``head`` for ``readers`` readers. Never blocks, because it is called by control threads that must answer heartbeats.
 
         With 0 readers, the version is served from its boundary on, but kept across an update only if a reader has
         connected.

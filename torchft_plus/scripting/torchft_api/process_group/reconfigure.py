@@ -14,7 +14,7 @@ from typing import Any
 from torch._C import _distributed_c10d
 
 from lighthouse.common.addresses import BIND_VARIABLE, numeric
-from torchft_plus.core.manager.agent.builder import serve_store
+from torchft_plus.core.manager.control.communicator_builder import serve_store
 
 
 @dataclass

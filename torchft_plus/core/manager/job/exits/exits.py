@@ -99,7 +99,7 @@ class Exits:
             signal.Signals(signum).name,
             self._runtime.settings.replica_id,
         )
-        self._runtime.agent.report(pb.RankFrame(leave_wanted=pb.RankLeaveWanted()))
+        self._runtime.control_thread.report(pb.RankFrame(leave_wanted=pb.RankLeaveWanted()))
         if not self._status.started and not self._status.is_shut:
             self._loop.core.end()
             raise left_after(self._runtime.mailbox)

@@ -10,7 +10,7 @@ import contextlib
 import torch.distributed as dist
 
 from lighthouse.common.deadlines import storage as deadlines
-from torchft_plus.core.manager.agent.leader import LeaderAgent
+from torchft_plus.core.manager.control.leader import LeaderControlThread
 from torchft_plus.core.manager.job.group.rendezvous import Rendezvous
 from torchft_plus.core.manager.runtime import Runtime
 from torchft_plus.core.manager.training.outcome import left_after
@@ -30,8 +30,8 @@ class WindowExit:
         """Report that the sync should be committed in ``rest_s``. Raise ``Left`` on all ranks if the group has left."""
         runtime = self._runtime
         self._ranks.connect()
-        if isinstance(runtime.agent, LeaderAgent):
-            runtime.agent.expect_sync(round(1000 * rest_s))
+        if isinstance(runtime.control_thread, LeaderControlThread):
+            runtime.control_thread.expect_sync(round(1000 * rest_s))
         if not (runtime.mailbox.was_asked_and_left and self._attempts_left):
             return
         if self._try_to_meet():

@@ -32,7 +32,7 @@ class GroupExchange:
         self._store: dist.Store | None = None
         self._calls = 0
         self._place = 0.0
-        self.agent_runs = True
+        self.control_thread_runs = True
         """False once the Manager has shut down. The loss of a rank then shows only as a timeout."""
 
     @property
@@ -117,11 +117,11 @@ class GroupExchange:
         return self._store
 
     def _check_alive(self, failure: str) -> None:
-        """After a ``failure`` the agent gets time to notice a death, which it reports with the right exit status."""
-        if not self.agent_runs:
+        """After a ``failure`` the control thread gets time to notice a death, which it reports with the right exit status."""
+        if not self.control_thread_runs:
             return
-        agent, end_s = self._runtime.agent, time.monotonic() + deadlines.CAUSE_OF_FAILURE.s
-        while failure and not agent.lost and time.monotonic() < end_s:
+        control_thread, end_s = self._runtime.control_thread, time.monotonic() + deadlines.CAUSE_OF_FAILURE.s
+        while failure and not control_thread.lost and time.monotonic() < end_s:
             time.sleep(0.01)
-        if agent.lost:
-            raise ManagerError(f"this group has lost a rank: {agent.lost}")
+        if control_thread.lost:
+            raise ManagerError(f"this group has lost a rank: {control_thread.lost}")

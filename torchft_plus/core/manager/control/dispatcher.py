@@ -1,12 +1,12 @@
-"""Routes the leader's commands to the components of one rank. Runs in the agent thread."""
+"""Routes the leader's commands to the components of one rank. Runs in the control thread."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.core.manager.agent.builder import CommunicatorBuilder
-from torchft_plus.core.manager.agent.mailbox import Mailbox
+from torchft_plus.core.manager.control.communicator_builder import CommunicatorBuilder
+from torchft_plus.core.manager.control.mailbox import Mailbox
 from torchft_plus.core.manager.protocol.control_blocks import to_head
 from torchft_plus.core.manager.settings import SharedTimeouts
 from torchft_plus.core.state.donor.server import StateServer
@@ -37,7 +37,7 @@ class Dispatcher:
         self._on_handover = on_handover
 
     def deliver(self, command: pb.Command) -> None:
-        """Act on a command (agent thread). Never blocks."""
+        """Act on a command (control thread). Never blocks."""
         body = command.WhichOneof("body")
         if body == "configure":
             self._communicators.configure(command.configure)

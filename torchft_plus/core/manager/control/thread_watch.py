@@ -6,8 +6,8 @@ import math
 from collections.abc import Callable
 
 from lighthouse.common.messages import FINISHED, WAITING_PHASES, Progress
-from torchft_plus.core.manager.agent.compiler import Compiler
-from torchft_plus.core.manager.agent.mailbox import Mailbox
+from torchft_plus.core.manager.control.compiler import Compiler
+from torchft_plus.core.manager.control.mailbox import Mailbox
 from torchft_plus.core.manager.protocol.rank_core import RankCore
 from torchft_plus.core.manager.protocol.rank_progress import NOT_WAITING
 from torchft_plus.core.manager.protocol.slow_work import COMPILING
@@ -15,7 +15,7 @@ from torchft_plus.core.manager.settings import SharedTimeouts
 
 
 class ThreadWatch:
-    """Corrects a waiting phase for a thread that is not really waiting for other groups. Agent thread only.
+    """Corrects a waiting phase for a thread that is not really waiting for other groups. Control thread only.
 
     Such a thread may be loading its first batch, computing a top-up, or blocked behind a kernel that never ends. A thread
     that is not waiting gets the phase ``COMPILING`` while the compiler works (rule M20).

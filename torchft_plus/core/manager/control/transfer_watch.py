@@ -9,7 +9,7 @@ from torchft_plus.pb import peer_pb2 as pb
 
 
 class TransferWatch:
-    """Compares the progress counters of the communicator and the fetch with the last sample. Agent thread only.
+    """Compares the progress counters of the communicator and the fetch with the last sample. Control thread only.
 
     Args:
         step: Returns the rank's last committed step.

@@ -17,13 +17,13 @@ Older lines are dropped, and the Lighthouse counts them from the gap in the line
 
 
 class UnsentEvents:
-    """The queue of one rank's event lines, from the threads that emit them to its agent."""
+    """The queue of one rank's event lines, from the threads that emit them to its control thread."""
 
     def __init__(self) -> None:
         self._lines: deque[bytes] = deque(maxlen=KEPT_LINES)
         self._is_due = False
         self.on_first: Callable[[], None] = lambda: None
-        """Called only for the first line after each ``take``, so that events do not wake the agent in every step."""
+        """Called only for the first line after each ``take``, so that events do not wake the control thread in every step."""
 
     def __len__(self) -> int:
         return len(self._lines)
@@ -36,7 +36,7 @@ class UnsentEvents:
             self.on_first()
 
     def take(self) -> list[bytes]:
-        """Remove and return the queued lines, dropping any that are too long (agent thread)."""
+        """Remove and return the queued lines, dropping any that are too long (control thread)."""
         self._is_due = False
         lines = [self._lines.popleft() for _ in range(len(self._lines))]
         return [line for line in lines if len(line) <= wire.MAX_EVENT_BYTES]

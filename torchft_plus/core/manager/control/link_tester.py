@@ -15,7 +15,7 @@ from torchft_plus.core.communicators.base import Backend, Communicator, Communic
 from torchft_plus.core.communicators.errors import CommunicatorTimeout
 from torchft_plus.core.communicators.link_test import reduce_ones
 from torchft_plus.core.communicators.rendezvous import MeshRendezvous
-from torchft_plus.core.manager.agent.system import System
+from torchft_plus.core.manager.control.system import System
 from torchft_plus.core.manager.settings import SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
 

@@ -1,6 +1,6 @@
-"""The agent thread of a rank: one asyncio loop that handles all coordination.
+"""The control thread of a rank: one asyncio loop that handles all coordination.
 
-The leader's agent is in ``leader``. The agent of any other rank only maintains the link to its leader. An agent never
+The leader's is in ``leader``. That of any other rank only maintains the link to its leader. A control thread never
 touches a tensor.
 """
 
@@ -23,11 +23,11 @@ from lighthouse.common.security import HANDSHAKE_DEADLINE_S
 from lighthouse.common.strangers import Refusals
 from lighthouse.common.wire import MAX_NUMBER
 from torchft_plus.core.loggers import get_logger
-from torchft_plus.core.manager.agent.dispatcher import Dispatcher
-from torchft_plus.core.manager.agent.event_relay import FLUSH_EVERY_S, UnsentEvents
-from torchft_plus.core.manager.agent.group_link import RankLink
-from torchft_plus.core.manager.agent.system import SYSTEM, System
-from torchft_plus.core.manager.agent.transport import PeerRefused
+from torchft_plus.core.manager.control.dispatcher import Dispatcher
+from torchft_plus.core.manager.control.event_relay import FLUSH_EVERY_S, UnsentEvents
+from torchft_plus.core.manager.control.frame_connection import PeerRefused
+from torchft_plus.core.manager.control.group_link import RankLink
+from torchft_plus.core.manager.control.system import SYSTEM, System
 from torchft_plus.core.manager.protocol.attempt import sample_interval_ms
 from torchft_plus.core.manager.settings import Settings, SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
@@ -38,8 +38,8 @@ RENDEZVOUS_POLL_MS = 100
 """The interval at which the leader writes its address to the group's store, and unconnected ranks read it."""
 
 
-class Agent(ABC):
-    """The training thread's interface to its agent, on any rank."""
+class ControlThread(ABC):
+    """The training thread's interface to its control thread, on any rank."""
 
     def __init__(
         self,
@@ -91,7 +91,7 @@ class Agent(ABC):
             ) from self.failure
 
     def report(self, *frames: pb.RankFrame) -> None:
-        """Send reports to the leader, in order (any thread). They wake the agent once."""
+        """Send reports to the leader, in order (any thread). They wake the control thread once."""
         self._call(self._report_all, frames)
 
     def _report_all(self, frames: tuple[pb.RankFrame, ...]) -> None:
@@ -107,7 +107,7 @@ class Agent(ABC):
             unsent.on_first()
 
     def watch_transfers(self, sample: Callable[[], pb.RankMoving | None]) -> None:
-        """Call ``sample`` periodically on the agent thread, and send its reports to the leader. Call after ``start``."""
+        """Call ``sample`` periodically on the control thread, and send its reports to the leader. Call after ``start``."""
         self._call(self._sample_transfers, sample)
 
     def _sample_transfers(self, sample: Callable[[], pb.RankMoving | None]) -> None:
@@ -180,7 +180,7 @@ class Agent(ABC):
             raise self.failure
 
     def _loop_failed(self, loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> None:
-        """Stop the agent after a callback raised, because its state can no longer be trusted."""
+        """Stop the control thread after a callback raised, because its state can no longer be trusted."""
         loop.default_exception_handler(context)
         error = context.get("exception")
         if isinstance(error, Exception) and self._stop is not None and not self._stop.is_set():
@@ -190,7 +190,7 @@ class Agent(ABC):
     def rank_lost(self, message: str) -> None:
         """End this incarnation because another rank is gone (rule M7).
 
-        The process exits, unless it is set to survive its group. In that case only the agent stops.
+        The process exits, unless it is set to survive its group. In that case only the control thread stops.
         """
         if not self._system.outlives_group(message):
             self.group_lost(message)
@@ -235,8 +235,8 @@ class Agent(ABC):
     async def _shut(self) -> None: ...
 
 
-class RankAgent(Agent):
-    """The agent of a rank that is not the leader."""
+class RankControlThread(ControlThread):
+    """The control thread of a rank that is not the leader."""
 
     def __init__(
         self,

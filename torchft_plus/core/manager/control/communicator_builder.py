@@ -23,8 +23,8 @@ from torchft_plus.core.communicators.base import Backend, Communicator, Communic
 from torchft_plus.core.communicators.errors import CommunicatorError
 from torchft_plus.core.communicators.rendezvous import MeshRendezvous
 from torchft_plus.core.loggers import get_logger
-from torchft_plus.core.manager.agent.link_tester import LinkTester
-from torchft_plus.core.manager.agent.system import SYSTEM, System
+from torchft_plus.core.manager.control.link_tester import LinkTester
+from torchft_plus.core.manager.control.system import SYSTEM, System
 from torchft_plus.core.manager.settings import SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
 

@@ -21,10 +21,10 @@ from google.protobuf.message import Message
 
 from lighthouse.common.messages import Process, Quorum
 from lighthouse.common.security import Security
-from torchft_plus.core.manager.agent.alarm import Alarm
-from torchft_plus.core.manager.agent.handshake import FrameServer
-from torchft_plus.core.manager.agent.system import SYSTEM, System
-from torchft_plus.core.manager.agent.transport import FrameConnection, PeerRefused
+from torchft_plus.core.manager.control.alarm import Alarm
+from torchft_plus.core.manager.control.frame_connection import FrameConnection, PeerRefused
+from torchft_plus.core.manager.control.handshake import FrameServer
+from torchft_plus.core.manager.control.system import SYSTEM, System
 from torchft_plus.core.manager.protocol.border import FrameValidator, WireError
 from torchft_plus.core.manager.protocol.relay import Deliver, Relay, RelayEffect, Write
 from torchft_plus.core.manager.settings import SharedTimeouts
@@ -206,7 +206,8 @@ class Mesh:
                     tasks.values(), timeout=timeout_ms / 1000, return_when=asyncio.FIRST_EXCEPTION
                 )
             finally:
-                # Also needed if the agent closes meanwhile: an unretrieved exception is logged, and ends the agent.
+                # Also needed if the control thread closes meanwhile: an unretrieved exception is logged, and ends the
+                # control thread.
                 for task in tasks.values():
                     task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
                     task.cancel()

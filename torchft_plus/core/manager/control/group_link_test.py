@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 
 from lighthouse.common.messages import MAX_NAMED_RANKS, LinkTested
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.core.manager.agent.link_tester import reduction_limit_ms
-from torchft_plus.core.manager.agent.mesh import Mesh, MeshError, OnFrame, OnLost
+from torchft_plus.core.manager.control.link_tester import reduction_limit_ms
+from torchft_plus.core.manager.control.mesh import Mesh, MeshError, OnFrame, OnLost
 from torchft_plus.pb import peer_pb2 as pb
 
 _MOST_REDUCTION_LIMITS = 16

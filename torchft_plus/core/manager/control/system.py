@@ -1,6 +1,6 @@
 """The ports of a rank: its clock, its threads, the network and process exit.
 
-The agent and the step loop reach the operating system only through a ``System`` and the running event loop. The
+The control thread and the step loop reach the operating system only through a ``System`` and the running event loop. The
 simulator replaces both, so it can run this code unchanged.
 """
 
@@ -24,7 +24,7 @@ from lighthouse.common.queued_logging import say, vital_thread
 from torchft_plus.core.communicators.base import StateLink
 from torchft_plus.core.communicators.deadline import call_within
 from torchft_plus.core.manager import survivor
-from torchft_plus.core.manager.agent import handshake
+from torchft_plus.core.manager.control import handshake
 from torchft_plus.core.process import own_stacks
 from torchft_plus.core.state.donor.send import send_state
 from torchft_plus.core.state.joiner.fetch import fetch_state

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from lighthouse.common.messages import Prepared, Quorum
-from torchft_plus.core.manager.agent.mesh import Mesh
+from torchft_plus.core.manager.control.mesh import Mesh
 from torchft_plus.pb import peer_pb2 as pb
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 
-from torchft_plus.core.manager.agent.system import SYSTEM, System
+from torchft_plus.core.manager.control.system import SYSTEM, System
 from torchft_plus.pb import peer_pb2 as pb
 
 _ENDS = ("retry", "commit", "boundary", "poll")
@@ -40,7 +40,7 @@ class Mailbox:
         self._turns = 0
 
     def put(self, command: pb.Command) -> None:
-        """Add a command (agent thread)."""
+        """Add a command (control thread)."""
         with self._condition:
             self._commands.append(command)
             self._signals += 1

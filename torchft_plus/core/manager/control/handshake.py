@@ -25,8 +25,8 @@ from lighthouse.common.security import (
 from lighthouse.common.strangers import Refusals, max_unauthenticated
 from lighthouse.common.versions import PROTOCOL, describe_protocol
 from torchft_plus.core.loggers import get_logger
-from torchft_plus.core.manager.agent.tls_handshake import reporting_server_context
-from torchft_plus.core.manager.agent.transport import FrameConnection, PeerRefused
+from torchft_plus.core.manager.control.frame_connection import FrameConnection, PeerRefused
+from torchft_plus.core.manager.control.tls_handshake import reporting_server_context
 
 logger = get_logger("core.manager.agent.handshake", former="manager.agent.handshake")
 

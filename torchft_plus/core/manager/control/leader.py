@@ -45,16 +45,16 @@ from lighthouse.common.security import TOKEN_VARIABLE
 from lighthouse.common.wire import Limits, Order
 from lighthouse.rpc import is_loopback
 from torchft_plus.core.loggers import get_logger
-from torchft_plus.core.manager.agent.agent import RENDEZVOUS_POLL_MS, Agent
-from torchft_plus.core.manager.agent.alarm import Alarm
-from torchft_plus.core.manager.agent.dispatcher import Dispatcher
-from torchft_plus.core.manager.agent.event_messages import log_event
-from torchft_plus.core.manager.agent.event_relay import EventRelay
-from torchft_plus.core.manager.agent.group_link import LeaderHub
-from torchft_plus.core.manager.agent.group_link_test import GroupLinkTest
-from torchft_plus.core.manager.agent.mesh import Mesh, MeshError, OnFrame, OnLost, PeerService, can_reach
-from torchft_plus.core.manager.agent.preparation import Preparation
-from torchft_plus.core.manager.agent.system import SYSTEM, System
+from torchft_plus.core.manager.control.alarm import Alarm
+from torchft_plus.core.manager.control.control_thread import RENDEZVOUS_POLL_MS, ControlThread
+from torchft_plus.core.manager.control.dispatcher import Dispatcher
+from torchft_plus.core.manager.control.event_messages import log_event
+from torchft_plus.core.manager.control.event_relay import EventRelay
+from torchft_plus.core.manager.control.group_link import LeaderHub
+from torchft_plus.core.manager.control.group_link_test import GroupLinkTest
+from torchft_plus.core.manager.control.mesh import Mesh, MeshError, OnFrame, OnLost, PeerService, can_reach
+from torchft_plus.core.manager.control.preparation import Preparation
+from torchft_plus.core.manager.control.system import SYSTEM, System
 from torchft_plus.core.manager.protocol.effects import (
     ConnectMesh,
     Effect,
@@ -80,8 +80,8 @@ _CONFIGURING_POLL_S = 0.02
 _STANDING_BY = Position(0, Head(), progress=Progress(phase=STANDBY))
 
 
-class LeaderAgent(Agent):
-    """The agent of group rank 0."""
+class LeaderControlThread(ControlThread):
+    """The control thread of group rank 0."""
 
     tree = DEFAULT_SHAPE
     """The topology that connects a quorum's leaders. It must be the same in all groups."""
