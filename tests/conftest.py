@@ -42,12 +42,12 @@ spool.WAIT_SHARE = 100.0
 
 
 @pytest.fixture(autouse=True)
-def close_board_links():
-    """A framework's finished job reports to the board until its process exits, and would keep dialling a closed port."""
+def close_barrier_clients():
+    """A framework's finished job reports to the barrier service until its process exits, and would keep dialling a closed port."""
     yield
-    if board := sys.modules.get("torchft_plus.core.manager.job.peers.board"):
-        for ending in list(board.process_end._living):
-            if isinstance(ending, board.BoardLink):
+    if barrier_service := sys.modules.get("torchft_plus.core.manager.job.peers.barrier_client"):
+        for ending in list(barrier_service.process_end._living):
+            if isinstance(ending, barrier_service.BarrierClient):
                 ending.close()
 
 

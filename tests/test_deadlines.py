@@ -31,7 +31,7 @@ NOT_DEADLINES = {
     "torchft_plus/core/launch/host/oom_kills.py": "_FRESH_S",
     "torchft_plus/core/manager/protocol/relay.py": "WATCHED_MS",
     "torchft_plus/core/manager/injected/faults.py": "CLOCK_JUMP_S",
-    "torchft_plus/core/manager/job/peers/meetings.py": "_BUSY_AFTER_MS _LONG_LOAD_S",
+    "torchft_plus/core/manager/job/peers/barriers.py": "_BUSY_AFTER_MS _LONG_LOAD_S",
     "torchft_plus/core/reduce/recorded_work.py": "PATIENCE_S",
     "torchft_plus/tools/render/slurm.py": "WARNING_S",
     "torchft_plus/core/state/donor/version_store.py": "_KEEPING_S",
@@ -42,7 +42,7 @@ NOT_DEADLINES = {
 """Thresholds, delays and other durations that limit no wait, by file."""
 PARTS_OF_FORMULAS = {
     "lighthouse/client.py": "MIN_SILENCE_MS",
-    "lighthouse/core/board.py": "MIN_ABSENCE_MS",
+    "lighthouse/core/barrier_service.py": "MIN_ABSENCE_MS",
     "lighthouse/core/interface.py": "join_timeout_ms restart_timeout_ms",
     "torchft_plus/core/launch/own_lighthouse/lighthouse_probe.py": "_SHORTEST_PATIENCE_S",
 }

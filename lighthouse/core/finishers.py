@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Process
 from lighthouse.common.timeouts import Timeouts
-from lighthouse.core.board import MIN_ABSENCE_MS
+from lighthouse.core.barrier_service import MIN_ABSENCE_MS
 
 
 @dataclass(frozen=True, slots=True)

@@ -151,7 +151,7 @@ class ExitSeen:
 
 @dataclass(frozen=True, slots=True)
 class FinisherHeard:
-    """A process has told the board that it has finished training, and holds ``step``. See ``Finishers``."""
+    """A process has told the barrier service that it has finished training, and holds ``step``. See ``Finishers``."""
 
     process: Process
     step: int
@@ -159,7 +159,7 @@ class FinisherHeard:
 
 @dataclass(frozen=True, slots=True)
 class FinisherDisconnected:
-    """The stream of such a process to the board has ended."""
+    """The stream of such a process to the barrier service has ended."""
 
     process: Process
 

@@ -12,7 +12,7 @@ Result = float | str
 
 
 def result_fields(results: Mapping[int, Result]) -> dict[str, Any]:
-    """Return the fields ``results`` and ``texts`` of a message to or from the board."""
+    """Return the fields ``results`` and ``texts`` of a message to or from the barrier service."""
     return {
         "results": {part: one for part, one in results.items() if not isinstance(one, str)},
         "texts": {part: one for part, one in results.items() if isinstance(one, str)},

@@ -52,7 +52,7 @@ from lighthouse.core.quorum_core import QuorumCore
 from lighthouse.history.report import report_of
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import DIRECT_ADDRESS, SERVER_OPTIONS, SERVICE, is_loopback, server_credentials
-from lighthouse.server.board import BoardService
+from lighthouse.server.barrier_servicer import BarrierServicer
 from lighthouse.server.guard import Context, TokenGuard
 from lighthouse.server.health import Health
 from lighthouse.server.histories import fold_forever
@@ -131,7 +131,7 @@ class LighthouseDaemon:
         self._jobs: dict[str, Job] = {}
         self._legacy = LegacyTrainers()
         self._weights = WeightsService(self._now_ms)
-        self._board = BoardService(
+        self._barrier_servicer = BarrierServicer(
             config.timeouts, self._now_ms, self._view, self._await_election, self._handle_if_open
         )
         heartbeat_ms = config.timeouts.heartbeat_timeout_ms
@@ -182,7 +182,7 @@ class LighthouseDaemon:
             "Act": grpc.unary_unary_rpc_method_handler(guard.protect(self._act)),
             "Tell": grpc.unary_unary_rpc_method_handler(guard.protect(self._tell)),
             "Report": grpc.unary_unary_rpc_method_handler(guard.protect(self._report)),
-            "Board": grpc.stream_stream_rpc_method_handler(guard.protect(self._board.call)),
+            "Board": grpc.stream_stream_rpc_method_handler(guard.protect(self._barrier_servicer.call)),
             "Weights": grpc.unary_unary_rpc_method_handler(
                 guard.protect(self._weights.call, for_readers=partial(self._weights.call, read_only=True))
             ),
@@ -665,7 +665,7 @@ class LighthouseDaemon:
             finish = wire.finish_in(request.finish) if request.HasField("finish") else None
         except wire.WireError as error:
             return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
-        self._board.exited(job_id, process)
+        self._barrier_servicer.exited(job_id, process)
         self._note_use()
         # No receipt while the store does not answer: the launcher repeats the report, perhaps to a successor.
         await self._step_or_abort(partial(self._open_job, job_id, only_stored=True), context)
@@ -692,7 +692,7 @@ class LighthouseDaemon:
             history.received_again(process, repeated)
         history.received(process, events)
         if process is None:
-            self._board.groups_ended(job_id, history.ended_groups)
+            self._barrier_servicer.groups_ended(job_id, history.ended_groups)
         orders = history.scale_orders.take() if request.takes_orders and process is None else ()
         return pb.TellReply(orders=orders).SerializeToString()
 

@@ -165,11 +165,11 @@ class _Seat:
             self._reference.pictures[self.rank][step] = picture(nets, optimizers, average, scaler)
 
     def _exchange(self, value: Any) -> dict[int, Any]:
-        board = self._reference.board
-        board[self._member] = value
+        barrier_service = self._reference.barrier_service
+        barrier_service[self._member] = value
         with torch.random.fork_rng(devices=[]):  # Each process has a global generator of its own.
             self._reference.turns.hand_over(self._member)
-            gathered = dict(board)
+            gathered = dict(barrier_service)
             self._reference.turns.hand_over(self._member)  # no rank writes until all have read
         return gathered
 
@@ -185,7 +185,7 @@ class Reference:
         self.loop = loop
         self.steps = dict(steps)
         self.count = len(steps)
-        self.board: dict[int, Any] = {}
+        self.barrier_service: dict[int, Any] = {}
         self.pictures: list[dict[int, Picture]] = [{} for _ in range(loop.ranks)]
         self.turns = _Turns(len(loop.members()))
 

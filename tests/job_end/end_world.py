@@ -1,6 +1,6 @@
 """A job of a few groups around its end, in virtual time.
 
-Production code: each group's ``JobServices`` (role, saves and barriers), the Lighthouse's ``Board`` and ``Finishers``, and
+Production code: each group's ``JobServices`` (role, saves and barriers), the Lighthouse's ``BarrierService`` and ``Finishers``, and
 the launcher's ``RunHistory``, ``JobEnd`` and ``RestartPolicy``. Models: the scripts, the disk, quorums and steps, and the
 supervisor's loop. A group has one rank, and a write is atomic. There is no watchdog and no operator.
 """
@@ -22,7 +22,7 @@ from greenlet import getcurrent, greenlet
 from lighthouse.common import messages
 from lighthouse.common.messages import Head, Member, Position, Progress, Quorum
 from lighthouse.common.timeouts import Timeouts
-from lighthouse.core.board import Answer, Attendance, Board, BoardAnswer
+from lighthouse.core.barrier_service import Answer, BarrierAction, BarrierReport, BarrierService
 from lighthouse.core.finishers import Finishers
 from lighthouse.core.interface import JobView, PeerView
 from lighthouse.history.event import Event
@@ -36,7 +36,7 @@ from torchft_plus.core.launch.policy.core import RestartPolicy
 from torchft_plus.core.launch.policy.groups import Phase
 from torchft_plus.core.manager.end import exit_report, process_end
 from torchft_plus.core.manager.job import checkpoints
-from torchft_plus.core.manager.job.peers import meetings
+from torchft_plus.core.manager.job.peers import barriers
 from torchft_plus.core.manager.job.services import JobServices
 from torchft_plus.core.state.model.registry import StateRegistry
 from torchft_plus.pb import peer_pb2
@@ -44,7 +44,7 @@ from torchft_plus.pb import peer_pb2
 STEPS = 2
 GRACE_S = 6
 SLOW_S = 9
-"""Longer than the grace period, and than the board's patience with an absent group."""
+"""Longer than the grace period, and than the barrier service's patience with an absent group."""
 FINISH_S = 100
 TIMEOUTS = Timeouts(24_000)
 BUSY_TIMEOUT_MS = 120_000
@@ -233,7 +233,7 @@ class Process:
         self.emit("start", incarnation=self.id.incarnation)
         self.is_connected = True
         if barrier:
-            self.job.peers.attend()
+            self.job.peers.report_presence()
             self.job.peers.barrier()
         self.core.head = self.weights = self.world.checkpoint
         self.shown_step = self.core.head.step
@@ -393,31 +393,31 @@ def pause(seconds: float = 0.0) -> None:
 
 
 class Link:
-    """Stands in for ``BoardLink``. The board answers at once."""
+    """Stands in for ``BarrierClient``. The barrier service answers at once."""
 
     def __init__(self, settings: Any, before_exit: Callable[[], object]) -> None:
         self._process: Process = settings.process
         self._process.link = self
         self.before_exit = before_exit
-        self.attendance = Attendance(self._process.id)
+        self.current_report = BarrierReport(self._process.id)
         self.is_open = False
         self.first_ms = self.last_ms = 0
-        self.last_board: Board | None = None
-        """The board to which it has reported, from ``first_ms`` to ``last_ms``."""
+        self.last_service: BarrierService | None = None
+        """The barrier service to which it has reported, from ``first_ms`` to ``last_ms``."""
         self._is_closed = False
 
     def update(self, **changes: Any) -> None:
-        self.attendance, self.is_open = replace(self.attendance, **changes), True
+        self.current_report, self.is_open = replace(self.current_report, **changes), True
         self.report()
 
     def report(self) -> None:
         world = self._process.world
         if self.is_open and not self._is_closed:
-            if self.last_board is not world.lighthouse.board:
-                self.last_board, self.first_ms = world.lighthouse.board, world.now_ms
+            if self.last_service is not world.lighthouse.barrier_service:
+                self.last_service, self.first_ms = world.lighthouse.barrier_service, world.now_ms
             self.last_ms = world.now_ms
-            self.last_board.report(self, self.attendance, world.now_ms)
-            if (step := self.attendance.finished_step) is not None:
+            self.last_service.report(self, self.current_report, world.now_ms)
+            if (step := self.current_report.finished_step) is not None:
                 world.lighthouse.finishers.heard(self._process.id, step, world.now_ms)
 
     def ask(self, timeout_s: float, silence_s: float = 0.0, **changes: Any) -> Answer | None:
@@ -425,13 +425,15 @@ class Link:
         if self._is_closed:
             return None
         world = self._process.world
-        answer = world.lighthouse.board.answer(self.attendance, world.lighthouse.view(), world.now_ms)
-        world.note_answer(self._process, self.attendance, answer)
+        answer = world.lighthouse.barrier_service.answer(
+            self.current_report, world.lighthouse.view(), world.now_ms
+        )
+        world.note_answer(self._process, self.current_report, answer)
         return answer
 
     def close(self) -> None:
         self._is_closed = True
-        self._process.world.lighthouse.board.closed(self)
+        self._process.world.lighthouse.barrier_service.closed(self)
         self._process.world.lighthouse.finishers.disconnected(self._process.id, self._process.world.now_ms)
 
 
@@ -440,7 +442,7 @@ class Lighthouse:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self.board = Board(TIMEOUTS)
+        self.barrier_service = BarrierService(TIMEOUTS)
         self.finishers = Finishers(TIMEOUTS)
         self.head: Head | None = None
         self._quorum: Quorum | None = None
@@ -456,7 +458,7 @@ class Lighthouse:
 
     def restart(self) -> None:
         """Its store keeps only the quorum. A total loss has to wait until the groups have reconnected."""
-        self.board, self.finishers = Board(TIMEOUTS), Finishers(TIMEOUTS)
+        self.barrier_service, self.finishers = BarrierService(TIMEOUTS), Finishers(TIMEOUTS)
         self._waited_s = -1
 
     def view(self) -> JobView:
@@ -597,7 +599,7 @@ class Launcher:
             self._on_exit(process)
         self._decide(None)
         if not self._policy.is_ending:
-            self._world.lighthouse.board.groups_ended(self._policy.ended_groups)
+            self._world.lighthouse.barrier_service.groups_ended(self._policy.ended_groups)
         if self._end is not None:
             end = self._job_end.judge(self._end)
             for event in self.own_events:
@@ -676,9 +678,9 @@ class World:
         self._patches = contextlib.ExitStack()
         clock = SimpleNamespace(monotonic=lambda: self.now_s, sleep=pause)
         for owner, name, value in (
-            (meetings, "BoardLink", Link),
-            (meetings, "time", clock),
-            (meetings.logger, "disabled", True),
+            (barriers, "BarrierClient", Link),
+            (barriers, "time", clock),
+            (barriers.logger, "disabled", True),
             (checkpoints.logger, "disabled", True),
             (exit_report, "emit_after_shutdown", lambda own, kind, **more: own.process.emit(kind, **more)),
             (process_end, "unhandled_exception", self._error_of_caller),
@@ -711,7 +713,7 @@ class World:
         return process
 
     def restart_lighthouse(self) -> None:
-        """The waits at the board begin again."""
+        """The waits at the barrier service begin again."""
         self.lighthouse.restart()
         self._in_vain_since_s.clear()
 
@@ -777,9 +779,9 @@ class World:
                 )
         process.die(-number)
 
-    def note_answer(self, asker: Process, report: Attendance, answer: Answer) -> None:
-        """Check that the board makes a group wait only for those that can still arrive."""
-        awaited = answer.awaited if answer.verdict is BoardAnswer.WAIT else ()
+    def note_answer(self, asker: Process, report: BarrierReport, answer: Answer) -> None:
+        """Check that the barrier service makes a group wait only for those that can still arrive."""
+        awaited = answer.awaited if answer.verdict is BarrierAction.WAIT else ()
         in_vain = [(asker, name) for name in awaited if self._is_in_vain(asker, report, name)]
         others = {key: since for key, since in self._in_vain_since_s.items() if key[0] is not asker}
         own = {key: self._in_vain_since_s.get(key, self.now_s) for key in in_vain}
@@ -789,7 +791,7 @@ class World:
                 f"nobody waits in vain, but {asker.name} does for {name}"
             )
 
-    def _is_in_vain(self, asker: Process, report: Attendance, name: str) -> bool:
+    def _is_in_vain(self, asker: Process, report: BarrierReport, name: str) -> bool:
         if report.head is not None:
             awaited = self.processes[name]
             # Only a joiner itself knows whether it had caught up in the last step for which it has voted.
@@ -801,13 +803,15 @@ class World:
         if self.launcher.has_given_up(self.job.names[0]):
             return True
         writers = [one for one in self._all if one.name == self.job.names[0] and one.link.is_open]
-        if not writers or writers[-1].link.attendance.barriers < report.barriers:
+        if not writers or writers[-1].link.current_report.barriers < report.barriers:
             return False
-        writer, board = writers[-1].link, self.lighthouse.board
+        writer, barrier_service = writers[-1].link, self.lighthouse.barrier_service
         has_just_failed = (
             isinstance(writers[-1].error, Refused) and self.now_ms < writer.last_ms + TIMEOUTS.timeout_ms
         )
-        return writer.last_board is board and (has_just_failed or asker.link.first_ms < writer.last_ms)
+        return writer.last_service is barrier_service and (
+            has_just_failed or asker.link.first_ms < writer.last_ms
+        )
 
     def _error_of_caller(self) -> Exception | None:
         return next((one.error for one in self._all if one.thread is getcurrent()), None)

@@ -18,12 +18,12 @@ from hypothesis.internal.conjecture import providers
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 from seeding import RANDOM_SEED
 
-from lighthouse.core import board
+from lighthouse.core import barrier_service
 from lighthouse.core.finishers import Finishers
 from lighthouse.history.output import Output
 from torchft_plus.core.launch.job_end import JobEnd
 from torchft_plus.core.launch.policy.core import RestartPolicy
-from torchft_plus.core.manager.job.peers.meetings import Meetings
+from torchft_plus.core.manager.job.peers.barriers import Barriers
 
 JOBS = [
     Job(*values)
@@ -220,7 +220,7 @@ TWO_WRITERS = "one group writes at a time"
 NO_GRACE = "all get the grace period"
 BUGS = {
     "waits for a restarted writer that is behind": Bug(
-        board,
+        barrier_service,
         "_training",
         " and peer.position.progress.step >= head.step",
         "",
@@ -229,7 +229,7 @@ BUGS = {
         ((0, "last step", "kill"),),
     ),
     "waits for a restarted writer that has joined after the last step": Bug(
-        board,
+        barrier_service,
         "_training",
         "and peer.process not in joiners",
         "",
@@ -238,7 +238,7 @@ BUGS = {
         ((0, "last step", "kill"), (0, "fetch", "slow")),
     ),
     "waits for a writer that has failed to start": Bug(
-        Meetings,
+        Barriers,
         "_report_failed_start",
         "if failed:",
         "if False:",
@@ -247,7 +247,7 @@ BUGS = {
         ((0, "load", "refuse"), (1, "start", "slow")),
     ),
     "waits for a writer that has been given up": Bug(
-        board.Board,
+        barrier_service.BarrierService,
         "_before_first_step",
         " or has_ended",
         "",
@@ -301,7 +301,7 @@ BUGS = {
         ((0, "model", "kill"), (1, "after the loop", "slow")),
     ),
     "calls a takeover in shutdown complete": Bug(
-        Meetings,
+        Barriers,
         "_adopt",
         " and not is_late",
         "",
@@ -310,7 +310,7 @@ BUGS = {
         ((0, "checkpoint", "kill"),),
     ),
     "waits for a writer that has passed the barrier and ended": Bug(
-        board.Board,
+        barrier_service.BarrierService,
         "_writer_has_passed",
         "return True",
         "pass",
@@ -319,16 +319,16 @@ BUGS = {
         ((0, "load", "slow"),),
     ),
     "lets a first group that has restarted from the last step write beside the others": Bug(
-        Meetings,
+        Barriers,
         "yield_to_holders",
-        "answer.verdict is BoardAnswer.RELIEVED",
+        "answer.verdict is BarrierAction.RELIEVED",
         "False",
         TWO_WRITERS,
         Job("plain"),
         ((0, "start", "slow"), (0, "earlier checkpoint", "kill"), (1, "model", "slow")),
     ),
     "waits for the dead writer of a run with no step left": Bug(
-        Meetings,
+        Barriers,
         "note_finished",
         'self._marks[FINISHED] = "reached"',
         "pass",
@@ -337,7 +337,7 @@ BUGS = {
         ((0, "model", "kill"),),
     ),
     "forgets the dead writer of a run with no step left when the Lighthouse restarts": Bug(
-        board.Board,
+        barrier_service.BarrierService,
         "report",
         "WRITER_SEEN in report.reached",
         "False",
@@ -356,7 +356,7 @@ BUGS = {
         ((0, "last step", "kill"), (0, "model", "slow"), (1, "start", "slow"), (2, "load", "slow")),
     ),
     "lets a late group train again while the first saves from the last checkpoint": Bug(
-        Meetings,
+        Barriers,
         "yield_to_holders",
         'self._marks[NO_STEP_LEFT.format(step=loaded.step)] = "reached"',
         "pass",
@@ -365,7 +365,7 @@ BUGS = {
         ((0, "after the loop", "kill"), (0, "model", "slow"), (1, "load", "slow")),
     ),
     "lets a late joiner take over while the first group saves from the last checkpoint": Bug(
-        board.Board,
+        barrier_service.BarrierService,
         "_resumed_writers",
         "connection.report.finished_step == waiting.head.step",
         "False",
@@ -389,9 +389,9 @@ BUGS = {
         ((0, "load", "slow"), (1, "last step", "kill"), (1, "model", "slow")),
     ),
     "waits in a first barrier for a writer that has finished": Bug(
-        board.Board,
+        barrier_service.BarrierService,
         "report",
-        "self._release_late_groups(meeting)",
+        "self._release_late_groups(at_head)",
         "pass",
         IN_VAIN,
         Job("framework", resumes_from=1),

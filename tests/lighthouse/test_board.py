@@ -1,4 +1,4 @@
-"""The board's decisions on barriers and on the succession of the writer."""
+"""The barrier service's decisions on barriers and on the succession of the writer."""
 
 from dataclasses import replace
 
@@ -6,7 +6,7 @@ import pytest
 
 from lighthouse.common.messages import Head, Member, Position, Process, Progress, Quorum
 from lighthouse.common.timeouts import Timeouts
-from lighthouse.core.board import (
+from lighthouse.core.barrier_service import (
     BARRIER,
     FINISHED,
     LEAVING,
@@ -17,9 +17,9 @@ from lighthouse.core.board import (
     SCRIPT_ENDED,
     START,
     WRITER_BARRIER,
-    Attendance,
-    Board,
-    BoardAnswer,
+    BarrierAction,
+    BarrierReport,
+    BarrierService,
 )
 from lighthouse.core.interface import JobView, PeerView
 
@@ -33,9 +33,9 @@ class Groups:
     """Groups a, b and c, of which a is the writer."""
 
     def __init__(self, head=HEAD):
-        self.board, self.now_ms, self.view = Board(TIMEOUTS), 0, None
+        self.barrier_service, self.now_ms, self.view = BarrierService(TIMEOUTS), 0, None
         self.reports = {
-            name: Attendance(
+            name: BarrierReport(
                 Process(name, "1"), head, True, "a" if head or name == "a" else "", members=tuple("abc")
             )
             for name in "abc"
@@ -43,8 +43,8 @@ class Groups:
 
     def ask(self, name, **changes):
         report = self.reports[name] = replace(self.reports[name], **changes)
-        self.board.report(name, report, self.now_ms)
-        return self.board.answer(report, self.view, self.now_ms)
+        self.barrier_service.report(name, report, self.now_ms)
+        return self.barrier_service.answer(report, self.view, self.now_ms)
 
     def save(self, name, **changes):
         return self.ask(name, reached=SAVE, waits_for="save", **changes)
@@ -64,7 +64,7 @@ def test_a_group_that_has_left_waits_until_the_writer_leaves_or_takes_a_step():
     groups.training("a")
     assert "a" in groups.barrier("b").awaited
     groups.training("a", HEAD.step + 1)
-    assert groups.barrier("b").verdict is BoardAnswer.RELIEVED
+    assert groups.barrier("b").verdict is BarrierAction.RELIEVED
 
 
 @pytest.mark.parametrize(
@@ -77,27 +77,27 @@ def test_a_group_that_has_left_with_an_older_state_saves_only_if_no_newer_one_ca
     marks = {"has written": {"written": SAVE}, "has failed": {"failed": SAVE}}.get(newer, {})
     groups.ask("b", head=head, writer="b", reached=SAVE, **marks)
     if newer in ("has written", "has died"):
-        groups.board.closed("b")
-    assert groups.save("a").verdict is (BoardAnswer.RELIEVED if is_relieved else BoardAnswer.WRITE)
+        groups.barrier_service.closed("b")
+    assert groups.save("a").verdict is (BarrierAction.RELIEVED if is_relieved else BarrierAction.WRITE)
 
 
 def test_groups_that_have_left_replace_a_hung_writer_only_among_themselves():
     groups = Groups(replace(HEAD, digest=LEAVING))
     groups.training("a")
     assert [groups.ask(name, writer=name, term=1).writer for name in "cb"] == ["c", "c"]
-    assert groups.save("c").verdict is BoardAnswer.WRITE
+    assert groups.save("c").verdict is BarrierAction.WRITE
     assert groups.ask("a", head=HEAD).writer == "a"
 
 
 def test_the_others_wait_until_the_writer_has_written():
     groups = Groups()
-    assert groups.save("a").verdict is BoardAnswer.WRITE
+    assert groups.save("a").verdict is BarrierAction.WRITE
     assert groups.save("b").awaited == ("a",)
     groups.now_ms += 4 * TIMEOUTS.timeout_ms
-    assert groups.save("b").verdict is BoardAnswer.WAIT
+    assert groups.save("b").verdict is BarrierAction.WAIT
     groups.save("a", written=SAVE)
-    groups.board.closed("a")
-    assert groups.save("b").verdict is BoardAnswer.CONTINUE
+    groups.barrier_service.closed("a")
+    assert groups.save("b").verdict is BarrierAction.CONTINUE
 
 
 @pytest.mark.parametrize("reached", [False, True])
@@ -108,21 +108,23 @@ def test_exactly_one_group_takes_over_from_a_dead_writer(how, reached):
     if how == "silent":
         groups.now_ms += 5 * TIMEOUTS.timeout_ms
     else:
-        groups.board.closed("a") if how == "closed" else groups.board.exited(Process("a", ""))
-    assert groups.save("c").verdict is BoardAnswer.WAIT  # It may reconnect.
+        groups.barrier_service.closed("a") if how == "closed" else groups.barrier_service.exited(
+            Process("a", "")
+        )
+    assert groups.save("c").verdict is BarrierAction.WAIT  # It may reconnect.
     groups.now_ms += GONE_MS
     answer = groups.save("c")
     assert (answer.verdict, answer.writer, answer.previous, answer.complete) == (
-        BoardAnswer.WRITE,
+        BarrierAction.WRITE,
         "c",
         "a",
         reached,
     )
     assert groups.save("b").awaited == ("c",)
-    assert groups.save("a").verdict is BoardAnswer.WAIT
+    assert groups.save("a").verdict is BarrierAction.WAIT
 
 
-@pytest.mark.parametrize(("incarnation", "verdict"), [("1", BoardAnswer.WAIT), ("2", BoardAnswer.WRITE)])
+@pytest.mark.parametrize(("incarnation", "verdict"), [("1", BarrierAction.WAIT), ("2", BarrierAction.WRITE)])
 def test_a_writer_that_is_still_in_the_quorum_is_awaited_but_not_its_restarted_process(incarnation, verdict):
     groups = Groups()
     groups.training("a", incarnation=incarnation, in_sync=False)
@@ -136,7 +138,7 @@ def test_a_restarted_writer_that_has_loaded_an_older_checkpoint_is_not_awaited()
     groups.training("a", step=HEAD.step - 1, incarnation="2")
     groups.save("b")
     groups.now_ms += GONE_MS
-    assert groups.save("b").verdict is BoardAnswer.WRITE
+    assert groups.save("b").verdict is BarrierAction.WRITE
 
 
 def test_a_restarted_writer_that_has_joined_a_later_quorum_is_not_awaited():
@@ -146,7 +148,7 @@ def test_a_restarted_writer_that_has_joined_a_later_quorum_is_not_awaited():
     groups.view = JobView(1, joined, "", "", groups.view.peers, ())
     groups.save("b")
     groups.now_ms += GONE_MS
-    assert groups.save("b").verdict is BoardAnswer.WRITE
+    assert groups.save("b").verdict is BarrierAction.WRITE
 
 
 def test_a_restarted_writer_that_trains_again_from_a_checkpoint_is_not_awaited():
@@ -156,30 +158,30 @@ def test_a_restarted_writer_that_trains_again_from_a_checkpoint_is_not_awaited()
     groups.view = replace(groups.view, quorum=again)
     groups.save("b")
     groups.now_ms += GONE_MS
-    assert groups.save("b").verdict is BoardAnswer.WRITE
+    assert groups.save("b").verdict is BarrierAction.WRITE
 
 
 def test_a_group_that_leaves_early_does_not_wait_for_a_writer_that_keeps_training():
     groups = Groups()
     groups.training("a", step=HEAD.step + 1)
-    assert groups.save("b").verdict is BoardAnswer.CONTINUE
+    assert groups.save("b").verdict is BarrierAction.CONTINUE
 
 
 @pytest.mark.parametrize("barriers", [1, SCRIPT_ENDED])
 def test_a_save_that_the_writer_has_passed_is_not_awaited(barriers):
     groups = Groups()
     groups.ask("a", barriers=barriers)
-    assert groups.save("b").verdict is BoardAnswer.CONTINUE
+    assert groups.save("b").verdict is BarrierAction.CONTINUE
 
 
 def test_each_group_tries_a_failing_save_once():
     groups = Groups()
     assert groups.save("a", failed=SAVE).awaited == ("b", "c")
     for name in "bc":
-        assert groups.save(name).verdict is BoardAnswer.WRITE
+        assert groups.save(name).verdict is BarrierAction.WRITE
         groups.save(name, failed=SAVE)
     assert {(answer.verdict, answer.writer) for answer in map(groups.save, "abc")} == {
-        (BoardAnswer.FAILED, "c")
+        (BarrierAction.FAILED, "c")
     }
 
 
@@ -193,9 +195,9 @@ def test_a_restarted_lighthouse_learns_of_a_takeover_from_the_reports():
 def test_a_job_that_is_launched_again_writes_its_output_again():
     groups = Groups()
     groups.save("a", written=SAVE)
-    groups.board.closed("a")
+    groups.barrier_service.closed("a")
     again = groups.save("a", process=Process("a", "2"), committed=False, written=frozenset())
-    assert again.verdict is BoardAnswer.WRITE
+    assert again.verdict is BarrierAction.WRITE
 
 
 def test_a_barrier_after_the_last_step_waits_for_all_live_groups():
@@ -204,7 +206,7 @@ def test_a_barrier_after_the_last_step_waits_for_all_live_groups():
     assert groups.barrier("a").awaited == ("b", "c")
     groups.now_ms += GONE_MS
     assert groups.barrier("a").awaited == ("c",)
-    assert groups.barrier("c").verdict is groups.barrier("a").verdict is BoardAnswer.CONTINUE
+    assert groups.barrier("c").verdict is groups.barrier("a").verdict is BarrierAction.CONTINUE
     assert groups.barrier("c", 2).awaited == ("a",)
 
 
@@ -212,28 +214,28 @@ def test_a_barrier_after_the_last_step_waits_for_all_live_groups():
 def test_the_writer_role_moves_in_a_barrier_unless_the_writer_has_passed_it(passed, writer):
     groups = Groups()
     groups.barrier("a", passed)
-    groups.board.closed("a")
+    groups.barrier_service.closed("a")
     groups.barrier("b")
     groups.now_ms += GONE_MS
     answer = groups.barrier("b")
-    assert (answer.verdict, answer.writer) == (BoardAnswer.CONTINUE, writer)
+    assert (answer.verdict, answer.writer) == (BarrierAction.CONTINUE, writer)
 
 
 def test_a_barrier_between_steps_waits_only_for_the_writer():
     groups = Groups()
     assert groups.ask("b", barriers=1, waits_for=WRITER_BARRIER).awaited == ("a",)
     groups.ask("a", barriers=1)
-    assert groups.ask("b").verdict is BoardAnswer.CONTINUE
+    assert groups.ask("b").verdict is BarrierAction.CONTINUE
 
 
 def test_before_the_first_step_a_live_writer_is_awaited_and_never_replaced():
     groups = Groups(head=None)
-    assert groups.barrier("b").verdict is BoardAnswer.WAIT
+    assert groups.barrier("b").verdict is BarrierAction.WAIT
     for _ in range(3):
         groups.ask("a")
         groups.now_ms += TIMEOUTS.timeout_ms
         assert groups.barrier("b").awaited == ("a",)
-    assert groups.barrier("a").verdict is groups.barrier("b").verdict is BoardAnswer.CONTINUE
+    assert groups.barrier("a").verdict is groups.barrier("b").verdict is BarrierAction.CONTINUE
 
 
 @pytest.mark.parametrize(("before", "limit_ms"), [("", 1_800_000), ("failed", 60_000), ("trained", 60_000)])
@@ -241,24 +243,24 @@ def test_before_the_first_step_an_absent_writer_is_reported(before, limit_ms):
     groups = Groups(head=None)
     if before == "failed":
         groups.ask("a", reached=frozenset({START}), failed=frozenset({START}))
-        groups.board.closed("a")
+        groups.barrier_service.closed("a")
     elif before == "trained":
         groups.training("a")
         groups.view = replace(groups.view, peers=())
     groups.barrier("b")
     groups.now_ms += limit_ms - 1
-    assert groups.barrier("b").verdict is BoardAnswer.WAIT
+    assert groups.barrier("b").verdict is BarrierAction.WAIT
     groups.now_ms += 1
-    assert groups.barrier("b").verdict is BoardAnswer.NO_WRITER
+    assert groups.barrier("b").verdict is BarrierAction.NO_WRITER
 
 
 @pytest.mark.parametrize(
-    ("ended", "verdict"), [("replica_0", BoardAnswer.NO_WRITER), ("replica_10", BoardAnswer.WAIT)]
+    ("ended", "verdict"), [("replica_0", BarrierAction.NO_WRITER), ("replica_10", BarrierAction.WAIT)]
 )
 def test_before_the_first_step_a_writer_that_is_not_started_again_is_not_awaited(ended, verdict):
     groups = Groups(head=None)
-    assert groups.barrier("b").verdict is BoardAnswer.WAIT
-    groups.board.groups_ended([ended])
+    assert groups.barrier("b").verdict is BarrierAction.WAIT
+    groups.barrier_service.groups_ended([ended])
     assert groups.barrier("b").verdict is verdict
 
 
@@ -266,12 +268,12 @@ def test_before_the_first_step_a_writer_that_is_not_started_again_is_not_awaited
 def test_a_writer_that_has_ended_is_awaited_again(change):
     groups = Groups(head=None)
     groups.barrier("b")
-    groups.board.groups_ended(["replica_0"])
+    groups.barrier_service.groups_ended(["replica_0"])
     if change == "another launch":
         groups.ask("b", process=Process("b", "2"))
     else:
-        groups.board.groups_ended([])
-    assert groups.barrier("b").verdict is BoardAnswer.WAIT
+        groups.barrier_service.groups_ended([])
+    assert groups.barrier("b").verdict is BarrierAction.WAIT
 
 
 @pytest.mark.parametrize(
@@ -281,14 +283,14 @@ def test_a_run_with_no_step_left_waits_long_only_for_a_writer_that_has_not_start
     groups = Groups(head=None)
     if writer == "died":
         groups.ask("a")
-        groups.board.closed("a")
-    groups.board.exited(Process("replica_0" if writer == "exited" else "replica_10", "1"))
+        groups.barrier_service.closed("a")
+    groups.barrier_service.exited(Process("replica_0" if writer == "exited" else "replica_10", "1"))
     groups.ask("b", reached=frozenset({FINISHED}))
     groups.barrier("b")
     groups.now_ms += limit_ms - 1
-    assert groups.barrier("b").verdict is BoardAnswer.WAIT
+    assert groups.barrier("b").verdict is BarrierAction.WAIT
     groups.now_ms += 1
-    assert groups.barrier("b").verdict is BoardAnswer.NO_WRITER
+    assert groups.barrier("b").verdict is BarrierAction.NO_WRITER
 
 
 @pytest.mark.parametrize(
@@ -319,11 +321,11 @@ def test_a_group_that_resumes_from_the_last_step_learns_who_else_writes_its_outp
     else:
         groups.ask("b", head=heads.get(other, HEAD), committed=other != "has fetched it")
     if other == "has died":
-        groups.board.closed("b")
+        groups.barrier_service.closed("b")
     question = RESUMED.format(step=HEAD.step, quorum_id=HEAD.quorum_id)
     answer = groups.ask("a", head=None, committed=False, waits_for=question)
     assert (answer.verdict, answer.awaited) == (
-        (BoardAnswer.RELIEVED, ("b",)) if is_relieved else (BoardAnswer.CONTINUE, ())
+        (BarrierAction.RELIEVED, ("b",)) if is_relieved else (BarrierAction.CONTINUE, ())
     )
 
 
@@ -337,7 +339,7 @@ def test_a_first_group_is_awaited_while_it_writes_the_same_step_from_a_checkpoin
     groups.save("b")
     groups.now_ms += GONE_MS
     groups.ask("a")
-    assert groups.save("b").verdict is (BoardAnswer.WAIT if is_awaited else BoardAnswer.WRITE)
+    assert groups.save("b").verdict is (BarrierAction.WAIT if is_awaited else BarrierAction.WRITE)
 
 
 @pytest.mark.parametrize("is_new_launch", [False, True])
@@ -348,16 +350,16 @@ def test_a_group_that_has_finished_releases_the_first_barriers_only_in_its_own_l
     groups.ask("b", process=Process("b", "2"), head=None, committed=False, writer="", reached=frozenset())
     groups.now_ms += 1_000
     groups.ask("a")
-    assert groups.barrier("b").verdict is (BoardAnswer.WAIT if is_new_launch else BoardAnswer.CONTINUE)
+    assert groups.barrier("b").verdict is (BarrierAction.WAIT if is_new_launch else BarrierAction.CONTINUE)
 
 
 def test_a_writer_that_has_joined_too_late_for_a_save_is_taken_over_once_it_is_not_writing():
     groups, model = Groups(), frozenset({"model"})
     late = {"committed": False, "barriers": 1, "reached": model}
-    assert groups.ask("a", waits_for="model", **late).verdict is BoardAnswer.WRITE
+    assert groups.ask("a", waits_for="model", **late).verdict is BarrierAction.WRITE
     assert groups.save("b").awaited == ("a",)
     groups.ask("a", waits_for="", written=model)
-    assert groups.save("b").verdict is BoardAnswer.WRITE
+    assert groups.save("b").verdict is BarrierAction.WRITE
 
 
 def test_a_barrier_waits_for_a_paused_group():
@@ -370,7 +372,7 @@ def test_a_barrier_waits_for_a_paused_group():
 
 
 @pytest.mark.parametrize(
-    ("silent_ms", "verdict"), [(150_000, BoardAnswer.WAIT), (300_000, BoardAnswer.WRITE)]
+    ("silent_ms", "verdict"), [(150_000, BarrierAction.WAIT), (300_000, BarrierAction.WRITE)]
 )
 def test_a_writer_that_pauses_before_it_reports_its_last_step_keeps_its_role(silent_ms, verdict):
     groups = Groups()
@@ -399,25 +401,31 @@ def test_between_steps_a_silent_writer_is_awaited_only_until_the_quorum_loses_it
 
 @pytest.mark.parametrize(
     ("barrier", "later_ms", "verdict"),
-    [(2, 0, BoardAnswer.CONTINUE), (3, 0, BoardAnswer.WAIT), (2, TIMEOUTS.timeout_ms, BoardAnswer.WAIT)],
+    [
+        (2, 0, BarrierAction.CONTINUE),
+        (3, 0, BarrierAction.WAIT),
+        (2, TIMEOUTS.timeout_ms, BarrierAction.WAIT),
+    ],
 )
 def test_a_writer_that_has_just_failed_to_start_is_awaited_only_in_barriers_that_it_has_not_reached(
     barrier, later_ms, verdict
 ):
     groups = Groups(head=None)
     groups.ask("a", barriers=2, committed=False, reached=frozenset({START}), failed=frozenset({START}))
-    groups.board.closed("a")
+    groups.barrier_service.closed("a")
     groups.now_ms += later_ms
     groups.ask("b", committed=False)
     assert groups.barrier("b", barrier).verdict is verdict
 
 
-@pytest.mark.parametrize(("incarnation", "verdict"), [("1", BoardAnswer.CONTINUE), ("2", BoardAnswer.WAIT)])
+@pytest.mark.parametrize(
+    ("incarnation", "verdict"), [("1", BarrierAction.CONTINUE), ("2", BarrierAction.WAIT)]
+)
 def test_a_writer_that_has_ended_without_a_step_releases_only_those_that_have_met_it(incarnation, verdict):
     groups = Groups(head=None)
     groups.barrier("b")
     groups.barrier("a")
-    groups.board.closed("a")
+    groups.barrier_service.closed("a")
     assert groups.ask("b", process=Process("b", incarnation)).verdict is verdict
 
 
@@ -426,27 +434,27 @@ def test_a_writer_that_restarts_after_a_failed_start_is_awaited_again():
     groups.ask("a", barriers=2, reached=frozenset({START}), failed=frozenset({START}))
     groups.ask("a", process=Process("a", "2"), barriers=0, reached=frozenset(), failed=frozenset())
     assert groups.barrier("b").awaited == ("a",)
-    groups.board.closed("a")
-    assert groups.barrier("b").verdict is BoardAnswer.WAIT
+    groups.barrier_service.closed("a")
+    assert groups.barrier("b").verdict is BarrierAction.WAIT
 
 
 def test_a_restarted_group_passes_the_first_barriers_at_once():
     groups = Groups(head=None)
     groups.training("a")
-    assert groups.barrier("b").verdict is BoardAnswer.CONTINUE
+    assert groups.barrier("b").verdict is BarrierAction.CONTINUE
 
 
 @pytest.mark.parametrize(
     ("writer", "verdict"),
     [
-        ("has not begun", BoardAnswer.WRITE),
-        ("is writing", BoardAnswer.WAIT),
-        ("holds the GIL", BoardAnswer.WAIT),
-        ("has lost a rank", BoardAnswer.WRITE),
-        ("has died", BoardAnswer.WRITE),
-        ("has restarted", BoardAnswer.WRITE),
-        ("has failed", BoardAnswer.WRITE),
-        ("has written and died", BoardAnswer.CONTINUE),
+        ("has not begun", BarrierAction.WRITE),
+        ("is writing", BarrierAction.WAIT),
+        ("holds the GIL", BarrierAction.WAIT),
+        ("has lost a rank", BarrierAction.WRITE),
+        ("has died", BarrierAction.WRITE),
+        ("has restarted", BarrierAction.WRITE),
+        ("has failed", BarrierAction.WRITE),
+        ("has written and died", BarrierAction.CONTINUE),
     ],
 )
 def test_the_next_writer_learns_at_once_whether_a_save_is_missing(writer, verdict):
@@ -463,7 +471,7 @@ def test_the_next_writer_learns_at_once_whether_a_save_is_missing(writer, verdic
     if writer == "has restarted":
         groups.ask("a", process=Process("a", "2"), head=None, reached=frozenset())
     if writer.endswith("died"):
-        groups.board.closed("a")
+        groups.barrier_service.closed("a")
     assert groups.ask("b", writer="", waits_for=OVERDUE + "save").verdict is verdict
 
 
@@ -471,5 +479,5 @@ def test_a_group_that_has_loaded_waits_only_for_live_groups_that_are_loading():
     groups = Groups(head=None)
     groups.ask("c", reached=frozenset({LOADING}))
     assert groups.ask("b", waits_for=LOADING).awaited == ("c",)
-    groups.board.closed("c")
-    assert groups.ask("b").verdict is BoardAnswer.CONTINUE
+    groups.barrier_service.closed("c")
+    assert groups.ask("b").verdict is BarrierAction.CONTINUE

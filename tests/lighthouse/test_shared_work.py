@@ -9,31 +9,31 @@ import pytest
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head, Process
 from lighthouse.common.timeouts import Timeouts
-from lighthouse.core.board import Answer, Attendance, Board, BoardAnswer
+from lighthouse.core.barrier_service import Answer, BarrierAction, BarrierReport, BarrierService
 from lighthouse.core.shared_work import Work
 from torchft_plus.core.manager.job.peers.shared_work import Parts
 
 
 class Groups:
     def __init__(self):
-        self.board, self.now_ms = Board(Timeouts(60_000)), 0
+        self.barrier_service, self.now_ms = BarrierService(Timeouts(60_000)), 0
 
     def ask(self, name, results=(), key="loss", step=10):
-        report = Attendance(Process(name, "1"), Head(step, 3), True, work=Work(key, 3, dict(results)))
+        report = BarrierReport(Process(name, "1"), Head(step, 3), True, work=Work(key, 3, dict(results)))
         return self.send(report)
 
     def send(self, report):
-        self.board.report(sys.intern(report.process.replica_id), report, self.now_ms)
-        return self.board.answer(report, None, self.now_ms)
+        self.barrier_service.report(sys.intern(report.process.replica_id), report, self.now_ms)
+        return self.barrier_service.answer(report, None, self.now_ms)
 
 
 def test_each_group_gets_one_part_and_all_results():
     groups = Groups()
     assert [groups.ask(name).part for name in "abacb"] == [0, 1, 0, 2, 1]
-    assert groups.ask("a", {0: 1.0}) == Answer(BoardAnswer.WAIT, results={0: 1.0})
+    assert groups.ask("a", {0: 1.0}) == Answer(BarrierAction.WAIT, results={0: 1.0})
     groups.ask("c", {2: 3.0})
-    groups.board.closed("c")
-    done = Answer(BoardAnswer.CONTINUE, results={0: 1.0, 1: 2.0, 2: 3.0})
+    groups.barrier_service.closed("c")
+    done = Answer(BarrierAction.CONTINUE, results={0: 1.0, 1: 2.0, 2: 3.0})
     assert groups.ask("b", {1: 2.0}) == groups.ask("a", {0: 1.0, 1: 2.5}) == groups.ask("late") == done
 
 
@@ -43,9 +43,9 @@ def test_one_group_takes_the_part_of_one_that_has_gone(moves_on):
     for name in "abc":
         groups.ask(name)
     if moves_on:
-        groups.send(Attendance(Process("b", "1"), Head(10, 3), True))
+        groups.send(BarrierReport(Process("b", "1"), Head(10, 3), True))
     else:
-        groups.board.closed("b")
+        groups.barrier_service.closed("b")
     assert (groups.ask("a", {0: 1.0}).part, groups.ask("c", {2: 3.0}).part) == (1, None)
 
 
@@ -60,7 +60,7 @@ def test_the_part_of_a_late_group_is_kept_for_a_while():
 def test_other_computations_and_other_steps_share_nothing():
     groups = Groups()
     groups.ask("a", {0: 1.0})
-    assert groups.ask("b", key="other") == groups.ask("c", step=11) == Answer(BoardAnswer.WAIT, part=0)
+    assert groups.ask("b", key="other") == groups.ask("c", step=11) == Answer(BarrierAction.WAIT, part=0)
 
 
 def finish(parts):
@@ -71,7 +71,7 @@ def finish(parts):
     return computed, parts.results
 
 
-@pytest.mark.parametrize("answer", [None, Answer(BoardAnswer.CONTINUE)], ids=["outage", "older Lighthouse"])
+@pytest.mark.parametrize("answer", [None, Answer(BarrierAction.CONTINUE)], ids=["outage", "older Lighthouse"])
 def test_a_group_without_the_board_computes_everything(answer):
     assert finish(Parts(3, lambda _: answer)) == ([0, 1, 2], [10.0, 11.0, 12.0])
 
@@ -89,10 +89,10 @@ def test_a_group_waits_only_once_for_groups_that_hang(monkeypatch):
 
 
 def test_a_lighthouse_that_drops_results_makes_a_group_compute_everything_once():
-    assert finish(Parts(3, lambda _: Answer(BoardAnswer.WAIT, part=1)))[0] == [1, 0, 2]
+    assert finish(Parts(3, lambda _: Answer(BarrierAction.WAIT, part=1)))[0] == [1, 0, 2]
 
 
 def test_a_group_that_must_hurry_waits_for_no_other():
     assert (
-        Parts(2, lambda _: Answer(BoardAnswer.WAIT), longest_s=3600).next_part(must_hurry=lambda: True) == 0
+        Parts(2, lambda _: Answer(BarrierAction.WAIT), longest_s=3600).next_part(must_hurry=lambda: True) == 0
     )

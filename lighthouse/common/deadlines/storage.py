@@ -93,7 +93,7 @@ ABSENT_LIGHTHOUSE = Configured(
 WRITERS_REPORT = Deadline(
     3.0, "The Lighthouse, before the writer's last save", "The writer saves without it.", Cost.NOTHING
 )
-BOARD_THREAD = Deadline(1.0, "The thread that reports saves, at exit", "The process exits.", Cost.NOTHING)
+BARRIER_THREAD = Deadline(1.0, "The thread that reports saves, at exit", "The process exits.", Cost.NOTHING)
 EARLIER_WRITE = Deadline(
     15.0,
     "The last background write, in a periodic save; longer if earlier writes were slow",

@@ -13,7 +13,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from torchft_plus import prepare
-from torchft_plus.core.manager.job.peers.prelude import PRELUDE, Prelude
+from torchft_plus.core.manager.job.peers.startup_barriers import STARTUP_BARRIERS, StartupBarriers
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.scripting.loaders.sources.epoch_source import Reading
 from torchft_plus.scripting.loaders.sources.function_source import FunctionSource
@@ -21,7 +21,7 @@ from torchft_plus.scripting.loaders.sources.function_source import FunctionSourc
 ROWS = [float(row) for row in range(8)]
 
 
-class OfThread(Prelude, threading.local):
+class OfThread(StartupBarriers, threading.local):
     """Each thread plays a process."""
 
 
@@ -32,7 +32,7 @@ def with_barrier(write):
 
 
 def with_main_process_first(write):
-    with PRELUDE.first_group_first():
+    with STARTUP_BARRIERS.first_group_first():
         write()
 
 
@@ -40,8 +40,8 @@ def with_main_process_first(write):
 def test_the_other_groups_wait_for_rank_0(monkeypatch, tmp_path, prepare_files):
     monkeypatch.setenv("NUM_REPLICA_GROUPS", "2")
     of_thread = OfThread()
-    monkeypatch.setattr(PRELUDE, "first_group_first", of_thread.first_group_first)
-    monkeypatch.setattr(PRELUDE, "_meetings", of_thread._meetings)
+    monkeypatch.setattr(STARTUP_BARRIERS, "first_group_first", of_thread.first_group_first)
+    monkeypatch.setattr(STARTUP_BARRIERS, "_barriers", of_thread._barriers)
     file = tmp_path / "rows"
     is_begun = threading.Event()
     was_read = threading.Event()
@@ -63,7 +63,7 @@ def test_the_other_groups_wait_for_rank_0(monkeypatch, tmp_path, prepare_files):
         return DataLoader(torch.tensor(rows[rank::world_size]).unsqueeze(1), 2)
 
     def run(manager):
-        of_thread.hand_over(job_of(manager).peers._meetings)
+        of_thread.hand_over(job_of(manager).peers._barriers)
         net = nn.Linear(1, 1, bias=False)
         nn.init.zeros_(net.weight)
         optimizer = torch.optim.SGD(net.parameters(), 1.0)

@@ -16,7 +16,7 @@ import pytest
 from launching import eventually, launch
 
 from lighthouse.common.messages import Process
-from lighthouse.core.board import BARRIER, BoardAnswer
+from lighthouse.core.barrier_service import BARRIER, BarrierAction
 from lighthouse.history.event import Event
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import SERVICE
@@ -24,7 +24,7 @@ from lighthouse.server.scale_orders import ScaleOrders
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus.core.launch.host.ports import PortPicker, ephemeral_start
 from torchft_plus.core.launch.own_lighthouse.lighthouse_reporter import LighthouseReporter
-from torchft_plus.core.manager.job.peers.board import BoardLink
+from torchft_plus.core.manager.job.peers.barrier_client import BarrierClient
 from torchft_plus.core.manager.settings import Settings
 
 
@@ -129,24 +129,24 @@ def test_the_board_learns_from_the_launcher_that_the_first_group_is_not_started_
     monkeypatch.setattr("torchft_plus.core.launch.own_lighthouse.lighthouse_reporter._POLL_S", 0.01)
     with LighthouseServer(bind="127.0.0.1:0") as lighthouse, ExitStack() as stack:
 
-        def start(name: str) -> BoardLink:
+        def start(name: str) -> BarrierClient:
             place = {"replica_id": name, "group_rank": 0, "group_world_size": 1}
             settings = Settings.resolve(min_replica_size=1, lighthouse_address=lighthouse.address(), **place)
-            return stack.enter_context(closing(BoardLink(settings)))
+            return stack.enter_context(closing(BarrierClient(settings)))
 
-        def barrier(link: BoardLink) -> BoardAnswer:
+        def barrier(link: BarrierClient) -> BarrierAction:
             return link.ask(60, barriers=1, waits_for=BARRIER).verdict
 
         early = start("replica_1")
-        assert barrier(early) is BoardAnswer.WAIT
+        assert barrier(early) is BarrierAction.WAIT
         reporter = stack.enter_context(
             closing(LighthouseReporter(lighthouse.address, early._settings.job_id))
         )
         reporter.forward(Event("launcher", 0, 0.0, "run"))
         reporter.forward(Event("launcher", 0, 0.0, "groups_ended", fields={"groups": ["replica_0"]}))
-        eventually(lambda: barrier(early) is BoardAnswer.NO_WRITER)
+        eventually(lambda: barrier(early) is BarrierAction.NO_WRITER)
         late = start("replica_2")
-        eventually(lambda: barrier(late) is BoardAnswer.NO_WRITER)
+        eventually(lambda: barrier(late) is BarrierAction.NO_WRITER)
 
 
 def test_closing_does_not_wait_for_a_lighthouse_that_never_comes() -> None:

@@ -1,4 +1,4 @@
-"""A group's wait for the board of a Lighthouse process that is paused or dead."""
+"""A group's wait for the barrier service of a Lighthouse process that is paused or dead."""
 
 import signal
 import subprocess
@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from torchft_plus.core.manager.job.peers.board import BoardLink
+from torchft_plus.core.manager.job.peers.barrier_client import BarrierClient
 from torchft_plus.core.manager.settings import Settings
 
 SERVE = """
@@ -24,7 +24,7 @@ def test_a_paused_lighthouse_is_awaited_and_a_dead_one_is_not(connected, pause_s
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with subprocess.Popen([sys.executable, "-c", SERVE], **pipes) as lighthouse:
         address = lighthouse.stdout.readline().strip()
-        link = BoardLink(
+        link = BarrierClient(
             Settings.resolve(
                 min_replica_size=1,
                 lighthouse_address=address,

@@ -47,13 +47,13 @@ def test_ranks_meet_only_if_all_wait_at_once():
             Rendezvous(SimpleNamespace(settings=SimpleNamespace(group_rank=rank, group_world_size=3)))
         )
         ranks[-1]._store = dist.TCPStore("127.0.0.1", server.port)
-    assert not ranks[2].is_meeting_wanted()
-    assert [rank.try_to_meet(0.02) for rank in ranks] == [False] * 3
-    assert ranks[2].is_meeting_wanted()
+    assert not ranks[2].is_barrier_wanted()
+    assert [rank.try_barrier(0.02) for rank in ranks] == [False] * 3
+    assert ranks[2].is_barrier_wanted()
     with ThreadPoolExecutor(3) as pool:
-        assert list(pool.map(lambda rank: rank.try_to_meet(60), ranks)) == [True] * 3
-    assert not ranks[2].is_meeting_wanted()
+        assert list(pool.map(lambda rank: rank.try_barrier(60), ranks)) == [True] * 3
+    assert not ranks[2].is_barrier_wanted()
     ranks[1].excuse()
-    assert not ranks[0].try_to_meet(0.02)
+    assert not ranks[0].try_barrier(0.02)
     with ThreadPoolExecutor(2) as pool:
-        assert list(pool.map(lambda rank: rank.try_to_meet(60), ranks[::2])) == [True] * 2
+        assert list(pool.map(lambda rank: rank.try_barrier(60), ranks[::2])) == [True] * 2

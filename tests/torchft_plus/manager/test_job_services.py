@@ -21,7 +21,7 @@ from lighthouse.history.event import Event
 from lighthouse.history.saves import Saves
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, ProcessGroupGloo, SettingsError, prepare
-from torchft_plus.core.manager.job.peers import meetings
+from torchft_plus.core.manager.job.peers import barriers
 from torchft_plus.core.manager.job.peers.role import Role
 from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint, newest_usable
 from torchft_plus.core.manager.job.resuming.named_start import _checksums
@@ -71,7 +71,7 @@ def two_groups(tmp_path, monkeypatch):
                 return error
             finally:
                 manager.end(None)
-                job_of(manager).peers._meetings.close(script_ended=False)
+                job_of(manager).peers._barriers.close(script_ended=False)
 
         options = {"min_replicas": 2, "heartbeat_timeout_ms": 3000, "security": SECURITY} | more
         with LighthouseServer(bind="127.0.0.1:0", **options) as lighthouse, ThreadPoolExecutor(2) as pool:
@@ -369,12 +369,12 @@ def test_groups_that_leave_during_a_save_stay_until_it_is_written_once(
         train(manager)
         job = job_of(manager)
         upload = job.saves.run("", first_write).background
-        assert job.peers.meet_leavers(True)
+        assert job.peers.barrier_with_leavers(True)
         if index == 1:
-            meetings = job.peers._meetings
-            ask, wait = meetings._ask_until, meetings._wait
-            meetings._ask_until = lambda *given: is_awaited.set() or ask(*given)
-            meetings._wait = lambda *given: is_repeated.set() or wait(*given)
+            barriers = job.peers._barriers
+            ask, wait = barriers._ask_until, barriers._wait
+            barriers._ask_until = lambda *given: is_awaited.set() or ask(*given)
+            barriers._wait = lambda *given: is_repeated.set() or wait(*given)
         elif in_background:
             assert is_repeated.wait(60)
             threading.Event().wait(0.1)
@@ -567,14 +567,14 @@ def test_a_writer_that_was_left_behind_does_not_claim_the_output(two_groups):
 
 
 def test_a_group_that_has_loaded_its_checkpoint_waits_for_a_slower_one(two_groups, monkeypatch):
-    monkeypatch.setattr(meetings, "_LONG_LOAD_S", 0)
-    monkeypatch.setattr(meetings, "SLOWEST_GROUP", 10**6)
+    monkeypatch.setattr(barriers, "_LONG_LOAD_S", 0)
+    monkeypatch.setattr(barriers, "SLOWEST_GROUP", 10**6)
     both_load, has_gone_on = threading.Barrier(2), threading.Event()
     was_left_behind = []
 
     def script(manager, index):
         def load(_):
-            link = job_of(manager).peers._meetings._link
+            link = job_of(manager).peers._barriers._link
             while not link.attendance.reached:
                 link.ask(30)
             link.ask(30)
@@ -591,11 +591,11 @@ def test_a_group_that_has_loaded_its_checkpoint_waits_for_a_slower_one(two_group
 
 def test_a_group_that_has_left_and_saved_does_not_wait_for_a_silent_lighthouse(monkeypatch):
     link = mock.Mock(**{"ask.return_value": None})
-    monkeypatch.setattr(meetings, "BoardLink", lambda *_: link)
+    monkeypatch.setattr(barriers, "BarrierClient", lambda *_: link)
     settings = mock.Mock(group_rank=0, replica_id="replica_1")
     timeouts = mock.Mock(**{"current.timeout_ms": 60_000})
-    own = meetings.Meetings(settings, timeouts, Role("replica_1"), mock.Mock(), mock.Mock())
-    assert own.meet_leavers()
+    own = barriers.Barriers(settings, timeouts, Role("replica_1"), mock.Mock(), mock.Mock())
+    assert own.barrier_with_leavers()
     own.mark("save", "written")
     own.close(script_ended=True)
     assert max(limit_s for call in link.ask.call_args_list for limit_s in call.args) == 5

@@ -175,13 +175,13 @@ def test_without_the_lighthouse_one_leaving_group_writes_and_the_others_wait(
     quorum_id = writer.head().quorum_id - (other == "is of an earlier run")
     claims = ClaimFiles(LocalStorage(), str(sweep.root), f"leaver-{NEW}-{quorum_id}")
     claims.write(Claim(holder, 1, heartbeats=0))
-    monkeypatch.setattr(job.peers._meetings._link, "ask", lambda *_, **__: None)
+    monkeypatch.setattr(job.peers._barriers._link, "ask", lambda *_, **__: None)
     clock = SimpleNamespace(monotonic=lambda: len(waits), sleep=end_other_save)
     monkeypatch.setattr("torchft_plus.titan.training.folder_keeper.time", clock)
     monkeypatch.setattr("torchft_plus.core.manager.job.folders.owner.time", clock)
     warnings = []
     context.warn = warnings.append
-    assert job.peers.meet_leavers(holds_state=True)
+    assert job.peers.barrier_with_leavers(holds_state=True)
     sweep._disk.save_before_leaving(NEW)
     assert (
         len(waits) == {"is of an earlier run": 0, "completes": 1, "fails": 1, "dies": 45, "hangs": 100}[other]

@@ -26,11 +26,11 @@ def _for_whole_job(within_group: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(within_group)
     @contextlib.contextmanager
     def block(*args: Any, **kwargs: Any) -> Generator[None]:
-        from torchft_plus.core.manager.job.peers.prelude import (
-            PRELUDE,  # Most processes that import the module never need it.
+        from torchft_plus.core.manager.job.peers.startup_barriers import (
+            STARTUP_BARRIERS,  # Most processes that import the module never need it.
         )
 
-        with PRELUDE.first_group_first(), within_group(*args, **kwargs):
+        with STARTUP_BARRIERS.first_group_first(), within_group(*args, **kwargs):
             yield
 
     return block

@@ -382,7 +382,7 @@ class ScriptCheckpoints(StepObserver):
         job = self._job
         place = RankFolder(folder, job.settings.group_rank)
         if job.writer.is_writer_group:
-            job.peers.attend()  # The board can then tell a pause from a death, even before the first save.
+            job.peers.report_presence()  # The barrier service can then tell a pause from a death, even before the first save.
         search = Search(job, place, register)
 
         def probe() -> bool:

@@ -82,7 +82,7 @@ class Group(Processes):
         self._predecessor = predecessor
         self._orders = [Event(life) for life in self.lives] if standby else []
         self._store = GroupStore(self.host)
-        self._meeting: list[tuple[str, Event]] = []
+        self._at_barrier: list[tuple[str, Event]] = []
         initial = State(initial_content("all" if self.world.settings.equal_start else str(process)))
         self._disk_head, self._state = cluster.checkpoints.get(
             cluster.folder_of(process.replica_id), (None, initial)
@@ -129,7 +129,7 @@ class Group(Processes):
             if self.world.settings.announces_groups:
                 runtime.control_thread.starting_groups = self.world.settings.groups
         view = self.view.ranks[rank] = RankView(life.name, self.view, runtime.loop.core, replica)
-        self.trainers.append(trainer := Trainer(cluster, life, view, runtime, partial(self._meet, life)))
+        self.trainers.append(trainer := Trainer(cluster, life, view, runtime, partial(self._barrier, life)))
         try:
             trainer.run(self._disk_head, self._orders[rank].wait if self._orders else None)
         except (Left, Ended, ManagerError) as error:
@@ -173,14 +173,16 @@ class Group(Processes):
             state_transport=settings.state_transport,
         )
 
-    def _meet(self, life: Life, name: str) -> None:
+    def _barrier(self, life: Life, name: str) -> None:
         """Run a collective among the group's ranks. As with Gloo, it fails if a rank has exited."""
-        self._meeting.append((name, met := Event(life)))
-        if self._meeting[0][0] != name:
-            self.world.fail("M7", f"ranks of {self.process} are in {self._meeting[0][0]!r} and in {name!r}")
-        if len(self._meeting) == len(self.lives):
-            while self._meeting:
-                self._meeting.pop()[1].set()
+        self._at_barrier.append((name, met := Event(life)))
+        if self._at_barrier[0][0] != name:
+            self.world.fail(
+                "M7", f"ranks of {self.process} are in {self._at_barrier[0][0]!r} and in {name!r}"
+            )
+        if len(self._at_barrier) == len(self.lives):
+            while self._at_barrier:
+                self._at_barrier.pop()[1].set()
         while not met.wait(0.5):
             if not all(other.alive for other in self.lives):
                 raise ManagerError("a collective of the group has lost a rank")

@@ -24,8 +24,8 @@ class Script:
         self._shown: list[tuple[int, float, bool]] = []
         """For each read: the index of the part, the value seen, and whether it was reported as the final result."""
 
-    def run(self, gradient: Gradient | None, meet: Callable[[str], None]) -> None:
-        """Reduce the gradient part by part; ``meet`` is a collective of the group's ranks."""
+    def run(self, gradient: Gradient | None, barrier: Callable[[str], None]) -> None:
+        """Reduce the gradient part by part; ``barrier`` is a collective of the group's ranks."""
         world = self._life.world
         for index in range(world.settings.operations):
             sleep(self._life, world.between((0, 6)))
@@ -33,7 +33,7 @@ class Script:
             self._start(torch.full((index + 1,), number, dtype=torch.float64))
             if world.chance(0.6):
                 self._wait(world.between((0, index)), world.between((1, 30)) if world.chance(0.1) else 0)
-            meet(f"after part {index}")
+            barrier(f"after part {index}")
         if self._works and world.chance(0.5):
             for index in range(len(self._works)):
                 self._wait(index, 0)

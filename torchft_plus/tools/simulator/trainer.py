@@ -27,10 +27,10 @@ HANG_PLACES = ("loader", "forward", "device", "optimizer")
 
 
 class Trainer:
-    """Runs steps until an exception is raised. ``meet`` runs a named collective among the group's ranks."""
+    """Runs steps until an exception is raised. ``barrier`` runs a named collective among the group's ranks."""
 
     def __init__(
-        self, cluster: Cluster, life: Life, view: RankView, runtime: Runtime, meet: Callable[[str], None]
+        self, cluster: Cluster, life: Life, view: RankView, runtime: Runtime, barrier: Callable[[str], None]
     ) -> None:
         self.view, self.runtime = view, runtime
         self.stall_ms = 0
@@ -47,7 +47,7 @@ class Trainer:
         """The step that the script discards and computes again."""
         self.wrong_digest = 0
         """The digest that this rank reports in an audit. The correct one is 0."""
-        self._cluster, self._world, self._life, self._meet = cluster, cluster.world, life, meet
+        self._cluster, self._world, self._life, self._barrier = cluster, cluster.world, life, barrier
         self._flaw = "changed code" if cluster.steps.canaries.get(view.group.process) else ""
         self._is_forgetful: bool | None = None
         """Whether this process lacks state that the script has not registered. None before it is first in sync."""
@@ -115,7 +115,7 @@ class Trainer:
             self._compute_microbatches(self._core.microbatches)
         elif not self._core.catching_up:
             self._compute(caught_up)
-        script.run(self._gradients.own, self._meet)
+        script.run(self._gradients.own, self._barrier)
         self._core.validate()
         if self.repeated_step == self._core.head.step + 1:
             self.repeated_step = 0
@@ -263,7 +263,7 @@ class Trainer:
             sleep(self._life, self._world.between((0, 5)))
 
     def _forward(self, stall_ms: int = 0) -> None:
-        self._meet("forward")
+        self._barrier("forward")
         seat: Any = self.runtime.communicators.current()
         # Without an attached reduction, a script's own reductions run beside its collectives too.
         if seat is not None and seat.carries and not self._settings.operations:

@@ -21,7 +21,7 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader
 
 from torchft_plus.core.internals.check import Feature, require
-from torchft_plus.core.manager.job.peers.prelude import PRELUDE
+from torchft_plus.core.manager.job.peers.startup_barriers import STARTUP_BARRIERS
 from torchft_plus.core.process.patching import replaced
 
 _INHERITED = object()
@@ -246,7 +246,7 @@ def _barrier(group: Any = None, *args: Any, **kwargs: Any) -> Any:
     if current() is None:
         return _stock_barrier(group, *args, **kwargs)
     if group in (None, dist.group.WORLD):
-        PRELUDE.barrier()
+        STARTUP_BARRIERS.barrier()
     return _stock_barrier(group, *args, **kwargs) if _stock_is_initialized() else None
 
 

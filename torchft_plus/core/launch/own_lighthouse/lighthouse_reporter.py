@@ -35,7 +35,7 @@ class LighthouseReporter:
     """Delivers exit reports in order, and retries until the Lighthouse has accepted them.
 
     Reports are kept while the Lighthouse is down, because after a restart it must know which members of its last quorum are
-    certainly gone (rules L5 and R2). Events are for its dashboard and its board, and have lower priority.
+    certainly gone (rules L5 and R2). Events are for its dashboard and its barrier service, and have lower priority.
 
     Args:
         address: returns the Lighthouse's current address, or an empty string while it has none.

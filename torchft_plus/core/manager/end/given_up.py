@@ -23,7 +23,7 @@ def fail_at_exit(reason: str, ranks: Rendezvous | None) -> None:
         if ranks is not None:
             # When the first rank fails, torchrun ends the others, which may still be saving.
             with contextlib.suppress(dist.DistError):
-                ranks.meet_to_exit()
+                ranks.barrier_before_exit()
         with contextlib.suppress(OSError, ValueError):
             print(message, file=sys.stderr, flush=True)
         return exit_status.TRY_AGAIN

@@ -17,13 +17,13 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from lighthouse.common.messages import Head
-from lighthouse.core.board import BoardAnswer
+from lighthouse.core.barrier_service import BarrierAction
 from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.events import JobEvents
 from torchft_plus.core.manager.job.group.replica_group import ReplicaGroup
-from torchft_plus.core.manager.job.peers.meetings import Meetings, key_of_call
+from torchft_plus.core.manager.job.peers.barriers import Barriers, key_of_call
 from torchft_plus.core.manager.job.saves.backlog import Backlog
 from torchft_plus.core.manager.job.saves.moment import Moment
 from torchft_plus.core.manager.job.saves.saved_files import SavedFiles
@@ -131,7 +131,7 @@ class _Call:
     request: Request
     head: Head
     key: str
-    """Identifies the save at the board."""
+    """Identifies the save at the barrier service."""
     is_among_leavers: bool
     """The group had left when it made the call. The keys start over there."""
     is_own: bool = False
@@ -178,7 +178,7 @@ class Checkpoints:
         status: RankStatus,
         writer: Writer,
         group: ReplicaGroup,
-        meetings: Meetings,
+        barriers: Barriers,
         events: JobEvents,
         files: SavedFiles,
     ) -> None:
@@ -187,7 +187,7 @@ class Checkpoints:
         self._writer = writer
         self._role = writer.role
         self._group = group
-        self._meetings = meetings
+        self._barriers = barriers
         self._events = events
         self._files = files
         self.lost_last_save: OSError | None = None
@@ -286,9 +286,9 @@ class Checkpoints:
             call.make_last()
             if call.request.local and self._settings.group_rank:
                 continue
-            self._meetings.mark_passed(call.key)
+            self._barriers.mark_passed(call.key)
             verdict = self._await(call)
-            if verdict is BoardAnswer.WRITE:
+            if verdict is BarrierAction.WRITE:
                 self._repeat(earlier)
                 verdict = self._await(call)
             error = error or self._error_after(call, verdict)
@@ -317,11 +317,11 @@ class Checkpoints:
 
         def decide() -> bool:
             if call is None or not call.is_own:
-                return is_last_holder and self._meetings.is_left_to_leavers(call.key if call else first_key)
+                return is_last_holder and self._barriers.is_left_to_leavers(call.key if call else first_key)
             if call.failure or not call.logged_as_saved:
                 return True
             if is_last_holder:  # The others may not know of its end, and wait in their repetition.
-                self._meetings.mark(first_key, "written")
+                self._barriers.mark(first_key, "written")
             return False
 
         return self._group.from_leader(decide)
@@ -360,7 +360,7 @@ class Checkpoints:
         return save
 
     def _is_missing(self, call: _Call) -> bool:
-        return self._meetings.is_missing(call.head, call.key, wait=call.request.decides_output)
+        return self._barriers.is_missing(call.head, call.key, wait=call.request.decides_output)
 
     def _take_over(self, pending: _Pending) -> None:
         """Write a save of the step before. This group may be the last that holds the state, so no failure may end it."""
@@ -405,7 +405,7 @@ class Checkpoints:
         self._in_background = [
             call for call in self._in_background if call.head == self._role.head or not call.reported.is_set()
         ]
-        key = self._meetings.key_of(request.name)
+        key = self._barriers.key_of(request.name)
         call = _Call(request, self._role.head or Head(), key, self._role.is_leaving)
         self._calls[request.name, self._step(call)] = call
         return call
@@ -419,7 +419,7 @@ class Checkpoints:
         no_step_follows = request.last or role.is_leaving
         final = no_step_follows and not request.every_group and role.holds_state and role.head is not None
         if final:
-            writes = self._await(call) is BoardAnswer.WRITE
+            writes = self._await(call) is BarrierAction.WRITE
         if not writes:
             yield RunningSave(False, 0, self._writer.progress)
             return
@@ -525,19 +525,19 @@ class Checkpoints:
             self._emit("saved", call, resumable=save.resumable, path=path)
             self._files.saved(call.request.name, save.paths, call.head.step)
 
-    def _await(self, call: _Call) -> BoardAnswer:
-        """Wait for the board's verdict on a last save."""
+    def _await(self, call: _Call) -> BarrierAction:
+        """Wait for the barrier service's verdict on a last save."""
 
-        def ask() -> BoardAnswer:
-            return self._meetings.await_save(call.key, lambda: self._emit("save_settled", call))
+        def ask() -> BarrierAction:
+            return self._barriers.await_save(call.key, lambda: self._emit("save_settled", call))
 
         with self._writer.busy("saving" if self._role.is_writer_group else "waiting for the writer"):
             if call.request.local:
                 return ask()
-            return BoardAnswer(self._group.from_leader(ask))
+            return BarrierAction(self._group.from_leader(ask))
 
-    def _error_after(self, call: _Call, verdict: BoardAnswer) -> OSError | None:
-        if verdict is not BoardAnswer.FAILED or not self._role.is_writer_group:
+    def _error_after(self, call: _Call, verdict: BarrierAction) -> OSError | None:
+        if verdict is not BarrierAction.FAILED or not self._role.is_writer_group:
             return None
         error = OSError(
             f"the job's last save is missing: {call.failure or 'another rank could not write it'}"
@@ -547,7 +547,7 @@ class Checkpoints:
 
     def _mark(self, call: _Call, state: str) -> None:
         if call.head == self._role.head and not call.request.every_group:
-            self._meetings.mark(call.key, state)
+            self._barriers.mark(call.key, state)
 
     def _step(self, call: _Call) -> int:
         return call.head.step if call.request.step is None else call.request.step

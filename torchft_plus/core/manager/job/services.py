@@ -20,10 +20,10 @@ from torchft_plus.core.manager.job.group.exchange import GroupExchange
 from torchft_plus.core.manager.job.group.replica_group import ReplicaGroup
 from torchft_plus.core.manager.job.notes import Notes
 from torchft_plus.core.manager.job.parts import RankParts
-from torchft_plus.core.manager.job.peers.meetings import Meetings
+from torchft_plus.core.manager.job.peers.barriers import Barriers
 from torchft_plus.core.manager.job.peers.peers import Peers
-from torchft_plus.core.manager.job.peers.prelude import PRELUDE
 from torchft_plus.core.manager.job.peers.role import Role
+from torchft_plus.core.manager.job.peers.startup_barriers import STARTUP_BARRIERS
 from torchft_plus.core.manager.job.resuming.held_values import HeldValues
 from torchft_plus.core.manager.job.resuming.resuming import Resuming
 from torchft_plus.core.manager.job.run_record import RankRecord
@@ -101,11 +101,11 @@ class JobServices:
         held_values = HeldValues()
         self.group = ReplicaGroup(settings, runtime.timeouts, role, partial(GroupExchange, runtime))
         self.writer = Writer(status, runtime.state, role, held_values, manager)
-        meetings = Meetings(settings, runtime.timeouts, role, self.events.emit, self.writer.busy)
-        PRELUDE.hand_over(meetings)
+        barriers = Barriers(settings, runtime.timeouts, role, self.events.emit, self.writer.busy)
+        STARTUP_BARRIERS.hand_over(barriers)
         # The Manager's methods are looked up at each call, because a script may replace them on its instance.
         self.peers = Peers(
-            settings, status, role, self.group, meetings, self.events, lambda name: manager.phase(name)
+            settings, status, role, self.group, barriers, self.events, lambda name: manager.phase(name)
         )
 
         files = SavedFiles(settings, self.writer, self.events, self.step.notes)
@@ -114,20 +114,20 @@ class JobServices:
             settings,
             status,
             self.group,
-            meetings,
+            barriers,
             self.events,
             held_values,
             restore_files=files.restore,
             rely_on_peers=lambda: manager.rely_on_peers(),
             forgo_own_state=runtime.rely_on_peers,
         )
-        checkpoints = Checkpoints(settings, status, self.writer, self.group, meetings, self.events, files)
+        checkpoints = Checkpoints(settings, status, self.writer, self.group, barriers, self.events, files)
         self.end = TrainingEnd(
             settings.replica_id,
             status,
             role,
             self.group,
-            meetings,
+            barriers,
             checkpoints,
             files,
             lambda: manager.shutdown(),

@@ -34,7 +34,7 @@ class RankStatus:
         self.is_in_step = False
         """A step has begun, and has been neither committed nor refused."""
         self.finished = False
-        """``TrainingEnd.finish`` was called: the group attends the board until its process exits."""
+        """``TrainingEnd.finish`` was called: the group reports to the barrier service until its process exits."""
         self.has_left = False
         """The Manager has left the quorum, and its event log is closed."""
         self.activity = ""

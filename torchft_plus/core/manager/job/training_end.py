@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from torchft_plus.core.manager.job.checkpoints import Checkpoints
 from torchft_plus.core.manager.job.group.replica_group import ReplicaGroup
-from torchft_plus.core.manager.job.peers.meetings import Meetings
+from torchft_plus.core.manager.job.peers.barriers import Barriers
 from torchft_plus.core.manager.job.peers.role import Role
 from torchft_plus.core.manager.job.saves.saved_files import SavedFiles
 from torchft_plus.core.manager.job.status import RankStatus
@@ -27,7 +27,7 @@ class TrainingEnd:
         status: RankStatus,
         role: Role,
         group: ReplicaGroup,
-        meetings: Meetings,
+        barriers: Barriers,
         checkpoints: Checkpoints,
         files: SavedFiles,
         shutdown: Callable[[], None],
@@ -36,7 +36,7 @@ class TrainingEnd:
         self._status = status
         self._role = role
         self._group = group
-        self._meetings = meetings
+        self._barriers = barriers
         self._checkpoints = checkpoints
         self._files = files
         self._shutdown = shutdown
@@ -69,9 +69,9 @@ class TrainingEnd:
         self._files.restore()
         self.settle_role()
         self.yield_role()
-        self._meetings.note_finished()
+        self._barriers.note_finished()
         self._shutdown()
-        self._meetings.count_barrier()
+        self._barriers.count_barrier()
 
     def settle_role(self) -> None:
         """Let a group that has begun a step, but finished none, write if it holds the state.
@@ -89,7 +89,7 @@ class TrainingEnd:
         if is_presumed_writer and loaded.step and not self._status.has_left:
             if misuse:
                 self._group.check_all_ranks(misuse)
-            self._group.from_leader(lambda: self._meetings.yield_to_holders(loaded))
+            self._group.from_leader(lambda: self._barriers.yield_to_holders(loaded))
 
     def before_leaving(self, wait: bool) -> OSError | None:
         """Complete the saves. Call first in ``shutdown``, and raise the returned error last."""
@@ -98,7 +98,7 @@ class TrainingEnd:
         self._group.exchange.reach(math.inf, publish=done)
         error = self._checkpoints.complete(hold=done) if wait else None
         if not self._status.finished:
-            self._meetings.close(script_ended=done)
+            self._barriers.close(script_ended=done)
         return error
 
     def left(self) -> None:
@@ -106,4 +106,4 @@ class TrainingEnd:
         self._status.has_left = True
         self._group.exchange.control_thread_runs = False
         if not self._status.finished:
-            self._meetings.close(script_ended=False)
+            self._barriers.close(script_ended=False)

@@ -100,7 +100,7 @@ class Job:
         self.was_given_state = manager is not None and len(manager.state.sources) > 1
         """The script has registered state with its Manager already, in addition to the Manager's own values."""
         self.services, self.storage = job_of(self.manager), Storage(self.manager)
-        self.services.peers.attend()
+        self.services.peers.report_presence()
         self.folders = SharedFolders(self.services, self.storage.warn)
         self._owns_manager, self._token = manager is None, object()
         self.models: list[DistributedDataParallel] = []

@@ -19,7 +19,7 @@ from fsspec.core import url_to_fs
 
 from lighthouse.common.formats import check_format
 from lighthouse.common.ownership import OWN_FOLDER
-from torchft_plus.core.manager.job.peers.prelude import PRELUDE
+from torchft_plus.core.manager.job.peers.startup_barriers import STARTUP_BARRIERS
 from torchft_plus.core.manager.job.saves.storage import RemoteStorage
 from torchft_plus.core.process.launch_id import launch_id
 from torchft_plus.scripting.checkpoints.unrequested_saves import command_digest, earlier_command_digest
@@ -62,7 +62,7 @@ def share_versions(loggers: Sequence[Any], job: Job, continues: Continues) -> No
         return
 
     def choose() -> list[int | str]:
-        with PRELUDE.first_group_first():
+        with STARTUP_BARRIERS.first_group_first():
             return [_Versions(logger, index, job).choose(continues) for index, logger in enumerate(loggers)]
 
     for logger, version in zip(loggers, job.services.group.from_leader(choose), strict=True):

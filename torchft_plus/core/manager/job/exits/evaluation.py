@@ -77,7 +77,7 @@ class Evaluations:
         running = self._running
         if running is None or not running.attempts_left or not self._is_due(running):
             return
-        if not self._ranks.try_to_meet(deadlines.RANKS_IN_EVALUATION.s / 2 ** (running.attempts_left - 1)):
+        if not self._ranks.try_barrier(deadlines.RANKS_IN_EVALUATION.s / 2 ** (running.attempts_left - 1)):
             running.attempts_left -= 1
             return
         reshard_all()
@@ -99,4 +99,4 @@ class Evaluations:
         if now_s < running.looked_at_s + _ASK_RANKS_EVERY_S:
             return False
         running.looked_at_s = now_s
-        return self._ranks.is_meeting_wanted()
+        return self._ranks.is_barrier_wanted()

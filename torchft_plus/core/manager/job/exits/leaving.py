@@ -68,7 +68,7 @@ class Leaving:
             self.ranks_at_exit.connect_until_exit()  # No rank ends before the exchange below.
         core = runtime.loop.core
         try:
-            return job.peers.meet_leavers(
+            return job.peers.barrier_with_leavers(
                 runtime.state.holds_state and not (core.catching_up or core.unverified)
             )
         except ManagerError as error:

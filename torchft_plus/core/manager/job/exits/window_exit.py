@@ -34,7 +34,7 @@ class WindowExit:
             runtime.control_thread.expect_sync(round(1000 * rest_s))
         if not (runtime.mailbox.was_asked_and_left and self._attempts_left):
             return
-        if self._try_to_meet():
+        if self._try_barrier():
             runtime.sentinel.before_update()  # This logs the digest of the last sync.
             runtime.loop.core.end()
             raise left_after(runtime.mailbox)
@@ -44,9 +44,9 @@ class WindowExit:
         with contextlib.suppress(dist.DistError):
             self._ranks.excuse()
 
-    def _try_to_meet(self) -> bool:
+    def _try_barrier(self) -> bool:
         self._attempts_left -= 1
         try:
-            return self._ranks.try_to_meet(deadlines.RANKS_IN_WINDOW.s / 2**self._attempts_left)
+            return self._ranks.try_barrier(deadlines.RANKS_IN_WINDOW.s / 2**self._attempts_left)
         except dist.DistError:
             return True  # The store has ended with rank 0, which has left already.

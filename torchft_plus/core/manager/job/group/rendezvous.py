@@ -16,7 +16,7 @@ _POLL_S = 0.01
 class Rendezvous(GroupExchange):
     """Unlike with an exchange, the ranks need not make the same calls."""
 
-    _meetings = 0
+    _generation = 0
     kept_store: dist.Store | None = None
 
     def connect(self) -> None:
@@ -30,27 +30,27 @@ class Rendezvous(GroupExchange):
         if (world := dist.group.WORLD) is not None:
             self.kept_store = world.get_group_store()
 
-    def try_to_meet(self, seconds: float) -> bool:
+    def try_barrier(self, seconds: float) -> bool:
         """Wait until all ranks are in this call at once, and return True on all. Otherwise return False after ``seconds``."""
         _finish_kernels()
-        return self._meet(seconds)
+        return self._barrier(seconds)
 
-    def meet_to_exit(self) -> None:
+    def barrier_before_exit(self) -> None:
         """Wait for all ranks, but not for a GPU. Rank 0 returns last, because the store may end with its process."""
         limit_s = self.limit_ms / 1000
-        if not self._meet(limit_s):
+        if not self._barrier(limit_s):
             return
         if self._runtime.settings.group_rank == 0:
-            self._meet(deadlines.COMPONENT_ENDS.s)
+            self._barrier(deadlines.COMPONENT_ENDS.s)
         else:
             self.excuse()
 
-    def _meet(self, seconds: float) -> bool:
+    def _barrier(self, seconds: float) -> bool:
         ranks = self._runtime.settings.group_world_size
         if ranks == 1:
             return True
         store = self._connect()
-        key = self._meeting_key
+        key = self._barrier_key
         end_s = time.monotonic() + seconds
         # Each waiting rank has a bit. Once all are set, none is cleared.
         own = 1 << self._runtime.settings.group_rank
@@ -63,25 +63,25 @@ class Rendezvous(GroupExchange):
             if wanted == waiting:
                 time.sleep(_POLL_S)
             waiting = int(store.compare_set(key, str(waiting), str(wanted)))
-        self._meetings += 1
+        self._generation += 1
         return True
 
     def excuse(self) -> None:
-        """Let the other ranks hold the next meeting without this one. It has no effect before ``connect``."""
+        """Let the other ranks pass the next barrier without this one. It has no effect before ``connect``."""
         if (store := self._store) is None:
             return
         own = 1 << self._runtime.settings.group_rank
-        waiting = int(store.compare_set(self._meeting_key, "", "0"))
+        waiting = int(store.compare_set(self._barrier_key, "", "0"))
         while not waiting & own:
-            waiting = int(store.compare_set(self._meeting_key, str(waiting), str(waiting | own)))
+            waiting = int(store.compare_set(self._barrier_key, str(waiting), str(waiting | own)))
 
-    def is_meeting_wanted(self) -> bool:
-        """Return whether any rank has called ``try_to_meet`` since the last meeting. Not a collective."""
-        return self._runtime.settings.group_world_size > 1 and self._connect().check([self._meeting_key])
+    def is_barrier_wanted(self) -> bool:
+        """Return whether any rank has called ``try_barrier`` since the last barrier. Not a collective."""
+        return self._runtime.settings.group_world_size > 1 and self._connect().check([self._barrier_key])
 
     @property
-    def _meeting_key(self) -> str:
-        return f"{self._name} meeting {self._meetings}"
+    def _barrier_key(self) -> str:
+        return f"{self._name} meeting {self._generation}"
 
 
 def _finish_kernels() -> None:

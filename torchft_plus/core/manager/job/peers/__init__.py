@@ -1,1 +1,1 @@
-"""Coordinates the groups outside the steps, through the Lighthouse's board."""
+"""Coordinates the groups outside the steps, through the Lighthouse's barrier service."""

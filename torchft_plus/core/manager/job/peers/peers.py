@@ -7,11 +7,11 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import TypeVar
 
-from lighthouse.core.board import BoardAnswer
+from lighthouse.core.barrier_service import BarrierAction
 from lighthouse.core.shared_work import Work
 from torchft_plus.core.manager.job.events import JobEvents
 from torchft_plus.core.manager.job.group.replica_group import ReplicaGroup
-from torchft_plus.core.manager.job.peers.meetings import Meetings
+from torchft_plus.core.manager.job.peers.barriers import Barriers
 from torchft_plus.core.manager.job.peers.role import Role
 from torchft_plus.core.manager.job.peers.shared_work import Parts
 from torchft_plus.core.manager.job.status import RankStatus
@@ -21,7 +21,7 @@ R = TypeVar("R", float, str)
 
 
 class Peers:
-    """Coordinates a whole group with the others. Rank 0 talks to them through ``meetings``, and tells the other ranks.
+    """Coordinates a whole group with the others. Rank 0 talks to them through ``barriers``, and tells the other ranks.
 
     Args:
         phase: the Manager's method.
@@ -33,7 +33,7 @@ class Peers:
         status: RankStatus,
         role: Role,
         group: ReplicaGroup,
-        meetings: Meetings,
+        barriers: Barriers,
         events: JobEvents,
         phase: Callable[[str], AbstractContextManager[object]],
     ) -> None:
@@ -41,7 +41,7 @@ class Peers:
         self._status = status
         self._role = role
         self._group = group
-        self._meetings = meetings
+        self._barriers = barriers
         self._events = events
         self._phase = phase
         self.starting_groups = 0
@@ -49,9 +49,9 @@ class Peers:
         self._part_s: dict[str, float | None] = {}
         """How long a part of each shared computation took the last time."""
 
-    def attend(self) -> None:
+    def report_presence(self) -> None:
         """Before the first step, make other groups wait for this one in their barriers, however long it prepares."""
-        self._meetings.attend(wait=False)
+        self._barriers.report_presence(wait=False)
 
     def barrier(self, between_steps: bool = False) -> None:
         """Wait for the whole job, before the first step or after ``finish``. Call on all ranks; it is their barrier too.
@@ -63,12 +63,12 @@ class Peers:
         if training and (self._status.has_left or not between_steps):
             return
         self._group.exchange(None)
-        self._group.from_leader(lambda: self._meetings.barrier(only_writer=training))
+        self._group.from_leader(lambda: self._barriers.barrier(only_writer=training))
 
     def pass_barriers(self) -> None:
         """Release the groups in a barrier that the writer skips. Call before each step, if barriers lie between steps."""
         if self._role.committed and self._role.is_writer_group and not self._status.has_left:
-            self._meetings.pass_barriers()
+            self._barriers.pass_barriers()
 
     @property
     def sharing_groups(self) -> int:
@@ -90,10 +90,10 @@ class Peers:
 
         This group computes the parts of any group that fails or is too slow. It waits for none once it ``must_hurry``.
         """
-        key = self._meetings.key_of(f"{name} {self._settings.version}")
+        key = self._barriers.key_of(f"{name} {self._settings.version}")
         shared = Parts(
             parts,
-            lambda results: self._meetings.report_work(Work(key, parts, results)),
+            lambda results: self._barriers.report_work(Work(key, parts, results)),
             self._part_s.get(name),
         )
 
@@ -108,7 +108,7 @@ class Peers:
                 result = compute(part)
                 shared.computed(part, result, time.monotonic() - began_s)
         finally:
-            self._meetings.report_work(None)
+            self._barriers.report_work(None)
         self._part_s[name] = shared.longest_s
         return self._group.from_leader(lambda: shared.results)
 
@@ -118,26 +118,26 @@ class Peers:
         Returns:
             A function that calls its argument in the writer. The other groups wait, and one takes over if that dies.
         """
-        key = self._meetings.key_of(name)
-        self._meetings.mark(key, "reached")
+        key = self._barriers.key_of(name)
+        self._barriers.mark(key, "reached")
 
         def complete(write: Callable[[], object]) -> None:
             with self._phase("waiting for the writer"):
-                answer = self._group.from_leader(lambda: self._meetings.await_save(key, lambda: None))
-                if answer == BoardAnswer.WRITE:
+                answer = self._group.from_leader(lambda: self._barriers.await_save(key, lambda: None))
+                if answer == BarrierAction.WRITE:
                     write()
                     self._group.exchange(None)
-                    self._meetings.mark(key, "written")
+                    self._barriers.mark(key, "written")
 
         return complete
 
-    def meet_leavers(self, holds_state: bool) -> bool:
+    def barrier_with_leavers(self, holds_state: bool) -> bool:
         """Return whether this group must take part in saving the state. Call on all ranks when the group has left."""
         if not all(self._group.exchange(holds_state)):
             return False
         self._role.is_leaving = True
         may_be_behind = self._status.may_be_behind
-        if not self._group.from_leader(lambda: self._meetings.meet_leavers(may_be_behind)):
+        if not self._group.from_leader(lambda: self._barriers.barrier_with_leavers(may_be_behind)):
             self._role.holds_state = False
             return False
         if self._settings.group_rank == 0:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from lighthouse.common.messages import Head
-from lighthouse.core.board import is_first_group
+from lighthouse.core.barrier_service import is_first_group
 from torchft_plus.pb import peer_pb2 as pb
 
 
@@ -44,7 +44,7 @@ class Role:
         self.is_leaving = False
         """The group has left the run, and no other stays. Those that have left then take over each other's saves."""
         self.is_self_appointed = False
-        """The board has not answered this leaving group, so others may act as the writer too. Only rank 0 knows."""
+        """The barrier service has not answered this leaving group, so others may act as the writer too. Only rank 0 knows."""
         self.was_outbid = False
         """The writer before ``head`` has lost the role to a lower bid, so it was alive and has made its own saves."""
         self._failed_step = 0
@@ -101,5 +101,5 @@ class Role:
             name: bid for name, bid in {**self._last_bids, **bids}.items() if name in self.members
         }
         self.head, self.committed, self.term = Head(head.step, head.quorum_id), committed, 0
-        # The board knows one process for each name, so a successor leaves all writing to the others.
+        # The barrier service knows one process for each name, so a successor leaves all writing to the others.
         self.holds_state = holds_state and not (quorum is not None and quorum.successor)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.deadlines.ranks import SLOWEST_GROUP
-from lighthouse.core.board import Answer, BoardAnswer
+from lighthouse.core.barrier_service import Answer, BarrierAction
 from lighthouse.core.shared_work import Result
 
 _SHORTEST_POLL_S, _LONGEST_POLL_S = 0.02, 0.25
@@ -58,7 +58,7 @@ class Parts:
             if answer.part is not None:
                 return answer.part
             is_overdue = now_s - last_result_s >= patience_s
-            if answer.verdict is not BoardAnswer.WAIT or not self._is_patient or is_overdue or must_hurry():
+            if answer.verdict is not BarrierAction.WAIT or not self._is_patient or is_overdue or must_hurry():
                 break
             time.sleep(min(max(_SHORTEST_POLL_S, (now_s - began_s) / 20), _LONGEST_POLL_S))
         self._is_patient = self.longest_s is None

@@ -10,8 +10,8 @@ from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.events import JobEvents
 from torchft_plus.core.manager.job.group.replica_group import ReplicaGroup
-from torchft_plus.core.manager.job.peers.meetings import Meetings
-from torchft_plus.core.manager.job.peers.prelude import meetings_without_manager
+from torchft_plus.core.manager.job.peers.barriers import Barriers
+from torchft_plus.core.manager.job.peers.startup_barriers import barriers_without_manager
 from torchft_plus.core.manager.job.resuming import loading
 from torchft_plus.core.manager.job.resuming.held_values import HeldValues
 from torchft_plus.core.manager.job.resuming.ledger import Ledger, StartingGroup
@@ -37,7 +37,7 @@ class Resuming:
         settings: Settings,
         status: RankStatus,
         group: ReplicaGroup,
-        meetings: Meetings,
+        barriers: Barriers,
         events: JobEvents,
         held_values: HeldValues,
         *,
@@ -48,7 +48,7 @@ class Resuming:
         self._settings = settings
         self._status = status
         self._group = group
-        self._meetings = meetings
+        self._barriers = barriers
         self._events = events
         self._rely_on_peers = rely_on_peers
         self.forgo_own_state = forgo_own_state
@@ -77,7 +77,7 @@ class Resuming:
         See ``loading.newest_usable``.
         """
         exchange = self._group.exchange
-        with self._meetings.loading():
+        with self._barriers.loading():
             loaded = loading.newest_usable(
                 candidates, load, self._events.warn, exchange, describe, self._note_unusable
             )
@@ -107,9 +107,9 @@ class Resuming:
 @contextmanager
 def loading_without_manager(settings: Settings) -> Generator[None]:
     """Wrap a load that precedes the Manager. Afterwards, wait for the groups that are still loading theirs."""
-    meetings = meetings_without_manager(settings)
+    barriers = barriers_without_manager(settings)
     try:
-        with meetings.loading():
+        with barriers.loading():
             yield
     finally:
-        meetings.close(script_ended=False)
+        barriers.close(script_ended=False)

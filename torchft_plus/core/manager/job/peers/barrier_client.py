@@ -1,4 +1,4 @@
-"""A group's stream to the Lighthouse's board (``lighthouse.core.board``). Only rank 0 has one."""
+"""A group's stream to the Lighthouse's barrier service (``lighthouse.core.barrier_service``). Only rank 0 has one."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.forks import drop_in_children
 from lighthouse.common.messages import Process
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S
-from lighthouse.core.board import LEAVING, REPORT_EVERY_MS, Answer, Attendance, BoardAnswer
+from lighthouse.core.barrier_service import LEAVING, REPORT_EVERY_MS, Answer, BarrierAction, BarrierReport
 from lighthouse.core.shared_work import Work, result_fields
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import BOARD, Login, open_channel, target_of
@@ -32,8 +32,8 @@ _RETRY_PAUSE_S = 0.2
 _SLICE_S = 1.0
 
 
-class BoardLink:
-    """Keeps the board informed of ``attendance``, from a thread that the first ``update`` starts.
+class BarrierClient:
+    """Keeps the barrier service informed of ``current_report``, from a thread that the first ``update`` starts.
 
     Args:
         settings: this rank's.
@@ -42,10 +42,10 @@ class BoardLink:
 
     def __init__(self, settings: Settings, before_exit: Callable[[], object] = lambda: None) -> None:
         self._settings, self._before_exit = settings, before_exit
-        self.attendance = Attendance(Process(settings.replica_id, settings.incarnation))
+        self.current_report = BarrierReport(Process(settings.replica_id, settings.incarnation))
         self._changed = threading.Condition()
         self._wanted = self._sent = self._answered = 0
-        """Versions of ``attendance``. Invariant: _answered <= _sent <= _wanted."""
+        """Versions of ``current_report``. Invariant: _answered <= _sent <= _wanted."""
         self._answer: Answer | None = None
         """The answer to version ``_answered``."""
         self._unanswered_s = 0.0
@@ -63,9 +63,9 @@ class BoardLink:
         return self._thread is not None
 
     def update(self, **changes: Any) -> None:
-        """Change fields of ``attendance``, and have it sent. Does not wait."""
+        """Change fields of ``current_report``, and have it sent. Does not wait."""
         with self._changed:
-            self.attendance = replace(self.attendance, **changes)
+            self.current_report = replace(self.current_report, **changes)
             self._wanted += 1
             self._changed.notify_all()
             if self._thread is None and not self._closed:
@@ -79,7 +79,7 @@ class BoardLink:
         Args:
             timeout_s: how long to wait for a Lighthouse that refuses connections.
             silence_s: how long to wait for one that is silent, if that is longer.
-            changes: fields of ``attendance``.
+            changes: fields of ``current_report``.
         """
         self.update(**changes)
         limit_s, told = max(timeout_s, silence_s), False
@@ -107,7 +107,7 @@ class BoardLink:
         if channel is not None:
             channel.close()
         if thread is not None:
-            thread.join(deadlines.BOARD_THREAD.s)
+            thread.join(deadlines.BARRIER_THREAD.s)
 
     def end(self, reason: str | None) -> None:
         """See ``process_end.Ending``."""
@@ -149,7 +149,7 @@ class BoardLink:
                 turn.release()
 
     def _requests(self, channel: grpc.Channel, turn: threading.Semaphore) -> Iterator[bytes]:
-        """Yield the attendance when it has changed or is due, each time after the answer to the last one."""
+        """Yield the report when it has changed or is due, each time after the answer to the last one."""
         due_s = 0.0
         while turn.acquire():
             with self._changed:
@@ -159,13 +159,13 @@ class BoardLink:
                 )
                 if self._channel is not channel:
                     return
-                self._sent, attendance = self._wanted, self.attendance
+                self._sent, report = self._wanted, self.current_report
             due_s = time.monotonic() + REPORT_EVERY_MS / 1000
-            yield _request(self._settings.job_id, attendance).SerializeToString()
+            yield _request(self._settings.job_id, report).SerializeToString()
 
     def _received(self, reply: pb.BoardReply) -> None:
         answer = Answer(
-            BoardAnswer(reply.verdict),
+            BarrierAction(reply.verdict),
             reply.writer,
             reply.term,
             reply.previous,
@@ -180,21 +180,21 @@ class BoardLink:
             self._changed.notify_all()
 
 
-def _request(job_id: str, attendance: Attendance) -> pb.BoardRequest:
-    head, work = attendance.head, attendance.work or Work("", 0)
+def _request(job_id: str, report: BarrierReport) -> pb.BoardRequest:
+    head, work = report.head, report.work or Work("", 0)
     return pb.BoardRequest(
         job_id=job_id,
-        process=wire.process_out(attendance.process),
+        process=wire.process_out(report.process),
         head=None if head is None else pb.Head(step=head.step, quorum_id=head.quorum_id),
-        committed=attendance.committed,
-        writer=attendance.writer,
-        term=attendance.term,
-        members=attendance.members,
-        barriers=attendance.barriers,
-        reached=attendance.reached,
-        written=attendance.written,
-        failed=attendance.failed,
-        waits_for=attendance.waits_for,
+        committed=report.committed,
+        writer=report.writer,
+        term=report.term,
+        members=report.members,
+        barriers=report.barriers,
+        reached=report.reached,
+        written=report.written,
+        failed=report.failed,
+        waits_for=report.waits_for,
         leaving=head is not None and head.digest == LEAVING,
         work=work.key,
         parts=work.parts,

@@ -1,13 +1,13 @@
 """Where the groups of a job meet outside their steps: barriers, shared work, and the succession of the writer. Pure.
 
-Groups have no quorum before the first step and after the last one. There each group reports its whole ``Attendance``,
-and the reply says whether it should wait, continue or write. The board stores nothing on disk: after a restart of the
+Groups have no quorum before the first step and after the last one. There each group reports its whole ``BarrierReport``,
+and the reply says whether it should wait, continue or write. The barrier service stores nothing on disk: after a restart of the
 Lighthouse, the reports restore it.
 
-The board is outside the step protocol. An open stream counts as alive, because a serializer may hold the GIL for a whole
+The barrier service is outside the step protocol. An open stream counts as alive, because a serializer may hold the GIL for a whole
 file. While the Lighthouse is down, the writer saves without it, and nobody takes over.
 
-During training, the board tells a new writer which saves of the previous step are missing.
+During training, the barrier service tells a new writer which saves of the previous step are missing.
 """
 
 from __future__ import annotations
@@ -26,35 +26,35 @@ from lighthouse.core.shared_work import Result, SharedWork, Work
 
 BARRIER = "barrier"
 WRITER_BARRIER = "writer"
-"""Values of ``Attendance.waits_for``: a barrier of all groups, and one that waits only for the writer."""
+"""Values of ``BarrierReport.waits_for``: a barrier of all groups, and one that waits only for the writer."""
 OVERDUE = "overdue "
 """Precedes a save in ``waits_for``: the next step has made this group the writer, and it asks if the save is missing."""
 RESUMED = "resumed {step} {quorum_id}"
 """A value of ``waits_for``: the group has loaded this head, finds no step left, and asks who else holds that step."""
 _RESUMED = re.compile(RESUMED.format(step=r"(\d{1,20})", quorum_id=r"(\d{1,20})"))
 FINISHED = "finished"
-"""In ``Attendance.reached``: the group has finished training, so a launcher starts no further process."""
+"""In ``BarrierReport.reached``: the group has finished training, so a launcher starts no further process."""
 NO_STEP_LEFT = "no step left after {step}"
-"""In ``Attendance.reached``: the first group has resumed from this step, and has come to a last save."""
+"""In ``BarrierReport.reached``: the first group has resumed from this step, and has come to a last save."""
 _NO_STEP_LEFT = re.compile(NO_STEP_LEFT.format(step=r"(\d{1,20})"))
 WRITER_SEEN = "writer seen"
-"""In ``Attendance.reached``: the group has passed a barrier before its first step, so the writer has started."""
+"""In ``BarrierReport.reached``: the group has passed a barrier before its first step, so the writer has started."""
 LOADING = "loading"
-"""In ``Attendance.reached``: the group is loading a checkpoint. As ``waits_for``: it waits for such groups."""
+"""In ``BarrierReport.reached``: the group is loading a checkpoint. As ``waits_for``: it waits for such groups."""
 START = "start"
-"""In ``Attendance.failed``: the process is exiting with an error before its first step."""
+"""In ``BarrierReport.failed``: the process is exiting with an error before its first step."""
 LEAVING = "leaving"
-"""The digest of ``Attendance.head`` once the group has left the run. Such groups elect a writer among themselves."""
+"""The digest of ``BarrierReport.head`` once the group has left the run. Such groups elect a writer among themselves."""
 SCRIPT_ENDED = 2**62
-"""The value of ``Attendance.barriers`` of a group that makes no further calls."""
+"""The value of ``BarrierReport.barriers`` of a group that makes no further calls."""
 REPORT_EVERY_MS = 1_000
 MIN_ABSENCE_MS = 2_000
 """A group has at least this long to reconnect."""
-_KEPT_MEETINGS = 8
+_KEPT_HEADS = 8
 _KEPT_WORK = 256
 
 
-class BoardAnswer(StrEnum):
+class BarrierAction(StrEnum):
     """What a group should do about the barrier or save for which it waits."""
 
     WAIT = "wait"
@@ -72,7 +72,7 @@ class BoardAnswer(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Attendance:
+class BarrierReport:
     """The state of one group. Only groups that hold the state of ``head`` report it."""
 
     process: Process
@@ -108,9 +108,9 @@ class Attendance:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The reply to an ``Attendance``."""
+    """The reply to a ``BarrierReport``."""
 
-    verdict: BoardAnswer
+    verdict: BarrierAction
     writer: str = ""
     term: int = 0
     previous: str = ""
@@ -119,20 +119,20 @@ class Answer:
     """Every earlier writer had reached the call in which it was replaced."""
     awaited: tuple[str, ...] = ()
     part: int | None = None
-    """The part of ``Attendance.work`` to compute now."""
+    """The part of ``BarrierReport.work`` to compute now."""
     results: dict[int, Result] = field(default_factory=dict[int, Result])
-    """Those of all groups for ``Attendance.work``."""
+    """Those of all groups for ``BarrierReport.work``."""
 
 
 @dataclass(slots=True)
-class _Meeting:
+class _GroupsAtHead:
     """The groups at one head."""
 
     writer: str = ""
     term: int = 0
     previous: str = ""
     complete: bool = True
-    reports: dict[str, Attendance] = field(default_factory=dict[str, Attendance])
+    reports: dict[str, BarrierReport] = field(default_factory=dict[str, BarrierReport])
     """The newest report of each group, kept after the group has gone."""
     written: set[str] = field(default_factory=set[str])
     absent_since_ms: dict[str, int] = field(default_factory=dict[str, int])
@@ -143,7 +143,7 @@ class _Meeting:
 @dataclass(slots=True)
 class _Connection:
     stream: object
-    report: Attendance
+    report: BarrierReport
     heard_ms: int
 
 
@@ -152,15 +152,15 @@ def is_first_group(replica_id: str) -> bool:
     return re.search(r"(?<!\d)0+$", replica_id) is not None
 
 
-class Board:
-    """The meetings of one job. ``timeouts`` are the Lighthouse's."""
+class BarrierService:
+    """The barriers of one job. ``timeouts`` are the Lighthouse's."""
 
     def __init__(self, timeouts: Timeouts) -> None:
         self._timeouts = timeouts
         self._silence_ms = deadlines.SILENCES * max(timeouts.timeout_ms, MIN_ABSENCE_MS)
         self._connections: dict[str, _Connection] = {}
-        self._meetings: OrderedDict[Head | None, _Meeting] = OrderedDict()
-        self._failed_writer: tuple[Attendance, int] | None = None
+        self._by_head: OrderedDict[Head | None, _GroupsAtHead] = OrderedDict()
+        self._failed_writer: tuple[BarrierReport, int] | None = None
         """The last report of a writer that has failed before its first step, and its time. None once it has restarted."""
         self._released: dict[Process, int] = {}
         """Before the first step: the barriers that the writer has reached, for each process that was there to see it."""
@@ -171,28 +171,28 @@ class Board:
         self._without_writer: set[Process] = set()
         """The processes that were connected when the launcher last said that it does not start that group again."""
 
-    def report(self, stream: object, report: Attendance, now_ms: int) -> None:
+    def report(self, stream: object, report: BarrierReport, now_ms: int) -> None:
         """Record a report that arrived on ``stream``, which identifies the connection."""
-        name, meeting = report.process.replica_id, self._meetings.get(report.head)
-        if meeting is None or self._belongs_to_earlier_run(meeting, report):
-            meeting = self._meetings[report.head] = _Meeting()
-        self._meetings.move_to_end(report.head)
-        if len(self._meetings) > _KEPT_MEETINGS:
-            self._meetings.popitem(last=False)
+        name, at_head = report.process.replica_id, self._by_head.get(report.head)
+        if at_head is None or self._belongs_to_earlier_run(at_head, report):
+            at_head = self._by_head[report.head] = _GroupsAtHead()
+        self._by_head.move_to_end(report.head)
+        if len(self._by_head) > _KEPT_HEADS:
+            self._by_head.popitem(last=False)
         self._connections[name] = _Connection(stream, report, now_ms)
-        meeting.reports[name] = report
+        at_head.reports[name] = report
         if report.head is None and report.writer:
             self._writer_has_started = True
             self._failed_writer = (report, now_ms) if START in report.failed else None
             self._released = {other.report.process: report.barriers for other in self._connections.values()}
         if report.head is not None and FINISHED in report.reached and now_ms >= self._next_release_ms:
             self._next_release_ms = now_ms + REPORT_EVERY_MS
-            self._release_late_groups(meeting)
+            self._release_late_groups(at_head)
         self._writer_has_started |= WRITER_SEEN in report.reached
-        meeting.written |= report.written
-        meeting.absent_since_ms.pop(name, None)
-        if report.term > meeting.term or not meeting.writer:
-            meeting.writer, meeting.term = report.writer, report.term
+        at_head.written |= report.written
+        at_head.absent_since_ms.pop(name, None)
+        if report.term > at_head.term or not at_head.writer:
+            at_head.writer, at_head.term = report.writer, report.term
 
     def closed(self, stream: object) -> None:
         """Record that a stream has ended."""
@@ -218,42 +218,42 @@ class Board:
         if any(map(is_first_group, names)):
             self._without_writer = {connection.report.process for connection in self._connections.values()}
 
-    def answer(self, report: Attendance, view: JobView | None, now_ms: int) -> Answer:
+    def answer(self, report: BarrierReport, view: JobView | None, now_ms: int) -> Answer:
         """Decide on a report that ``report`` has just recorded. ``view`` is the job's, and is needed only if it waits."""
-        meeting = self._meetings[report.head]
+        at_head = self._by_head[report.head]
         if report.work is not None:
-            return self._deal(meeting, report, report.work, now_ms)
-        verdict, awaited = BoardAnswer.CONTINUE, ()
+            return self._assign_part(at_head, report, report.work, now_ms)
+        verdict, awaited = BarrierAction.CONTINUE, ()
         if resumed := _RESUMED.fullmatch(report.waits_for):
             holders = self._holders(Head(int(resumed[1]), int(resumed[2])), view, now_ms)
             # The quorum may not have lost the asking group's earlier process yet.
             awaited = tuple(name for name in holders if name != report.process.replica_id)
-            verdict = BoardAnswer.RELIEVED if awaited else BoardAnswer.CONTINUE
+            verdict = BarrierAction.RELIEVED if awaited else BarrierAction.CONTINUE
         elif report.waits_for and report.head is None:
-            verdict, awaited = self._before_first_step(meeting, report, view, now_ms)
+            verdict, awaited = self._before_first_step(at_head, report, view, now_ms)
         elif report.waits_for.startswith(OVERDUE):
-            verdict, awaited = self._overdue(meeting, report.waits_for.removeprefix(OVERDUE), view, now_ms)
+            verdict, awaited = self._overdue(at_head, report.waits_for.removeprefix(OVERDUE), view, now_ms)
         elif resumed_writers := self._resumed_writers(report, now_ms):
-            verdict, awaited = BoardAnswer.WAIT, resumed_writers
+            verdict, awaited = BarrierAction.WAIT, resumed_writers
         elif report.waits_for and report.head is not None:
             training = _training(view, report.head)
-            names = dict.fromkeys((meeting.writer, *report.members, *meeting.reports))
+            names = dict.fromkeys((at_head.writer, *report.members, *at_head.reports))
             if report.head.digest == LEAVING and self._is_overtaken(report.head, now_ms):
-                verdict = BoardAnswer.RELIEVED
+                verdict = BarrierAction.RELIEVED
             elif not self._run_continues(report.head, training):
                 paused = self._paused(now_ms)
                 if report.waits_for == WRITER_BARRIER and view is not None:
                     # Training must not wait for a group that the quorum has lost. A pause of all groups loses none.
                     paused &= {peer.process.replica_id for peer in view.peers if peer.state != "lost"}
                 alive = training.keys() | paused
-                present = [name for name in names if self._is_present(meeting, name, alive, now_ms)]
+                present = [name for name in names if self._is_present(at_head, name, alive, now_ms)]
                 decide = _at_barrier if report.waits_for in (BARRIER, WRITER_BARRIER) else _at_save
-                verdict, awaited = decide(meeting, report, present)
+                verdict, awaited = decide(at_head, report, present)
             elif report.head.digest == LEAVING:
-                verdict = BoardAnswer.RELIEVED
-        return Answer(verdict, meeting.writer, meeting.term, meeting.previous, meeting.complete, awaited)
+                verdict = BarrierAction.RELIEVED
+        return Answer(verdict, at_head.writer, at_head.term, at_head.previous, at_head.complete, awaited)
 
-    def _release_late_groups(self, ended: _Meeting) -> None:
+    def _release_late_groups(self, ended: _GroupsAtHead) -> None:
         """A group has finished training, so the writer has passed all barriers that precede the first step."""
         # The new process of a group that has finished too belongs to another launch.
         finished = {name for name, report in ended.reports.items() if FINISHED in report.reached}
@@ -263,10 +263,10 @@ class Board:
             if name not in finished
         }
 
-    def _deal(self, meeting: _Meeting, report: Attendance, work: Work, now_ms: int) -> Answer:
-        shared = meeting.work.setdefault((work.key, work.parts), SharedWork(work.parts, now_ms))
-        if len(meeting.work) > _KEPT_WORK:
-            del meeting.work[next(iter(meeting.work))]
+    def _assign_part(self, at_head: _GroupsAtHead, report: BarrierReport, work: Work, now_ms: int) -> Answer:
+        shared = at_head.work.setdefault((work.key, work.parts), SharedWork(work.parts, now_ms))
+        if len(at_head.work) > _KEPT_WORK:
+            del at_head.work[next(iter(at_head.work))]
         working = [
             name
             for name, connection in self._connections.items()
@@ -275,12 +275,12 @@ class Board:
             and own.key == work.key
         ]
         part = shared.deal(report.process.replica_id, work.results, working, now_ms)
-        verdict = BoardAnswer.CONTINUE if shared.is_complete else BoardAnswer.WAIT
+        verdict = BarrierAction.CONTINUE if shared.is_complete else BarrierAction.WAIT
         return Answer(verdict, part=part, results=dict(shared.results))
 
-    def _belongs_to_earlier_run(self, meeting: _Meeting, report: Attendance) -> bool:
+    def _belongs_to_earlier_run(self, at_head: _GroupsAtHead, report: BarrierReport) -> bool:
         """A job that is launched again from its last checkpoint has the same head, and must write its output again."""
-        known = meeting.reports.get(report.process.replica_id)
+        known = at_head.reports.get(report.process.replica_id)
         if report.committed or (known is not None and known.process == report.process):
             return False
         return not any(connection.report.head == report.head for connection in self._connections.values())
@@ -290,7 +290,7 @@ class Board:
 
         They may have fetched it, or trained it again after a total loss.
         """
-        attending = [
+        reporting = [
             name
             for name, connection in self._connections.items()
             if (own := connection.report.head) is not None
@@ -301,9 +301,9 @@ class Board:
         quorum = None if view is None else view.quorum
         members = set() if quorum is None else {member.process.replica_id for member in quorum.members}
         training = [name for name in _training(view, head) if name in members]
-        return tuple(dict.fromkeys((*attending, *training)))
+        return tuple(dict.fromkeys((*reporting, *training)))
 
-    def _resumed_writers(self, waiting: Attendance, now_ms: int) -> tuple[str, ...]:
+    def _resumed_writers(self, waiting: BarrierReport, now_ms: int) -> tuple[str, ...]:
         """Return the first group if it writes the output from the last checkpoint, unaware that ``waiting`` holds the state."""
         if (
             waiting.waits_for in ("", WRITER_BARRIER)
@@ -320,12 +320,12 @@ class Board:
         )
 
     def _before_first_step(
-        self, meeting: _Meeting, report: Attendance, view: JobView | None, now_ms: int
-    ) -> tuple[BoardAnswer, tuple[str, ...]]:
+        self, at_head: _GroupsAtHead, report: BarrierReport, view: JobView | None, now_ms: int
+    ) -> tuple[BarrierAction, tuple[str, ...]]:
         """Wait for the writer, and for the groups that have started. The role cannot move: others have skipped its work."""
         # A group that has reached its first step has passed all these barriers, and so has the writer.
         if view is not None and any(peer.connected and peer.state != "lost" for peer in view.peers):
-            return BoardAnswer.CONTINUE, ()
+            return BarrierAction.CONTINUE, ()
         starting = {
             name: connection.report
             for name, connection in self._connections.items()
@@ -333,26 +333,26 @@ class Board:
         }
         if report.waits_for == LOADING:
             loading = tuple(name for name, other in starting.items() if LOADING in other.reached)
-            return (BoardAnswer.WAIT if loading else BoardAnswer.CONTINUE), loading
-        if meeting.writer not in starting and not self._writer_has_passed(report, now_ms):
-            since_ms = meeting.absent_since_ms.setdefault(meeting.writer, now_ms)
+            return (BarrierAction.WAIT if loading else BarrierAction.CONTINUE), loading
+        if at_head.writer not in starting and not self._writer_has_passed(report, now_ms):
+            since_ms = at_head.absent_since_ms.setdefault(at_head.writer, now_ms)
             # A group that has failed, or was removed from a running job, may never start again.
             is_expected = self._failed_writer is None and (view is None or view.quorum is None)
             is_expected &= not (self._writer_has_started and FINISHED in report.reached)
             limit_ms = deadlines.FIRST_WRITER.ms if is_expected else self._timeouts.timeout_ms
             is_overdue = now_ms - since_ms >= limit_ms
             has_ended = report.process in self._without_writer
-            verdict = BoardAnswer.NO_WRITER if is_overdue or has_ended else BoardAnswer.WAIT
-            return verdict, (meeting.writer or "the writer",)
+            verdict = BarrierAction.NO_WRITER if is_overdue or has_ended else BarrierAction.WAIT
+            return verdict, (at_head.writer or "the writer",)
         awaited = tuple(name for name, other in starting.items() if other.barriers < report.barriers)
-        return (BoardAnswer.WAIT if awaited else BoardAnswer.CONTINUE), awaited
+        return (BarrierAction.WAIT if awaited else BarrierAction.CONTINUE), awaited
 
     def _overdue(
-        self, meeting: _Meeting, key: str, view: JobView | None, now_ms: int
-    ) -> tuple[BoardAnswer, tuple[str, ...]]:
+        self, at_head: _GroupsAtHead, key: str, view: JobView | None, now_ms: int
+    ) -> tuple[BarrierAction, tuple[str, ...]]:
         """WRITE, unless the save is complete or another group is writing it. The quorum has already chosen who asks."""
-        if key in meeting.written:
-            return BoardAnswer.CONTINUE, ()
+        if key in at_head.written:
+            return BarrierAction.CONTINUE, ()
         # Rank 0 of a group that has lost another rank may keep its stream open for a while.
         peers = () if view is None else view.peers
         healthy = {peer.process for peer in peers if peer.connected and peer.state != "lost"}
@@ -360,13 +360,13 @@ class Board:
         writing = tuple(
             name
             for name, connection in self._connections.items()
-            if connection.report is meeting.reports.get(name)
+            if connection.report is at_head.reports.get(name)
             and key in connection.report.reached - connection.report.failed
             and (connection.report.process in healthy or name in paused)
         )
-        return (BoardAnswer.WAIT if writing else BoardAnswer.WRITE), writing
+        return (BarrierAction.WAIT if writing else BarrierAction.WRITE), writing
 
-    def _writer_has_passed(self, report: Attendance, now_ms: int) -> bool:
+    def _writer_has_passed(self, report: BarrierReport, now_ms: int) -> bool:
         """Whether an absent writer had reached the barrier of ``report`` in this launch, so that what it prepares exists."""
         if self._released.get(report.process, -1) >= report.barriers:
             return True
@@ -381,20 +381,20 @@ class Board:
 
     def _is_overtaken(self, head: Head, now_ms: int) -> bool:
         """Whether groups have left with a later state of the same run, and have saved it or can still do so."""
-        for other, meeting in self._meetings.items():
+        for other, at_head in self._by_head.items():
             if other is None or other.digest != LEAVING:
                 continue
             # After a total loss, the later steps of an earlier quorum are no longer the run's.
             if other.step <= head.step or other.quorum_id < head.quorum_id:
                 continue
-            able = (name for name, report in meeting.reports.items() if not report.failed)
-            if meeting.written or any(self._attends(meeting, name, now_ms) for name in able):
+            able = (name for name, report in at_head.reports.items() if not report.failed)
+            if at_head.written or any(self._is_reporting(at_head, name, now_ms) for name in able):
                 return True
         return False
 
-    def _attends(self, meeting: _Meeting, name: str, now_ms: int) -> bool:
+    def _is_reporting(self, at_head: _GroupsAtHead, name: str, now_ms: int) -> bool:
         connection = self._connections.get(name)
-        is_here = connection is not None and connection.report is meeting.reports.get(name)
+        is_here = connection is not None and connection.report is at_head.reports.get(name)
         return is_here and self._is_heard(name, now_ms)
 
     def _is_heard(self, name: str, now_ms: int) -> bool:
@@ -409,12 +409,12 @@ class Board:
             if MIN_ABSENCE_MS <= now_ms - connection.heard_ms < self._silence_ms
         }
 
-    def _is_present(self, meeting: _Meeting, name: str, alive: set[str], now_ms: int) -> bool:
+    def _is_present(self, at_head: _GroupsAtHead, name: str, alive: set[str], now_ms: int) -> bool:
         """Whether a group that holds the state is alive, or has been absent too briefly to tell."""
-        if self._attends(meeting, name, now_ms) or name in alive:
-            meeting.absent_since_ms.pop(name, None)
+        if self._is_reporting(at_head, name, now_ms) or name in alive:
+            at_head.absent_since_ms.pop(name, None)
             return True
-        since_ms = meeting.absent_since_ms.setdefault(name, now_ms)
+        since_ms = at_head.absent_since_ms.setdefault(name, now_ms)
         return now_ms - since_ms < max(self._timeouts.heartbeat_timeout_ms, MIN_ABSENCE_MS)
 
 
@@ -442,42 +442,42 @@ def _training(view: JobView | None, head: Head) -> dict[str, int]:
     }
 
 
-def _barriers(meeting: _Meeting, name: str) -> int:
-    return meeting.reports[name].barriers if name in meeting.reports else 0
+def _barriers(at_head: _GroupsAtHead, name: str) -> int:
+    return at_head.reports[name].barriers if name in at_head.reports else 0
 
 
-def _is_saving(report: Attendance) -> bool:
+def _is_saving(report: BarrierReport) -> bool:
     unfinished = report.reached - report.written - report.failed - {FINISHED}
     return bool(unfinished) and report.waits_for not in (BARRIER, WRITER_BARRIER)
 
 
-def _take_over(meeting: _Meeting, name: str, complete: bool) -> None:
-    meeting.previous, meeting.writer = meeting.writer, name
-    meeting.term += 1
-    meeting.complete &= complete
+def _take_over(at_head: _GroupsAtHead, name: str, complete: bool) -> None:
+    at_head.previous, at_head.writer = at_head.writer, name
+    at_head.term += 1
+    at_head.complete &= complete
 
 
 def _at_barrier(
-    meeting: _Meeting, report: Attendance, present: list[str]
-) -> tuple[BoardAnswer, tuple[str, ...]]:
+    at_head: _GroupsAtHead, report: BarrierReport, present: list[str]
+) -> tuple[BarrierAction, tuple[str, ...]]:
     # A writer that has passed the barrier may have finished its script.
-    if meeting.writer not in present and _barriers(meeting, meeting.writer) < report.barriers:
-        _take_over(meeting, report.process.replica_id, complete=False)
+    if at_head.writer not in present and _barriers(at_head, at_head.writer) < report.barriers:
+        _take_over(at_head, report.process.replica_id, complete=False)
     if report.waits_for == WRITER_BARRIER:
-        present = [meeting.writer]
-    awaited = tuple(name for name in present if _barriers(meeting, name) < report.barriers)
-    return (BoardAnswer.WAIT if awaited else BoardAnswer.CONTINUE), awaited
+        present = [at_head.writer]
+    awaited = tuple(name for name in present if _barriers(at_head, name) < report.barriers)
+    return (BarrierAction.WAIT if awaited else BarrierAction.CONTINUE), awaited
 
 
 def _at_save(
-    meeting: _Meeting, report: Attendance, present: list[str]
-) -> tuple[BoardAnswer, tuple[str, ...]]:
-    name, key, writer = report.process.replica_id, report.waits_for, meeting.writer
-    if key in meeting.written:
-        return BoardAnswer.CONTINUE, ()
+    at_head: _GroupsAtHead, report: BarrierReport, present: list[str]
+) -> tuple[BarrierAction, tuple[str, ...]]:
+    name, key, writer = report.process.replica_id, report.waits_for, at_head.writer
+    if key in at_head.written:
+        return BarrierAction.CONTINUE, ()
 
     def may_write(group: str) -> bool:
-        other = meeting.reports.get(group)
+        other = at_head.reports.get(group)
         if other is None:
             return True
         # A group in a later barrier has not made this call, and waits for the asking one.
@@ -485,15 +485,15 @@ def _at_save(
 
     candidates = tuple(filter(may_write, present))
     if writer in candidates:
-        return (BoardAnswer.WRITE, ()) if writer == name else (BoardAnswer.WAIT, (writer,))
-    reached = writer in meeting.reports and key in meeting.reports[writer].reached
+        return (BarrierAction.WRITE, ()) if writer == name else (BarrierAction.WAIT, (writer,))
+    reached = writer in at_head.reports and key in at_head.reports[writer].reached
     if name not in candidates:
-        return (BoardAnswer.WAIT if candidates else BoardAnswer.FAILED), candidates
+        return (BarrierAction.WAIT if candidates else BarrierAction.FAILED), candidates
     # A restarted writer that has joined after the last step has skipped that step's saves, whether wanted or not.
-    is_late = writer in meeting.reports and report.committed and not meeting.reports[writer].committed
-    if not (reached or is_late) and _barriers(meeting, writer) > report.barriers:
-        return BoardAnswer.CONTINUE, ()
-    if is_late and writer in present and _is_saving(meeting.reports[writer]):
-        return BoardAnswer.WAIT, (writer,)
-    _take_over(meeting, name, complete=reached)
-    return BoardAnswer.WRITE, ()
+    is_late = writer in at_head.reports and report.committed and not at_head.reports[writer].committed
+    if not (reached or is_late) and _barriers(at_head, writer) > report.barriers:
+        return BarrierAction.CONTINUE, ()
+    if is_late and writer in present and _is_saving(at_head.reports[writer]):
+        return BarrierAction.WAIT, (writer,)
+    _take_over(at_head, name, complete=reached)
+    return BarrierAction.WRITE, ()

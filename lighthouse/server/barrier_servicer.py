@@ -1,4 +1,4 @@
-"""The ``Board`` call: validates the groups' reports, and answers each from its job's ``Board``."""
+"""The ``Board`` call: validates the groups' reports, and answers each from its job's ``BarrierService``."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ import grpc
 from lighthouse.common import wire
 from lighthouse.common.messages import Head, Process
 from lighthouse.common.timeouts import Timeouts
-from lighthouse.core.board import LEAVING, Attendance, Board
+from lighthouse.core.barrier_service import LEAVING, BarrierReport, BarrierService
 from lighthouse.core.interface import FinisherDisconnected, FinisherHeard, JobView
 from lighthouse.core.shared_work import Result, Work, result_fields
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.server.guard import Context
 
 
-class BoardService:
-    """Serves one ``Board`` for each job.
+class BarrierServicer:
+    """Serves one ``BarrierService`` for each job.
 
     Args:
         timeouts: The Lighthouse's timeouts.
@@ -39,56 +39,56 @@ class BoardService:
         self._timeouts, self._now_ms, self._view = timeouts, now_ms, view
         self._may_answer = may_answer
         self._tell_core = tell_core
-        self._boards: dict[str, Board] = {}
+        self._services: dict[str, BarrierService] = {}
 
     async def call(self, _requests: object, context: Context) -> None:
         """Handle one stream."""
-        stream, used = object(), set[Board]()
+        stream, used = object(), set[BarrierService]()
         finishers = set[tuple[str, Process]]()
         try:
             while isinstance(data := await context.read(), bytes):
                 try:
                     request = pb.BoardRequest.FromString(data)
-                    job_id, report = wire.job_id_in(request.job_id), _attendance(request)
+                    job_id, report = wire.job_id_in(request.job_id), _parse_report(request)
                 except (wire.DecodeError, ValueError) as error:
                     return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
                 await self._may_answer()
-                board = self._boards.setdefault(job_id, Board(self._timeouts))
-                used.add(board)
-                board.report(stream, report, self._now_ms())
+                barrier_service = self._services.setdefault(job_id, BarrierService(self._timeouts))
+                used.add(barrier_service)
+                barrier_service.report(stream, report, self._now_ms())
                 if (step := report.finished_step) is not None:
                     finishers.add((job_id, report.process))
                     self._tell_core(job_id, FinisherHeard(report.process, step))
-                answer = board.answer(
+                answer = barrier_service.answer(
                     report, self._view(job_id) if report.waits_for else None, self._now_ms()
                 )
                 reply = pb.BoardReply(**asdict(answer) | result_fields(answer.results))
                 await context.write(reply.SerializeToString())
         finally:
-            for board in used:
-                board.closed(stream)
+            for barrier_service in used:
+                barrier_service.closed(stream)
             for job_id, process in finishers:
                 self._tell_core(job_id, FinisherDisconnected(process))
         return None
 
     def exited(self, job_id: str, process: Process) -> None:
         """Record that a launcher has seen ``process`` exit."""
-        if job_id in self._boards:
-            self._boards[job_id].exited(process)
+        if job_id in self._services:
+            self._services[job_id].exited(process)
 
     def groups_ended(self, job_id: str, names: Sequence[str]) -> None:
         """Record which groups the job's launcher does not start again."""
-        if job_id in self._boards:
-            self._boards[job_id].groups_ended(names)
+        if job_id in self._services:
+            self._services[job_id].groups_ended(names)
 
 
-def _attendance(request: pb.BoardRequest) -> Attendance:
+def _parse_report(request: pb.BoardRequest) -> BarrierReport:
     head = Head(
         wire.number_in(request.head.step, "head.step"),
         wire.number_in(request.head.quorum_id, "head.quorum_id"),
         LEAVING if request.leaving else "",
     )
-    return Attendance(
+    return BarrierReport(
         wire.process_in(request.process),
         head if request.HasField("head") else None,
         request.committed,

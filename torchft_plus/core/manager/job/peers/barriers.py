@@ -1,4 +1,4 @@
-"""Waits for the other groups outside the steps, at the Lighthouse's board, and follows the writer's role as it moves."""
+"""Waits for the other groups outside the steps, at the Lighthouse's barrier service, and follows the writer's role as it moves."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.deadlines.ranks import OTHER_LOADS, SLOWEST_GROUP
 from lighthouse.common.messages import Head
 from lighthouse.common.reservations import Code, Reservation, warning_fields
-from lighthouse.core.board import (
+from lighthouse.core.barrier_service import (
     BARRIER,
     FINISHED,
     LEAVING,
@@ -29,12 +29,12 @@ from lighthouse.core.board import (
     WRITER_BARRIER,
     WRITER_SEEN,
     Answer,
-    BoardAnswer,
+    BarrierAction,
 )
 from lighthouse.core.shared_work import Work
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.end import process_end
-from torchft_plus.core.manager.job.peers.board import BoardLink
+from torchft_plus.core.manager.job.peers.barrier_client import BarrierClient
 from torchft_plus.core.manager.job.peers.role import Role
 from torchft_plus.core.manager.settings import Settings, SharedTimeouts
 
@@ -49,16 +49,16 @@ _LONG_LOAD_S = 5.0
 
 
 def key_of_call(name: str, number: int) -> str:
-    """Return the board's key for a call. Those with the same name are numbered from 1 after each commit."""
+    """Return the barrier service's key for a call. Those with the same name are numbered from 1 after each commit."""
     return f"{xxhash.xxh3_64(name.encode(errors='replace')).hexdigest()} {number}"
 
 
-class Meetings:
-    """One rank's part in barriers and final saves. Only rank 0 talks to the board; ``share`` informs the others.
+class Barriers:
+    """One rank's part in barriers and final saves. Only rank 0 talks to the barrier service; ``share`` informs the others.
 
     Args:
         settings, timeouts: this rank's.
-        role: the election, which the board's answers update.
+        role: the election, which the barrier service's answers update.
         emit: logs an event.
         busy: marks this rank as busy, so that a long wait does not look like a hang.
     """
@@ -73,13 +73,13 @@ class Meetings:
     ) -> None:
         self._settings, self._timeouts, self._role, self._emit = settings, timeouts, role, emit
         self._busy = busy
-        self._link = BoardLink(settings, self._report_failed_start) if settings.group_rank == 0 else None
+        self._link = BarrierClient(settings, self._report_failed_start) if settings.group_rank == 0 else None
         self._head: Head | None = None
-        """The head to which ``_calls``, ``_marks`` and ``_barriers`` belong."""
+        """The head to which ``_calls``, ``_marks`` and ``_barrier_count`` belong."""
         self._calls: Counter[str] = Counter()
         self._marks: dict[str, str] = {}
         """For each save, "reached", "written" or "failed"."""
-        self._barriers = 0
+        self._barrier_count = 0
         self._writer_is_absent = False
         self._passed: set[str] = set()
         """The saves that the script has left behind, with any code after them that only the writer runs."""
@@ -91,18 +91,18 @@ class Meetings:
 
     @property
     def is_before_first_step(self) -> bool:
-        """Whether this rank talks to the board, and its group has neither begun a step nor finished."""
+        """Whether this rank talks to the barrier service, and its group has neither begun a step nor finished."""
         return self._link is not None and self._role.head is None and FINISHED not in self._marks
 
-    def continue_from(self, earlier: Meetings) -> None:
+    def continue_from(self, earlier: Barriers) -> None:
         """Take the place of the object with which this process has passed barriers before it had a Manager."""
         if earlier._link is not None:
             earlier._link.close()
-        self._barriers = earlier._barriers
+        self._barrier_count = earlier._barrier_count
         self._writer_is_absent = earlier._writer_is_absent
-        self.attend(wait=False)
+        self.report_presence(wait=False)
 
-    def attend(self, wait: bool) -> None:
+    def report_presence(self, wait: bool) -> None:
         """Let the other groups see that this one is alive, and with ``wait`` make sure that they can."""
         if self._link is not None and self._role.holds_state:
             if wait:
@@ -122,13 +122,13 @@ class Meetings:
         timer.start()
         try:
             yield
-            if LOADING in link.attendance.reached:
+            if LOADING in link.current_report.reached:
                 patience_s = min((SLOWEST_GROUP - 1) * (time.monotonic() - began_s), OTHER_LOADS.s)
                 logger.info("waiting up to %.0f s for the groups that are still loading", patience_s)
                 self._ask_until(LOADING, time.monotonic() + patience_s, _LONGEST_POLL_S)
         finally:
             timer.cancel()
-            timer.join(deadlines.BOARD_THREAD.s)
+            timer.join(deadlines.BARRIER_THREAD.s)
             if link.is_open:
                 link.update(**self._state())
 
@@ -139,38 +139,40 @@ class Meetings:
         return key_of_call(name, self._calls[name])
 
     def mark(self, key: str, state: str) -> None:
-        """Tell the board that this group has "reached", "written" or "failed" a save. Does not wait."""
+        """Tell the barrier service that this group has "reached", "written" or "failed" a save. Does not wait."""
         self._follow_head()
         self._marks[key] = state
         if len(self._marks) > _KEPT_SAVES:
             del self._marks[next(iter(self._marks))]
-        self.attend(wait=False)
+        self.report_presence(wait=False)
 
     def mark_passed(self, key: str) -> None:
         """Record that a takeover of this save would come too late for the code that follows it in the script."""
         self._passed.add(key)
 
-    def await_save(self, key: str, on_settled: Callable[[], object]) -> BoardAnswer:
+    def await_save(self, key: str, on_settled: Callable[[], object]) -> BarrierAction:
         """Wait until a final save is complete (CONTINUE), is this group's to WRITE, or has FAILED in all groups.
 
-        ``on_settled`` is called if the board says that the writer has written the save, or has gone on without wanting it.
+        ``on_settled`` is called if the barrier service says that the writer has written the save, or has gone on
+        without wanting it.
         """
         self._follow_head()
         state = self._marks.setdefault(key, "reached")
         if self._role.head is not None and (verdict := self._wait(key, "the final save")) is not None:
-            if verdict is BoardAnswer.CONTINUE and state == "reached":
+            if verdict is BarrierAction.CONTINUE and state == "reached":
                 # If this group becomes the writer later, nobody may wait for it to write this save.
                 del self._marks[key]
-                self.attend(wait=False)
+                self.report_presence(wait=False)
                 on_settled()
             return verdict
-        # The board has given no verdict, so each group decides alone, and nobody takes over (rule E2).
+        # The barrier service has given no verdict, so each group decides alone, and nobody takes over (rule E2).
         if state != "reached":
-            return BoardAnswer.FAILED if state == "failed" else BoardAnswer.CONTINUE
-        return BoardAnswer.WRITE if self._role.is_writer_group else BoardAnswer.CONTINUE
+            return BarrierAction.FAILED if state == "failed" else BarrierAction.CONTINUE
+        return BarrierAction.WRITE if self._role.is_writer_group else BarrierAction.CONTINUE
 
     def is_missing(self, head: Head, key: str, wait: bool) -> bool:
-        """Return whether a save of the earlier ``head`` is neither complete nor being written. False if the board is silent.
+        """Return whether a save of the earlier ``head`` is neither complete nor being written.
+        False if the barrier service is silent.
 
         With ``wait``, a group that is still writing it is waited for.
         """
@@ -181,15 +183,15 @@ class Meetings:
         patience_s = self._patience_s(BARRIER) if wait else (deadlines.WRITERS_REPORT.s,)
         try:
             while (answer := link.ask(*patience_s, **question)) is not None:
-                if answer.verdict is not BoardAnswer.WAIT or time.monotonic() >= end_s:
-                    return answer.verdict is BoardAnswer.WRITE
+                if answer.verdict is not BarrierAction.WAIT or time.monotonic() >= end_s:
+                    return answer.verdict is BarrierAction.WRITE
                 time.sleep(_LONGEST_POLL_S)
             return False
         finally:
             link.update(**self._state())
 
     def is_left_to_leavers(self, key: str) -> bool:
-        """Return whether the groups that have left must see to a save of their head. False if the board is silent.
+        """Return whether the groups that have left must see to a save of their head. False if the barrier service is silent.
 
         A group that is writing it, and has not left, is waited for.
         """
@@ -202,16 +204,16 @@ class Meetings:
         author = ""
         try:
             while (answer := link.ask(limit_s, limit_s, **question)) is not None:
-                if answer.verdict is BoardAnswer.WRITE and author:
+                if answer.verdict is BarrierAction.WRITE and author:
                     # It may only have left, and still write in the background. So it gets back the role that it has
                     # lost by leaving late. If it is dead, the role moves on.
                     role.writer = author
                     role.term += 1
-                if answer.verdict is not BoardAnswer.WAIT or time.monotonic() >= end_s:
-                    return answer.verdict is not BoardAnswer.CONTINUE
+                if answer.verdict is not BarrierAction.WAIT or time.monotonic() >= end_s:
+                    return answer.verdict is not BarrierAction.CONTINUE
                 author = answer.awaited[0]
                 among_leavers = self._ask_until(BARRIER, 0.0)
-                if among_leavers is not None and among_leavers.verdict is BoardAnswer.RELIEVED:
+                if among_leavers is not None and among_leavers.verdict is BarrierAction.RELIEVED:
                     break
                 time.sleep(_LONGEST_POLL_S)
             return False
@@ -228,16 +230,16 @@ class Meetings:
         self._marks[NO_STEP_LEFT.format(step=loaded.step)] = "reached"
         question = RESUMED.format(step=loaded.step, quorum_id=loaded.quorum_id)
         answer = link.ask(deadlines.WRITERS_REPORT.s, **self._state(question))
-        if answer is not None and answer.verdict is BoardAnswer.RELIEVED:
+        if answer is not None and answer.verdict is BarrierAction.RELIEVED:
             self._role.writer = answer.awaited[0]
             logger.info("%s leaves the output to the groups that have trained", self._settings.replica_id)
         link.update(**self._state())
 
     def note_finished(self) -> None:
-        """Tell the board that training is over, and wait until the other groups can see that this one is alive."""
+        """Tell the barrier service that training is over, and wait until the other groups can see that this one is alive."""
         self._follow_head()
         self._marks[FINISHED] = "reached"
-        self.attend(wait=True)
+        self.report_presence(wait=True)
 
     def barrier(self, only_writer: bool) -> None:
         """Wait until the writer and the other live groups have reached this barrier.
@@ -245,18 +247,18 @@ class Meetings:
         Between steps, groups that lack the state make no report. So with ``only_writer``, the writer waits for nobody.
         """
         self._follow_head()
-        self._barriers += 1
+        self._barrier_count += 1
         if only_writer and self._role.is_writer_group:
-            self.attend(wait=False)
+            self.report_presence(wait=False)
             return
         # Before the first step the writer is group 0 (rule E1). Without an index no group is, and an absent one is
         # waited for only once (rule E4).
         if self._role.head is None and (self._writer_is_absent or not self._role.has_index):
             return
         verdict = self._wait(WRITER_BARRIER if only_writer else BARRIER, "a barrier")
-        if verdict is BoardAnswer.CONTINUE and self._role.head is None:
+        if verdict is BarrierAction.CONTINUE and self._role.head is None:
             self._marks[WRITER_SEEN] = "reached"
-        elif verdict is BoardAnswer.NO_WRITER:
+        elif verdict is BarrierAction.NO_WRITER:
             self._writer_is_absent = True
             self._warn(
                 "continues past a barrier although the group of index 0, which is the main process before the first"
@@ -266,7 +268,7 @@ class Meetings:
                 ),
             )
 
-    def meet_leavers(self, may_be_behind: bool = False) -> bool:
+    def barrier_with_leavers(self, may_be_behind: bool = False) -> bool:
         """After leaving the run, return whether no group trains on. If so, one that has left is the writer afterwards.
 
         The writer keeps its role if it leaves too. One that hangs or stays loses it only among those that have left.
@@ -274,22 +276,22 @@ class Meetings:
         """
         role = self._role
         role.is_leaving, role.term = True, 0
-        self._calls, self._marks, self._barriers = Counter(), {}, 1
+        self._calls, self._marks, self._barrier_count = Counter(), {}, 1
         end_s = time.monotonic() + deadlines.OTHER_LEAVERS.s
         answer = self._ask_until(BARRIER, end_s)
         while may_be_behind and time.monotonic() < end_s:
-            if answer is None or answer.verdict is not BoardAnswer.CONTINUE:
+            if answer is None or answer.verdict is not BarrierAction.CONTINUE:
                 break
             time.sleep(_LONGEST_POLL_S / 10)
             answer = self._ask_until(BARRIER, end_s)
         # The writer has not left in time, or nobody can tell, so this group takes the role (rule M10).
-        if answer is None or (answer.verdict is BoardAnswer.WAIT and role.writer in answer.awaited):
+        if answer is None or (answer.verdict is BarrierAction.WAIT and role.writer in answer.awaited):
             role.writer, role.term = self._settings.replica_id, role.term + 1
-            # If several groups do this at once, the board names the first.
+            # If several groups do this at once, the barrier service names the first.
             answer = answer and self._ask_until(BARRIER, 0.0)
         role.is_self_appointed = answer is None
-        self.attend(wait=False)
-        return answer is None or answer.verdict is not BoardAnswer.RELIEVED
+        self.report_presence(wait=False)
+        return answer is None or answer.verdict is not BarrierAction.RELIEVED
 
     def _ask_until(self, what: str, end_s: float, pause_s: float = _LONGEST_POLL_S / 10) -> Answer | None:
         """Return the first answer that is not WAIT, or the last before ``end_s``, or None if there is none."""
@@ -297,15 +299,15 @@ class Meetings:
         limit_s = deadlines.OTHER_LEAVERS.s
         while (answer := self._link.ask(limit_s, limit_s, **self._state(what))) is not None:
             self._adopt(answer)
-            if answer.verdict is not BoardAnswer.WAIT or time.monotonic() >= end_s:
+            if answer.verdict is not BarrierAction.WAIT or time.monotonic() >= end_s:
                 break
             time.sleep(pause_s)
         return answer
 
     def report_work(self, work: Work | None) -> Answer | None:
-        """Return the board's answer about a shared computation, or None if there is none. None ends this group's part."""
+        """Return the barrier service's answer about a shared computation, or None if there is none. None ends this group's part."""
         if self._link is None or work is None:
-            self.attend(wait=False)
+            self.report_presence(wait=False)
             return None
         question: dict[str, Any] = self._state() | {"work": work}
         return self._link.ask(deadlines.WRITERS_REPORT.s, **question)
@@ -313,27 +315,27 @@ class Meetings:
     def count_barrier(self) -> None:
         """Pass a barrier without waiting. The writer thereby releases groups from earlier saves that it has not made."""
         self._follow_head()
-        self._barriers += 1
-        self.attend(wait=False)
+        self._barrier_count += 1
+        self.report_presence(wait=False)
 
     def pass_barriers(self) -> None:
-        """Tell the board that this group reaches no further barrier before its next commit."""
+        """Tell the barrier service that this group reaches no further barrier before its next commit."""
         self._follow_head()
-        self._barriers = SCRIPT_ENDED
-        self.attend(wait=False)
+        self._barrier_count = SCRIPT_ENDED
+        self.report_presence(wait=False)
 
     def close(self, script_ended: bool) -> None:
-        """Stop attending, once the board has the last marks. Later barriers and saves concern only this group."""
+        """Stop reporting, once the barrier service has the last marks. Later barriers and saves concern only this group."""
         link = self._link
         if link is not None and link.is_open:
             self._follow_head()
             if script_ended:
-                self._barriers = SCRIPT_ENDED
+                self._barrier_count = SCRIPT_ENDED
             if script_ended and self._role.is_writer_group and self._marks:
                 # Otherwise the others would take a writer that has finished for dead.
                 link.ask(*self._patience_s(BARRIER), **self._state())
             elif not self._report_failed_start():
-                self.attend(wait=True)
+                self.report_presence(wait=True)
         self._link = None
         if link is not None:
             link.close()
@@ -343,16 +345,16 @@ class Meetings:
         failed = self._role.head is None and process_end.unhandled_exception() is not None
         if failed:
             self._marks[START] = "failed"
-            self.attend(wait=True)
+            self.report_presence(wait=True)
         return failed
 
-    def _wait(self, what: str, label: str) -> BoardAnswer | None:
-        """Return the board's verdict, or None if there is none in time."""
+    def _wait(self, what: str, label: str) -> BarrierAction | None:
+        """Return the barrier service's verdict, or None if there is none in time."""
         link, role, timeouts = self._link, self._role, self._timeouts.current
         if link is None or not role.holds_state:
             return None
         limit_ms = self._settings.busy_timeout_ms
-        if role.head is None:  # The board reports an absent writer first.
+        if role.head is None:  # The barrier service reports an absent writer first.
             limit_ms = max(limit_ms, deadlines.FIRST_WRITER.ms + timeouts.timeout_ms)
         began_s, told = time.monotonic(), False
         is_busy = what != WRITER_BARRIER  # The other waits are in a save, or outside training.
@@ -365,7 +367,7 @@ class Meetings:
                         self._warn(f"does not wait for {label}, because the Lighthouse does not answer")
                     return None
                 self._adopt(answer)
-                if answer.verdict is not BoardAnswer.WAIT:
+                if answer.verdict is not BarrierAction.WAIT:
                     return answer.verdict
                 waited_ms, names = 1000 * (time.monotonic() - began_s), ", ".join(answer.awaited[:8])
                 if waited_ms >= limit_ms:
@@ -405,13 +407,13 @@ class Meetings:
         if moved and role.is_writer_group and not role.is_leaving:
             logger.warning("%s takes over as the writer from %s", answer.writer, answer.previous)
             # A takeover cannot make up for the script's own code (rule E5).
-            is_late = self._link is not None and self._link.attendance.waits_for in self._passed
+            is_late = self._link is not None and self._link.current_report.waits_for in self._passed
             complete = answer.complete and not is_late
             self._emit("took_over", step=role.head.step, previous=answer.previous, complete=complete)
 
     def _follow_head(self) -> None:
         if self._head != self._role.head:
-            self._head, self._calls, self._marks, self._barriers = self._role.head, Counter(), {}, 0
+            self._head, self._calls, self._marks, self._barrier_count = self._role.head, Counter(), {}, 0
             self._passed = set()
 
     def _state(self, waits_for: str = "") -> dict[str, Any]:
@@ -424,7 +426,7 @@ class Meetings:
             "writer": role.writer if role.head is not None or role.is_writer_group else "",
             "term": role.term,
             "members": role.members if waits_for else (),
-            "barriers": self._barriers,
+            "barriers": self._barrier_count,
             "reached": frozenset(marks),
             "written": frozenset(key for key, state in marks.items() if state == "written"),
             "failed": frozenset(key for key, state in marks.items() if state == "failed"),
