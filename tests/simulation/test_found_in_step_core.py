@@ -9,7 +9,7 @@ from scripted import Scripted
 from lighthouse.common.messages import Head, Member, Process, Quorum, QuorumRequest, Vote
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.manager.protocol.control_blocks import from_head
-from torchft_plus.core.manager.protocol.effects import Effect, SendPeers, SendUp, Tell
+from torchft_plus.core.manager.protocol.effects import Effect, SendPeers, SendToLighthouse, Tell
 from torchft_plus.core.manager.protocol.step_core import GroupInfo, StepCore
 from torchft_plus.pb import peer_pb2 as pb
 
@@ -58,7 +58,9 @@ def yes_of(core: StepCore, number: int, step: int, rank: int, now_ms: int = 0) -
 
 
 def requests(effects: list[Effect]) -> list[QuorumRequest]:
-    return [e.message for e in effects if isinstance(e, SendUp) and isinstance(e.message, QuorumRequest)]
+    return [
+        e.message for e in effects if isinstance(e, SendToLighthouse) and isinstance(e.message, QuorumRequest)
+    ]
 
 
 def commands(effects: list[Effect], body: str) -> list[pb.Command]:

@@ -175,7 +175,7 @@ def test_a_rank_that_hangs_while_another_waits_for_a_result_is_reported_after_th
 
     def set_waiting(waits: bool) -> None:
         core = run.cluster.quorums.groups[0].core
-        core._attendance.ranks.set_waiting(0, waits)
+        core._liveness.ranks.set_waiting(0, waits)
         core._voting.attempt.note_script(0, 0 if waits else None, run.world.now_ms)
 
     run.once(0, "commit", lambda: run.at(1_000, lambda: set_waiting(True)), step=8)

@@ -8,7 +8,7 @@ import pytest
 
 from mutations.registry import mutation
 from torchft_plus.core.manager.protocol import proof, voting
-from torchft_plus.core.manager.protocol.audit import AuditVerdict
+from torchft_plus.core.manager.protocol.audit import AuditResult
 from torchft_plus.core.manager.protocol.microbatches import cover
 from torchft_plus.core.manager.protocol.rank_core import RankCore
 from torchft_plus.pb import peer_pb2 as pb
@@ -43,7 +43,7 @@ def shards_of_each_quorum(m: pytest.MonkeyPatch) -> None:
 @mutation("F46: the majority decides an audit", "shards")
 def first_group_decides_the_audit(m: pytest.MonkeyPatch) -> None:
     def judge(work, tolerance):
-        return AuditVerdict(
+        return AuditResult(
             len(work), [one.replica_rank for one in work if one.fingerprints != work[0].fingerprints]
         )
 

@@ -7,7 +7,14 @@ from typing import Any
 from lighthouse.common.messages import Head, Member, Process, Quorum
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.manager.protocol.control_blocks import from_head
-from torchft_plus.core.manager.protocol.effects import Effect, Emit, SendPeers, SendUp, Tell, TellEach
+from torchft_plus.core.manager.protocol.effects import (
+    Effect,
+    Emit,
+    SendPeers,
+    SendToLighthouse,
+    Tell,
+    TellEach,
+)
 from torchft_plus.core.manager.protocol.gradient_check import REVISION
 from torchft_plus.core.manager.protocol.step_core import GroupInfo, StepCore
 from torchft_plus.core.manager.protocol.topology import TreeShape
@@ -39,7 +46,7 @@ def _named(effect: Effect) -> tuple[str, Any]:
             return f"each {body}", [getattr(command, body) for command in commands]
         case Emit(kind, fields):
             return f"log {kind}", fields
-        case SendUp(message):
+        case SendToLighthouse(message):
             return type(message).__name__, message
     return type(effect).__name__, effect
 

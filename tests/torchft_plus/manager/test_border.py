@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from step_driver import Driver
 from test_relay import Leaders
 
-from torchft_plus.core.manager.protocol.border import FrameValidator, WireError, check_report
+from torchft_plus.core.manager.protocol.frame_validation import FrameValidator, WireError, check_report
 from torchft_plus.core.manager.protocol.topology import Topology
 from torchft_plus.pb import peer_pb2 as pb
 

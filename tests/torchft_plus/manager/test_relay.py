@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 from lighthouse.common.messages import Head, Member, Process, Quorum
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.manager.protocol import tally
-from torchft_plus.core.manager.protocol.border import FrameValidator, WireError
 from torchft_plus.core.manager.protocol.control_blocks import for_verdict, summarise, wrong_head
 from torchft_plus.core.manager.protocol.effects import ConnectMesh, Emit, SendPeers, Tell
+from torchft_plus.core.manager.protocol.frame_validation import FrameValidator, WireError
 from torchft_plus.core.manager.protocol.relay import Deliver, Relay, Write
 from torchft_plus.core.manager.protocol.step_core import GroupInfo, StepCore
 from torchft_plus.core.sentinel.verdict import judge

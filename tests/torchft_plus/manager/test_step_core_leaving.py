@@ -7,7 +7,7 @@ from step_driver import Driver
 
 from lighthouse.common.messages import Head, Member, Process, Quorum, QuorumRequest
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.core.manager.protocol.effects import Effect, SendUp, Tell
+from torchft_plus.core.manager.protocol.effects import Effect, SendToLighthouse, Tell
 from torchft_plus.core.manager.protocol.step_core import GroupInfo, StepCore
 from torchft_plus.pb import peer_pb2 as pb
 
@@ -16,7 +16,9 @@ START = Head(0, 0, "digest")
 
 
 def requests(effects: list[Effect]) -> list[QuorumRequest]:
-    return [e.message for e in effects if isinstance(e, SendUp) and isinstance(e.message, QuorumRequest)]
+    return [
+        e.message for e in effects if isinstance(e, SendToLighthouse) and isinstance(e.message, QuorumRequest)
+    ]
 
 
 def commands(effects: list[Effect]) -> list[str]:

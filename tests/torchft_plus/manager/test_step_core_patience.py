@@ -8,7 +8,7 @@ import pytest
 from step_driver import CHAIN, FENCE, LATER, TIMEOUTS, Driver
 
 from lighthouse.common.messages import Progress
-from torchft_plus.core.manager.protocol.attendance import Stopwatch
+from torchft_plus.core.manager.protocol.group_liveness import Stopwatch
 from torchft_plus.pb import peer_pb2 as pb
 
 Event = Callable[[Driver], object]

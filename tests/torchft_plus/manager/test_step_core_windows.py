@@ -10,7 +10,7 @@ from lighthouse.common.messages import Head, Member, Process, Quorum, QuorumRequ
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.manager.control.mailbox import Mailbox
 from torchft_plus.core.manager.protocol.control_blocks import from_head
-from torchft_plus.core.manager.protocol.effects import Effect, SendUp, Tell
+from torchft_plus.core.manager.protocol.effects import Effect, SendToLighthouse, Tell
 from torchft_plus.core.manager.protocol.step_core import GroupInfo, StepCore
 from torchft_plus.core.manager.training.outcome import ManagerError
 from torchft_plus.core.manager.training.step_loop import StepLoop
@@ -36,7 +36,7 @@ def core_in_quorum(in_sync: bool = True, windowed: bool = True, ranks: int = 1) 
 
 
 def requests(effects: list[Effect]) -> int:
-    return sum(isinstance(e, SendUp) and isinstance(e.message, QuorumRequest) for e in effects)
+    return sum(isinstance(e, SendToLighthouse) and isinstance(e.message, QuorumRequest) for e in effects)
 
 
 def commands(effects: list[Effect], body: str) -> list[pb.Command]:

@@ -24,7 +24,7 @@ def test_each_compilation_of_a_forward_or_backward_is_a_phase() -> None:
 
     def becomes_busy(wanted: bool) -> bool:
         for _ in range(2_000):
-            if (manager._control_thread.core._attendance._phase([]) == BUSY) == wanted:
+            if (manager._control_thread.core._liveness._phase([]) == BUSY) == wanted:
                 return True
             time.sleep(0.01)
         return False

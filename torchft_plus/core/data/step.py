@@ -27,8 +27,8 @@ from torchft_plus.core.data.checks.batch_digest import contents_of
 from torchft_plus.core.data.checks.fingerprint import MAX_NORMS, fingerprint, gradient_result
 from torchft_plus.core.data.randomness.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.core.manager.manager import Manager
-from torchft_plus.core.manager.protocol.border import MAX_WEIGHT
 from torchft_plus.core.manager.protocol.control_blocks import LOSS_WEIGHT, script_scalars
+from torchft_plus.core.manager.protocol.frame_validation import MAX_WEIGHT
 from torchft_plus.core.manager.protocol.proof import REPEATS
 from torchft_plus.core.manager.training.exact_step import LEAST_WEIGHT
 from torchft_plus.core.manager.training.outcome import StepOutcome, UnsupportedLoopError

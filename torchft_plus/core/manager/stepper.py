@@ -14,7 +14,7 @@ from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.exits.exits import Exits
 from torchft_plus.core.manager.job.notes import with_loss
 from torchft_plus.core.manager.job.services import JobServices
-from torchft_plus.core.manager.protocol.border import MAX_WEIGHT
+from torchft_plus.core.manager.protocol.frame_validation import MAX_WEIGHT
 from torchft_plus.core.manager.protocol.topology import DEFAULT_SHAPE
 from torchft_plus.core.manager.runtime import Runtime
 from torchft_plus.core.manager.training.generators import GlobalGenerators

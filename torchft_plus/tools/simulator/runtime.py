@@ -10,7 +10,7 @@ from lighthouse.common.wire import Order
 from torchft_plus.core.manager.control.control_thread import ControlThread, RankControlThread
 from torchft_plus.core.manager.control.dispatcher import Dispatcher
 from torchft_plus.core.manager.control.leader import LeaderControlThread
-from torchft_plus.core.manager.protocol.effects import Effect, Emit, SendPeers, SendUp
+from torchft_plus.core.manager.protocol.effects import Effect, Emit, SendPeers, SendToLighthouse
 from torchft_plus.core.manager.runtime import Runtime, StateParts
 from torchft_plus.core.manager.settings import Settings
 from torchft_plus.pb import peer_pb2 as pb
@@ -129,5 +129,5 @@ class _WatchedLeader(LeaderControlThread):
             self.cluster.saw(effect.kind, life)
         elif isinstance(effect, SendPeers):
             self.cluster.saw(effect.frame.WhichOneof("body") or "", life)
-        elif isinstance(effect, SendUp):
+        elif isinstance(effect, SendToLighthouse):
             life.world.trace(life.name, "sends up {}", effect.message)

@@ -7,7 +7,7 @@ import logging
 from lighthouse.core.ids import quorum_number
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.protocol.effects import Emit
-from torchft_plus.core.manager.protocol.listing import first_few
+from torchft_plus.core.manager.protocol.short_lists import first_few
 
 logger = get_logger("core.manager.agent.event_messages", former="manager.agent.event_messages")
 

@@ -17,7 +17,7 @@ from lighthouse.common.security import Security
 from torchft_plus.core.manager.control.frame_connection import FrameConnection
 from torchft_plus.core.manager.control.handshake import FrameServer
 from torchft_plus.core.manager.control.system import SYSTEM, System
-from torchft_plus.core.manager.protocol.border import WireError, check_report
+from torchft_plus.core.manager.protocol.frame_validation import WireError, check_report
 from torchft_plus.core.manager.settings import SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
 

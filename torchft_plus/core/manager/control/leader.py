@@ -61,7 +61,7 @@ from torchft_plus.core.manager.protocol.effects import (
     Emit,
     Exit,
     SendPeers,
-    SendUp,
+    SendToLighthouse,
     Tell,
     TellEach,
 )
@@ -696,7 +696,7 @@ class LeaderControlThread(ControlThread):
             self._send_commands([effect.command] * self._settings.group_world_size)
         elif isinstance(effect, TellEach):
             self._send_commands(list(effect.commands))
-        elif isinstance(effect, SendUp):
+        elif isinstance(effect, SendToLighthouse):
             if isinstance(effect.message, QuorumRequest):
                 self._report_unreached()  # Before the request, which may complete the round.
                 if effect.message.leaving:
@@ -806,7 +806,7 @@ def _must_unwind() -> bool:
 
 
 def _enters_a_quorum(effect: Effect) -> bool:
-    if isinstance(effect, SendUp):
+    if isinstance(effect, SendToLighthouse):
         return isinstance(effect.message, QuorumRequest) and not effect.message.leaving
     return isinstance(effect, ConnectMesh)
 

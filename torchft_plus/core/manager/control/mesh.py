@@ -25,7 +25,7 @@ from torchft_plus.core.manager.control.alarm import Alarm
 from torchft_plus.core.manager.control.frame_connection import FrameConnection, PeerRefused
 from torchft_plus.core.manager.control.handshake import FrameServer
 from torchft_plus.core.manager.control.system import SYSTEM, System
-from torchft_plus.core.manager.protocol.border import FrameValidator, WireError
+from torchft_plus.core.manager.protocol.frame_validation import FrameValidator, WireError
 from torchft_plus.core.manager.protocol.relay import Deliver, Relay, RelayEffect, Write
 from torchft_plus.core.manager.settings import SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb

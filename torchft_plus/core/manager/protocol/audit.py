@@ -14,7 +14,7 @@ _CENTERS = 3
 """The noise is measured around this many members, so that its cost grows only linearly with their number."""
 
 
-class AuditVerdict(NamedTuple):
+class AuditResult(NamedTuple):
     """The result of an audit. Members are identified by replica rank."""
 
     compared: int
@@ -29,11 +29,11 @@ class AuditVerdict(NamedTuple):
         return len(self.distrusted) < self.compared
 
 
-def judge(work: Sequence[pb.ShardWork], rules: Rules) -> AuditVerdict:
+def judge(work: Sequence[pb.ShardWork], rules: Rules) -> AuditResult:
     """Compare the fingerprints in ``work``."""
     audited = [entry for entry in work if entry.fingerprints]
     noise = _noise_of_majority(audited)
-    best = AuditVerdict(len(audited), [entry.replica_rank for entry in audited])
+    best = AuditResult(len(audited), [entry.replica_rank for entry in audited])
     # Agreement within a tolerance is not transitive, so use the member that the fewest others disagree with.
     for witness in audited:
         grades = {entry.replica_rank: max(grades_of(entry, witness, noise, rules)) for entry in audited}
@@ -41,15 +41,13 @@ def judge(work: Sequence[pb.ShardWork], rules: Rules) -> AuditVerdict:
         # A majority is more than half, so of two members that differ neither is blamed.
         if 2 * len(others) < len(audited) and len(others) < len(best.distrusted):
             is_doubtful = any(Grade.SAME < grade < Grade.FAR for grade in grades.values())
-            best = AuditVerdict(len(audited), others, is_doubtful)
+            best = AuditResult(len(audited), others, is_doubtful)
         if not others:
             break
     return best
 
 
-def suspect_ranks(
-    work: Sequence[pb.ShardWork], verdict: AuditVerdict, member: int, rules: Rules
-) -> list[int]:
+def suspect_ranks(work: Sequence[pb.ShardWork], verdict: AuditResult, member: int, rules: Rules) -> list[int]:
     """Return the group ranks in which the outvoted ``member`` differs from some member of the majority."""
     own = next(entry for entry in work if entry.replica_rank == member)
     noise = _noise_of_majority(work)

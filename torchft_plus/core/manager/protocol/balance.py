@@ -36,7 +36,7 @@ class Move(NamedTuple):
     target: int
 
 
-class Deal(NamedTuple):
+class Rebalancing(NamedTuple):
     """The assignment for the next step."""
 
     assignment: dict[int, list[int]]
@@ -81,7 +81,7 @@ def top_ups(
     }
 
 
-def deal(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork]) -> Deal:
+def rebalance(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork]) -> Rebalancing:
     """Assign the micro-batches of the next step to the members of ``work``, which is in rank order."""
     members, free = _members(policy, work)
     active = _active(policy, members)
@@ -106,7 +106,7 @@ def deal(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork]) -> Deal:
             slow.held, spare.held = [], slow.held
     elif _is_uneven(active, most):
         moved, announced = _level(active, most)
-    return Deal({member.rank: member.held for member in members}, moved, announced)
+    return Rebalancing({member.rank: member.held for member in members}, moved, announced)
 
 
 def _members(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork]) -> tuple[list[_Member], set[int]]:

@@ -15,7 +15,7 @@ DECISION_LOG_LINES = 200
 
 
 @dataclass(frozen=True, slots=True)
-class SendUp:
+class SendToLighthouse:
     """Send a message to the Lighthouse."""
 
     message: QuorumRequest | Fault
@@ -66,7 +66,7 @@ class Exit:
     reason: str
 
 
-Effect = Exit | SendUp | SendPeers | ConnectMesh | Tell | TellEach | Emit
+Effect = Exit | SendToLighthouse | SendPeers | ConnectMesh | Tell | TellEach | Emit
 
 
 class Outbox:

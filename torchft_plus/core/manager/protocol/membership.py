@@ -7,10 +7,10 @@ from enum import Enum, auto
 
 from lighthouse.common.messages import Fault, Head, Position, Process, Quorum, QuorumRequest
 from torchft_plus.core.manager.protocol import carriers
-from torchft_plus.core.manager.protocol.attendance import Attendance, Intent
 from torchft_plus.core.manager.protocol.control_blocks import from_head
-from torchft_plus.core.manager.protocol.effects import Outbox, SendPeers, SendUp, TellEach, fatal
+from torchft_plus.core.manager.protocol.effects import Outbox, SendPeers, SendToLighthouse, TellEach, fatal
 from torchft_plus.core.manager.protocol.group_info import GroupInfo
+from torchft_plus.core.manager.protocol.group_liveness import GroupLiveness, Intent
 from torchft_plus.core.manager.protocol.microbatches import assign
 from torchft_plus.core.manager.protocol.replica import Replica, Sync, Way
 from torchft_plus.core.manager.protocol.succession import Succession
@@ -19,7 +19,7 @@ from torchft_plus.core.sentinel.watch import Watch
 from torchft_plus.pb import peer_pb2 as pb
 
 
-class Standing(Enum):
+class QuorumStatus(Enum):
     """A group's status in its last quorum."""
 
     FENCED = auto()
@@ -32,7 +32,7 @@ class Standing(Enum):
     ENDED = auto()
 
 
-_IN_FORCE = (Standing.READY, Standing.CONFIGURING, Standing.TOO_FEW)
+_IN_FORCE = (QuorumStatus.READY, QuorumStatus.CONFIGURING, QuorumStatus.TOO_FEW)
 _NO_QUORUM = Quorum(0, (), Head())
 
 
@@ -46,10 +46,10 @@ class Membership:
     """The last adopted quorum, and the promise not to act under older ones."""
 
     def __init__(
-        self, group: GroupInfo, replica: Replica, attendance: Attendance, watch: Watch, out: Outbox
+        self, group: GroupInfo, replica: Replica, liveness: GroupLiveness, watch: Watch, out: Outbox
     ) -> None:
         self.group = group
-        self.standing = Standing.FENCED
+        self.quorum_status = QuorumStatus.FENCED
         self.fenced_id = 0
         self.first_configured_id = 0
         """The first quorum that the ranks were told of. An earlier one may have ended before its mesh connected."""
@@ -61,7 +61,7 @@ class Membership:
         self.rank_offers: dict[int, pb.CarrierOffer] = {}
         """By group rank. A rank that takes part only in downloads has none."""
         self._replica = replica
-        self._attendance = attendance
+        self._liveness = liveness
         self._watch = watch
         self._out = out
         self._set_quorum(_NO_QUORUM, -1)
@@ -93,15 +93,15 @@ class Membership:
 
     def in_force(self) -> bool:
         """True if there is a quorum under which this member may act."""
-        return self.standing in _IN_FORCE
+        return self.quorum_status in _IN_FORCE
 
     def acts_under(self, quorum_id: int) -> bool:
         """True if that quorum is the one in force."""
-        return self.standing in _IN_FORCE and self.quorum.id == quorum_id
+        return self.quorum_status in _IN_FORCE and self.quorum.id == quorum_id
 
     def position(self) -> Position:
         """Return the position to report in a hello or quorum request."""
-        replica, progress = self._replica, self._attendance.progress(self.in_force())
+        replica, progress = self._replica, self._liveness.progress(self.in_force())
         return Position(
             self.fenced_id, replica.head, replica.voted, replica.in_sync, replica.disk_head, progress
         )
@@ -110,7 +110,7 @@ class Membership:
         """Act under ``quorum`` from now on, as replica ``rank``."""
         self._set_quorum(quorum, rank)
         enough = quorum.groups >= self.group.least_groups
-        self.standing = Standing.CONFIGURING if enough else Standing.TOO_FEW
+        self.quorum_status = QuorumStatus.CONFIGURING if enough else QuorumStatus.TOO_FEW
         self.requested = False
         self._watch.new_quorum()
         # This is a quorum without the predecessor, so this process has replaced it (rule M26).
@@ -210,7 +210,7 @@ class Membership:
             return
         self.unconfigured.discard(rank)
         if not self.unconfigured:
-            self.standing, self.configuring_since_ms = Standing.READY, None
+            self.quorum_status, self.configuring_since_ms = QuorumStatus.READY, None
             self.has_built |= len(self.names) > 1
 
     # --- the way of a joiner's state (rule M32) ---
@@ -300,7 +300,7 @@ class Membership:
     def request(self) -> None:
         """Ask for a quorum. A request states the position, so it may be repeated."""
         self.requested = True
-        self._out.add(SendUp(QuorumRequest(self.position(), self._attendance.leaving)))
+        self._out.add(SendToLighthouse(QuorumRequest(self.position(), self._liveness.leaving)))
 
     def update_request(self) -> None:
         """Resend an outstanding quorum request, after the position has changed."""
@@ -317,7 +317,7 @@ class Membership:
         """Report a failure of the quorum as a ``Fault``, and fence. It blames ``peer_rank`` if that is a member's rank."""
         peer = self.names[peer_rank] if peer_rank is not None and 0 <= peer_rank < len(self.names) else None
         self._out.emit("fault", quorum_id=self.quorum.id, peer=peer, reason=reason)
-        self._out.add(SendUp(Fault(self.quorum.id, peer, reason, in_communicator, may_be_slow)))
+        self._out.add(SendToLighthouse(Fault(self.quorum.id, peer, reason, in_communicator, may_be_slow)))
         self.fence(reason)
 
     def fence(self, reason: str, quorum_id: int | None = None) -> None:
@@ -331,7 +331,7 @@ class Membership:
     def stop_acting(self, reason: str) -> None:
         """If a quorum is in force, send a fence to its other leaders and abort its communicators."""
         if self.in_force():
-            self.standing = Standing.FENCED
+            self.quorum_status = QuorumStatus.FENCED
             fenced = self._watch.fenced(self.quorum.id)
             fenced.exact_recovery = self._replica.exact_recovery
             self.send(pb.PeerFrame(fenced=fenced))
@@ -341,7 +341,7 @@ class Membership:
         """End this process's membership permanently. The caller must notify the ranks."""
         self._out.note(f"ended: {reason}")
         self.stop_acting(reason)
-        self.standing, self.end_reason = Standing.ENDED, reason
+        self.quorum_status, self.end_reason = QuorumStatus.ENDED, reason
 
     def leave(self, reason: str) -> None:
         """Leave the run gracefully."""
@@ -351,10 +351,10 @@ class Membership:
 
     def left_command(self, succeeded: bool = False) -> pb.Command:
         """Return the command that tells the ranks that the group has left, and whether its successor has taken over."""
-        attendance = self._attendance
-        asked = attendance.intent is not Intent.FINISHED
+        liveness = self._liveness
+        asked = liveness.intent is not Intent.FINISHED
         # Each of these shows that another group continues, so this one need not save (rule M10).
-        relieved = succeeded or attendance.relieved or attendance.others_stay or self.was_left_out
+        relieved = succeeded or liveness.relieved or liveness.others_stay or self.was_left_out
         return pb.Command(left=pb.LeftCommand(asked=asked, succeeded=succeeded, relieved=relieved))
 
     def end_fatally(self, reason: str, status: int = 0) -> None:

@@ -132,7 +132,7 @@ def cover(
         helpers = [entry for entry in work if entry.replica_rank in counted] if missing else []
         top_ups = balance.top_ups(policy, helpers, missing) if helpers else {}
         return Coverage(
-            frozenset(excluded), top_ups, len(taken), *balance.deal(policy, takers), postponed=postponed
+            frozenset(excluded), top_ups, len(taken), *balance.rebalance(policy, takers), postponed=postponed
         )
     assignment = assign(policy, counted, dropped - taken) if missing else {}
     top_ups = {

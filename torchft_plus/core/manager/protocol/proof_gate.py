@@ -9,9 +9,9 @@ from typing import NamedTuple
 from lighthouse.common.reservations import Code, Reservation, warning_fields
 from torchft_plus.core.manager.protocol.effects import Outbox
 from torchft_plus.core.manager.protocol.gradient_check import Difference, Grade, grade
-from torchft_plus.core.manager.protocol.listing import first_few
 from torchft_plus.core.manager.protocol.proof import Finding, Outcome, difference, one_sided, reads_other_data
 from torchft_plus.core.manager.protocol.replica import Replica
+from torchft_plus.core.manager.protocol.short_lists import first_few
 from torchft_plus.pb import peer_pb2 as pb
 
 _NAMED = 3

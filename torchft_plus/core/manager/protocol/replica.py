@@ -9,7 +9,7 @@ from lighthouse.common.messages import Head, Process, Vote
 from torchft_plus.core.manager.protocol.control_blocks import Summary, from_head, same_head
 from torchft_plus.core.manager.protocol.effects import Outbox
 from torchft_plus.core.manager.protocol.microbatches import Coverage
-from torchft_plus.core.manager.protocol.spikes import SpikeVerdict
+from torchft_plus.core.manager.protocol.spikes import SpikeResult
 from torchft_plus.pb import peer_pb2 as pb
 
 
@@ -42,7 +42,7 @@ class OpenVote(NamedTuple):
     vote: Vote
     summary: Summary
     coverage: Coverage | None = None
-    norms: SpikeVerdict | None = None
+    norms: SpikeResult | None = None
 
 
 class Replica:

@@ -95,7 +95,7 @@ def _factor(a: int, b: int) -> float:
     return max(a, b) / min(a, b)
 
 
-class Speedometer:
+class SpeedEstimator:
     """The speed of one group. A group is as slow as its slowest rank."""
 
     def __init__(self, group: GroupInfo) -> None:

@@ -11,7 +11,7 @@ from torchft_plus.core.manager.protocol.control_blocks import to_dict
 from torchft_plus.core.manager.protocol.effects import Outbox
 from torchft_plus.core.manager.protocol.group_info import GroupInfo
 from torchft_plus.core.manager.protocol.microbatches import Coverage
-from torchft_plus.core.manager.protocol.spikes import Action, SpikeVerdict, judge_norms
+from torchft_plus.core.manager.protocol.spikes import Action, SpikeResult, judge_norms
 from torchft_plus.pb import peer_pb2 as pb
 
 _MAX_NAMED = 8
@@ -34,7 +34,7 @@ class SpikeGate:
         """The norm and the weight in this group's first block of the step, before any top-up."""
         self._first_microbatches: frozenset[int] | None = None
         """With exact sums, the micro-batches in that block."""
-        self._left_out: SpikeVerdict | None = None
+        self._left_out: SpikeResult | None = None
         """The verdict that made this group abstain. It is the only outlier in it."""
 
     def forget_step(self) -> None:
@@ -83,7 +83,7 @@ class SpikeGate:
                 added = 0.0 if microbatch in self._first_microbatches else norm * weight
                 block.norms.add(replica_rank=rank, norm=norm, weight=weight, added=added)
 
-    def judge(self, blocks: Sequence[pb.ControlBlock], coverage: Coverage | None) -> SpikeVerdict | None:
+    def judge(self, blocks: Sequence[pb.ControlBlock], coverage: Coverage | None) -> SpikeResult | None:
         """Return the verdict on a round that could otherwise be voted on, or None if it has no norms."""
         group, policy = self._group, self._group.batch
         return judge_norms(
@@ -94,14 +94,14 @@ class SpikeGate:
             is_covered=coverage is not None and coverage.covered == policy.shards,
         )
 
-    def withdraws(self, verdict: SpikeVerdict, rank: int) -> bool:
+    def withdraws(self, verdict: SpikeResult, rank: int) -> bool:
         """Return whether this group must abstain in the round that ``verdict`` asks for."""
         own = [outlier for outlier in verdict.outliers if outlier.replica_rank == rank]
         if own:
             self._left_out = verdict._replace(outliers=own)
         return bool(own)
 
-    def conclude(self, verdict: SpikeVerdict | None, block: pb.ControlBlock, rank: int) -> str:
+    def conclude(self, verdict: SpikeResult | None, block: pb.ControlBlock, rank: int) -> str:
         """Log this group's spike, if it had one in the step of its last ``block``. Return the description or ""."""
         if block.spiked:
             verdict, self.dropped_in_a_row = self._left_out, self.dropped_in_a_row + 1

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from enum import Enum
 from typing import NamedTuple
 
-from torchft_plus.core.manager.protocol.border import MAX_PROGRESS, MAX_WEIGHT
+from torchft_plus.core.manager.protocol.frame_validation import MAX_PROGRESS, MAX_WEIGHT
 from torchft_plus.pb import peer_pb2 as pb
 
 WARM_UP_STEPS = 10
@@ -38,7 +38,7 @@ class Action(Enum):
     """No group applies the step."""
 
 
-class SpikeVerdict(NamedTuple):
+class SpikeResult(NamedTuple):
     """The result for one round."""
 
     history: pb.NormHistory
@@ -53,7 +53,7 @@ class SpikeVerdict(NamedTuple):
 
 def judge_norms(
     blocks: Sequence[pb.ControlBlock], factor: float, skips: bool, recomputes: bool, is_covered: bool
-) -> SpikeVerdict | None:
+) -> SpikeResult | None:
     """Compare the norms of a complete round with recent steps and with each other. Return None if there are none.
 
     Args:
@@ -90,11 +90,11 @@ def judge_norms(
             finite_peak = max(finite_peak, norm)
             normal_peak = normal_peak if norm > limit else max(normal_peak, norm)
     if not (outliers or suspects):
-        return SpikeVerdict(_after(history, normal_peak, 0))
+        return SpikeResult(_after(history, normal_peak, 0))
     alone = 2 * len(outliers) <= len(measured)
     # The larger norm has lasted, so it enters the history as the new normal.
     if history.in_a_row >= MAX_IN_A_ROW:
-        return SpikeVerdict(_after(history, finite_peak, 0), Action.APPLIED, outliers, usual, alone)
+        return SpikeResult(_after(history, finite_peak, 0), Action.APPLIED, outliers, usual, alone)
     if not skips:
         action = Action.APPLIED
     elif suspects:
@@ -109,7 +109,7 @@ def judge_norms(
     else:
         action = Action.DROPPED if alone else Action.SKIPPED
     alone = action is not Action.SKIPPED and (alone or skips)
-    return SpikeVerdict(_after(history, normal_peak, history.in_a_row + 1), action, outliers, usual, alone)
+    return SpikeResult(_after(history, normal_peak, history.in_a_row + 1), action, outliers, usual, alone)
 
 
 def _is_refuted(suspect: pb.GroupNorm, measured: Sequence[pb.GroupNorm]) -> bool:

@@ -13,13 +13,13 @@ from lighthouse.common.deadlines.ranks import SLOWEST_GROUP
 from lighthouse.common.messages import AWAY, BUSY, FINISHED, SILENT, WAITING_PHASES, Progress
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.manager.protocol.attempt import Attempt, Phase
-from torchft_plus.core.manager.protocol.attendance import Attendance, Stopwatch, busy_grace_ms
 from torchft_plus.core.manager.protocol.common_work import UNNAMED, CommonWork
 from torchft_plus.core.manager.protocol.effects import Outbox
-from torchft_plus.core.manager.protocol.listing import first_few
-from torchft_plus.core.manager.protocol.membership import Membership, Standing
+from torchft_plus.core.manager.protocol.group_liveness import GroupLiveness, Stopwatch, busy_grace_ms
+from torchft_plus.core.manager.protocol.membership import Membership, QuorumStatus
 from torchft_plus.core.manager.protocol.rank_progress import Marks
 from torchft_plus.core.manager.protocol.replica import Replica
+from torchft_plus.core.manager.protocol.short_lists import first_few
 from torchft_plus.core.manager.protocol.slow_work import COMPILING, SlowWork
 from torchft_plus.core.manager.protocol.step_limit import StepLimit
 from torchft_plus.core.manager.protocol.voting import Voting
@@ -52,9 +52,9 @@ class StallWatch:
     """Learns the limit, emits ``overdue`` and ``resumed``, and decides whether the limit also applies to evictions."""
 
     def __init__(
-        self, member: Membership, replica: Replica, attendance: Attendance, voting: Voting, out: Outbox
+        self, member: Membership, replica: Replica, liveness: GroupLiveness, voting: Voting, out: Outbox
     ) -> None:
-        self._member, self._replica, self._attendance, self._out = member, replica, attendance, out
+        self._member, self._replica, self._liveness, self._out = member, replica, liveness, out
         self._voting = voting
         self._common = CommonWork(voting.attempt.step)
         self._limit = StepLimit(member.group.limit_floor_ms)
@@ -69,7 +69,7 @@ class StallWatch:
     @property
     def is_stuck(self) -> bool:
         """True if the group is overdue because of its own ranks."""
-        return self._overdue is not None and bool(self._attendance.ranks.working())
+        return self._overdue is not None and bool(self._liveness.ranks.working())
 
     def step_posted(self, now_ms: int) -> None:
         """Start counting steps without waiting for a sample, since a fast loop takes many between two samples."""
@@ -78,17 +78,17 @@ class StallWatch:
 
     def sample(self, attempt: Attempt, timeouts: Timeouts, now_ms: int) -> None:
         """Take a sample. Call once per heartbeat interval."""
-        member, replica, ranks = self._member, self._replica, self._attendance.ranks
+        member, replica, ranks = self._member, self._replica, self._liveness.ranks
         self.follow_work(timeouts, now_ms)
         self._watch_slow_work(attempt, timeouts, now_ms)
         progress = member.position().progress
         # Such a group tells the Lighthouse that it is busy or away, but it may still hang, so it is watched.
         is_in_step = (
-            self._is_only_in(SlowWork.STALLED_BATCH, SlowWork.COMMON) or self._attendance.is_on_its_way_back
+            self._is_only_in(SlowWork.STALLED_BATCH, SlowWork.COMMON) or self._liveness.is_on_its_way_back
         )
         excused = progress.phase in (BUSY, AWAY, FINISHED) and not is_in_step
         works = not excused and progress.phase not in WAITING_PHASES
-        waits = not excused and member.standing is Standing.READY and attempt.since_ms is not None
+        waits = not excused and member.quorum_status is QuorumStatus.READY and attempt.since_ms is not None
         # Moving data restarts the count only for a group that waits (rule M18).
         place = (progress.counter, works or attempt.moved_ms)
         still_ms = self._still.sample(place, works or waits, now_ms, timeouts.heartbeat_timeout_ms)
@@ -98,7 +98,7 @@ class StallWatch:
         self._paused_ms = still_ms if works and not ranks.silent else 0
         self._limit.sample(replica.head.step if replica.in_sync else None, now_ms)
         limit_ms = self._limit.limit_ms(timeouts)
-        self._attendance.limit_ms = limit_ms if replica.in_sync and self._evicts_early() else 0
+        self._liveness.limit_ms = limit_ms if replica.in_sync and self._evicts_early() else 0
         if (stall := self._overdue) is not None:
             # A wait ends with any progress. A stuck rank that it has hidden is then reported in its turn.
             if excused or (ranks.marks() != stall.marks if stall.is_wait else ranks.all_moved(stall.marks)):
@@ -129,7 +129,7 @@ class StallWatch:
     def is_in_common_work(self, now_ms: int) -> bool:
         """Return True if the groups that wait for this one are to keep waiting."""
         common = self._work_of_step()
-        if common.running is None or self._attendance.ranks.silent:
+        if common.running is None or self._liveness.ranks.silent:
             return False
         # A group that has just returned has skipped the work, so its wait does not show that this one is slow.
         is_unjudged = common.running not in (UNNAMED, _SAVING) and self._voting.only_newcomers_wait()
@@ -141,15 +141,15 @@ class StallWatch:
         return self._common
 
     def _present_work(self) -> str | None:
-        attendance, attempt = self._attendance, self._voting.attempt
+        liveness, attempt = self._liveness, self._voting.attempt
         # The others wait for a phase in any case.
-        if attendance.phases or attendance.away or not self._replica.in_sync:
+        if liveness.phases or liveness.away or not self._replica.in_sync:
             return None
-        if attendance.activities:
-            return attendance.activity
+        if liveness.activities:
+            return liveness.activity
         # A top-up is this group's work alone.
         is_first_pass = attempt.phase is Phase.COMPUTING and not attempt.round
-        return UNNAMED if is_first_pass and attendance.ranks.working() else None
+        return UNNAMED if is_first_pass and liveness.ranks.working() else None
 
     def _least_reported_ms(self, name: str | None, timeouts: Timeouts) -> float:
         """Return the duration from which the slowest group could exceed its usual limit."""
@@ -164,47 +164,47 @@ class StallWatch:
 
     def _watch_slow_work(self, attempt: Attempt, timeouts: Timeouts, now_ms: int) -> None:
         """Have the other groups wait for slow work, until ``busy_timeout_ms`` after its start in this step."""
-        attendance = self._attendance
+        liveness = self._liveness
         age_ms = self._step_age.sample(attempt.step, True, now_ms, timeouts.heartbeat_timeout_ms)
         # The step began up to an interval before its first sample, and a top-up may come before the next.
         if age_ms + 2 * timeouts.heartbeat_interval_ms >= self._limit.least_ms(timeouts):
-            attendance.stalled_batches.step_is_late(attempt.step)
+            liveness.stalled_batches.step_is_late(attempt.step)
         work = self._slow_work(attempt, now_ms)
         if work is not None:
             if self._slow_since is None or self._slow_since.step != attempt.step:
                 self._slow_since = _SlowStart(attempt.step, age_ms)
             if age_ms - self._slow_since.age_ms >= self._member.group.busy_timeout_ms:
                 work = None
-        before = attendance.phase_name
-        attendance.set_slow_work(work)
-        if attendance.phase_name != before:
-            self._out.emit("phase", step=self._replica.head.step, name=attendance.phase_name)
+        before = liveness.phase_name
+        liveness.set_slow_work(work)
+        if liveness.phase_name != before:
+            self._out.emit("phase", step=self._replica.head.step, name=liveness.phase_name)
 
     def _slow_work(self, attempt: Attempt, now_ms: int) -> SlowWork | None:
-        ranks = self._attendance.ranks
+        ranks = self._liveness.ranks
         if any(thread.phase == COMPILING for thread in ranks.threads):
             return SlowWork.COMPILING
         computes = attempt.phase is Phase.COMPUTING and bool(ranks.working())
-        if computes and not ranks.silent and self._attendance.stalled_batches.computed_in == attempt.step:
+        if computes and not ranks.silent and self._liveness.stalled_batches.computed_in == attempt.step:
             return SlowWork.STALLED_BATCH
         return SlowWork.COMMON if self.is_in_common_work(now_ms) else None
 
     def _is_only_in(self, *kinds: SlowWork) -> bool:
         """Return True if nothing but such work keeps the group from being evicted."""
-        attendance = self._attendance
-        is_declared = attendance.activities or attendance.phases or attendance.away
-        return attendance.slow_work in kinds and not is_declared
+        liveness = self._liveness
+        is_declared = liveness.activities or liveness.phases or liveness.away
+        return liveness.slow_work in kinds and not is_declared
 
     def _report(self, progress: Progress, limit_ms: int) -> None:
-        step, behind = self._replica.head.step, self._attendance.ranks.furthest_behind()
+        step, behind = self._replica.head.step, self._liveness.ranks.furthest_behind()
         what = f"{_named(behind)} made no progress" if behind else "this group has waited for other groups"
         reason = f"{what} for {limit_ms / 1000:g} s after step {step}"
         # The group's phase then hides what the stalled rank is doing.
         is_masked = progress.phase in (BUSY, AWAY) and bool(behind)
-        phase = self._attendance.ranks.threads[behind[0]].phase if is_masked else progress.phase
+        phase = self._liveness.ranks.threads[behind[0]].phase if is_masked else progress.phase
         if self._is_only_in(SlowWork.STALLED_BATCH):
             reason += ", in a batch that has stalled another group too, so it may take up to busy_timeout_ms"
-        awaited = self._is_only_in(SlowWork.STALLED_BATCH) or self._attendance.ranks.has_rank_waiting()
+        awaited = self._is_only_in(SlowWork.STALLED_BATCH) or self._liveness.ranks.has_rank_waiting()
         self._out.emit(
             "overdue",
             step=step,

@@ -3,11 +3,11 @@
 It follows rules M1-M32 of docs/protocol.md. Its methods are events, and each returns the effects to carry out, in order.
 ``now_ms`` is monotonic time. The state has five parts, each of which uses only those listed below it:
 
-    StallWatch    the learned limit, and whether the group is overdue
-    Voting        the attempt in flight, and its ``Phase``
-    Membership    the adopted quorum, and the group's ``Standing`` in it
-    Replica       head and vote, and whether the group is in ``Sync``
-    Attendance    the progress of each rank, busy ranks, and the ``Intent`` to leave
+    StallWatch     the learned limit, and whether the group is overdue
+    Voting         the attempt in flight, and its ``Phase``
+    Membership     the adopted quorum, and the group's ``QuorumStatus`` in it
+    Replica        head and vote, and whether the group is in ``Sync``
+    GroupLiveness  the progress of each rank, busy ranks, and the ``Intent`` to leave
 
 This module dispatches events to them, and holds the rules that span several: deadlines, M8 to M10, M16, M18, M21.
 """
@@ -33,21 +33,28 @@ from lighthouse.common.messages import (
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.ids import quorum_number
 from torchft_plus.core.manager.protocol.attempt import Phase, sample_interval_ms
-from torchft_plus.core.manager.protocol.attendance import (
+from torchft_plus.core.manager.protocol.build_limit import BuildLimit
+from torchft_plus.core.manager.protocol.control_blocks import same_head
+from torchft_plus.core.manager.protocol.effects import (
+    ConnectMesh,
+    Effect,
+    Exit,
+    Outbox,
+    SendToLighthouse,
+    fatal,
+)
+from torchft_plus.core.manager.protocol.group_info import GroupInfo as GroupInfo
+from torchft_plus.core.manager.protocol.group_liveness import (
     LEAVE_PATIENCE_MS,
     LOOK_MS,
-    Attendance,
+    GroupLiveness,
     Intent,
     Stopwatch,
     busy_grace_ms,
 )
-from torchft_plus.core.manager.protocol.build_limit import BuildLimit
-from torchft_plus.core.manager.protocol.control_blocks import same_head
-from torchft_plus.core.manager.protocol.effects import ConnectMesh, Effect, Exit, Outbox, SendUp, fatal
-from torchft_plus.core.manager.protocol.group_info import GroupInfo as GroupInfo
 from torchft_plus.core.manager.protocol.last_window import LastWindow
-from torchft_plus.core.manager.protocol.membership import Membership, Standing
-from torchft_plus.core.manager.protocol.pins import Pins
+from torchft_plus.core.manager.protocol.membership import Membership, QuorumStatus
+from torchft_plus.core.manager.protocol.pinned_versions import PinnedVersions
 from torchft_plus.core.manager.protocol.replica import Replica, Sync, Way
 from torchft_plus.core.manager.protocol.stall_watch import StallWatch
 from torchft_plus.core.manager.protocol.voting import Voting
@@ -70,12 +77,14 @@ class StepCore:
         The time of the acknowledgement would be unsafe, because it may have waited in a socket during a pause.
         """
         self._out, watch = Outbox(), Watch()
-        self._pins = Pins(self._out)
-        self._attendance = Attendance(group.group_world_size)
+        self._pinned_versions = PinnedVersions(self._out)
+        self._liveness = GroupLiveness(group.group_world_size)
         self._replica = Replica(head, disk_head, group.has_state, self._out, group.batch.proves)
-        self._member = Membership(group, self._replica, self._attendance, watch, self._out)
-        self._voting = Voting(self._member, self._replica, self._attendance, self._pins, watch, self._out)
-        self._stalls = StallWatch(self._member, self._replica, self._attendance, self._voting, self._out)
+        self._member = Membership(group, self._replica, self._liveness, watch, self._out)
+        self._voting = Voting(
+            self._member, self._replica, self._liveness, self._pinned_versions, watch, self._out
+        )
+        self._stalls = StallWatch(self._member, self._replica, self._liveness, self._voting, self._out)
         self._build_limit = BuildLimit(group)
         self._last_window = LastWindow(group.stop_grace_ms)
         self._polls: dict[int, pb.RankPoll] = {}
@@ -134,16 +143,16 @@ class StepCore:
     @property
     def progress(self) -> Progress:
         """The last observed progress of the leader's training thread; set by the shell."""
-        return self._attendance.ranks.threads[0]
+        return self._liveness.ranks.threads[0]
 
     @progress.setter
     def progress(self, training: Progress) -> None:
-        self._attendance.ranks.threads[0] = training
+        self._liveness.ranks.threads[0] = training
 
     def progress_from(self, training: Progress) -> Progress:
         """Record the progress of the leader's training thread, and return the group's, for the Lighthouse."""
         self.progress = training
-        return self._attendance.progress(self.in_force())
+        return self._liveness.progress(self.in_force())
 
     def position(self) -> Position:
         """Return the position to report in a hello or quorum request."""
@@ -161,7 +170,7 @@ class StepCore:
             predecessor=group.predecessor,
             link_tests=LinkTestInfo(group.least_groups, give_up_ms, group.hosts),
         )
-        request = QuorumRequest(hello.position, self._attendance.leaving)
+        request = QuorumRequest(hello.position, self._liveness.leaving)
         return [hello, request] if self._member.requested else [hello]
 
     def in_force(self) -> bool:
@@ -170,7 +179,7 @@ class StepCore:
 
     def is_configuring(self) -> bool:
         """True while the mesh or the communicators of the quorum in force are being built."""
-        return self._member.standing is Standing.CONFIGURING
+        return self._member.quorum_status is QuorumStatus.CONFIGURING
 
     def test_build_ms(self, factor: int) -> int:
         """Return the limit for the build of a link test with this ``LinkTest.build_factor``."""
@@ -222,18 +231,18 @@ class StepCore:
         self._voting.move_to(quorum.base)
         member.adopt(quorum, rank)
         holders = sum(peer.contributor for peer in quorum.members)
-        self._attendance.enter_quorum(others_hold=holders > holds, alone=len(quorum.members) == 1)
-        if self._attendance.intent is Intent.FINISHED:
+        self._liveness.enter_quorum(others_hold=holders > holds, alone=len(quorum.members) == 1)
+        if self._liveness.intent is Intent.FINISHED:
             self._decline()
-        elif self._attendance.away:
+        elif self._liveness.away:
             member.fence("the quorum formed before the Lighthouse knew that this group is busy")
         else:
             # The base stays readable for the joiners while this group takes further steps (rule M5).
             if self.in_sync and (joiners := len(quorum.members) - holders):
                 # Readers make the ranks copy their state, and only the hellos show whether there will be any.
-                self._pins.keep(quorum.base, 0 if member.can_carry else joiners)
-            self._pins.expect(None)
-            if member.standing is Standing.CONFIGURING:
+                self._pinned_versions.keep(quorum.base, 0 if member.can_carry else joiners)
+            self._pinned_versions.expect(None)
+            if member.quorum_status is QuorumStatus.CONFIGURING:
                 member.configuring_since_ms = now_ms
                 self._out.add(ConnectMesh(quorum, member.topology))
         return self._out.take()
@@ -257,14 +266,14 @@ class StepCore:
         self._out.emit("revoked", quorum_id=quorum_id, now=now, reason=reason)
         within_window = self.group.windowed and not attempt.posted  # A change within a window is free (F36).
         # No commit can end a quorum that is too small for a step, or that this group has never adopted.
-        has_no_boundary = member.standing is Standing.TOO_FEW or member.quorum.id != quorum_id
+        has_no_boundary = member.quorum_status is QuorumStatus.TOO_FEW or member.quorum.id != quorum_id
         if now or within_window or has_no_boundary:
             member.fence(f"revoked: {reason}", quorum_id)
         else:
             # The next block carries this, so all members fence after the same commit (rule M3).
-            self._attendance.change_wanted = True
+            self._liveness.change_wanted = True
             if self.in_sync:
-                self._pins.expect(Head(attempt.step, quorum_id))
+                self._pinned_versions.expect(Head(attempt.step, quorum_id))
         return self._out.take()
 
     def retired(self, reason: str, left: bool, succeeded: bool = False) -> list[Effect]:
@@ -292,7 +301,7 @@ class StepCore:
         # ``configure`` may have ended the quorum. Otherwise the hellos have now shown which joiners download (rule M32).
         if self._member.acts_under(quorum_id) and self._member.can_carry:
             joiners = sum(not peer.contributor for peer in self._member.quorum.members)
-            self._pins.add_readers(self._member.quorum.base, joiners - len(self._member.receivers))
+            self._pinned_versions.add_readers(self._member.quorum.base, joiners - len(self._member.receivers))
             self._release_senders()
             self._answer_boundary()
         return self._out.take()
@@ -339,26 +348,28 @@ class StepCore:
             else:
                 # The reduction failed first and could not name a peer. Naming it now saves the Lighthouse its
                 # reconnect grace period.
-                self._out.add(SendUp(Fault(quorum_id, member.names[rank], f"its connection broke: {reason}")))
+                self._out.add(
+                    SendToLighthouse(Fault(quorum_id, member.names[rank], f"its connection broke: {reason}"))
+                )
         return self._out.take()
 
     # --- the ranks of this group ---
 
     def rank_progress(self, rank: int, training: Progress) -> None:
         """Record the progress of another rank's training thread (rule M19)."""
-        self._attendance.ranks.threads[rank] = training
+        self._liveness.ranks.threads[rank] = training
 
     def ranks_silent(self, ranks: frozenset[int]) -> list[Effect]:
         """Record which of the ranks that still take steps are connected but send no heartbeats (rule M27)."""
-        if ranks != self._attendance.ranks.silent:
-            self._attendance.set_silent(ranks)
+        if ranks != self._liveness.ranks.silent:
+            self._liveness.set_silent(ranks)
             if self.ended is None:
                 self._member.update_request()
         return self._out.take()
 
     def rank_finished(self, rank: int) -> None:
         """Record that another rank takes no more steps, so that it does not count as stuck."""
-        last = self._attendance.ranks.threads[rank]
+        last = self._liveness.ranks.threads[rank]
         self.rank_progress(rank, Progress(last.step, FINISHED, last.counter + 1))
 
     def rank_carrier(self, rank: int, offer: pb.CarrierOffer) -> None:
@@ -383,10 +394,10 @@ class StepCore:
         # A rank that sends after its computation holds up none of its group's, so they can still be overdue.
         # In its first quorum it sends before it computes, and they wait for it in their collectives.
         if not report.sends_state or report.attempt.quorum_id == self._member.first_configured_id:
-            self._attendance.ranks.set_waiting(rank, not report.over)
+            self._liveness.ranks.set_waiting(rank, not report.over)
         if not report.over:
             # The other ranks may be blocked in a collective with this one, and never reach the end of their step.
-            for group_rank in [rank] if self._attendance.activities else range(self.group.group_world_size):
+            for group_rank in [rank] if self._liveness.activities else range(self.group.group_world_size):
                 self._set_ready(group_rank)
         attempt, ended = self._voting.attempt, None if report.over else report.operations
         if self._voting.is_current(report.attempt) and attempt.scripts.get(rank) != ended:
@@ -458,7 +469,7 @@ class StepCore:
 
     def rank_recovery(self, rank: int, report: pb.RankRecovery) -> list[Effect]:
         """Record what a joiner's rank is doing between two steps (rule M16)."""
-        self._attendance.set_recovery(rank, report)
+        self._liveness.set_recovery(rank, report)
         # It may wait there for a state that only a quorum can bring, so the group must not stay away (rule M9).
         if report.activity == pb.RankRecovery.WAITING:
             self._set_ready(rank)
@@ -470,7 +481,7 @@ class StepCore:
         A download counts only while the joiner waits for it. One in the background holds up no other group.
         """
         member = self._member
-        awaited = report.fetching and self._attendance.ranks.waits_at_boundary and member.in_force()
+        awaited = report.fetching and self._liveness.ranks.waits_at_boundary and member.in_force()
         if (awaited or member.acts_under(report.quorum_id)) and member.hellos and self._renew(now_ms):
             member.send(pb.PeerFrame(moving=pb.PeerMoving(step=self._voting.attempt.step)))
         return self._out.take()
@@ -494,7 +505,7 @@ class StepCore:
         if len(polls) == self.group.group_world_size:
             if report.to_leave:
                 # A donor stays, because it may be the last holder of the state (F35).
-                due = self._attendance.leaving and not self._is_donor()
+                due = self._liveness.leaving and not self._is_donor()
                 if due and self.ended is None:
                     self._member.leave("asked to leave during a window")
             else:
@@ -510,20 +521,20 @@ class StepCore:
         """Handle a rank that starts or finishes saving or validating, or then needs a quorum again (rule M9)."""
         if report.HasField("phase"):
             return self._rank_phase(rank, report.phase, now_ms)
-        before = self._attendance.activity
-        self._attendance.set_activity(rank, report.activity)
-        if self._attendance.activity != before:
-            self._out.emit("busy", step=self.head.step, activity=self._attendance.activity)
+        before = self._liveness.activity
+        self._liveness.set_activity(rank, report.activity)
+        if self._liveness.activity != before:
+            self._out.emit("busy", step=self.head.step, activity=self._liveness.activity)
             self._stalls.follow_work(self.timeouts, now_ms)
         if report.ready:
             self._set_ready(rank)
         return self._advance(now_ms)
 
     def _rank_phase(self, rank: int, name: str, now_ms: int) -> list[Effect]:
-        before = self._attendance.phase_name
-        self._attendance.set_phase(rank, name)
-        if self._attendance.phase_name != before:
-            self._out.emit("phase", step=self.head.step, name=self._attendance.phase_name)
+        before = self._liveness.phase_name
+        self._liveness.set_phase(rank, name)
+        if self._liveness.phase_name != before:
+            self._out.emit("phase", step=self.head.step, name=self._liveness.phase_name)
             self._stalls.follow_work(self.timeouts, now_ms)
         self._extend_for_phase(now_ms)
         return self._out.take()
@@ -531,14 +542,14 @@ class StepCore:
     def _extend_for_phase(self, now_ms: int) -> None:
         """Restart the step's deadlines in all groups while a rank is in a phase, as moving data does (rule M18)."""
         member = self._member
-        if self._attendance.extends_step and member.in_force() and now_ms >= self._extend_ms:
+        if self._liveness.extends_step and member.in_force() and now_ms >= self._extend_ms:
             self._extend_ms = now_ms + sample_interval_ms(self.timeouts)
             if member.hellos and self._renew(now_ms):
                 member.send(pb.PeerFrame(moving=pb.PeerMoving(step=self._voting.attempt.step)))
 
     def leave_wanted(self, idle: bool) -> list[Effect]:
         """Leave gracefully: at the next boundary, or immediately if the group is ``idle`` and takes no more steps."""
-        self._attendance.want_to_leave(finished=idle)
+        self._liveness.want_to_leave(finished=idle)
         # The next boundary may be far away or never come, so ``tick`` starts to look at once (F39).
         if not idle and self._look_ms is None:
             self._look_ms = 0
@@ -555,15 +566,15 @@ class StepCore:
 
     def drain(self) -> list[Effect]:
         """Leave on an operator's order, but not before another group has shown that it can train (rule M21)."""
-        self._attendance.drained = self._attendance.change_wanted = True
+        self._liveness.drained = self._liveness.change_wanted = True
         return self._leave_if_unneeded()
 
     def _leave_if_unneeded(self) -> list[Effect]:
         """Let a drained group leave at once if the run cannot depend on its state."""
-        attendance, member = self._attendance, self._member
-        if attendance.drained and attendance.intent is Intent.STAYING and self.ended is None:
+        liveness, member = self._liveness, self._member
+        if liveness.drained and liveness.intent is Intent.STAYING and self.ended is None:
             # A holder that only waits must stay: the group that it waits for may hang (F70).
-            is_passed_over = member.was_left_out and (attendance.away or self._stalls.is_stuck)
+            is_passed_over = member.was_left_out and (liveness.away or self._stalls.is_stuck)
             if is_passed_over or not self.in_sync or self.adopted is None:
                 return self.leave_wanted(idle=False)
         return self._out.take()
@@ -585,7 +596,7 @@ class StepCore:
         times = (
             self._look_ms,
             self._grace_ends_ms(),
-            self._extend_ms if self._attendance.extends_step else None,
+            self._extend_ms if self._liveness.extends_step else None,
             self._build_ends_ms(),
             self._attempt_ends_ms(),
         )
@@ -627,7 +638,7 @@ class StepCore:
             member.leave("asked to leave while waiting for other groups")
 
     def _can_take_steps(self) -> bool:
-        return self._member.standing in (Standing.CONFIGURING, Standing.READY)
+        return self._member.quorum_status in (QuorumStatus.CONFIGURING, QuorumStatus.READY)
 
     def was_paused(self, duration_ms: int) -> None:
         """Postpone the deadlines that blame other groups, because this process has not run for a while (rule M27)."""
@@ -645,7 +656,7 @@ class StepCore:
     def _give_up_build(self) -> None:
         member, limit_ms = self._member, self._build_ms()
         # A longer limit (rule M28) would not help if the mesh is missing, or if a rank is paused.
-        if member.hellos and not self._attendance.ranks.silent:
+        if member.hellos and not self._liveness.ranks.silent:
             self._build_limit.expire(self.timeouts)
         member.fail(
             f"ranks {sorted(member.unconfigured)} did not build their communicators within {limit_ms} ms"
@@ -666,7 +677,7 @@ class StepCore:
 
     def _watch_hang(self, now_ms: int) -> None:
         """End a hung group, so that it can be replaced (rule M9)."""
-        attempt, progress = self._voting.attempt, self._attendance.progress(self.in_force())
+        attempt, progress = self._voting.attempt, self._liveness.progress(self.in_force())
         # Some ranks have posted, and wait for the rest.
         rank_missing = self.in_force() and bool(attempt.posted) and attempt.phase is Phase.COMPUTING
         stalled = rank_missing or progress.phase not in (*WAITING_PHASES, FINISHED)
@@ -674,16 +685,16 @@ class StepCore:
             progress.counter, stalled, now_ms, self.timeouts.heartbeat_timeout_ms
         )
         # A stall ends the group only if it holds something up: its own ranks, a change of the quorum, or its own return.
-        awaited = rank_missing or self._attendance.change_wanted or not self.in_force()
+        awaited = rank_missing or self._liveness.change_wanted or not self.in_force()
         # A group in a phase or an activity is never overdue, so there the wait of the others counts too (F38).
-        is_declared = self._attendance.phases or self._attendance.activities
+        is_declared = self._liveness.phases or self._liveness.activities
         awaited |= bool(is_declared and (attempt.heard.posted or attempt.heard.ended))
-        awaited |= bool(self._attendance.ranks.silent)
+        awaited |= bool(self._liveness.ranks.silent)
         limit_ms = self._hang_limit_ms()
         # This also applies to a group that has left: a hung training thread never reads its final command.
         if awaited and limit_ms is not None and stalled_ms >= limit_ms:
             self._stalled = Stopwatch()
-            doing = self._attendance.activity or self._attendance.phase_name or "stalled"
+            doing = self._liveness.activity or self._liveness.phase_name or "stalled"
             reason = (
                 f"this group has been {doing} for {limit_ms} ms after step {self.head.step}"
                 " while other groups wait for it (if that is expected, raise busy_timeout_ms)"
@@ -708,11 +719,11 @@ class StepCore:
 
         The limit is below the other groups' deadline, so that they are still connected when the fence arrives.
         """
-        replaying, limit_ms = self._attendance.replaying, self.timeouts.timeout_ms * 3 // 4
+        replaying, limit_ms = self._liveness.replaying, self.timeouts.timeout_ms * 3 // 4
         # Each replayed step gets a new number, so the stopwatch restarts when the slowest rank advances.
         oldest = min(replaying.values(), default=None)
         # A compilation or a paused rank explains a long step (rules M20, M27).
-        counts = bool(replaying) and self._attendance.slow_work is None and not self._attendance.ranks.silent
+        counts = bool(replaying) and self._liveness.slow_work is None and not self._liveness.ranks.silent
         hung_ms = self._replaying.sample(oldest, counts, now_ms, self.timeouts.heartbeat_timeout_ms)
         if hung_ms >= limit_ms:
             reason = (
@@ -746,11 +757,11 @@ class StepCore:
         The run has one holder fewer until the group has caught up again, so a short save must not trigger this. A
         waiting joiner has nothing else to do, so it may be kept waiting for half of its deadline.
         """
-        if not self._attendance.activities or not self.in_force():
+        if not self._liveness.activities or not self.in_force():
             return
-        attempt, activity = self._voting.attempt, self._attendance.activity
+        attempt, activity = self._voting.attempt, self._liveness.activity
         self._voting.watch_round()
-        if self._attendance.phases or self._stalls.is_in_common_work(now_ms):
+        if self._liveness.phases or self._stalls.is_in_common_work(now_ms):
             attempt.awaited_ms = None  # The grace time begins afterwards (rule M31).
             attempt.excused_ms = now_ms
             return
@@ -760,26 +771,26 @@ class StepCore:
         since_ms = now_ms - self.timeouts.timeout_ms // 2
         joiner_waits = attempt.excused_ms <= since_ms and attempt.heard.peers_wait(1, since_ms)
         if joiner_waits or _is_due(self._grace_ends_ms(), now_ms):
-            self._attendance.go_away()
+            self._liveness.go_away()
             self._out.emit("away", step=self.head.step, activity=activity)
             self._member.fence(f"busy: {activity}")
 
     def _grace_ends_ms(self) -> int | None:
         since_ms = self._voting.attempt.awaited_ms
-        if since_ms is None or not self._attendance.activities:
+        if since_ms is None or not self._liveness.activities:
             return None
         return since_ms + busy_grace_ms(self.timeouts)
 
     def _set_ready(self, rank: int) -> None:
-        was_away = self._attendance.away
-        self._attendance.set_ready(rank)
-        if was_away and not self._attendance.away:
+        was_away = self._liveness.away
+        self._liveness.set_ready(rank)
+        if was_away and not self._liveness.away:
             self._member.update_request()
 
     def _is_donor(self) -> bool:
         """Return True if joiners need this group's state. In a quorum too small to connect, none can fetch it."""
-        needed = bool(self._pins) or self._attendance.kept_back
-        return self.in_sync and needed and self._member.standing is not Standing.TOO_FEW
+        needed = bool(self._pinned_versions) or self._liveness.kept_back
+        return self.in_sync and needed and self._member.quorum_status is not QuorumStatus.TOO_FEW
 
     def _only_waits(self) -> bool:
         """Return True if the group is only waiting, which counts as a boundary at which it may leave (rule M10).
@@ -789,9 +800,9 @@ class StepCore:
         if not self._can_take_steps():
             return True
         return not self._is_donor() and (
-            self._member.standing is Standing.CONFIGURING
+            self._member.quorum_status is QuorumStatus.CONFIGURING
             or self._voting.attempt.phase is not Phase.COMPUTING
-            or bool(self._attendance.ranks.waiting_scripts)
+            or bool(self._liveness.ranks.waiting_scripts)
             or not self._replica.computes
         )
 

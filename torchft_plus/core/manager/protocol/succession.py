@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from lighthouse.common.messages import Quorum
-from torchft_plus.core.manager.protocol.attendance import Attendance
 from torchft_plus.core.manager.protocol.control_blocks import ranks_of
+from torchft_plus.core.manager.protocol.group_liveness import GroupLiveness
 from torchft_plus.pb import peer_pb2 as pb
 
 
@@ -24,16 +24,16 @@ class Succession:
                 if at != rank and member.process.replica_id == members[rank].process.replica_id:
                     self._other = at
 
-    def committed(self, blocks: Sequence[pb.ControlBlock], attendance: Attendance) -> None:
+    def committed(self, blocks: Sequence[pb.ControlBlock], liveness: GroupLiveness) -> None:
         """Let a predecessor leave after two commits in a row with a successor that is ready. The first announces that."""
         if self._other is None or self.is_successor:
             return
-        was_ready, attendance.successor_is_ready = (
-            attendance.successor_is_ready,
+        was_ready, liveness.successor_is_ready = (
+            liveness.successor_is_ready,
             is_ready(_block(blocks, self._other)),
         )
-        if attendance.successor_is_ready:
-            attendance.staying_holder_committed(quorum_ends=was_ready)
+        if liveness.successor_is_ready:
+            liveness.staying_holder_committed(quorum_ends=was_ready)
 
     def inherit(
         self,

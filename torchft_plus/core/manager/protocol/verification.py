@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from torchft_plus.core.manager.protocol.control_blocks import ranks_of
-from torchft_plus.core.manager.protocol.listing import first_few
+from torchft_plus.core.manager.protocol.short_lists import first_few
 from torchft_plus.pb import peer_pb2 as pb
 
 MAX_DIGESTS = 16_384

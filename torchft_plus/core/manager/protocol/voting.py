@@ -15,7 +15,6 @@ from lighthouse.common.messages import Head, Quorum, Vote
 from lighthouse.common.reservations import Code, Reservation, warning_fields
 from torchft_plus.core.manager.protocol import proof, spikes
 from torchft_plus.core.manager.protocol.attempt import Attempt, Phase, RoundMessages
-from torchft_plus.core.manager.protocol.attendance import Attendance
 from torchft_plus.core.manager.protocol.audit import judge, suspect_ranks
 from torchft_plus.core.manager.protocol.canary import (
     Trial,
@@ -44,13 +43,14 @@ from torchft_plus.core.manager.protocol.control_blocks import (
 )
 from torchft_plus.core.manager.protocol.effects import Outbox, Tell, TellEach, commits
 from torchft_plus.core.manager.protocol.gradient_check import Rules
+from torchft_plus.core.manager.protocol.group_liveness import GroupLiveness
 from torchft_plus.core.manager.protocol.handover import await_readers, first_announcements, next_work
-from torchft_plus.core.manager.protocol.membership import Membership, Standing
+from torchft_plus.core.manager.protocol.membership import Membership, QuorumStatus
 from torchft_plus.core.manager.protocol.microbatches import Coverage, cover
-from torchft_plus.core.manager.protocol.pins import Pins
+from torchft_plus.core.manager.protocol.pinned_versions import PinnedVersions
 from torchft_plus.core.manager.protocol.proof_gate import ProofGate
 from torchft_plus.core.manager.protocol.replica import OpenVote, Replica, Sync
-from torchft_plus.core.manager.protocol.speeds import Speedometer
+from torchft_plus.core.manager.protocol.speeds import SpeedEstimator
 from torchft_plus.core.manager.protocol.spike_gate import SpikeGate
 from torchft_plus.core.manager.protocol.tally import blocks_of
 from torchft_plus.core.manager.protocol.verification import (
@@ -75,19 +75,19 @@ class Voting:
         self,
         member: Membership,
         replica: Replica,
-        attendance: Attendance,
-        pins: Pins,
+        liveness: GroupLiveness,
+        pinned_versions: PinnedVersions,
         watch: Watch,
         out: Outbox,
     ) -> None:
         self._group = member.group
         self._member = member
         self._replica = replica
-        self._attendance = attendance
-        self._pins = pins
+        self._liveness = liveness
+        self._pinned_versions = pinned_versions
         self._watch = watch
         self._out = out
-        self._speed = Speedometer(member.group)
+        self._speed = SpeedEstimator(member.group)
         self._gate = SpikeGate(member.group, out)
         self._proof = ProofGate(replica, out)
         self.scale_exponent = 0
@@ -194,7 +194,7 @@ class Voting:
         """Apply the verdicts in a peer's fence. The peer may have had all blocks of a round before this group."""
         member, watch = self._member, self._watch
         self._replica.exact_recovery |= fenced.exact_recovery
-        ends = fenced.ends and member.standing is not Standing.ENDED
+        ends = fenced.ends and member.quorum_status is not QuorumStatus.ENDED
         # In a tree the verdict has to be passed on, but only once.
         is_new = ends or (fenced.condemned and not watch.condemned)
         if is_new and member.topology.is_tree and not member.in_force():
@@ -290,7 +290,7 @@ class Voting:
             reader_states=reader_states,
             replaced=replaced,
             abstains=abstains,
-            change_wanted=self._attendance.change_wanted or member.wants_new_communicator(),
+            change_wanted=self._liveness.change_wanted or member.wants_new_communicator(),
             scalars=merge_scalars([report.scalars for report in reports]),
             positions=positions,
             unverified=replica.unverified,
@@ -300,7 +300,7 @@ class Voting:
             returned=replica.returned_at == replica.head.step,
             on_trial=returned and replica.returned_at != replica.head.step,
         )
-        if self._attendance.drained or self._attendance.leaving or self._attendance.successor_is_ready:
+        if self._liveness.drained or self._liveness.leaving or self._liveness.successor_is_ready:
             block.leaves = True
         if self._group.version:
             block.version, block.canary = self._group.version, self._is_canary
@@ -375,7 +375,7 @@ class Voting:
             vote = pb.PeerVote(quorum_id=member.quorum.id, step=attempt.step, round=attempt.round)
             member.send(pb.PeerFrame(vote=vote))
 
-    def _passes_gate(self, verdict: spikes.SpikeVerdict) -> bool:
+    def _passes_gate(self, verdict: spikes.SpikeResult) -> bool:
         """Act on the verdict about the gradients' norms (rule M23).
 
         Returns:
@@ -628,7 +628,7 @@ class Voting:
             retry.abstains |= self._member.rank in coverage.excluded
             retry.top_up.extend(coverage.top_ups.get(self._member.rank, ()))
             if retry.top_up:
-                self._attendance.stalled_batches.taken_over(self.attempt.step, self.attempt.step)
+                self._liveness.stalled_batches.taken_over(self.attempt.step, self.attempt.step)
                 self._out.emit("top_up", step=self.attempt.step, shards=retry.top_up[:])
         self._out.tell(pb.Command(retry=retry))
 
@@ -669,10 +669,10 @@ class Voting:
         leaves = heard.blocks[self._member.rank].leaves
         others_stay = leaves and has_staying_holder(heard.complete or (), self._member.succession.successors)
         # That holder relieves this group only if the quorum ends here. It might announce its own leaving later (rule M10).
-        self._attendance.others_stay = others_stay and open_vote.summary.change_wanted
-        if others_stay and self._attendance.drained:
-            self._attendance.staying_holder_committed(open_vote.summary.change_wanted)
-        self._member.succession.committed(heard.complete or (), self._attendance)
+        self._liveness.others_stay = others_stay and open_vote.summary.change_wanted
+        if others_stay and self._liveness.drained:
+            self._liveness.staying_holder_committed(open_vote.summary.change_wanted)
+        self._member.succession.committed(heard.complete or (), self._liveness)
         self._commit(open_vote)
         member, summary, head = self._member, open_vote.summary, self._replica.head
         if summary.hopeless:
@@ -711,9 +711,9 @@ class Voting:
         head = Head(vote.step, vote.quorum_id)
         contributed = attempt.heard.blocks[self._member.rank].weight > 0
         retries = self._retries + max(report.reposts for report in attempt.posted.values())
-        leaving = self._attendance.leaving
+        leaving = self._liveness.leaving
         if leaving and (summary.contributors > contributed or assignment.keys() - {self._member.rank}):
-            self._attendance.change_wanted = True  # Another group holds the state now (F35).
+            self._liveness.change_wanted = True  # Another group holds the state now (F35).
         if summary.skip and self._replica.returned_at == self._replica.head.step:
             self._replica.returned_at = head.step  # There was no update to check.
         self._replica.advance(head)
@@ -742,7 +742,7 @@ class Voting:
             command.shards.extend(assignment.get(self._member.rank, ()))
             if not coverage.postponed.isdisjoint(command.shards):
                 # This group computes in the next step what this one has lacked. That data may be what stalled it (rule M20).
-                self._attendance.stalled_batches.taken_over(head.step, head.step + 1)
+                self._liveness.stalled_batches.taken_over(head.step, head.step + 1)
             self._follow_moves(coverage, command)
             self._follow_proofs(coverage, command)
             if self._replica.in_sync:
@@ -829,11 +829,11 @@ class Voting:
 
     def _follow_fetches(self, head: Head, summary: Summary) -> None:
         """Update the pins before the commit, so that the ranks keep the new head from its boundary on (rule M6)."""
-        self._pins.keep_only(summary.bases)
+        self._pinned_versions.keep_only(summary.bases)
         if summary.refetching and self._replica.in_sync and not summary.change_wanted:
-            self._pins.keep(head, len(summary.refetching))
+            self._pinned_versions.keep(head, len(summary.refetching))
         elif summary.refetching and self._replica.in_sync and self._member.can_carry:
-            self._pins.expect(head)  # They start over there in the next quorum (rule M32).
+            self._pinned_versions.expect(head)  # They start over there in the next quorum (rule M32).
         if self._member.rank in summary.refetching:
             self._replica.sync = Sync.NEEDS_BASE
 

@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from torchft_plus.core.manager.protocol.border import MAX_PROGRESS
+from torchft_plus.core.manager.protocol.frame_validation import MAX_PROGRESS
 from torchft_plus.core.manager.training.outcome import UnsupportedLoopError
 from torchft_plus.core.reduce.reducer import GradientReducer
 from torchft_plus.core.reduce.reduction import AttachedReduction

@@ -34,7 +34,7 @@ class Intent(Enum):
     """The group takes no more steps."""
 
 
-class Attendance:
+class GroupLiveness:
     """Tracks what a group's ranks do outside their steps, and derives the progress reported to the Lighthouse."""
 
     def __init__(self, ranks: int) -> None:

@@ -13,7 +13,7 @@ from torchft_plus.core.manager.protocol.effects import Outbox
 from torchft_plus.pb import peer_pb2 as pb
 
 
-class Pins:
+class PinnedVersions:
     """The pinned heads, oldest first, and the head at which joiners are expected."""
 
     def __init__(self, out: Outbox) -> None:
