@@ -126,7 +126,7 @@ def test_one_donor_that_only_serves_downloads_decides_the_way(monkeypatch) -> No
 @pytest.mark.parametrize(("room", "is_carried"), [(0.7, False), (0.6, True)])
 def test_each_of_three_donors_needs_room_for_two_thirds_of_its_state(room, is_carried) -> None:
     run = joined_run(ranks=2)
-    run.at(JOIN_MS // 2, lambda: run.trainer(1, rank=1).runtime.loop.carrier.set_copy_room(room))
+    run.at(JOIN_MS // 2, lambda: run.trainer(1, rank=1).runtime.loop.transport.set_copy_room(room))
     play_until_in_sync(run)
     assert bool(run.world.hits[CARRIED]) == is_carried
 

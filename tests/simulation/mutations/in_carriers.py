@@ -8,7 +8,7 @@ import test_carriers
 from mutations.registry import mutation
 from torchft_plus.core.manager.protocol.membership import Membership
 from torchft_plus.core.manager.protocol.replica import Replica, Sync
-from torchft_plus.core.manager.training.carrier import Carrier
+from torchft_plus.core.manager.training.communicator_transport import CommunicatorTransport
 
 
 def _a_join(m: pytest.MonkeyPatch) -> None:
@@ -21,7 +21,7 @@ def _a_donor_dies(m: pytest.MonkeyPatch) -> None:
 
 @mutation("M32: no reduction before the transfer has ended", schedule=_a_join)
 def reductions_run_beside_the_transfer(m: pytest.MonkeyPatch) -> None:
-    m.setattr(Carrier, "is_pending", lambda self, quorum: False)
+    m.setattr(CommunicatorTransport, "is_pending", lambda self, quorum: False)
 
 
 @mutation("M32: a receiver takes no step", schedule=_a_join)

@@ -16,36 +16,36 @@ from torchft_plus.core.manager.control.mailbox import Mailbox
 from torchft_plus.core.manager.control.system import System
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.manager.start import state_settings
-from torchft_plus.core.manager.training.carrier import Carrier
+from torchft_plus.core.manager.training.communicator_transport import CommunicatorTransport
 from torchft_plus.pb import peer_pb2 as pb
 
 
-def make_carrier():
+def make_transport():
     communicator = mock.Mock()
     builder = SimpleNamespace(current={7: communicator}.get, is_building=lambda quorum_id: False)
     system, reports = System(), []
     system.send_state = mock.Mock()
-    return Carrier(None, builder, Mailbox(), reports.append, system), system.send_state, reports
+    return CommunicatorTransport(None, builder, Mailbox(), reports.append, system), system.send_state, reports
 
 
 def test_a_rank_sends_once_and_only_after_the_collectives_of_its_group():
-    carrier, send_state, _ = make_carrier()
+    transport, send_state, _ = make_transport()
     quorum, entered, scattered = (
         pb.ConfigureCommand(quorum_id=7, receivers=[2]),
         threading.Event(),
         threading.Event(),
     )
-    carrier.before_sending = lambda: entered.set() or scattered.wait(30)
-    carrier.send(quorum)
-    carrier.send(quorum)
-    assert entered.wait(30) and not send_state.called and carrier.is_pending(quorum)
+    transport.before_sending = lambda: entered.set() or scattered.wait(30)
+    transport.send(quorum)
+    transport.send(quorum)
+    assert entered.wait(30) and not send_state.called and transport.is_pending(quorum)
     scattered.set()
-    carrier.close(30_000)
-    assert send_state.call_count == 1 and not carrier.is_pending(quorum)
+    transport.close(30_000)
+    assert send_state.call_count == 1 and not transport.is_pending(quorum)
 
 
 def test_a_failure_ends_the_quorum_and_frees_the_received_memory_at_once():
-    carrier, _, reports = make_carrier()
+    transport, _, reports = make_transport()
     kept_by_the_communicator, memory = CommunicatorError("a peer has died", 1), []
 
     def receive(connect):
@@ -55,13 +55,13 @@ def test_a_failure_ends_the_quorum_and_frees_the_received_memory_at_once():
 
     gc.disable()
     try:
-        carrier.receive(pb.DonorsCommand(quorum_id=7, head=pb.PeerHead(step=4)), receive)
+        transport.receive(pb.DonorsCommand(quorum_id=7, head=pb.PeerHead(step=4)), receive)
         assert memory[0]() is None
     finally:
         gc.enable()
     ((attempt, peer_rank),) = [(one.done.attempt, one.done.peer_rank) for one in reports if one.done.failure]
     assert (attempt.quorum_id, attempt.step, peer_rank) == (7, 5, 1)
-    assert carrier.is_pending(pb.ConfigureCommand(quorum_id=7, receives=True))
+    assert transport.is_pending(pb.ConfigureCommand(quorum_id=7, receives=True))
 
 
 def why_not(transport, tls=None, interfaces=(), backend_can=True):

@@ -177,12 +177,12 @@ class Runtime:
 
     def prepare_recoveries(self, windowed: bool) -> None:
         """Find out how a joiner would get the state. Call once all state is registered and the backend is chosen."""
-        carrier = self.loop.carrier
+        transport = self.loop.transport
         self.healing.start(windowed=windowed)
         why_not = why_only_downloads(self.settings, carries_state(self._backend))
-        carrier.start(why_not, is_forced=self.settings.state_transport == "communicator")
+        transport.start(why_not, is_forced=self.settings.state_transport == "communicator")
         if not why_not and not windowed:  # A download that ends within a window needs no copy.
-            follow_checks(self._state, lambda tensors: carrier.set_copy_room(copy_room(tensors)))
+            follow_checks(self._state, lambda tensors: transport.set_copy_room(copy_room(tensors)))
 
     def rely_on_peers(self) -> None:
         """Declare that this group has no state to continue from. Call before the rank reports that it is ready."""
@@ -236,7 +236,7 @@ class Runtime:
         self.fetcher.close(timeout_ms)
         self.readers.close(min(timeout_ms, deadlines.COMPONENT_ENDS.ms))
         self.communicators.close(timeout_ms)
-        self.loop.carrier.close(min(timeout_ms, deadlines.COMPONENT_ENDS.ms))
+        self.loop.transport.close(min(timeout_ms, deadlines.COMPONENT_ENDS.ms))
         self.server.close()
         self._backend.release()
         self.events.close()

@@ -21,7 +21,7 @@ SMALL_DRIFT = 0.0048
 LARGE_DRIFT = 0.1
 FIRST_SEED_WITH_SPIKES = 100_000
 """Tests rely on what the seeds below this one do."""
-FIRST_SEED_WITH_CARRIERS = 200_000
+FIRST_SEED_WITH_TRANSPORT_CHOICE = 200_000
 """From this seed on, the communicator may carry the state (rule M32)."""
 FIRST_SEED_WITH_ANNOUNCED_GROUPS = 300_000
 """From this seed on, the groups may know how many they are (rule R3)."""
@@ -77,7 +77,7 @@ def settings_of(seed: int, profile: str | None = None, **changes: Any) -> Settin
     )
     if seed >= FIRST_SEED_WITH_SPIKES:
         settings = settings.but(store_ms=slow.choice((None, (1, 3), (1, 40))))
-    if seed >= FIRST_SEED_WITH_CARRIERS:
+    if seed >= FIRST_SEED_WITH_TRANSPORT_CHOICE:
         settings = settings.but(state_transport=slow.choice(("auto", "auto", "communicator", "http")))
     if seed >= FIRST_SEED_WITH_ANNOUNCED_GROUPS:
         settings = settings.but(announces_groups=slow.random() < 0.7)

@@ -334,7 +334,7 @@ class LeaderControlThread(ControlThread):
         self.core = StepCore(group, self._timeouts.current, head, self._disk_head if self.has_state else None)
         self.core.progress = self._progress()
         for rank, offer in self._early_offers.items():
-            self.core.rank_carrier(rank, offer)
+            self.core.rank_transport_offer(rank, offer)
         self._carry_out(self.core.start())
         self._spawn(self._watch_progress(self.core))
 
@@ -589,7 +589,7 @@ class LeaderControlThread(ControlThread):
             if self.core is None:
                 self._early_offers[rank] = frame.carrier
             else:
-                self.core.rank_carrier(rank, frame.carrier)
+                self.core.rank_transport_offer(rank, frame.carrier)
         elif body in ("finished", "bye"):
             if body == "bye":
                 self._gone_ranks.add(rank)

@@ -6,13 +6,13 @@ from collections.abc import Mapping, Sequence
 from enum import Enum, auto
 
 from lighthouse.common.messages import Fault, Head, Position, Process, Quorum, QuorumRequest
-from torchft_plus.core.manager.protocol import carriers
+from torchft_plus.core.manager.protocol import transport_choice
 from torchft_plus.core.manager.protocol.control_blocks import from_head
 from torchft_plus.core.manager.protocol.effects import Outbox, SendPeers, SendToLighthouse, TellEach, fatal
 from torchft_plus.core.manager.protocol.group_info import GroupInfo
 from torchft_plus.core.manager.protocol.group_liveness import GroupLiveness, Intent
 from torchft_plus.core.manager.protocol.microbatches import assign
-from torchft_plus.core.manager.protocol.replica import Replica, Sync, Way
+from torchft_plus.core.manager.protocol.replica import Replica, Sync, TransportKind
 from torchft_plus.core.manager.protocol.succession import Succession
 from torchft_plus.core.manager.protocol.topology import Topology
 from torchft_plus.core.sentinel.watch import Watch
@@ -220,13 +220,13 @@ class Membership:
         """True if all ranks of this group can send and receive the state over the communicator."""
         return len(self.rank_offers) == self.group.group_world_size
 
-    def carrier_offer(self) -> pb.CarrierOffer | None:
+    def transport_offer(self) -> pb.CarrierOffer | None:
         """Return the offer for the hello of the adopted quorum."""
         # A verdict may have arrived after the group had asked for this quorum as a holder.
         is_wrongly_a_holder = self.rank in self._holders() and not self._replica.in_sync
         if not self.can_carry or is_wrongly_a_holder:
             return None
-        return self._offer(is_new_fetch=self._replica.way is Way.OPEN)
+        return self._offer(is_new_fetch=self._replica.transport is TransportKind.OPEN)
 
     def wants_new_communicator(self) -> bool:
         """Return True if this joiner has to start over, and would get the state over the next quorum's communicator."""
@@ -235,7 +235,7 @@ class Membership:
         return self._choose(self._offer(is_new_fetch=True), self._replica.exact_recovery).uses_communicator
 
     def _offer(self, is_new_fetch: bool) -> pb.CarrierOffer:
-        offer = carriers.group_offer(self.rank_offers.values())
+        offer = transport_choice.group_offer(self.rank_offers.values())
         if self._replica.was_rejected and not (offer.obstacle or self.group.windowed):
             offer.obstacle = "this group's last replay has failed its check"
         offer.receives = is_new_fetch and self._may_try_communicator()
@@ -249,7 +249,7 @@ class Membership:
         donors_can = all(self.hellos[rank].HasField("carrier") for rank in self._senders())
         return self.can_carry and donors_can and self._may_try_communicator()
 
-    def _choose(self, joiner: pb.CarrierOffer, is_exact: bool) -> carriers.Choice:
+    def _choose(self, joiner: pb.CarrierOffer, is_exact: bool) -> transport_choice.TransportChoice:
         common_obstacle = ""
         if self.group.batch.wait:
             common_obstacle = 'batch is "wait"'
@@ -257,7 +257,9 @@ class Membership:
             common_obstacle = "all groups take the first step together"
         elif is_exact and not self.group.windowed:
             common_obstacle = "a replay has failed in this run"
-        return carriers.choose(joiner, [self.hellos[rank] for rank in self._donors()], common_obstacle)
+        return transport_choice.choose(
+            joiner, [self.hellos[rank] for rank in self._donors()], common_obstacle
+        )
 
     def _processes(self) -> frozenset[Process]:
         return frozenset(member.process for member in self.quorum.members)
@@ -266,17 +268,17 @@ class Membership:
         return [rank for rank, member in enumerate(self.quorum.members) if member.contributor]
 
     def _donors(self) -> Sequence[int]:
-        return carriers.donors_among(self._holders(), self.hellos)
+        return transport_choice.donors_among(self._holders(), self.hellos)
 
     def _senders(self) -> Sequence[int]:
-        return self._donors()[: carriers.MAX_SENDERS]
+        return self._donors()[: transport_choice.MAX_SENDERS]
 
-    def name_donors(self, base: Head, choice: carriers.Choice) -> None:
+    def name_donors(self, base: Head, choice: transport_choice.TransportChoice) -> None:
         """Send each rank the addresses at which the donors' matching ranks serve the state of ``base``, and its way."""
         senders = self._senders() if choice.uses_communicator else ()
         if senders:
             self._replica.tried_with = self._processes()
-        self._replica.way = Way.COMMUNICATOR if senders else Way.SETTLED
+        self._replica.transport = TransportKind.COMMUNICATOR if senders else TransportKind.SETTLED
         donors = [self.hellos[rank].state_addresses for rank in senders or self._donors()]
         each = (
             pb.DonorsCommand(

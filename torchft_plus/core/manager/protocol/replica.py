@@ -25,7 +25,7 @@ class Sync(Enum):
     """The group has no state and no usable fetch, so it starts a new fetch at the next head."""
 
 
-class Way(Enum):
+class TransportKind(Enum):
     """How the state of its base reaches a joiner (rule M32)."""
 
     OPEN = auto()
@@ -58,7 +58,7 @@ class Replica:
         self.open_vote: OpenVote | None = None
         self.base: Head | None = None
         """The head whose state this group is fetching, while it is a joiner."""
-        self.way = Way.SETTLED
+        self.transport = TransportKind.SETTLED
         self.tried_with: frozenset[Process] = frozenset()
         """The members of the last quorum in which this joiner was to receive the state over the communicator."""
         self.at_boundary: dict[int, pb.RankBoundary] = {}
@@ -108,7 +108,7 @@ class Replica:
     @property
     def must_start_over(self) -> bool:
         """True if this joiner has no fetch that can continue in a new quorum."""
-        return self.sync is Sync.NEEDS_BASE or self.way is Way.COMMUNICATOR
+        return self.sync is Sync.NEEDS_BASE or self.transport is TransportKind.COMMUNICATOR
 
     @property
     def voted(self) -> Vote | None:
@@ -121,7 +121,7 @@ class Replica:
         self._miss(base.step - self.head.step)
         self.sync, self.head, self.base = Sync.FETCHING, base, base
         self.at_boundary, self.returned_at, self.arriving = {}, None, True
-        self.way = Way.OPEN
+        self.transport = TransportKind.OPEN
         self._joins += 1
         self._out.tell(pb.Command(join=pb.JoinCommand(head=from_head(base), epoch=self._joins)))
         self._out.emit("catching_up", base_step=base.step)
@@ -167,9 +167,13 @@ class Replica:
 
         A step would launch the group's own collectives beside that transfer. Call when all ranks are at the boundary.
         """
-        if self.way is Way.COMMUNICATOR and all(report.fetch_ended for report in self.at_boundary.values()):
-            self.way = Way.SETTLED
-        is_held = self.way is Way.COMMUNICATOR or (self.way is Way.OPEN and may_receive)
+        if self.transport is TransportKind.COMMUNICATOR and all(
+            report.fetch_ended for report in self.at_boundary.values()
+        ):
+            self.transport = TransportKind.SETTLED
+        is_held = self.transport is TransportKind.COMMUNICATOR or (
+            self.transport is TransportKind.OPEN and may_receive
+        )
         return is_held and self.sync is Sync.FETCHING
 
     def may_replay(self) -> bool:

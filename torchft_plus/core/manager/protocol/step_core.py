@@ -55,7 +55,7 @@ from torchft_plus.core.manager.protocol.group_liveness import (
 from torchft_plus.core.manager.protocol.last_window import LastWindow
 from torchft_plus.core.manager.protocol.membership import Membership, QuorumStatus
 from torchft_plus.core.manager.protocol.pinned_versions import PinnedVersions
-from torchft_plus.core.manager.protocol.replica import Replica, Sync, Way
+from torchft_plus.core.manager.protocol.replica import Replica, Sync, TransportKind
 from torchft_plus.core.manager.protocol.stall_watch import StallWatch
 from torchft_plus.core.manager.protocol.voting import Voting
 from torchft_plus.core.reduce.scale import first_exponent
@@ -116,7 +116,7 @@ class StepCore:
             awaits_trial=self._replica.returned_at is not None,
             grown_build_ms=self._build_limit.grown_ms,
             missed_steps=self._replica.missed_steps,
-            carrier=self._member.carrier_offer(),
+            carrier=self._member.transport_offer(),
             shards=self._voting.next_microbatches,
         )
 
@@ -372,7 +372,7 @@ class StepCore:
         last = self._liveness.ranks.threads[rank]
         self.rank_progress(rank, Progress(last.step, FINISHED, last.counter + 1))
 
-    def rank_carrier(self, rank: int, offer: pb.CarrierOffer) -> None:
+    def rank_transport_offer(self, rank: int, offer: pb.CarrierOffer) -> None:
         """Record a rank's offer to carry the state over the communicator (rule M32)."""
         self._member.rank_offers[rank] = offer
 
@@ -444,7 +444,11 @@ class StepCore:
     def _release_senders(self) -> None:
         """End the quorum if this joiner has given up a transfer for which its senders wait (rule M32)."""
         replica = self._replica
-        if replica.sync is Sync.NEEDS_BASE and replica.way is Way.COMMUNICATOR and self._member.in_force():
+        if (
+            replica.sync is Sync.NEEDS_BASE
+            and replica.transport is TransportKind.COMMUNICATOR
+            and self._member.in_force()
+        ):
             self._member.fence("this group has given up receiving the state")
 
     def _answer_boundary(self) -> None:

@@ -25,7 +25,6 @@ from torchft_plus.core.manager.protocol.canary import (
     returning_canaries,
     try_canaries,
 )
-from torchft_plus.core.manager.protocol.carriers import Choice
 from torchft_plus.core.manager.protocol.control_blocks import (
     Summary,
     for_verdict,
@@ -53,6 +52,7 @@ from torchft_plus.core.manager.protocol.replica import OpenVote, Replica, Sync
 from torchft_plus.core.manager.protocol.speeds import SpeedEstimator
 from torchft_plus.core.manager.protocol.spike_gate import SpikeGate
 from torchft_plus.core.manager.protocol.tally import blocks_of
+from torchft_plus.core.manager.protocol.transport_choice import TransportChoice
 from torchft_plus.core.manager.protocol.verification import (
     MAX_DIGESTS,
     MAX_ITEMS,
@@ -697,7 +697,7 @@ class Voting:
         elif member.rank in summary.refetching:
             # A joiner starts over at the new head without a change of the quorum (rule M6).
             self._join(head)
-            member.name_donors(head, Choice(False, "it starts over within a quorum"))
+            member.name_donors(head, TransportChoice(False, "it starts over within a quorum"))
 
     def _nonfinite_message(self, names: str) -> str:
         return (

@@ -37,7 +37,7 @@ class Route(NamedTuple):
     senders: Sequence[int]
     """The replica rank of each donor."""
     run: Callable[[Callable[[Callable[[], Link]], None]], None]
-    """``Carrier.receive``, for this transfer."""
+    """``CommunicatorTransport.receive``, for this transfer."""
 
 
 class Fetcher:

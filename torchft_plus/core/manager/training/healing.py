@@ -121,7 +121,7 @@ class Healing:
         overflow = ("the recorded steps took more than catch_up_max_mb",) * self._overflowed
         self._obstacles += overflow
         # A download usually ends within a window, so only an overflow shows that the others would wait for it.
-        self._loop.carrier.set_obstacle(next(iter(overflow if self._windowed else self._obstacles), ""))
+        self._loop.transport.set_obstacle(next(iter(overflow if self._windowed else self._obstacles), ""))
 
     # --- a boundary --------------------------------------------------------------------------------------------------
 

@@ -32,7 +32,7 @@ from torchft_plus.core.manager.protocol.rank_core import (
     Reweigh,
     done,
 )
-from torchft_plus.core.manager.training.carrier import Carrier
+from torchft_plus.core.manager.training.communicator_transport import CommunicatorTransport
 from torchft_plus.core.manager.training.exact_step import ExactStep
 from torchft_plus.core.manager.training.fetcher import Fetcher, Route
 from torchft_plus.core.manager.training.outcome import (
@@ -111,7 +111,7 @@ class StepLoop:
         whole: WholeDigest,
         system: System = SYSTEM,
     ) -> None:
-        self.carrier = Carrier(server, communicators, mailbox, control_thread.report, system)
+        self.transport = CommunicatorTransport(server, communicators, mailbox, control_thread.report, system)
         self._first_quorum_id = 0
         self._control_thread = control_thread
         self._mailbox = mailbox
@@ -259,14 +259,14 @@ class StepLoop:
         inside a collective, where it would wait for the ranks that send.
         """
         quorum = self.core.quorum
-        if quorum is None or not self.carrier.may_still_send(quorum):
+        if quorum is None or not self.transport.may_still_send(quorum):
             return
         self._server.publish(self.core.head)
         for command in self._commands(only=("left", "fatal")):
             self._take(command)
-            if not self.carrier.may_still_send(quorum):
+            if not self.transport.may_still_send(quorum):
                 return
-            self.carrier.send(quorum)
+            self.transport.send(quorum)
 
     def weigh(self, weight: float, at_once: bool) -> Communicator | None:
         """Set the weight before anything of an attempt is posted, and return the current communicator, if any.
@@ -395,10 +395,10 @@ class StepLoop:
     def _repost(self) -> None:
         communicator = self._adopt("configure", "donors")
         quorum = self.core.quorum
-        if quorum is not None and self.carrier.may_still_send(quorum) and self._recorded.may_repost():
+        if quorum is not None and self.transport.may_still_send(quorum) and self._recorded.may_repost():
             # The script may be waiting for a result, which needs the joiner.
             self.without_communicator()
-            self.carrier.send(quorum)
+            self.transport.send(quorum)
         # No further quorum can be configured without the finished rank. In all these cases the script's wait must
         # end, so that it reaches ``finish``, which takes the command or raises the error.
         hopeless = communicator is None and self._mailbox.finished_rank is not None
@@ -460,14 +460,14 @@ class StepLoop:
     def _communicator(self) -> Communicator | None:
         """Return the communicator of the core's current quorum, or None if it is not ready for reductions or has failed."""
         # The transfer of the state is the communicator's first use (rule M32).
-        if self.core.quorum is not None and self.carrier.is_pending(self.core.quorum):
+        if self.core.quorum is not None and self.transport.is_pending(self.core.quorum):
             return None
         # The builder may already have the communicator of a quorum whose command is still in the mailbox.
         return self._communicators.current(self.core.quorum_id)
 
     def _send_state(self) -> None:
         if self.core.quorum is not None:
-            self.carrier.send(self.core.quorum)
+            self.transport.send(self.core.quorum)
 
     def _breakage(self) -> list[RankEffect]:
         failure = self._communicators.broken(self.core.quorum_id)
@@ -558,13 +558,13 @@ class StepLoop:
             digests = self._whole.digests(self.core.head, command.check.max_digests)
             self._carry_out(self.core.digested(digests, command.check.with_names))
         elif body == "donors":
-            donors, carrier = command.donors, self.carrier
+            donors, transport = command.donors, self.transport
             self._fetcher.start(
                 to_head(donors.head),
                 list(donors.addresses),
                 list(donors.siblings),
-                why=donors.why or carrier.why_not,
-                route=Route(list(donors.senders), partial(carrier.receive, donors))
+                why=donors.why or transport.why_not,
+                route=Route(list(donors.senders), partial(transport.receive, donors))
                 if donors.senders
                 else None,
             )

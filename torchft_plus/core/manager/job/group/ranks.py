@@ -110,7 +110,7 @@ class GroupRanks(StepObserver):
             self._layout, averaged=[named for named in self._layout.averaged if id(named[1]) not in covered]
         )
         self._runtime.loop.without_communicator = self._scatter_rest
-        self._runtime.loop.carrier.before_sending = self._shards.wait_for_scatters
+        self._runtime.loop.transport.before_sending = self._shards.wait_for_scatters
         logger.info(
             "each of this group's %d ranks sends one shard of the gradients to the other groups", self.size
         )

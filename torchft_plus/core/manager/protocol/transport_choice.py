@@ -17,7 +17,7 @@ _KEEPERS_OF_A_PIECE = 2
 """In a download, this many donors keep a copy of each piece (``state.joiner.shares``)."""
 
 
-class Choice(NamedTuple):
+class TransportChoice(NamedTuple):
     """The way of one joiner's state, and the reason for the log."""
 
     uses_communicator: bool
@@ -37,7 +37,7 @@ def donors_among(holders: Sequence[int], hellos: Mapping[int, pb.PeerHello]) -> 
     return [rank for rank in holders if not hellos[rank].awaits_trial] or holders
 
 
-def choose(joiner: pb.CarrierOffer, donors: Sequence[pb.PeerHello], common_obstacle: str) -> Choice:
+def choose(joiner: pb.CarrierOffer, donors: Sequence[pb.PeerHello], common_obstacle: str) -> TransportChoice:
     """Choose the way for one joiner. All members get the same result, because the inputs come from the hellos.
 
     Args:
@@ -46,14 +46,14 @@ def choose(joiner: pb.CarrierOffer, donors: Sequence[pb.PeerHello], common_obsta
         common_obstacle: Why the run as a whole waits for every joiner, or an empty string.
     """
     if not donors or not all(hello.HasField("carrier") for hello in donors):
-        return Choice(False, "a donor sends the state only as a download")
+        return TransportChoice(False, "a donor sends the state only as a download")
     if not joiner.receives:
-        return Choice(False, "an attempt over the communicator has failed")
+        return TransportChoice(False, "an attempt over the communicator has failed")
     offers = [joiner, *(hello.carrier for hello in donors)]
     if obstacle := next((offer.obstacle for offer in offers if offer.obstacle), common_obstacle):
-        return Choice(True, obstacle)
+        return TransportChoice(True, obstacle)
     copied_share = min(1.0, _KEEPERS_OF_A_PIECE / len(donors))
     for hello in donors:
         if hello.carrier.copy_room < copied_share:
-            return Choice(True, f"{hello.replica_id} has no room for a copy of the state")
-    return Choice(False, "the other groups can train meanwhile")
+            return TransportChoice(True, f"{hello.replica_id} has no room for a copy of the state")
+    return TransportChoice(False, "the other groups can train meanwhile")

@@ -31,7 +31,7 @@ _LOOK_MS = 1_000
 _MAX_OBSTACLE_CHARACTERS = 200
 
 
-class Carrier:
+class CommunicatorTransport:
     """Tells the leader what this rank can do, sends its part on a helper thread, and supports its receiving.
 
     Args:
