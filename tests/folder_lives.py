@@ -25,7 +25,7 @@ from seeding import RANDOM_SEED
 
 from lighthouse.common import exit_status
 from torchft_plus.core.manager.job.folders import holders, owner
-from torchft_plus.core.manager.job.folders.claims import Holder
+from torchft_plus.core.manager.job.folders.claims import ClaimHolder
 
 LONGEST_WAIT_S = 60
 DEATH = "death"
@@ -152,7 +152,9 @@ class Life:
     def _replace_the_world(self):
         def holder_of(settings):
             name = self._acting.name
-            return Holder(settings.replica_id, name, settings.job_id, lighthouse=name, host=f"host-of-{name}")
+            return ClaimHolder(
+                settings.replica_id, name, settings.job_id, lighthouse=name, host=f"host-of-{name}"
+            )
 
         def make_claim(claim, *arguments, **named):
             stock_init(claim, *arguments, **named)

@@ -12,7 +12,7 @@ import pytest
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus.core.manager.job.folders import holders, owner
-from torchft_plus.core.manager.job.folders.claims import Holder
+from torchft_plus.core.manager.job.folders.claims import ClaimHolder
 from torchft_plus.core.manager.job.folders.history import Checkpoint, History
 from torchft_plus.core.manager.job.folders.owner import FolderInUse, FolderOwner
 from torchft_plus.core.manager.job.saves.storage import LocalStorage, RemoteStorage
@@ -22,7 +22,7 @@ from torchft_plus.core.manager.settings import Settings
 def holder(launch, group=0, **more):
     """Without a launcher, each group has a token of its own."""
     values = {"instance": launch, "host": f"{launch}-host", "pid": 7} | more
-    return Holder(f"replica_{group}", f"{launch}{group}", "job", f"{launch}:1", **values)
+    return ClaimHolder(f"replica_{group}", f"{launch}{group}", "job", f"{launch}:1", **values)
 
 
 class Folder:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from data_world import FakeManager, Numbers
 
-from torchft_plus.core.manager.job.peers.place import group_in_run
+from torchft_plus.core.manager.job.peers.group_index import group_in_run
 from torchft_plus.data import CommittedDataLoader, DistributedSampler
 from torchft_plus.scripting.loaders.positions.place import rank_in_group
 

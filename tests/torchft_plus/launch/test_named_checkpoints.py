@@ -18,8 +18,8 @@ from lighthouse.history.summary import End
 from lighthouse.history.summary_text import summary_lines
 from torchft_plus.core.config import urls
 from torchft_plus.core.launch.supervisor import Supervisor
-from torchft_plus.core.manager.job.resuming.ledger import Ledger, StartingGroup
 from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint, newest_usable
+from torchft_plus.core.manager.job.resuming.run_checkpoints import RunCheckpoints, StartingGroup
 from torchft_plus.core.process.own_saves import OWN_SAVES_VARIABLE
 
 ON_DISK = "The checkpoint of step 12 is on disk"
@@ -132,13 +132,13 @@ def test_a_damaged_replacement_of_a_named_checkpoint(tmp_path, monkeypatch, fail
         lambda: None,
         note_unusable=lambda path: history.add(event("replica_0.0", 15, "unusable", checkpoint=path)),
     )
-    ledger = Ledger(group)
-    ledger.begin_with("/named")
+    run_checkpoints = RunCheckpoints(group)
+    run_checkpoints.begin_with("/named")
     for step in (8, 12):
         (tmp_path / f"step-{step}").mkdir()
-        ledger.requested(f"{tmp_path}/step-{step}", Head(step, 1))
-    ledger.requested(f"{tmp_path}/step-13", Head(13, 1))  # It was never written.
-    assert ledger.replacements("/named", head_in) == [f"{tmp_path}/step-8"]
+        run_checkpoints.requested(f"{tmp_path}/step-{step}", Head(step, 1))
+    run_checkpoints.requested(f"{tmp_path}/step-13", Head(13, 1))  # It was never written.
+    assert run_checkpoints.replacements("/named", head_in) == [f"{tmp_path}/step-8"]
     assert "step-12 is damaged" in warnings[0] and OLDER in verdict(history)
 
 

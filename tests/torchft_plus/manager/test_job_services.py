@@ -22,7 +22,7 @@ from lighthouse.history.saves import Saves
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, ProcessGroupGloo, SettingsError, prepare
 from torchft_plus.core.manager.job.peers import barriers
-from torchft_plus.core.manager.job.peers.role import Role
+from torchft_plus.core.manager.job.peers.writer_role import WriterRole
 from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint, newest_usable
 from torchft_plus.core.manager.job.resuming.named_start import _checksums
 from torchft_plus.core.manager.job.saves.storage_errors import is_storage_error
@@ -249,7 +249,7 @@ def one_save(two_groups, in_writer, in_other=lambda loop: None, after_step=lambd
             if was_writer:
                 in_writer()
             else:
-                with save.moment.objects_restored():
+                with save.restore_point.objects_restored():
                     written.append(loop.state() | {"step": save.progress["step"]})
 
         asked = loop.state() | {"step": manager.current_step()}
@@ -594,7 +594,7 @@ def test_a_group_that_has_left_and_saved_does_not_wait_for_a_silent_lighthouse(m
     monkeypatch.setattr(barriers, "BarrierClient", lambda *_: link)
     settings = mock.Mock(group_rank=0, replica_id="replica_1")
     timeouts = mock.Mock(**{"current.timeout_ms": 60_000})
-    own = barriers.Barriers(settings, timeouts, Role("replica_1"), mock.Mock(), mock.Mock())
+    own = barriers.Barriers(settings, timeouts, WriterRole("replica_1"), mock.Mock(), mock.Mock())
     assert own.barrier_with_leavers()
     own.mark("save", "written")
     own.close(script_ended=True)

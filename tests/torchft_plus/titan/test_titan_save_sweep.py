@@ -28,7 +28,7 @@ from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, prepare
 from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.core.manager.job.folders.claim_files import ClaimFiles, name_of
-from torchft_plus.core.manager.job.folders.claims import Claim, Holder
+from torchft_plus.core.manager.job.folders.claims import Claim, ClaimHolder
 from torchft_plus.core.manager.job.saves.storage import LocalStorage
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.process import worker_signals
@@ -171,7 +171,7 @@ def test_without_the_lighthouse_one_leaving_group_writes_and_the_others_wait(
     context.port.checkpoints._checkpointer.interval = 1000
     context.plugin.fault_tolerance.busy_timeout_ms = 100_000
     folder.mkdir()
-    holder = Holder("replica_1", "other", "job", "node:1")
+    holder = ClaimHolder("replica_1", "other", "job", "node:1")
     quorum_id = writer.head().quorum_id - (other == "is of an earlier run")
     claims = ClaimFiles(LocalStorage(), str(sweep.root), f"leaver-{NEW}-{quorum_id}")
     claims.write(Claim(holder, 1, heartbeats=0))

@@ -24,7 +24,7 @@ from torchft_plus.core.manager.job import single_use
 from torchft_plus.core.manager.job.checkpoints import Save
 from torchft_plus.core.manager.job.exits.exits import Exits
 from torchft_plus.core.manager.job.group.ranks import GroupRanks
-from torchft_plus.core.manager.job.peers.place import group_in_run
+from torchft_plus.core.manager.job.peers.group_index import group_in_run
 from torchft_plus.core.manager.job.resuming.named_start import NamedStart
 from torchft_plus.core.manager.job.resuming.rehearsal_guard import RehearsalGuard
 from torchft_plus.core.manager.job.run_record import SavedProgress
@@ -124,7 +124,7 @@ class Manager:
             self._runtime, lambda: self.state.holds_state and not status.is_unapplied
         )
         self._exits = Exits(job, self._runtime, self._generators, lambda: self.in_step)
-        named_start = NamedStart(job.resuming.ledger, job.writer, job.events, self.state)
+        named_start = NamedStart(job.resuming.run_checkpoints, job.writer, job.events, self.state)
         guard = RehearsalGuard(settings, status, job.events, job.resuming.peers_hold_state)
         job.parts.add(self.ranks, named_start, guard, self._publishing, self._exits)
         self._stepper = Stepper(self, job, self._runtime, self._generators, self._first_start)

@@ -1,4 +1,4 @@
-"""Where the ranks list the checkpoints that replace a named one. See ``core/manager/job/resuming/ledger.py``."""
+"""Where the ranks list the checkpoints that replace a named one. See ``core/manager/job/resuming/run_checkpoints.py``."""
 
 from __future__ import annotations
 

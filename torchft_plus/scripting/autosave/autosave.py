@@ -141,7 +141,7 @@ class Autosave(StepObserver):
         self._is_due = False
         job.saves.automatic = self
         job.resuming.expected_positions = {} if self._record is None else self._record.positions
-        job.resuming.ledger.noted = () if self._record is None else self._record.checkpoints
+        job.resuming.run_checkpoints.noted = () if self._record is None else self._record.checkpoints
         fixed_settings.watch_loads()
 
     @property
@@ -267,7 +267,7 @@ class Autosave(StepObserver):
             return head
 
         try:
-            loaded = resume(job.resuming.ledger, Format(check_and_load, asks_peers_first=True))
+            loaded = resume(job.resuming.run_checkpoints, Format(check_and_load, asks_peers_first=True))
         except (OSError, StateError, FormatError, SettingsError) as error:
             if self.is_named:
                 raise SettingsError(str(error)) from error
@@ -351,7 +351,7 @@ class Autosave(StepObserver):
         if found is None and any(job.group.exchange(self._continues_earlier)):
             found = Search(job, self._given).newer_than(loaded)
         if found is None:
-            if job.resuming.ledger.has_loaded_noted:
+            if job.resuming.run_checkpoints.has_loaded_noted:
                 self._report_resumed(self._job.status.head)
             else:
                 self.proof.resumed(None)

@@ -16,7 +16,7 @@ from lighthouse.common.deadlines import storage as deadlines
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.folders import holders
 from torchft_plus.core.manager.job.folders.claim_files import ClaimFiles
-from torchft_plus.core.manager.job.folders.claims import Holder
+from torchft_plus.core.manager.job.folders.claims import ClaimHolder
 from torchft_plus.core.manager.job.folders.owner import FolderOwner, owner_for
 from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
 from torchft_plus.core.manager.job.saves.storage_errors import SaveDeclined
@@ -60,7 +60,7 @@ class Claims:
                     folder.name,
                 )
 
-    def _other_holder(self, folder: RankFolder) -> Holder | None:
+    def _other_holder(self, folder: RankFolder) -> ClaimHolder | None:
         files = ClaimFiles(folder.storage, folder.root, "owner")
         names, _ = files.listing()
         # One claim stands for its launch. Reading all would take long for a launch of many groups.

@@ -98,7 +98,7 @@ class FolderWriter:
     def write(self, save: RunningSave, target: Target, selection: Selection, background: bool) -> None:
         """Write a checkpoint. Call ``await_upload`` first. Raises OSError on all ranks."""
         state = self._job.state
-        head = self._job.status.head if save.moment is None else save.moment.head
+        head = self._job.status.head if save.restore_point is None else save.restore_point.head
         if isinstance((folder := target.folder).storage, LocalStorage):
             records = [f"{folder.root}/{name}" for name in target.records]
             save.paths = [*records, os.path.dirname(folder.path(head))]

@@ -284,8 +284,8 @@ class ScriptCheckpoints(StepObserver):
         confirm = partial(self._confirm, order.folder, head, superseded)
         may_prune = partial(self._may_prune, order.folder, head)
         target = Target(order.folder, order.keep, prepare, confirm, is_shared=is_shared, may_prune=may_prune)
-        if save.moment is not None:
-            self._writer.write(save, target, Selection(save.moment.snapshot), background=False)
+        if save.restore_point is not None:
+            self._writer.write(save, target, Selection(save.restore_point.snapshot), background=False)
             return
         with contextlib.nullcontext() if self.windows is None else self.windows.as_of_last_sync():
             try:
@@ -296,7 +296,7 @@ class ScriptCheckpoints(StepObserver):
                 raise
 
     def _head_of(self, save: RunningSave) -> Head:
-        commit = self._job.status.head if save.moment is None else save.moment.head
+        commit = self._job.status.head if save.restore_point is None else save.restore_point.head
         return Head(commit.step, commit.quorum_id)
 
     def _prepare(self, folder: RankFolder, head: Head) -> None:
@@ -398,11 +398,11 @@ class ScriptCheckpoints(StepObserver):
 
         silence = f"{place.name} does not answer, so load_checkpoint() has loaded nothing"
         # Only the search shows whether the location is one checkpoint, so it counts as named until then.
-        choice = resume(job.resuming.ledger, Format(choose, probe, place.name, head_in, silence))
+        choice = resume(job.resuming.run_checkpoints, Format(choose, probe, place.name, head_in, silence))
         if isinstance(choice, FromPeers):
             self._is_first = False
             self._searched = None if search.is_named else place
-            job.resuming.ledger.forget_named()
+            job.resuming.run_checkpoints.forget_named()
             if search.is_named:
                 self._share_rollback()
             if choice is FromPeers.UNREAD:
@@ -411,7 +411,7 @@ class ScriptCheckpoints(StepObserver):
         found = choice.found
         self._searched = None if search.is_named or choice.is_replacement else place
         if self._searched is not None:
-            job.resuming.ledger.forget_named()
+            job.resuming.run_checkpoints.forget_named()
             if job.writer.is_writer_group:
                 self._claims.warn_of_owner(place)
         self._report_unfinished(search.unfinished, 0 if found is None else found.head.step)

@@ -13,7 +13,7 @@ import torch
 from torchft_plus.core.config.batch import BatchMode, resolve_batch
 from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
-from torchft_plus.core.manager.job.peers.place import group_in_run
+from torchft_plus.core.manager.job.peers.group_index import group_in_run
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.manager.training.outcome import StepOutcome, StepPlan

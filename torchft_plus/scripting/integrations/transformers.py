@@ -801,8 +801,8 @@ class FaultTolerantMixin(HubUploads):
 
     def _find_own_checkpoint(self, wanted: object) -> str | None:
         """Return the newest checkpoint that an autosave has noted, unless the script asks for one that is as new."""
-        ledger = self._job.services.resuming.ledger
-        own = ledger.noted_checkpoints()
+        run_checkpoints = self._job.services.resuming.run_checkpoints
+        own = run_checkpoints.noted_checkpoints()
         asked_step = Path(str(wanted)).name.removeprefix(_PREFIX) if wanted else ""
         if (
             not own
@@ -814,7 +814,7 @@ class FaultTolerantMixin(HubUploads):
         def check(name: str) -> None:
             complete_update(Path(name))
             self._progress = checkpoint_folder.read_progress(Path(name))
-            ledger.require_noted(self._progress)
+            run_checkpoints.require_noted(self._progress)
 
         return self._job.storage.resume(check, own.keys)
 

@@ -18,7 +18,7 @@ from torchft_plus.core.data.sources.closing import close_with
 from torchft_plus.core.data.step import Step, StepSetup
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
-from torchft_plus.core.manager.job.peers.place import group_in_run
+from torchft_plus.core.manager.job.peers.group_index import group_in_run
 from torchft_plus.core.manager.job.resuming.held_values import HeldValues
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager

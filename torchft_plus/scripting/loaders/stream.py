@@ -7,7 +7,7 @@ from typing import Any
 
 from torchft_plus.core.config import DEFAULT_READER_STATE_EVERY
 from torchft_plus.core.data.streams.checked_reader import CheckedReader
-from torchft_plus.core.manager.job.peers.place import group_in_run
+from torchft_plus.core.manager.job.peers.group_index import group_in_run
 from torchft_plus.core.manager.training.readers import ReaderState
 from torchft_plus.core.process.scaling import declare_own_share
 from torchft_plus.scripting.loaders.loader import NamedManager

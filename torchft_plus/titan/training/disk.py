@@ -27,10 +27,10 @@ from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.checkpoints import RunningSave
 from torchft_plus.core.manager.job.folders.owner import FolderInUse
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
-from torchft_plus.core.manager.job.resuming.ledger import Ledger, StartingGroup
 from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint, newest_usable
 from torchft_plus.core.manager.job.resuming.procedure import Format, resume
 from torchft_plus.core.manager.job.resuming.rehearsal_guard import RehearsalGuard
+from torchft_plus.core.manager.job.resuming.run_checkpoints import RunCheckpoints, StartingGroup
 from torchft_plus.core.manager.job.saves.saved_files import restore_without_manager
 from torchft_plus.core.manager.job.saves.storage_errors import cause_of
 from torchft_plus.core.manager.job.services import job_of
@@ -87,7 +87,7 @@ class Disk(StepObserver):
             self._restore,
             note_unusable=self._note_unusable,
         )
-        self._ledger = Ledger(group)
+        self._run_checkpoints = RunCheckpoints(group)
 
     # --- the folder's owner ------------------------------------------------------------------------------------------
 
@@ -158,7 +158,7 @@ class Disk(StepObserver):
         """Call with ``load_step``, also in a group that loads nothing."""
         port = self._context.port.checkpoints
         if port is not None and step != -1 and dist.get_rank() == 0:
-            self._ledger.begin_with(port.path_of(step))
+            self._run_checkpoints.begin_with(port.path_of(step))
 
     def load(self, step: int) -> bool:
         """Load the checkpoint of ``step``, or a newer one of this run. For -1, load the current history's newest intact one.
@@ -176,7 +176,7 @@ class Disk(StepObserver):
             head_in=head_in,
         )
         try:
-            return resume(self._ledger, checkpoints) is True
+            return resume(self._run_checkpoints, checkpoints) is True
         except BaseException:
             for checkpoint in self._unusable:  # No Manager will log them.
                 last_words.emit("unusable", checkpoint=checkpoint)
@@ -308,7 +308,7 @@ class Disk(StepObserver):
             return False
         if is_verifying() and "://" in port.path_of(step):
             raise ConfigError(f"{remote_refusal('checkpoints at a URL')}.")
-        self._ledger.requested(port.path_of(step), self._context.manager.head())
+        self._run_checkpoints.requested(port.path_of(step), self._context.manager.head())
         may_take_over = job.saves.checkpoints.stands_by and not last_step
         as_requested = None
         if may_take_over:
@@ -321,13 +321,13 @@ class Disk(StepObserver):
             self._await_upload(port)
             if port.is_asynchronous():
                 save_process.replace_if_dead(job.group.exchange)
-            if save.moment is not None and any(job.group.exchange(as_requested is None)):
+            if save.restore_point is not None and any(job.group.exchange(as_requested is None)):
                 raise OSError("its writer is gone, and the other groups could not copy the trainer's state")
             self._begin_on_all_ranks(step_write)
-            if save.moment is not None and as_requested is not None:
+            if save.restore_point is not None and as_requested is not None:
                 # A save that was made due is taken over after that block has ended.
                 due = contextlib.nullcontext() if port.is_due(step, last_step) else port.made_due()
-                with due, as_requested, save.moment.objects_restored():
+                with due, as_requested, save.restore_point.objects_restored():
                     self._checkpoints.save(step, last_step)
                     port.wait_for_staging()
             else:

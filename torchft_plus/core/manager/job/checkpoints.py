@@ -2,7 +2,7 @@
 
 A front end only writes its own format, in a function or block that ``Checkpoints`` runs.
 
-After the last step, the other groups wait for the writer. Before that they continue, and keep the save's ``Moment``. If the
+After the last step, the other groups wait for the writer. Before that they continue, and keep the save's ``RestorePoint``. If the
 next step commits without the writer, the new one writes what is missing, before it applies that step's update.
 """
 
@@ -25,7 +25,7 @@ from torchft_plus.core.manager.job.events import JobEvents
 from torchft_plus.core.manager.job.group.replica_group import ReplicaGroup
 from torchft_plus.core.manager.job.peers.barriers import Barriers, key_of_call
 from torchft_plus.core.manager.job.saves.backlog import Backlog
-from torchft_plus.core.manager.job.saves.moment import Moment
+from torchft_plus.core.manager.job.saves.restore_point import RestorePoint
 from torchft_plus.core.manager.job.saves.saved_files import SavedFiles
 from torchft_plus.core.manager.job.saves.storage_errors import (
     SaveDeclined,
@@ -86,7 +86,7 @@ class RunningSave(Save):
     """The absolute paths of the local files or folders that it writes, the checkpoint last. See ``SavedFiles``."""
     url = ""
     """The checkpoint's URL, if it has no ``paths``."""
-    moment: Moment | None = None
+    restore_point: RestorePoint | None = None
     """Set if the save is taken over within the next step. The registered tensors and ``progress`` are those of the request."""
 
 
@@ -159,7 +159,7 @@ class _Repeatable:
 class _Pending(_Repeatable):
     """A save that this group has left to the writer."""
 
-    moment: Moment | None
+    restore_point: RestorePoint | None
     """None if the state could not be read."""
 
 
@@ -347,13 +347,13 @@ class Checkpoints:
         request = call.request
         is_left_to_writer = self.stands_by and not (self._writer.is_writer_group or request.every_group)
         if is_left_to_writer and not request.last:
-            moment = None
+            restore_point = None
             try:
-                moment = self._writer.moment(request.omits)
+                restore_point = self._writer.restore_point(request.omits)
             except Exception as error:
                 if not (isinstance(error, StateError) or _is_survivable(request, error)):
                     raise
-            self._pending.append(_Pending(call, write, self._writer.weights.watch(), moment))
+            self._pending.append(_Pending(call, write, self._writer.weights.watch(), restore_point))
         with self._saving(call) as save:
             if save.is_writer_group:
                 write(save)
@@ -368,12 +368,12 @@ class Checkpoints:
         call.request = replace(call.request, strict=False, periodic=False, misuse="")
         call.is_taken_over = True
         logger.warning("step %d: %s takes over a save", self._step(call), self._settings.replica_id)
-        with self._writing(call, pending.moment) as save, contextlib.ExitStack() as stack:
+        with self._writing(call, pending.restore_point) as save, contextlib.ExitStack() as stack:
             problem = ""
             try:
-                if pending.moment is None or pending.weights_changed():
+                if pending.restore_point is None or pending.weights_changed():
                     raise DisplacedError("the state has changed")
-                stack.enter_context(pending.moment.tensors_restored())
+                stack.enter_context(pending.restore_point.tensors_restored())
             except StateError as error:
                 problem = f"its writer is gone, and in the other groups {error} since"
             if (
@@ -434,12 +434,14 @@ class Checkpoints:
             self._warn(call, "no group could write a checkpoint before leaving")
 
     @contextlib.contextmanager
-    def _writing(self, call: _Call, moment: Moment | None = None) -> Generator[RunningSave]:
+    def _writing(self, call: _Call, restore_point: RestorePoint | None = None) -> Generator[RunningSave]:
         request = call.request
         save = RunningSave(
-            True, self._settings.group_rank, lambda: moment.progress if moment else self._writer.progress()
+            True,
+            self._settings.group_rank,
+            lambda: restore_point.progress if restore_point else self._writer.progress(),
         )
-        save.moment = moment
+        save.restore_point = restore_point
         save.committed = lambda: self._log_as_saved(call, save)
         call.failure, call.error, call.logged_as_saved = "", None, False
         call.is_own = True

@@ -22,8 +22,8 @@ from torchft_plus.core.manager.job.notes import Notes
 from torchft_plus.core.manager.job.parts import RankParts
 from torchft_plus.core.manager.job.peers.barriers import Barriers
 from torchft_plus.core.manager.job.peers.peers import Peers
-from torchft_plus.core.manager.job.peers.role import Role
 from torchft_plus.core.manager.job.peers.startup_barriers import STARTUP_BARRIERS
+from torchft_plus.core.manager.job.peers.writer_role import WriterRole
 from torchft_plus.core.manager.job.resuming.held_values import HeldValues
 from torchft_plus.core.manager.job.resuming.resuming import Resuming
 from torchft_plus.core.manager.job.run_record import RankRecord
@@ -97,7 +97,7 @@ class JobServices:
         self.record = RankRecord(runtime.readers, runtime.state)
         self.events = JobEvents(settings, status, runtime.events)
 
-        role = Role(settings.replica_id)
+        role = WriterRole(settings.replica_id)
         held_values = HeldValues()
         self.group = ReplicaGroup(settings, runtime.timeouts, role, partial(GroupExchange, runtime))
         self.writer = Writer(status, runtime.state, role, held_values, manager)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import os
 
-from torchft_plus.core.manager.job.peers.role import Role
+from torchft_plus.core.manager.job.peers.writer_role import WriterRole
 from torchft_plus.core.manager.settings import Settings, SettingsError
 
 SECOND_TRAINING = (
     "this script creates a second Manager or Trainer after the first has trained, but a run trains one model."
     " The first has finished, and is not repeated: launch each fold or stage as a run of its own"
 )
-_trained: dict[tuple[str, str, str], Role] = {}
+_trained: dict[tuple[str, str, str], WriterRole] = {}
 
 
 def refuse_second_manager(settings: Settings) -> None:
@@ -45,7 +45,7 @@ def is_writer_group() -> bool:
     return any(role.is_writer_group for role in _trained.values())
 
 
-def note_training(settings: Settings, role: Role) -> None:
+def note_training(settings: Settings, role: WriterRole) -> None:
     """Record that the Manager with ``settings`` has begun its first step."""
     if os.environ.get("TORCHFT_PLUS_INCARNATION"):
         _trained[_identity(settings)] = role

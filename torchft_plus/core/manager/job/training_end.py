@@ -9,7 +9,7 @@ from collections.abc import Callable
 from torchft_plus.core.manager.job.checkpoints import Checkpoints
 from torchft_plus.core.manager.job.group.replica_group import ReplicaGroup
 from torchft_plus.core.manager.job.peers.barriers import Barriers
-from torchft_plus.core.manager.job.peers.role import Role
+from torchft_plus.core.manager.job.peers.writer_role import WriterRole
 from torchft_plus.core.manager.job.saves.saved_files import SavedFiles
 from torchft_plus.core.manager.job.status import RankStatus
 
@@ -25,7 +25,7 @@ class TrainingEnd:
         self,
         replica_id: str,
         status: RankStatus,
-        role: Role,
+        role: WriterRole,
         group: ReplicaGroup,
         barriers: Barriers,
         checkpoints: Checkpoints,

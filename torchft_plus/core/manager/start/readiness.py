@@ -11,7 +11,7 @@ from torchft_plus.core.device.threads import note_training_thread
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.control.leader import LeaderControlThread
 from torchft_plus.core.manager.job import single_use
-from torchft_plus.core.manager.job.peers.place import refuse_split_if_alone
+from torchft_plus.core.manager.job.peers.group_index import refuse_split_if_alone
 from torchft_plus.core.manager.job.services import JobServices
 from torchft_plus.core.manager.protocol.microbatches import common_policy
 from torchft_plus.core.manager.runtime import Runtime

@@ -19,7 +19,7 @@ from torchft_plus.core.config.options import variable_of
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.exits.exits import Exits, evaluations_of
 from torchft_plus.core.manager.job.resuming.held_values import HeldValues
-from torchft_plus.core.manager.job.saves.moment import Moment
+from torchft_plus.core.manager.job.saves.restore_point import RestorePoint
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.manager.training.step_data import OTHER_ORDER
@@ -500,26 +500,26 @@ class Job:
         in the job that resumes. Their ``follows_checkpoint`` says whether the framework has saved this step already.
         """
         manager = self.manager
-        moment = None
+        restore_point = None
         # A framework's checkpoint would lose the decision to stop.
         is_stopping = self.stopping or self._stop_requested
         if manager.committed is not None and self.up_to_date and not (manager.in_step or is_stopping):
             reshard_all()
             with suppress(StateError):
-                moment = Moment(manager.state, manager.head(), manager.progress(), ())
-        if moment is None:
+                restore_point = RestorePoint(manager.state, manager.head(), manager.progress(), ())
+        if restore_point is None:
             yield
             return
         decisions = self._hooks.get_decisions()
-        attributes = moment.progress.get("attributes", "")
+        attributes = restore_point.progress.get("attributes", "")
         try:
-            with evaluations_of(manager).interruptible(moment.has_changed_tensors):
+            with evaluations_of(manager).interruptible(restore_point.has_changed_tensors):
                 yield
         except GracefulExit as leaving:
             self._interrupted = on_interruption() | {"step": manager.current_step()}
             self._hooks.set_decisions(decisions)
             with (
-                moment.objects_restored(),
+                restore_point.objects_restored(),
                 replaced(attributes_of(manager.state), capture=lambda **_: attributes),
             ):
                 job_of(manager).parts.get(Exits).leave(leaving)

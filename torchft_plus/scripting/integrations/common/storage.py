@@ -74,8 +74,8 @@ class Storage:
 
         def write_within_group(save: RunningSave) -> None:
             with self.within_group(), contextlib.ExitStack() as stack:
-                if save.moment is not None:
-                    stack.enter_context(save.moment.objects_restored())
+                if save.restore_point is not None:
+                    stack.enter_context(save.restore_point.objects_restored())
                     stack.enter_context(generators_kept())
                     restore_generators(generators)
                 write(save)
@@ -107,7 +107,7 @@ class Storage:
             entry: the checkpoint's name within ``staging.path``, if that holds more.
             after_commit: called on rank 0 once the checkpoint is in its place.
             surplus: returns the checkpoints that rank 0 then removes.
-            resumes_by_itself: the front end loads ``Ledger.noted_checkpoints`` if its script names none.
+            resumes_by_itself: the front end loads ``RunCheckpoints.noted_checkpoints`` if its script names none.
         """
 
         def write(save: RunningSave) -> None:
@@ -191,7 +191,9 @@ class Storage:
                 self.warn(f"{problem}, so training starts from step 0")
             return chosen
 
-        result = resume(services.resuming.ledger, Format(load_newest, list_checkpoints, named, head_in))
+        result = resume(
+            services.resuming.run_checkpoints, Format(load_newest, list_checkpoints, named, head_in)
+        )
         self.from_peers = isinstance(result, FromPeers)
         return None if isinstance(result, FromPeers) else result
 

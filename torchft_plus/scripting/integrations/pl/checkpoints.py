@@ -256,7 +256,7 @@ class Checkpointing(_Base):
 
     def _own_checkpoints(self, path: Any) -> list[str]:
         """Return the checkpoints that an autosave has noted, unless the script asks for the newest itself."""
-        own = list(self._job.services.resuming.ledger.noted_checkpoints())
+        own = list(self._job.services.resuming.run_checkpoints.noted_checkpoints())
         finds_last = self._wants_last and any(saver.save_last for saver in self._savers)
         return [] if finds_last or (path and own and os.path.abspath(path) == own[0]) else own
 
@@ -279,7 +279,7 @@ class Checkpointing(_Base):
             with unchanged(Path(candidate), "meta.pt"):  # A sharded checkpoint is a folder.
                 start(candidate, *args, **kwargs)
             if own:
-                self._job.services.resuming.ledger.require_noted(
+                self._job.services.resuming.run_checkpoints.require_noted(
                     connector._loaded_checkpoint.get(PROGRESS_KEY, {})
                 )
             # A user who names a checkpoint may want to keep the later ones.

@@ -9,7 +9,7 @@ import torch.distributed as dist
 
 from lighthouse.common.events import EventLog
 from torchft_plus.core.config.batch import resolve_batch
-from torchft_plus.core.manager.job.peers.place import GROUPS_ENV
+from torchft_plus.core.manager.job.peers.group_index import GROUPS_ENV
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.training.outcome import RegistrationError
 from torchft_plus.core.process.scaling import STARTING_GROUPS_VARIABLE, starting_groups

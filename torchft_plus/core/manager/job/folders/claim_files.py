@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 from lighthouse.common.formats import check_format
 from lighthouse.common.ownership import OWN_FOLDER
-from torchft_plus.core.manager.job.folders.claims import FIRST_GENERATION, Claim, Holder
+from torchft_plus.core.manager.job.folders.claims import FIRST_GENERATION, Claim, ClaimHolder
 from torchft_plus.core.manager.job.saves.storage import Storage
 
 FORMAT = 1
@@ -37,10 +37,10 @@ class ClaimFiles:
         try:
             content = json.loads(data or b"")
             check_format(name, content["format_version"], FORMAT)
-            values = {field.name: content["holder"][field.name] for field in fields(Holder)}
+            values = {field.name: content["holder"][field.name] for field in fields(ClaimHolder)}
             values["succession"] = tuple(map(int, values["succession"]))
             values["pid"] = int(values["pid"])
-            return Claim(Holder(**values), int(content["generation"]), int(content["heartbeats"]))
+            return Claim(ClaimHolder(**values), int(content["generation"]), int(content["heartbeats"]))
         except (ValueError, LookupError, TypeError, RecursionError):
             return None
 
@@ -60,6 +60,6 @@ class ClaimFiles:
         self._storage.remove(self._parent, [])
 
 
-def name_of(holder: Holder) -> str:
+def name_of(holder: ClaimHolder) -> str:
     """Return the name of the holder's file."""
     return f"{holder.token}-{quote(holder.group, safe='')[-150:]}.json"

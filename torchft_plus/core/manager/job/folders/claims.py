@@ -20,7 +20,7 @@ FIRST_GENERATION = 1
 
 
 @dataclass(frozen=True, slots=True)
-class Holder:
+class ClaimHolder:
     """The process that holds a claim, which is rank 0 of a group."""
 
     group: str
@@ -43,7 +43,7 @@ class Holder:
     started: str = ""
     """Tells the process from a later one with the same ``pid``."""
 
-    def trains_with(self, other: Holder) -> bool:
+    def trains_with(self, other: ClaimHolder) -> bool:
         """Return whether both are groups of one launch. In doubt they are, so that no group is refused by its own run."""
         if self.token == other.token:
             return True
@@ -53,7 +53,7 @@ class Holder:
             return True
         return self.instance == other.instance or not (self.instance and other.instance)
 
-    def succeeds(self, other: Holder) -> bool:
+    def succeeds(self, other: ClaimHolder) -> bool:
         """Return whether the scheduler has started this holder's job in place of the other's."""
         is_same_chain = bool(self.chain) and self.chain == other.chain
         return is_same_chain and bool(other.succession) and self.succession > other.succession
@@ -68,12 +68,12 @@ class Holder:
 class Claim:
     """The contents of one holder's file."""
 
-    holder: Holder
+    holder: ClaimHolder
     generation: int
     heartbeats: int
 
 
-class Standing(Enum):
+class ClaimStatus(Enum):
     """Where a holder is on its way to the folder."""
 
     ASKING = auto()
@@ -102,11 +102,11 @@ class _Rival:
 class Claimant:
     """One holder's decisions. Claims are identified by the names of their files."""
 
-    def __init__(self, holder: Holder) -> None:
+    def __init__(self, holder: ClaimHolder) -> None:
         self.holder = holder
-        self.standing = Standing.ASKING
+        self.status = ClaimStatus.ASKING
         self.generation = FIRST_GENERATION
-        self.ousted_by: Holder | None = None
+        self.ousted_by: ClaimHolder | None = None
         """None if the launch that has superseded this one has ended."""
         self.siblings: set[str] = set()
         """The claims of this launch. They stay so, even if its Lighthouse is replaced."""
@@ -114,7 +114,7 @@ class Claimant:
         self._claimed_at_s = 0.0
 
     @property
-    def rivals(self) -> dict[str, Holder]:
+    def rivals(self) -> dict[str, ClaimHolder]:
         """The claims of other launches in the last observation."""
         return {name: rival.claim.holder for name, rival in self._rivals.items()}
 
@@ -138,9 +138,9 @@ class Claimant:
         others = claims.keys() - self.siblings - set(ended)
         self._rivals = {name: self._follow(name, claims[name], now_s) for name in sorted(others)}
         own_generation = max((claims[name].generation for name in self.siblings & claims.keys()), default=0)
-        if self.standing is Standing.ASKING:
+        if self.status is ClaimStatus.ASKING:
             self._ask(own_generation, last_generation, now_s)
-        elif self.standing is not Standing.OUSTED:
+        elif self.status is not ClaimStatus.OUSTED:
             self.generation = max(self.generation, own_generation)
             self._defend(last_generation, now_s)
 
@@ -169,7 +169,7 @@ class Claimant:
         if winner is not None or last_generation > self.generation:
             self._oust(winner)
         elif is_unopposed or now_s - self._claimed_at_s >= deadlines.SILENT_OWNER.s:
-            self.standing = Standing.OWNING
+            self.status = ClaimStatus.OWNING
 
     def _loses_to(self, rival: _Rival) -> bool:
         if rival.claim.generation != self.generation:
@@ -177,10 +177,10 @@ class Claimant:
         return rival.is_alive and rival.claim.holder.precedence > self.holder.precedence
 
     def _claim(self, generation: int, now_s: float) -> None:
-        self.standing = Standing.CLAIMING
+        self.status = ClaimStatus.CLAIMING
         self.generation = generation
         self._claimed_at_s = now_s
 
-    def _oust(self, winner: Holder | None) -> None:
-        self.standing = Standing.OUSTED
+    def _oust(self, winner: ClaimHolder | None) -> None:
+        self.status = ClaimStatus.OUSTED
         self.ousted_by = winner

@@ -9,7 +9,7 @@ import uuid
 from pathlib import Path
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_status
-from torchft_plus.core.manager.job.folders.claims import Holder
+from torchft_plus.core.manager.job.folders.claims import ClaimHolder
 from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.process.launch_id import launch_id
 
@@ -21,13 +21,13 @@ _NO_JOB = "no such job"
 """Keeps the Lighthouse from describing a job."""
 
 
-def holder_of(settings: Settings) -> Holder:
+def holder_of(settings: Settings) -> ClaimHolder:
     """Return this process as the holder for its group. Its ``instance`` is not known yet."""
     pid = os.getpid()
     address = settings.lighthouse_address
     succession = os.environ.get("TORCHFT_PLUS_SUCCESSION", "").split(".")
     stat = _stat(pid)
-    return Holder(
+    return ClaimHolder(
         group=settings.replica_id,
         token=launch_id() or _token_of(pid),
         job_id=settings.job_id,
@@ -51,7 +51,7 @@ def lighthouse_instance(settings: Settings) -> str:
     return reply.instance
 
 
-def has_ended(holder: Holder) -> bool:
+def has_ended(holder: ClaimHolder) -> bool:
     """Return True only if the holder's process is certainly gone."""
     if not holder.machine or holder.machine != _machine() or holder.pid <= 0:
         return False

@@ -20,7 +20,7 @@ from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.folders import holders
 from torchft_plus.core.manager.job.folders.claim_files import ClaimFiles, name_of
-from torchft_plus.core.manager.job.folders.claims import Claim, Claimant, Holder, Standing
+from torchft_plus.core.manager.job.folders.claims import Claim, Claimant, ClaimHolder, ClaimStatus
 from torchft_plus.core.manager.job.saves.storage import Storage
 from torchft_plus.core.manager.settings import Settings, SettingsError
 
@@ -42,7 +42,7 @@ class FolderOwner:
         storage, root: the folder.
         holder: this process.
         on_loss: called once with the reason, if another launch gets the folder after ``acquire`` or ``start``.
-        find_instance: returns the current ``Holder.instance``.
+        find_instance: returns the current ``ClaimHolder.instance``.
         subject: what is claimed. Claims on different subjects do not affect each other.
     """
 
@@ -50,7 +50,7 @@ class FolderOwner:
         self,
         storage: Storage,
         root: str,
-        holder: Holder,
+        holder: ClaimHolder,
         on_loss: Callable[[str], object] = lambda reason: None,
         find_instance: Callable[[], str] | None = None,
         subject: str = "owner",
@@ -78,7 +78,7 @@ class FolderOwner:
         """
         with contextlib.suppress(OSError):  # The thread tries again.
             self._settle()
-        if self._claimant.standing is Standing.OUSTED:
+        if self._claimant.status is ClaimStatus.OUSTED:
             raise FolderInUse(self._reason())
         self.start()
 
@@ -97,12 +97,12 @@ class FolderOwner:
         except OSError:
             return False
         self._report_loss()
-        return self._claimant.standing is Standing.OWNING
+        return self._claimant.status is ClaimStatus.OWNING
 
     @property
     def is_ousted(self) -> bool:
         """Whether another launch is known to have the folder."""
-        return self._claimant.standing is Standing.OUSTED
+        return self._claimant.status is ClaimStatus.OUSTED
 
     @property
     def refusal(self) -> Refusal:
@@ -118,13 +118,13 @@ class FolderOwner:
             self._thread.join(deadlines.RELEASE_OF_FOLDER.s)
 
     def _run(self) -> None:
-        pause_s = _HEARTBEAT_EVERY_S if self._claimant.standing is Standing.OWNING else 0
+        pause_s = _HEARTBEAT_EVERY_S if self._claimant.status is ClaimStatus.OWNING else 0
         while not (self._is_released.wait(pause_s) or self.is_ousted):
             pause_s = _HEARTBEAT_EVERY_S
             with contextlib.suppress(OSError):
                 self._ask_lighthouse()
                 self._turn(is_heartbeat=True)
-                if self._claimant.standing is not Standing.OWNING or self._claimant.rivals:
+                if self._claimant.status is not ClaimStatus.OWNING or self._claimant.rivals:
                     pause_s = _POLL_S
             self._report_loss()
         if not self.is_ousted:
@@ -145,8 +145,8 @@ class FolderOwner:
             self._ask_lighthouse()
         has_logged = False
         while True:
-            self._turn(is_heartbeat=claimant.standing is not Standing.OWNING)
-            if claimant.standing in (Standing.OWNING, Standing.OUSTED) or self._is_released.is_set():
+            self._turn(is_heartbeat=claimant.status is not ClaimStatus.OWNING)
+            if claimant.status in (ClaimStatus.OWNING, ClaimStatus.OUSTED) or self._is_released.is_set():
                 return
             if rivals := claimant.rivals.keys() - claimant.silent:
                 if not has_logged:
@@ -171,7 +171,7 @@ class FolderOwner:
             if self.is_ousted:
                 return
             names, last_generation = self._files.listing()
-            if claimant.standing is Standing.OWNING and last_generation <= claimant.generation:
+            if claimant.status is ClaimStatus.OWNING and last_generation <= claimant.generation:
                 # Otherwise the reads of a launch would grow with the square of its groups.
                 names = [name for name in names if name not in claimant.siblings]
             claims = {name: claim for name in names if (claim := self._files.read(name)) is not None}
@@ -180,7 +180,9 @@ class FolderOwner:
             if self.is_ousted:
                 with contextlib.suppress(OSError):
                     self._files.remove([name_of(claimant.holder)] if self._heartbeats else [])
-            elif is_heartbeat and claimant.standing is not Standing.ASKING and not self._is_released.is_set():
+            elif (
+                is_heartbeat and claimant.status is not ClaimStatus.ASKING and not self._is_released.is_set()
+            ):
                 predecessors = [
                     name
                     for name in claimant.siblings & claims.keys()
@@ -195,7 +197,7 @@ class FolderOwner:
             self._files.write(Claim(claimant.holder, claimant.generation, self._heartbeats))
             if claimant.generation > last_generation:
                 self._files.begin_generation(claimant.generation, last_generation)
-            if claimant.standing is Standing.OWNING and (obsolete := obsolete - {name_of(claimant.holder)}):
+            if claimant.status is ClaimStatus.OWNING and (obsolete := obsolete - {name_of(claimant.holder)}):
                 self._files.remove(sorted(obsolete))
         except OSError as error:
             if not self._has_warned:
@@ -235,7 +237,7 @@ def owner_for(
     return owner
 
 
-def _describe(holder: Holder | None) -> str:
+def _describe(holder: ClaimHolder | None) -> str:
     if holder is None:
         return "another launch"
     batch_job = f"SLURM job {holder.succession[0]}, " if holder.succession else ""

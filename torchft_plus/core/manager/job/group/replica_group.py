@@ -7,7 +7,7 @@ from typing import Any
 
 from lighthouse.common.deadlines import storage as deadlines
 from torchft_plus.core.manager.job.group.exchange import GroupExchange
-from torchft_plus.core.manager.job.peers.role import Role
+from torchft_plus.core.manager.job.peers.writer_role import WriterRole
 from torchft_plus.core.manager.settings import Settings, SharedTimeouts
 from torchft_plus.core.manager.training.outcome import ManagerError
 
@@ -25,7 +25,7 @@ class ReplicaGroup:
         self,
         settings: Settings,
         timeouts: SharedTimeouts,
-        role: Role,
+        role: WriterRole,
         new_exchange: Callable[[str], GroupExchange],
     ) -> None:
         self._settings = settings

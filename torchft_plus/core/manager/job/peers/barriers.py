@@ -35,7 +35,7 @@ from lighthouse.core.shared_work import Work
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.end import process_end
 from torchft_plus.core.manager.job.peers.barrier_client import BarrierClient
-from torchft_plus.core.manager.job.peers.role import Role
+from torchft_plus.core.manager.job.peers.writer_role import WriterRole
 from torchft_plus.core.manager.settings import Settings, SharedTimeouts
 
 logger = get_logger("core.manager.job.peers.meetings", former="manager.job.peers.meetings")
@@ -67,7 +67,7 @@ class Barriers:
         self,
         settings: Settings,
         timeouts: SharedTimeouts,
-        role: Role,
+        role: WriterRole,
         emit: Callable[..., None],
         busy: Callable[[str], AbstractContextManager[object]],
     ) -> None:
@@ -86,7 +86,7 @@ class Barriers:
 
     @property
     def is_writer_group(self) -> bool:
-        """See ``Role``."""
+        """See ``WriterRole``."""
         return self._role.is_writer_group
 
     @property

@@ -12,8 +12,8 @@ from lighthouse.core.shared_work import Work
 from torchft_plus.core.manager.job.events import JobEvents
 from torchft_plus.core.manager.job.group.replica_group import ReplicaGroup
 from torchft_plus.core.manager.job.peers.barriers import Barriers
-from torchft_plus.core.manager.job.peers.role import Role
 from torchft_plus.core.manager.job.peers.shared_work import Parts
+from torchft_plus.core.manager.job.peers.writer_role import WriterRole
 from torchft_plus.core.manager.job.status import RankStatus
 from torchft_plus.core.manager.settings import Settings
 
@@ -31,7 +31,7 @@ class Peers:
         self,
         settings: Settings,
         status: RankStatus,
-        role: Role,
+        role: WriterRole,
         group: ReplicaGroup,
         barriers: Barriers,
         events: JobEvents,

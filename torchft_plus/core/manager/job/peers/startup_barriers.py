@@ -10,7 +10,7 @@ from functools import partial
 
 from torchft_plus.core.manager.end import exit_report
 from torchft_plus.core.manager.job.peers.barriers import Barriers
-from torchft_plus.core.manager.job.peers.role import Role
+from torchft_plus.core.manager.job.peers.writer_role import WriterRole
 from torchft_plus.core.manager.settings import Settings, SharedTimeouts
 
 
@@ -18,7 +18,7 @@ def barriers_without_manager(settings: Settings) -> Barriers:
     """Return a rank's access to the barrier service, for the time before it creates its Manager."""
     emit = partial(exit_report.emit_after_shutdown, settings)
     timeouts = SharedTimeouts(settings.timeouts)
-    return Barriers(settings, timeouts, Role(settings.replica_id), emit, contextlib.nullcontext)
+    return Barriers(settings, timeouts, WriterRole(settings.replica_id), emit, contextlib.nullcontext)
 
 
 class StartupBarriers:

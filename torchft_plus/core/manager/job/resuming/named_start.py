@@ -1,4 +1,4 @@
-"""A checkpoint that the user has named is used only until the run has saved a newer one. See ``Ledger.replacements``.
+"""A checkpoint that the user has named is used only until the run has saved a newer one. See ``RunCheckpoints.replacements``.
 
 This module makes the exceptions, for scripts that would do something else with the newer checkpoint.
 """
@@ -15,7 +15,7 @@ from lighthouse.common.messages import Head
 from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.manager.job.events import JobEvents
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
-from torchft_plus.core.manager.job.resuming.ledger import Ledger, OwnSaves
+from torchft_plus.core.manager.job.resuming.run_checkpoints import OwnSaves, RunCheckpoints
 from torchft_plus.core.manager.job.saves.omissions import checksums
 from torchft_plus.core.manager.job.saves.writer import Writer
 from torchft_plus.core.manager.job.services import RunsJob, job_of
@@ -26,12 +26,14 @@ from torchft_plus.core.state.model.sources import OptimizerSource
 
 
 class NamedStart(StepObserver):
-    """Enters a rank's saves in the ledger, and withdraws those from which its script must not resume."""
+    """Enters a rank's saves in ``RunCheckpoints``, and withdraws those from which its script must not resume."""
 
     stage = Stage.RESUMING
 
-    def __init__(self, ledger: Ledger, writer: Writer, events: JobEvents, state: StateRegistry) -> None:
-        self._ledger = ledger
+    def __init__(
+        self, run_checkpoints: RunCheckpoints, writer: Writer, events: JobEvents, state: StateRegistry
+    ) -> None:
+        self._run_checkpoints = run_checkpoints
         self._writer = writer
         self._events = events
         self._state = state
@@ -42,7 +44,7 @@ class NamedStart(StepObserver):
 
     @property
     def _own(self) -> OwnSaves | None:
-        return self._ledger.own_saves
+        return self._run_checkpoints.own_saves
 
     def script_has_loaded(self, is_replaced: bool) -> None:
         """Call after a load that the script's own code follows. It may be meant only for the named checkpoint."""
@@ -68,13 +70,13 @@ class NamedStart(StepObserver):
                 f"the script has changed weights or optimizer settings after it loaded {self._own.named}, and would change a"
                 " newer checkpoint again. A restart of all groups therefore goes back to the named one"
             )
-            self._ledger.forget_named()
+            self._run_checkpoints.forget_named()
 
     def saving(self, path: str | os.PathLike[str], head: Head) -> None:
         """Call in every group before a save from which the front end can resume."""
         if self._own is None or self._writer.role.head is None:
             return
-        self._ledger.requested(os.fspath(path), head)
+        self._run_checkpoints.requested(os.fspath(path), head)
         if self._has_changed is not None:
             self._recent.append((os.fspath(path), head.step, self._writer.weights.watch()))
 

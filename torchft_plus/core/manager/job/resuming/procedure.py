@@ -11,7 +11,7 @@ from typing import Any, Generic, TypeVar
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
 from torchft_plus.core.loggers import get_logger
-from torchft_plus.core.manager.job.resuming.ledger import Ledger
+from torchft_plus.core.manager.job.resuming.run_checkpoints import RunCheckpoints
 from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
 from torchft_plus.core.manager.job.saves.storage_errors import is_failure
 from torchft_plus.core.manager.training.outcome import ManagerError
@@ -55,9 +55,9 @@ class FromPeers(Enum):
     """The load has failed."""
 
 
-def resume(ledger: Ledger, checkpoints: Format[T]) -> T | FromPeers:
+def resume(run_checkpoints: RunCheckpoints, checkpoints: Format[T]) -> T | FromPeers:
     """Return the result of ``checkpoints.load``, or raise its error unless peers hold the state. Call on all ranks."""
-    group = ledger.group
+    group = run_checkpoints.group
 
     def find_unless_silent() -> object:
         listing = start_reading(checkpoints.find)
@@ -70,7 +70,11 @@ def resume(ledger: Ledger, checkpoints: Format[T]) -> T | FromPeers:
     while (found := group.from_leader(find_unless_silent)) is None:
         if group.rely_on_peers(checkpoints.silence):
             return FromPeers.UNREAD
-    newer = [] if checkpoints.head_in is None else ledger.replacements(checkpoints.named, checkpoints.head_in)
+    newer = (
+        []
+        if checkpoints.head_in is None
+        else run_checkpoints.replacements(checkpoints.named, checkpoints.head_in)
+    )
     try:
         return checkpoints.load(newer, found)
     except BaseException as error:

@@ -14,7 +14,7 @@ from torchft_plus.core.manager.job.peers.barriers import Barriers
 from torchft_plus.core.manager.job.peers.startup_barriers import barriers_without_manager
 from torchft_plus.core.manager.job.resuming import loading
 from torchft_plus.core.manager.job.resuming.held_values import HeldValues
-from torchft_plus.core.manager.job.resuming.ledger import Ledger, StartingGroup
+from torchft_plus.core.manager.job.resuming.run_checkpoints import RunCheckpoints, StartingGroup
 from torchft_plus.core.manager.job.status import RankStatus
 from torchft_plus.core.manager.settings import Settings
 
@@ -53,7 +53,7 @@ class Resuming:
         self._rely_on_peers = rely_on_peers
         self.forgo_own_state = forgo_own_state
         self.held_values = held_values
-        self.ledger = Ledger(
+        self.run_checkpoints = RunCheckpoints(
             StartingGroup(
                 settings.replica_id,
                 group.from_leader,

@@ -7,9 +7,9 @@ from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
 from lighthouse.common.messages import Head
-from torchft_plus.core.manager.job.peers.role import Role
+from torchft_plus.core.manager.job.peers.writer_role import WriterRole
 from torchft_plus.core.manager.job.resuming.held_values import HeldValues
-from torchft_plus.core.manager.job.saves.moment import Moment
+from torchft_plus.core.manager.job.saves.restore_point import RestorePoint
 from torchft_plus.core.manager.job.status import RankStatus
 from torchft_plus.core.manager.job.weights import Weights
 from torchft_plus.core.state.model.registry import StateRegistry
@@ -32,7 +32,7 @@ class Writer:
         self,
         status: RankStatus,
         state: StateRegistry,
-        role: Role,
+        role: WriterRole,
         held_values: HeldValues,
         manager: SavingManager,
     ) -> None:
@@ -52,9 +52,9 @@ class Writer:
         repeats_epoch_end = self.role.head is None and self._held_values.repeats_epoch_end
         return self.role.is_writer_group and not repeats_epoch_end
 
-    def moment(self, omitted: tuple[str, ...]) -> Moment:
+    def restore_point(self, omitted: tuple[str, ...]) -> RestorePoint:
         """Return the state as it is now, without the ``omitted`` sources."""
-        return Moment(self._state, self._status.head, self.progress(), omitted)
+        return RestorePoint(self._state, self._status.head, self.progress(), omitted)
 
     def busy(self, activity: str) -> AbstractContextManager[object]:
         """Like ``Manager.busy``, at any time."""

@@ -13,7 +13,7 @@ from lighthouse.core.barrier_service import is_first_group
 from torchft_plus.pb import peer_pb2 as pb
 
 
-class Role:
+class WriterRole:
     """Elects the writer: the first member of the quorum that committed the last step.
 
     Members keep their order from quorum to quorum, and a group that returns goes last. So the writer is the process that

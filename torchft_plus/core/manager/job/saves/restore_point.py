@@ -33,7 +33,7 @@ _MANAGERS_OWN = "torchft_plus"
 """Checkpoints have these values from ``progress``."""
 
 
-class Moment:
+class RestorePoint:
     """One rank's state at ``head``, whose ``Manager.progress`` is ``progress``. It leaves the ``omitted`` sources alone.
 
     Attributes:

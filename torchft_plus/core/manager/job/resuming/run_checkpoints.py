@@ -1,4 +1,4 @@
-"""Which checkpoints belong to this run. ``Ledger`` answers that from three records, which last for different times.
+"""Which checkpoints belong to this run. ``RunCheckpoints`` answers that from three records, which last for different times.
 
 | Record | Lists | Lasts |
 | --- | --- | --- |
@@ -53,7 +53,7 @@ class StartingGroup:
     """Keeps the verdict from naming that checkpoint."""
 
 
-class Ledger:
+class RunCheckpoints:
     """One rank's view of the run's checkpoints."""
 
     def __init__(self, group: StartingGroup) -> None:
