@@ -1,4 +1,4 @@
-"""A loop under ``survivor.run``. The last rank of replica_1 raises once, and its exit then takes some seconds."""
+"""A loop under ``surviving_rank.run``. The last rank of replica_1 raises once, and its exit then takes some seconds."""
 
 import atexit
 import os
@@ -10,7 +10,7 @@ import torch.distributed as dist
 
 from lighthouse.common.deadlines import ranks as deadlines
 from torchft_plus import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
-from torchft_plus.core.manager import survivor
+from torchft_plus.core.manager import surviving_rank
 
 RAISED = Path(os.environ["TORCHFT_PLUS_EVENTS"]).with_name("raised")
 
@@ -34,4 +34,4 @@ def main() -> None:
     manager.shutdown()
 
 
-survivor.run(main)
+surviving_rank.run(main)

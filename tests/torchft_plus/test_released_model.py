@@ -9,7 +9,7 @@ import torch
 
 from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.messages import Head
-from torchft_plus.core.manager import survivor
+from torchft_plus.core.manager import surviving_rank
 from torchft_plus.core.state.joiner import kept
 from torchft_plus.state import StateRegistry
 
@@ -31,7 +31,7 @@ def ended_trainer():
     state = StateRegistry()
     state.register_module("model", model)
     state.register_optimizer("optimizer", trainer["optimizer"])
-    survivor.keep_shard(state, Head(1, 1))
+    surviving_rank.keep_shard(state, Head(1, 1))
     return trainer
 
 
@@ -45,7 +45,7 @@ def test_a_model_that_a_thread_holds_at_the_first_collection_is_freed(monkeypatc
         held.clear()
 
     monkeypatch.setattr(gc, "collect", collect_and_end_the_thread)
-    survivor._release(lambda: None)
+    surviving_rank._release(lambda: None)
     assert model() is None
     assert "not free" not in caplog.text
 
@@ -53,6 +53,6 @@ def test_a_model_that_a_thread_holds_at_the_first_collection_is_freed(monkeypatc
 def test_a_model_that_the_program_keeps_gets_one_warning(monkeypatch, caplog):
     monkeypatch.setattr(deadlines, "RELEASE_MODEL", dataclasses.replace(deadlines.RELEASE_MODEL, s=0.01))
     trainer = ended_trainer()
-    survivor._release(lambda: None)
-    survivor._release(lambda: None)
+    surviving_rank._release(lambda: None)
+    surviving_rank._release(lambda: None)
     assert trainer and caplog.text.count("its memory is not free") == 1

@@ -15,7 +15,7 @@ from torch.optim import SGD, lr_scheduler, swa_utils
 
 from lighthouse.common import exit_status
 from torchft_plus import ProcessGroupGloo
-from torchft_plus.core.manager import survivor
+from torchft_plus.core.manager import surviving_rank
 from torchft_plus.core.process import standby
 from torchft_plus.core.reduce.ordered_norms import ordered_norms
 from torchft_plus.scripting.watch.schedulers import register_schedulers
@@ -58,11 +58,11 @@ def test_the_collectives_of_flat_tensors_reach_our_process_group():
 
 def test_restarting_one_rank_is_refused_before_training_if_torch_cannot_clear_its_caches(monkeypatch, capfd):
     monkeypatch.delattr(debug, "_clear_sharding_prop_cache", raising=False)
-    assert survivor.run(lambda: "trained") == "trained"
+    assert surviving_rank.run(lambda: "trained") == "trained"
 
     monkeypatch.setenv(standby.SURVIVOR_VARIABLE, "1")
     with mock.patch.object(os, "_exit", side_effect=SystemExit) as end, pytest.raises(SystemExit):
-        survivor.run(lambda: pytest.fail("the program was started"))
+        surviving_rank.run(lambda: pytest.fail("the program was started"))
     end.assert_called_once_with(exit_status.REFUSED)
     assert 'launch.restart = "rank"' in capfd.readouterr().err
 

@@ -53,6 +53,7 @@ _HOMES = {
     "manager.job.autosaves.unrequested_saves": "scripting.checkpoints.unrequested_saves",
     "manager.job.resuming.folder_load": "scripting.checkpoints.folder_load",
     "manager.start.alone": "scripting.torchft_api.alone",
+    "manager.survivor": "core.manager.surviving_rank",
     "reduce.outputs": "scripting.torchft_api.outputs",
     "script": "scripting.watch",
     "semi_sync.rate_schedule": "scripting.windows.rate_schedule",

@@ -38,7 +38,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         for note in (*versions.warnings(), *config.warnings, *config.notes):
             print(f"torchft-plus: {note}", file=sys.stderr)
         # Imported late: these import torch, and configuration errors should be reported first.
-        from torchft_plus.core.manager import survivor
+        from torchft_plus.core.manager import surviving_rank
         from torchft_plus.core.manager.job import single_use
         from torchft_plus.titan.seam import prepare_backend
 
@@ -51,7 +51,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if config.fault_tolerance.enable and int(os.environ["WORLD_SIZE"]) > 1:
             single_use.refuse_second_training(config.fault_tolerance.job_id, config.replica_name)
         prepare_backend(config)
-        survivor.run(train)
+        surviving_rank.run(train)
     except ConfigError as error:
         if isinstance(error, SetupError):
             traceback.print_exception(error.__cause__)

@@ -16,7 +16,7 @@ from torchft_plus.compat.old_names import limit_steps
 from torchft_plus.core.communicators.base import Backend, carries_state
 from torchft_plus.core.device.threads import note_training_thread
 from torchft_plus.core.loggers import get_logger
-from torchft_plus.core.manager import survivor
+from torchft_plus.core.manager import surviving_rank
 from torchft_plus.core.manager.control.communicator_builder import CommunicatorBuilder, serve_store
 from torchft_plus.core.manager.control.control_thread import ControlThread, RankControlThread
 from torchft_plus.core.manager.control.dispatcher import Dispatcher
@@ -227,8 +227,8 @@ class Runtime:
         if isinstance(self.control_thread, LeaderControlThread):
             self.control_thread.report_end(deadlines.COMPONENT_ENDS.ms)
         self._close(deadlines.COMPONENT_ENDS.ms)
-        if survivor.is_unwinding():
-            survivor.keep_shard(self._state, self.loop.core.head)
+        if surviving_rank.is_unwinding():
+            surviving_rank.keep_shard(self._state, self.loop.core.head)
 
     def _close(self, timeout_ms: int) -> None:
         self.loop.close(timeout_ms)

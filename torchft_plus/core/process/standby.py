@@ -22,7 +22,7 @@ logger = get_logger("core.process.standby", former="process.standby")
 VARIABLE = "TORCHFT_PLUS_STANDBY"
 """``launch.standby_memory``: "full" or "none"."""
 SURVIVOR_VARIABLE = "TORCHFT_PLUS_SURVIVOR"
-"""With ``launch.restart = "rank"``, the same socket delivers the next incarnation's variables (``manager.survivor``)."""
+"""With ``launch.restart = "rank"``, the same socket delivers the next incarnation's variables (``manager.surviving_rank``)."""
 READY, TAKE_OVER = b"ready", b"go"
 ORDER_BYTES = 1 << 16
 

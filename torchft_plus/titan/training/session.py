@@ -24,7 +24,7 @@ from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.core.data.streams.reader_state import to_json, to_stored
 from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.loggers import get_logger
-from torchft_plus.core.manager import survivor
+from torchft_plus.core.manager import surviving_rank
 from torchft_plus.core.manager.job.exits.exits import Exits, evaluations_of
 from torchft_plus.core.manager.job.run_record import SavedProgress
 from torchft_plus.core.manager.job.saves.storage_errors import cause_of
@@ -611,14 +611,14 @@ class Session:
 
     def close(self) -> None:
         """Leave the run gracefully. Call before the trainer closes its own components."""
-        if survivor.is_unwinding():
+        if surviving_rank.is_unwinding():
             self.port.release_graphs()
         elif self.context.joined is not None:
             self.manager.shutdown()
         self._disk.release_folder(self._has_finished)
         self._mode.close()
         self.reader.stop()
-        if not survivor.is_unwinding():
+        if not surviving_rank.is_unwinding():
             sources.forget()
 
 

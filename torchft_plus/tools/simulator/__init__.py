@@ -7,7 +7,7 @@ The faults are partitions, delays and broken connections; deaths, pauses, hangs 
 Lighthouse; lost stores; wrong exit reports; orders during a stall; collectives that succeed at only some members;
 bad transfers and replays; and restarted groups that compute other gradients.
 Clocks drift by up to 1 % with outages up to the limit (L5), or by 20 % without such outages.
-``core/manager/survivor.py`` and its retained shard are not simulated.
+``core/manager/surviving_rank.py`` and its retained shard are not simulated.
 
 The profiles "nics" and "fabric" add lasting faults of the data network, while the management network stays healthy. Such
 a fault cuts off a rank, a group, a pair of groups, half of the groups or all. It shows as an error that names no peer, as a

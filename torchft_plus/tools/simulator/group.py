@@ -63,7 +63,7 @@ class Processes:
         self.cluster.collectives.life_ended(life, silently)
         if not any(other.alive for other in self.lives):
             self._on_end(self, silently)
-        elif self.world.settings.survivors and status < 0 and not silently:
+        elif self.world.settings.restarts_ranks and status < 0 and not silently:
             self.on_death(self)
 
 

@@ -74,10 +74,10 @@ class System:
         return Prefix(prefix)
 
     def outlives_group(self, sentence: str) -> bool:
-        if self._life.world.settings.survivors:
+        if self._life.world.settings.restarts_ranks:
             self._life.world.hit("a rank outlives its group")
             self._life.after(UNWIND_MS, self._on_exit, f"{sentence}, and this rank did not unwind", 75)
-        return self._life.world.settings.survivors
+        return self._life.world.settings.restarts_ranks
 
     def dump_stacks(self) -> None: ...
 

@@ -142,7 +142,7 @@ class Settings:
         return self.profile == "torchft"
 
     @property
-    def survivors(self) -> bool:
+    def restarts_ranks(self) -> bool:
         """True if ranks survive the death of a peer rank and unwind, while their group's next incarnation may start."""
         return self.profile == "survivors"
 

@@ -7,7 +7,7 @@ PRIVATE_NAMES = (
         "Version counters, views and hooks show whether a tensor has changed.",
         if_wrong="A snapshot or a step would fail.",
         files="core/data/copies/picture.py scripting/loaders/positions/committed.py"
-        " scripting/integrations/hf/token_weights.py core/manager/survivor.py core/reduce/accumulation_sums.py"
+        " scripting/integrations/hf/token_weights.py core/manager/surviving_rank.py core/reduce/accumulation_sums.py"
         " core/reduce/fingerprints.py core/reduce/late_changes.py scripting/watch/layout.py"
         " scripting/watch/loss_collectives.py scripting/watch/value_flow.py core/state/model/composite.py"
         " core/state/model/hooks.py scripting/watch/marks.py core/state/model/movement.py",
@@ -221,7 +221,7 @@ PRIVATE_NAMES = (
     Entry(
         "A surviving rank drops its process groups and DTensor's caches.",
         if_wrong="The rank would fail when another is replaced.",
-        files="core/manager/survivor.py",
+        files="core/manager/surviving_rank.py",
         names=(
             Names("torch.distributed.distributed_c10d", has="_abort_process_group"),
             Names("torch.distributed.tensor.debug", has="_clear_sharding_prop_cache", since=(2, 11)),

@@ -78,7 +78,7 @@ class HostIncarnation:
         self._exits[rank] = pb.RankExit(rank=rank, status=2, last_lines=[message])
 
     def keep(self, number: int, rank: Rank, variables: Mapping[str, str]) -> None:
-        """Add a surviving rank of the previous incarnation, and send it the new ``variables`` (``manager.survivor``)."""
+        """Add a surviving rank of the previous incarnation, and send it the new ``variables`` (``manager.surviving_rank``)."""
         self.ranks[number] = rank
         self._unready.add(number)
         _send(rank, json.dumps(variables).encode())

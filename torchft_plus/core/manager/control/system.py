@@ -23,7 +23,7 @@ from lighthouse.common.events import EventLog
 from lighthouse.common.queued_logging import say, vital_thread
 from torchft_plus.core.communicators.base import StateLink
 from torchft_plus.core.communicators.deadline import call_within
-from torchft_plus.core.manager import survivor
+from torchft_plus.core.manager import surviving_rank
 from torchft_plus.core.manager.control import handshake
 from torchft_plus.core.process import own_stacks
 from torchft_plus.core.state.donor.send import send_state
@@ -44,7 +44,7 @@ class System:
     receive_state = staticmethod(receive_state)
     send_state = staticmethod(send_state)
     state_link = StateLink
-    outlives_group = staticmethod(survivor.outlives_group)
+    outlives_group = staticmethod(surviving_rank.outlives_group)
 
     def spawn(self, name: str, target: Callable[[], None]) -> threading.Thread:
         """Start a thread, which the caller has to join."""

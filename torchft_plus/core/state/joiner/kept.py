@@ -1,4 +1,4 @@
-"""The shard that a surviving rank carries into its group's next incarnation (``manager.survivor``).
+"""The shard that a surviving rank carries into its group's next incarnation (``manager.surviving_rank``).
 
 The next fetch skips the tensors of it that still equal the donors'. That is all of them if the other groups have
 committed nothing meanwhile: they are still in the same DiLoCo window, or are too few to continue.
