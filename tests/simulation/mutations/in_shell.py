@@ -131,7 +131,7 @@ def donors_may_differ_by_a_step(m: pytest.MonkeyPatch) -> None:
 
     def acquire(self: Server, head: Head):
         answer = original(self, head)
-        return answer if isinstance(answer, State) else self.versions.setdefault(head, self.read())
+        return answer if isinstance(answer, State) else self.snapshots.setdefault(head, self.read())
 
     m.setattr(Server, "acquire", acquire)
 

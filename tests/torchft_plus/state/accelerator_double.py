@@ -27,11 +27,11 @@ class Accelerator:
         self.copied_bytes = {"from": 0, "to": 0}
         """What streams have copied from and to the accelerator."""
         self._streams: list[_LateStream] = []
-        for module in ("model.staging", "donor.version_memory"):
+        for module in ("model.staging", "donor.snapshot_memory"):
             patch.setattr(f"torchft_plus.state.{module}.lies_on_host", self._lies_on_host)
         self.has_headroom = True
         patch.setattr(
-            "torchft_plus.core.state.donor.version_memory.has_headroom", lambda *_: self.has_headroom
+            "torchft_plus.core.state.donor.snapshot_memory.has_headroom", lambda *_: self.has_headroom
         )
         patch.setattr("torchft_plus.core.state.model.staging.CopyStream", self._stream)
 

@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import CosineAnnealingLR, LinearLR, SequentialLR
 
 from lighthouse.common.messages import Head
-from torchft_plus.core.state.donor.version_memory import Piece
+from torchft_plus.core.state.donor.snapshot_memory import Piece
 from torchft_plus.core.state.model.staging import SendStaging
 from torchft_plus.state import FetchReport, StateRegistry, StateServer, fetch_state
 

@@ -1,4 +1,4 @@
-"""Copies made ahead by another thread: whichever thread copies first, a version stays unchanged."""
+"""Copies made ahead by another thread: whichever thread copies first, a snapshot stays unchanged."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from hypothesis import strategies as st
 from state_replicas import InBackground, bytes_of_piece, head_at, until
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from torchft_plus.core.state.donor.version import Version
-from torchft_plus.core.state.donor.version_store import NotServed, VersionStore
+from torchft_plus.core.state.donor.served_snapshot import ServedSnapshot
+from torchft_plus.core.state.donor.snapshot_store import NotServed, SnapshotStore
 from torchft_plus.core.state.model.copies import batches, copy_on_host
 from torchft_plus.state import StateError, StateRegistry, StateServer
 
 COUNT, SIZE = 6, 100
-COPY = "torchft_plus.core.state.donor.version_memory.copy_on_host"
+COPY = "torchft_plus.core.state.donor.snapshot_memory.copy_on_host"
 
 
 @pytest.fixture(autouse=True)
@@ -69,10 +69,10 @@ class Donor:
         self.tensors = {str(index): torch.zeros(SIZE, dtype=torch.uint8) for index in range(COUNT)}
         registry = StateRegistry()
         registry.register_tensors("x", lambda: self.tensors)
-        self.store = VersionStore(registry, linger_ms=60_000)
+        self.store = SnapshotStore(registry, linger_ms=60_000)
 
-    def capture(self, step: int = 0, readers: int = 1) -> Version:
-        """Capture a version as ``finish_step`` does when readers are expected."""
+    def capture(self, step: int = 0, readers: int = 1) -> ServedSnapshot:
+        """Capture a snapshot as ``finish_step`` does when readers are expected."""
         self.store.pin(head_at(step), readers)
         self.store.publish(head_at(step), update_follows=True)
         return self.store.acquire(head_at(step), 0, None)
@@ -87,13 +87,13 @@ class Donor:
         until(lambda: not self.store._helpers)
 
 
-def _content(version: Version, start: int = 0, end: int = COUNT * SIZE) -> bytes:
-    return bytes_of_piece(version.memory.read(start, end, copy=False))
+def _content(snapshot: ServedSnapshot, start: int = 0, end: int = COUNT * SIZE) -> bytes:
+    return bytes_of_piece(snapshot.memory.read(start, end, copy=False))
 
 
-def _block(version: Version) -> StorageWeakRef:
+def _block(snapshot: ServedSnapshot) -> StorageWeakRef:
     """Return a weak reference that shows whether the copies are still in memory."""
-    block = version.memory._block
+    block = snapshot.memory._block
     assert block is not None
     return StorageWeakRef(block.untyped_storage())
 
@@ -101,19 +101,19 @@ def _block(version: Version) -> StorageWeakRef:
 def test_the_update_copies_nothing_if_the_helper_has_finished(monkeypatch: pytest.MonkeyPatch) -> None:
     copying, donor = Copying(monkeypatch), Donor()
     copying.go_free()
-    version = donor.capture()
+    snapshot = donor.capture()
     donor.wait_for_helpers()
     assert donor.update() == COUNT * SIZE
     assert copying.by_training == 0
-    assert _content(version) == bytes(COUNT * SIZE)
-    assert version.memory.is_intact(version.memory.read(0, SIZE, copy=False))
+    assert _content(snapshot) == bytes(COUNT * SIZE)
+    assert snapshot.memory.is_intact(snapshot.memory.read(0, SIZE, copy=False))
 
 
 def test_the_update_waits_for_the_copy_in_progress_and_copies_the_rest_itself(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     copying, donor = Copying(monkeypatch), Donor()
-    version = donor.capture()
+    snapshot = donor.capture()
     copying.wait_in_hand()
     copying.go_on()
     copying.wait_in_hand()
@@ -126,7 +126,7 @@ def test_the_update_waits_for_the_copy_in_progress_and_copies_the_rest_itself(
     assert donor.tensors["0"][0] == 0
     copying.go_free()
     assert update.result() == COUNT * SIZE
-    assert _content(version) == bytes(COUNT * SIZE)
+    assert _content(snapshot) == bytes(COUNT * SIZE)
     donor.wait_for_helpers()
 
 
@@ -142,38 +142,38 @@ def test_nothing_is_copied_ahead_unless_an_update_is_announced(
     assert copying.by_training == COUNT
 
 
-def _verified_while_copying(copying: Copying, donor: Donor) -> Version:
-    """Return a version whose first three tensors a reader verified before they were copied."""
-    version = donor.capture()
+def _verified_while_copying(copying: Copying, donor: Donor) -> ServedSnapshot:
+    """Return a snapshot whose first three tensors a reader verified before they were copied."""
+    snapshot = donor.capture()
     copying.wait_in_hand()
     donor.store.acquire(head_at(0), 0, "early")
     with donor.store.changed:
-        version.release("early", 0, 3 * SIZE)
+        snapshot.release("early", 0, 3 * SIZE)
     copying.go_free()
     donor.wait_for_helpers()
-    return version
+    return snapshot
 
 
 def test_verified_tensors_are_copied_only_if_another_reader_arrives(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     copying, donor = Copying(monkeypatch), Donor()
-    version = _verified_while_copying(copying, donor)
+    snapshot = _verified_while_copying(copying, donor)
     assert copying.by_training == 0
-    assert version.memory.live
+    assert snapshot.memory.live
     donor.store.acquire(head_at(0), 0, "late")
     assert donor.update() == COUNT * SIZE
     assert copying.by_training == 3
-    assert _content(version) == bytes(COUNT * SIZE)
+    assert _content(snapshot) == bytes(COUNT * SIZE)
 
 
 def test_verified_tensors_are_released(monkeypatch: pytest.MonkeyPatch) -> None:
     copying, donor = Copying(monkeypatch), Donor()
-    version = _verified_while_copying(copying, donor)
+    snapshot = _verified_while_copying(copying, donor)
     assert donor.update() == 3 * SIZE
-    assert _content(version, 3 * SIZE) == bytes(3 * SIZE)
+    assert _content(snapshot, 3 * SIZE) == bytes(3 * SIZE)
     with pytest.raises(StateError, match="was released"):
-        version.memory.read(0, 1, copy=False)
+        snapshot.memory.read(0, 1, copy=False)
 
 
 @pytest.mark.parametrize("end", ["withdraw", "unpin", "close"])
@@ -181,11 +181,11 @@ def test_a_version_that_ends_while_it_is_copied_leaves_no_memory_and_no_thread(
     monkeypatch: pytest.MonkeyPatch, end: str
 ) -> None:
     copying, donor = Copying(monkeypatch), Donor()
-    version = donor.capture()
+    snapshot = donor.capture()
     copying.wait_in_hand()
     copying.go_on()
     copying.wait_in_hand()
-    block = _block(version)
+    block = _block(snapshot)
     closing = None
     if end == "withdraw":
         donor.store.withdraw()
@@ -200,20 +200,20 @@ def test_a_version_that_ends_while_it_is_copied_leaves_no_memory_and_no_thread(
     donor.wait_for_helpers()
     assert donor.store.served()[1] == ()
     with pytest.raises(StateError, match="was released"):
-        version.memory.read(0, 1, copy=False)
+        snapshot.memory.read(0, 1, copy=False)
     until(block.expired)
 
 
 def test_the_memory_of_a_version_is_freed_once_all_readers_have_it(monkeypatch: pytest.MonkeyPatch) -> None:
     copying, donor = Copying(monkeypatch), Donor()
     copying.go_free()
-    version = donor.capture()
+    snapshot = donor.capture()
     donor.store.acquire(head_at(0), 0, "r")
     donor.update()
-    block = _block(version)
+    block = _block(snapshot)
     assert not block.expired()
     with donor.store.changed:
-        version.release("r", 0, COUNT * SIZE)
+        snapshot.release("r", 0, COUNT * SIZE)
     donor.store.publish(head_at(1))
     donor.wait_for_helpers()
     until(block.expired)
@@ -226,12 +226,12 @@ def test_a_failed_copy_ahead_is_redone_by_the_update(
     copying, donor = Copying(monkeypatch), Donor()
     copying.error = error
     copying.go_free()
-    version = donor.capture()
+    snapshot = donor.capture()
     donor.wait_for_helpers()
     copying.error = None
     assert donor.update() == COUNT * SIZE
     assert copying.by_training == COUNT
-    assert _content(version) == bytes(COUNT * SIZE)
+    assert _content(snapshot) == bytes(COUNT * SIZE)
 
 
 def test_a_version_that_cannot_be_copied_is_not_served(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -243,14 +243,14 @@ def test_a_version_that_cannot_be_copied_is_not_served(monkeypatch: pytest.Monke
     with pytest.raises(NotServed, match="it could not be copied before the next update"):
         donor.store.acquire(head_at(0), 0, None)
     copying.error = None
-    version = donor.capture(1)
+    snapshot = donor.capture(1)
     donor.update()
-    assert _content(version) == bytes([1]) * (COUNT * SIZE)
+    assert _content(snapshot) == bytes([1]) * (COUNT * SIZE)
 
 
 def test_a_hung_copy_drops_the_version_and_training_continues(monkeypatch: pytest.MonkeyPatch) -> None:
     copying, donor = Copying(monkeypatch), Donor()
-    monkeypatch.setattr("torchft_plus.core.state.donor.version_memory.IN_HAND_DEADLINE_S", 0.05)
+    monkeypatch.setattr("torchft_plus.core.state.donor.snapshot_memory.IN_HAND_DEADLINE_S", 0.05)
     donor.capture()
     copying.wait_in_hand()
     assert donor.update() == 0
@@ -268,9 +268,9 @@ def test_the_update_copies_if_no_helper_thread_can_be_started(monkeypatch: pytes
     donor = Donor()
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", refuse)
-        version = donor.capture()
+        snapshot = donor.capture()
         assert donor.update() == COUNT * SIZE
-        assert _content(version) == bytes(COUNT * SIZE)
+        assert _content(snapshot) == bytes(COUNT * SIZE)
         donor.store.withdraw()
     donor.store.close()
 
@@ -279,12 +279,12 @@ def test_tensors_replaced_or_resized_after_the_capture_do_not_affect_the_version
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     copying, donor = Copying(monkeypatch), Donor()
-    version = donor.capture()
+    snapshot = donor.capture()
     copying.wait_in_hand()
     donor.tensors = {name: torch.full((2 * SIZE,), 9, dtype=torch.uint8) for name in donor.tensors}
     copying.go_free()
     assert donor.update() == COUNT * SIZE
-    assert _content(version) == bytes(COUNT * SIZE)
+    assert _content(snapshot) == bytes(COUNT * SIZE)
     donor.wait_for_helpers()
 
 
@@ -298,18 +298,18 @@ def test_accelerator_tensors_are_copied_by_the_training_thread(monkeypatch: pyte
 
     copying, donor = Copying(monkeypatch), Donor()
     there = {donor.tensors[str(index)].data_ptr() for index in range(3)}
-    prefix = "torchft_plus.core.state.donor.version_memory"
+    prefix = "torchft_plus.core.state.donor.snapshot_memory"
     monkeypatch.setattr(f"{prefix}.lies_on_host", lambda memory: memory.data_ptr() not in there)
     monkeypatch.setattr(f"{prefix}.has_headroom", lambda *_: True)
     monkeypatch.setattr(f"{prefix}.copy_on_device", copy)
     copying.go_free()
-    version = donor.capture()
+    snapshot = donor.capture()
     donor.wait_for_helpers()
     assert by_thread == []
     assert donor.update() == COUNT * SIZE
     assert by_thread == [threading.current_thread().name] * 3
     assert copying.by_training == 0
-    assert _content(version) == bytes(COUNT * SIZE)
+    assert _content(snapshot) == bytes(COUNT * SIZE)
 
 
 def test_closing_the_server_ends_the_copy_thread(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -334,7 +334,7 @@ def test_closing_the_server_ends_the_copy_thread(monkeypatch: pytest.MonkeyPatch
 def test_versions_stay_intact_under_rapid_publishes_and_updates(data: st.DataObject) -> None:
     """The helper and the training thread are not synchronized here, so they interleave freely."""
     donor = Donor()
-    captured: dict[int, Version] = {}
+    captured: dict[int, ServedSnapshot] = {}
     kept: list[int] = []
     for step in range(data.draw(st.integers(1, 8))):
         if data.draw(st.booleans()):
@@ -346,12 +346,12 @@ def test_versions_stay_intact_under_rapid_publishes_and_updates(data: st.DataObj
             kept.clear()
         donor.update()
         del kept[:-2]  # The store keeps the two newest copies.
-        for number, version in captured.items():
+        for number, snapshot in captured.items():
             if number in kept:
-                assert _content(version) == bytes([number]) * (COUNT * SIZE)
+                assert _content(snapshot) == bytes([number]) * (COUNT * SIZE)
             else:
                 with pytest.raises(StateError, match="was released"):
-                    _content(version)
+                    _content(snapshot)
         if data.draw(st.booleans()) and kept:
             kept.remove(unpinned := data.draw(st.sampled_from(kept)))
             donor.store.unpin(head_at(unpinned))

@@ -1,4 +1,4 @@
-"""A version equals the state at its boundary or is not served, even if scripts move weights within a step (SAM)."""
+"""A snapshot equals the state at its boundary or is not served, even if scripts move weights within a step (SAM)."""
 
 from __future__ import annotations
 
@@ -106,16 +106,16 @@ def test_a_tensor_changed_after_its_capture_is_not_sent(donor: tuple[Replica, St
 def test_a_donor_learns_of_a_moved_tensor_from_a_reader_that_aborted(
     donor: tuple[Replica, StateServer],
 ) -> None:
-    """No reader needs the version by the time of the update (seed 1500 of the fuzzer)."""
+    """No reader needs the snapshot by the time of the update (seed 1500 of the fuzzer)."""
     replica, server = donor
     server.pin(head_at(3), readers=0)
     server.publish(head_at(3))
     perturb(replica)
-    version = server._versions[head_at(3)]
+    snapshot = server._snapshots[head_at(3)]
     with server.changed, pytest.raises(StateError, match="changed within the step"):
-        version.memory.read(0, version.size_bytes, copy=True)
+        snapshot.memory.read(0, snapshot.size_bytes, copy=True)
     server.before_update()
-    assert set(version.memory.lost) <= replica.registry.movement.within_step
+    assert set(snapshot.memory.lost) <= replica.registry.movement.within_step
 
 
 def test_after_a_lost_version_the_next_base_is_copied_at_the_boundary(
@@ -146,7 +146,7 @@ def test_a_tensor_copied_at_the_boundary_may_change_while_it_is_sent(
     replica, server = donor
     serve(server, head_at(3))
     MOVES[move](replica)
-    server.before_update()  # This version is lost, and the move is known from now on.
+    server.before_update()  # This snapshot is lost, and the move is known from now on.
     replica.train(4, 4)
     begin(replica)
     digest = replica.registry.digest()
@@ -193,14 +193,14 @@ def test_buffers_changed_by_the_forward_are_served_from_the_kept_copies(
 def test_a_piece_whose_tensor_moves_while_it_is_sent_is_torn(donor: tuple[Replica, StateServer]) -> None:
     replica, server = donor
     serve(server, head_at(3))
-    version = server._versions[head_at(3)]
+    snapshot = server._snapshots[head_at(3)]
     with server.changed:
-        piece = version.memory.read(0, min(PIECE_BYTES, version.size_bytes), copy=False)
-    assert version.memory.is_intact(piece)
+        piece = snapshot.memory.read(0, min(PIECE_BYTES, snapshot.size_bytes), copy=False)
+    assert snapshot.memory.is_intact(piece)
     by_a_view(replica)
-    assert not version.memory.is_intact(piece)
+    assert not snapshot.memory.is_intact(piece)
     with server.changed, pytest.raises(StateError, match="changed within the step"):
-        version.memory.read(0, min(PIECE_BYTES, version.size_bytes), copy=True)
+        snapshot.memory.read(0, min(PIECE_BYTES, snapshot.size_bytes), copy=True)
 
 
 # --- the joiner's side ---

@@ -1,4 +1,4 @@
-"""Memory for a version's copies is touched while a step is computed, from the moment when readers are announced."""
+"""Memory for a snapshot's copies is touched while a step is computed, from the moment when readers are announced."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from torch.multiprocessing.reductions import StorageWeakRef
 
 from torchft_plus.core.state.donor import prefaulted
 from torchft_plus.core.state.donor.prefaulted import DataLayout, PrefaultedMemory
-from torchft_plus.core.state.donor.version import Version
-from torchft_plus.core.state.donor.version_store import NotServed, VersionStore
+from torchft_plus.core.state.donor.served_snapshot import ServedSnapshot
+from torchft_plus.core.state.donor.snapshot_store import NotServed, SnapshotStore
 from torchft_plus.core.state.model.manifest import TensorSpec
 from torchft_plus.core.state.model.pages import _madvise
 from torchft_plus.state import StateRegistry
 
 COUNT, SIZE = 6, 100
-STORE = "torchft_plus.core.state.donor.version_store"
+STORE = "torchft_plus.core.state.donor.snapshot_store"
 
 
 @pytest.fixture(autouse=True)
@@ -67,7 +67,7 @@ class Donor:
         registry = StateRegistry()
         registry.register_tensors("x", lambda: self.tensors, advanced_by_optimizer=True)
         self.registry = registry
-        self.store = VersionStore(registry, linger_ms=60_000)
+        self.store = SnapshotStore(registry, linger_ms=60_000)
 
     def start(self) -> None:
         """Begin a step."""
@@ -92,15 +92,15 @@ class Donor:
         """Announce readers."""
         self.store.pin(head_at(self.step))
 
-    def version(self, step: int) -> Version:
+    def snapshot(self, step: int) -> ServedSnapshot:
         return self.store.acquire(head_at(step), 0, None)
 
     def wait_for_helpers(self) -> None:
         until(lambda: not self.store._helpers)
 
 
-def _content(version: Version) -> bytes:
-    return bytes_of_piece(version.memory.read(0, COUNT * SIZE, copy=False))
+def _content(snapshot: ServedSnapshot) -> bytes:
+    return bytes_of_piece(snapshot.memory.read(0, COUNT * SIZE, copy=False))
 
 
 def _block_of(donor: Donor) -> torch.Tensor:
@@ -119,12 +119,12 @@ def test_a_pin_prefaults_the_last_third_and_the_copies_use_it(
     assert touching.parts == [(5 * SIZE, 6 * SIZE), (4 * SIZE, 5 * SIZE)]
     address = _block_of(donor).data_ptr()
     assert donor.finish() == COUNT * SIZE
-    version = donor.version(1)
-    block = version.memory._block
+    snapshot = donor.snapshot(1)
+    block = snapshot.memory._block
     assert block is not None
     assert block.data_ptr() == address
     assert donor.store._prefaulted is None
-    assert _content(version) == bytes([1]) * (COUNT * SIZE)
+    assert _content(snapshot) == bytes([1]) * (COUNT * SIZE)
 
 
 def test_a_capture_stops_prefaulting_and_nothing_is_copied_if_readers_have_finished(
@@ -135,16 +135,16 @@ def test_a_capture_stops_prefaulting_and_nothing_is_copied_if_readers_have_finis
     donor.pin()
     touching.wait_in_hand()
     donor.start()
-    version = donor.version(1)
+    snapshot = donor.snapshot(1)
     touching.go_on()
     donor.wait_for_helpers()
     assert len(touching.parts) == 1, "the one in hand was the last"
     donor.store.acquire(head_at(1), 0, "r")
     with donor.store.changed:
-        version.release("r", 0, COUNT * SIZE)
+        snapshot.release("r", 0, COUNT * SIZE)
     assert donor.finish() == 0
     donor.wait_for_helpers()
-    assert version.memory._block is None
+    assert snapshot.memory._block is None
 
 
 @pytest.mark.parametrize("end", ["unpin", "withdraw", "void"])
@@ -240,7 +240,7 @@ def test_a_second_version_gets_prefaulted_memory_of_its_own(monkeypatch: pytest.
         donor.finish()
         donor.start()
     assert len(touching.parts) == 2 * COUNT // 3, "two pins of one head make one block"
-    assert [_content(donor.version(step))[0] for step in (1, 2)] == [1, 2]
+    assert [_content(donor.snapshot(step))[0] for step in (1, 2)] == [1, 2]
 
 
 def test_prefaulted_memory_of_another_size_is_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -251,7 +251,7 @@ def test_prefaulted_memory_of_another_size_is_not_used(monkeypatch: pytest.Monke
     donor.wait_for_helpers()
     donor.tensors["late"] = torch.full((SIZE,), 1, dtype=torch.uint8)
     assert donor.finish() == (COUNT + 1) * SIZE
-    assert _content(donor.version(1)) == bytes([1]) * (COUNT * SIZE)
+    assert _content(donor.snapshot(1)) == bytes([1]) * (COUNT * SIZE)
     donor.start()
     donor.pin()
     donor.wait_for_helpers()
@@ -268,7 +268,7 @@ def test_prefaulting_stops_after_one_attempt_if_the_kernel_lacks_support(
     donor.wait_for_helpers()
     assert len(touching.parts) == 1
     assert donor.finish() == COUNT * SIZE
-    assert _content(donor.version(1)) == bytes([1]) * (COUNT * SIZE)
+    assert _content(donor.snapshot(1)) == bytes([1]) * (COUNT * SIZE)
 
 
 def test_a_failed_prefault_allocation_does_not_stop_the_copy(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -281,7 +281,7 @@ def test_a_failed_prefault_allocation_does_not_stop_the_copy(monkeypatch: pytest
     donor.pin()
     donor.wait_for_helpers()
     assert donor.finish() == COUNT * SIZE
-    assert _content(donor.version(1)) == bytes([1]) * (COUNT * SIZE)
+    assert _content(donor.snapshot(1)) == bytes([1]) * (COUNT * SIZE)
 
 
 def test_unreadable_state_fails_only_its_readers() -> None:
@@ -293,7 +293,7 @@ def test_unreadable_state_fails_only_its_readers() -> None:
     donor.pin()
     assert donor.store.before_update() == 0
     with pytest.raises(NotServed, match="its state could not be read"):
-        donor.version(1)
+        donor.snapshot(1)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="Linux only")
@@ -364,7 +364,7 @@ def test_versions_stay_intact_under_rapid_steps_and_pins(data: st.DataObject) ->
             donor.store.withdraw()
         donor.finish()
         for head in donor.store.served()[1]:
-            assert _content(donor.version(head.step)) == bytes([head.step]) * (COUNT * SIZE)
+            assert _content(donor.snapshot(head.step)) == bytes([head.step]) * (COUNT * SIZE)
     donor.store.close()
     assert not donor.store._helpers
     assert donor.store._prefaulted is None

@@ -225,14 +225,14 @@ def test_a_reader_that_is_too_slow_is_disconnected(sip_bytes: int, monkeypatch: 
     registry, _ = big_registry(60, filled=True)
     server = StateServer(registry, transfer_stall_ms=300)
     serve(server, HEAD)
-    version, stream = server.acquire(HEAD, 0, None), _raw(server.address)
+    snapshot, stream = server.acquire(HEAD, 0, None), _raw(server.address)
     stream.write([request_head("GET", "/v1/state/3-77?reader=slow", "x")])
     asked.set()
     head = stream.read_head()
     assert head is not None
     left_bytes, end_s = parse_response(head).content_bytes, time.monotonic() + 10
     with pytest.raises((ProtocolError, ConnectionResetError)):
-        while version.is_held() and time.monotonic() < end_s:
+        while snapshot.is_held() and time.monotonic() < end_s:
             left_bytes -= len(stream.read(sip_bytes))
             time.sleep(0.05)
         stream.read(left_bytes)

@@ -12,7 +12,7 @@ from accelerator_double import Accelerator
 from state_network import Proxy, big_registry
 from state_replicas import apply, bytes_of_piece, fetch, head_at, make_replica, serve
 
-from torchft_plus.core.state.donor.version_store import VersionStore
+from torchft_plus.core.state.donor.snapshot_store import SnapshotStore
 from torchft_plus.core.state.model.manifest import PIECE_BYTES
 from torchft_plus.core.state.model.staging import pinned
 from torchft_plus.state import StateRegistry, StateServer
@@ -68,11 +68,11 @@ def test_state_is_transferred_intact_from_and_to_an_accelerator(
 def test_a_file_of_accelerator_tensors_is_intact(accelerator: Accelerator) -> None:
     registry, tensors = big_registry(12, filled=True)
     accelerator.take(tensors.values())
-    store = VersionStore(registry, linger_ms=60_000)
+    store = SnapshotStore(registry, linger_ms=60_000)
     store.pin(HEAD)
     store.publish(HEAD)
-    version = store.acquire(HEAD, 0, None)
-    piece = version.memory.read(0, PIECE_BYTES, copy=True)
+    snapshot = store.acquire(HEAD, 0, None)
+    piece = snapshot.memory.read(0, PIECE_BYTES, copy=True)
     original = b"".join(bytes(tensor.view(torch.uint8).numpy().data) for tensor in tensors.values())
     for tensor in tensors.values():
         tensor.zero_()
@@ -109,23 +109,23 @@ def test_a_read_waits_for_work_queued_on_the_accelerator(
 
     tensors = {str(index): torch.zeros(SIZE, dtype=torch.uint8) for index in range(3)}
     accelerator.take(tensors.values())
-    monkeypatch.setattr("torchft_plus.core.state.donor.version_memory.copy_on_device", copy)
-    monkeypatch.setattr("torchft_plus.core.state.donor.version_memory.written", written)
+    monkeypatch.setattr("torchft_plus.core.state.donor.snapshot_memory.copy_on_device", copy)
+    monkeypatch.setattr("torchft_plus.core.state.donor.snapshot_memory.written", written)
     registry = StateRegistry()
     registry.register_tensors("x", lambda: tensors)
-    store = VersionStore(registry, linger_ms=60_000)
+    store = SnapshotStore(registry, linger_ms=60_000)
     store.pin(HEAD)
     store.publish(HEAD)
-    version = store.acquire(HEAD, 0, None)
-    bytes_of_piece(version.memory.read(0, 3 * SIZE, copy=False))
+    snapshot = store.acquire(HEAD, 0, None)
+    bytes_of_piece(snapshot.memory.read(0, 3 * SIZE, copy=False))
     assert set(accelerator.followed) == {events[0]}
-    version.memory.read(0, SIZE, copy=True)
+    snapshot.memory.read(0, SIZE, copy=True)
     assert events[0].waits == 1, "the copy for a reader of the file is made on this thread's stream"
     store.before_update()
     for tensor in tensors.values():
         tensor.add_(1)
     accelerator.followed.clear()
-    assert bytes_of_piece(version.memory.read(0, 3 * SIZE, copy=False)) == bytes(3 * SIZE)
+    assert bytes_of_piece(snapshot.memory.read(0, 3 * SIZE, copy=False)) == bytes(3 * SIZE)
     assert set(accelerator.followed) == {events[-1]} != {events[0]}
     store.close()
 

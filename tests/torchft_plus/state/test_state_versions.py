@@ -1,4 +1,4 @@
-"""Which versions exist, what they cost, and that nothing changes them: the store without sockets."""
+"""Which snapshots exist, what they cost, and that nothing changes them: the store without sockets."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from state_replicas import InBackground, bytes_of_piece, head_at, make_replica
 
 from lighthouse.common.messages import Head
 from torchft_plus.core.state.donor.ranges import RangeSet
-from torchft_plus.core.state.donor.version import Version
-from torchft_plus.core.state.donor.version_store import NotServed, NotYetServed, VersionStore
+from torchft_plus.core.state.donor.served_snapshot import ServedSnapshot
+from torchft_plus.core.state.donor.snapshot_store import NotServed, NotYetServed, SnapshotStore
 from torchft_plus.core.state.model.copies import copy_on_device, copy_on_host
 from torchft_plus.core.state.model.manifest import PIECE_BYTES
 from torchft_plus.core.state.transport.stripes import Stripes
@@ -32,7 +32,7 @@ class Donor:
         registry = StateRegistry()
         registry.register_tensors("x", lambda: self.tensors)
         registry.register_values("schedule", lambda: self.schedule, lambda _: None)
-        self.store = VersionStore(registry, linger_ms=10_000, clock=lambda: self.now)
+        self.store = SnapshotStore(registry, linger_ms=10_000, clock=lambda: self.now)
 
     def update(self) -> int:
         """Run an optimizer step, and return the bytes copied before it."""
@@ -42,12 +42,12 @@ class Donor:
         self.schedule += 1
         return copied
 
-    def acquire(self, step: int, reader: str | None = "r") -> Version:
+    def acquire(self, step: int, reader: str | None = "r") -> ServedSnapshot:
         return self.store.acquire(head_at(step), 0, reader)
 
 
-def _content(version: Version, start: int = 0, end: int = 200) -> bytes:
-    return bytes_of_piece(version.memory.read(start, end, copy=False))
+def _content(snapshot: ServedSnapshot, start: int = 0, end: int = 200) -> bytes:
+    return bytes_of_piece(snapshot.memory.read(start, end, copy=False))
 
 
 def test_nothing_is_captured_or_copied_without_readers() -> None:
@@ -67,9 +67,9 @@ def test_a_pinned_version_outlives_updates_and_copies_once() -> None:
     assert donor.update() == 200
     donor.store.publish(head_at(1))
     assert donor.update() == 0
-    version = donor.acquire(0)
-    assert _content(version) == bytes(200)
-    assert b'"schedule":0' in version.manifest()
+    snapshot = donor.acquire(0)
+    assert _content(snapshot) == bytes(200)
+    assert b'"schedule":0' in snapshot.manifest()
 
 
 def test_a_pin_between_boundary_and_update_is_in_time() -> None:
@@ -90,19 +90,19 @@ def test_only_what_readers_have_not_verified_is_copied() -> None:
     donor = Donor()
     donor.store.pin(head_at(0), readers=2)
     donor.store.publish(head_at(0))
-    version = donor.acquire(0, "one")
-    version.release("one", 0, 100)
+    snapshot = donor.acquire(0, "one")
+    snapshot.release("one", 0, 100)
     donor.acquire(0, "two")
-    version.release("two", 0, 60)
-    version.release("two", 60, 100)
+    snapshot.release("two", 0, 60)
+    snapshot.release("two", 60, 100)
     assert donor.update() == 100
-    assert _content(version, 100, 200) == bytes(100)
+    assert _content(snapshot, 100, 200) == bytes(100)
     with pytest.raises(StateError, match="'x/a' of version 0-77 was released"):
-        version.memory.read(0, 1, copy=False)
-    version.release("one", 100, 200)
+        snapshot.memory.read(0, 1, copy=False)
+    snapshot.release("one", 100, 200)
     donor.store.publish(head_at(1))
     assert donor.store.served()[1] == (head_at(0),)
-    version.release("two", 100, 200)
+    snapshot.release("two", 100, 200)
     donor.store.publish(head_at(1))
     assert donor.store.served()[1] == ()
 
@@ -120,11 +120,11 @@ def test_a_response_that_is_being_sent_holds_what_it_has_not_sent() -> None:
     donor.store.publish(head_at(0))
     donor.store.pin(head_at(0), readers=0)
     donor.store.publish(head_at(0))
-    version = donor.acquire(0, None)
-    with version.hold(0, 200) as hold:
+    snapshot = donor.acquire(0, None)
+    with snapshot.hold(0, 200) as hold:
         hold.start = 100
         assert donor.update() == 100
-        assert _content(version, 100, 200) == bytes(100)
+        assert _content(snapshot, 100, 200) == bytes(100)
         donor.store.publish(head_at(1))
         assert donor.store.served()[1] == (head_at(0),)
     donor.store.publish(head_at(1))
@@ -135,16 +135,16 @@ def test_a_piece_from_live_memory_is_not_intact_after_an_update() -> None:
     donor = Donor()
     donor.store.pin(head_at(0))
     donor.store.publish(head_at(0))
-    version = donor.acquire(0)
-    live, copied = version.memory.read(0, 200, copy=False), version.memory.read(0, 200, copy=True)
-    assert version.memory.is_intact(live)
+    snapshot = donor.acquire(0)
+    live, copied = snapshot.memory.read(0, 200, copy=False), snapshot.memory.read(0, 200, copy=True)
+    assert snapshot.memory.is_intact(live)
     donor.update()
-    assert not version.memory.is_intact(live)
+    assert not snapshot.memory.is_intact(live)
     assert bytes_of_piece(live)[0] == 1
     assert bytes_of_piece(copied)[0] == 0
-    again = version.memory.read(0, 200, copy=False)
+    again = snapshot.memory.read(0, 200, copy=False)
     donor.update()
-    assert version.memory.is_intact(again)
+    assert snapshot.memory.is_intact(again)
 
 
 def test_readers_are_served_while_the_training_thread_copies(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -153,41 +153,41 @@ def test_readers_are_served_while_the_training_thread_copies(monkeypatch: pytest
     donor = Donor()
     donor.store.pin(head_at(0))
     donor.store.publish(head_at(0))
-    version = donor.acquire(0)
+    snapshot = donor.acquire(0)
     served: list[bytes] = []
 
     def copy(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
         def serve() -> None:
             with donor.store.changed:
-                piece = version.memory.read(0, 100, copy=False)
+                piece = snapshot.memory.read(0, 100, copy=False)
                 served.append(bytes_of_piece(piece))
-                assert version.memory.is_intact(piece)
-                version.release("r", 0, 100)
+                assert snapshot.memory.is_intact(piece)
+                snapshot.release("r", 0, 100)
 
         InBackground(serve).result()
         copy_on_host(targets, sources)
 
-    monkeypatch.setattr("torchft_plus.core.state.donor.version_memory.copy_on_host", copy)
+    monkeypatch.setattr("torchft_plus.core.state.donor.snapshot_memory.copy_on_host", copy)
     assert donor.update() == 100
     assert served == [bytes(100)]
-    assert _content(version, 100, 200) == bytes(100)
+    assert _content(snapshot, 100, 200) == bytes(100)
 
 
 def test_a_version_that_is_withdrawn_while_it_is_copied_stays_gone(monkeypatch: pytest.MonkeyPatch) -> None:
     donor = Donor()
     donor.store.pin(head_at(0))
     donor.store.publish(head_at(0))
-    version = donor.acquire(0)
+    snapshot = donor.acquire(0)
 
     def copy(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
         InBackground(donor.store.withdraw).result()
         copy_on_host(targets, sources)
 
-    monkeypatch.setattr("torchft_plus.core.state.donor.version_memory.copy_on_host", copy)
+    monkeypatch.setattr("torchft_plus.core.state.donor.snapshot_memory.copy_on_host", copy)
     donor.update()
     assert donor.store.served() == (None, ())
     with pytest.raises(StateError, match="was released"):
-        version.memory.read(0, 200, copy=False)
+        snapshot.memory.read(0, 200, copy=False)
 
 
 def test_a_version_is_dropped_when_there_is_no_memory_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -198,7 +198,7 @@ def test_a_version_is_dropped_when_there_is_no_memory_for_it(monkeypatch: pytest
     def copy(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
         raise RuntimeError(f"can't allocate memory: you tried to allocate {len(targets)} tensors")
 
-    monkeypatch.setattr("torchft_plus.core.state.donor.version_memory.copy_on_host", copy)
+    monkeypatch.setattr("torchft_plus.core.state.donor.snapshot_memory.copy_on_host", copy)
     assert donor.update() == 0
     with pytest.raises(NotServed, match="it could not be copied before the next update"):
         donor.acquire(0)
@@ -218,15 +218,15 @@ def test_two_responses_of_the_same_range_are_two_holds() -> None:
     donor = Donor()
     donor.store.pin(head_at(0))
     donor.store.publish(head_at(0))
-    version = donor.acquire(0)
-    with version.hold(0, 200) as first:
-        with version.hold(0, 200):
+    snapshot = donor.acquire(0)
+    with snapshot.hold(0, 200) as first:
+        with snapshot.hold(0, 200):
             pass
         first.start = 100
-        assert version.is_held()
+        assert snapshot.is_held()
         with donor.store.changed:
-            assert version.needs(100, 200)
-    assert not version.is_held()
+            assert snapshot.needs(100, 200)
+    assert not snapshot.is_held()
 
 
 def test_unpin_expiry_and_withdraw_release_a_version() -> None:
@@ -253,9 +253,9 @@ def test_a_reader_that_is_active_keeps_its_pin() -> None:
     donor = Donor()
     donor.store.pin(head_at(0))
     donor.store.publish(head_at(0))
-    version = donor.acquire(0)
+    snapshot = donor.acquire(0)
     donor.update()
-    with version.hold(0, 200):
+    with snapshot.hold(0, 200):
         donor.now = 60.0
         donor.store.publish(head_at(1))
     donor.now = 65.0
@@ -309,7 +309,7 @@ def test_waiting_readers_are_woken_when_their_boundary_is_reached_or_passed() ->
     donor.update()
     donor.store.publish(head_at(1))
     _wait_until(lambda: not gone.running and not here.running, donor)
-    assert isinstance(here.result(), Version)
+    assert isinstance(here.result(), ServedSnapshot)
     with pytest.raises(NotServed):
         gone.result()
 
@@ -336,13 +336,13 @@ def test_unreadable_state_is_reported_to_the_reader_and_does_not_stop_training()
 
 def test_buffers_are_copied_when_they_are_captured() -> None:
     replica = make_replica(1)
-    store = VersionStore(replica.registry, linger_ms=10_000)
+    store = SnapshotStore(replica.registry, linger_ms=10_000)
     store.pin(head_at(0))
     store.publish(head_at(0))
-    version = store.acquire(head_at(0), 0, "r")
-    before = _content(version, 0, version.size_bytes)
+    snapshot = store.acquire(head_at(0), 0, "r")
+    before = _content(snapshot, 0, snapshot.size_bytes)
     replica.net.seen.add_(7)  # as a forward would, without before_update
-    assert _content(version, 0, version.size_bytes) == before
+    assert _content(snapshot, 0, snapshot.size_bytes) == before
 
 
 def test_publishing_without_readers_takes_under_100_microseconds() -> None:
@@ -350,7 +350,7 @@ def test_publishing_without_readers_takes_under_100_microseconds() -> None:
     net = torch.nn.Sequential(*[torch.nn.Linear(8, 8) for _ in range(75)])
     registry = StateRegistry()
     registry.register_module("model", net)
-    store = VersionStore(registry, linger_ms=10_000)
+    store = SnapshotStore(registry, linger_ms=10_000)
     times: list[float] = []
     for step in range(200):
         started = time.perf_counter()
@@ -436,16 +436,16 @@ def test_under_any_schedule_a_version_is_read_unchanged_or_not_at_all(data: st.D
             donor.now += 6.0
         else:
             try:
-                version = donor.acquire(which, data.draw(st.sampled_from(["r", "s"])))
+                snapshot = donor.acquire(which, data.draw(st.sampled_from(["r", "s"])))
             except (NotServed, NotYetServed):
                 continue
-            assert f'"schedule":{which}'.encode() in version.manifest()
+            assert f'"schedule":{which}'.encode() in snapshot.manifest()
             start = data.draw(st.sampled_from([0, 50, 100, 150]))
             if action == "release":
-                version.release("r", start, start + 50)
+                snapshot.release("r", start, start + 50)
                 continue
             try:
-                got = _content(version, start, start + 50)
+                got = _content(snapshot, start, start + 50)
             except StateError:
                 continue
             assert got == content[which][start : start + 50]

@@ -36,7 +36,7 @@ from torchft_plus import DiLoCo, GracefulExit, LocalSGD, ManagerError, SettingsE
 from torchft_plus.core.manager.job.resuming import loading
 from torchft_plus.core.manager.job.resuming.loading import peers_hold_state
 from torchft_plus.core.manager.job.saves.storage import LocalStorage
-from torchft_plus.core.state.donor.version_memory import VersionMemory
+from torchft_plus.core.state.donor.snapshot_memory import SnapshotMemory
 from torchft_plus.core.state.model import manifest
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
@@ -480,14 +480,14 @@ def test_bad_arguments_are_refused_before_the_first_step(manager, folder, option
 def test_training_continues_during_a_background_save_which_holds_the_state_of_its_step(
     tmp_path, monkeypatch, events
 ):
-    may_write, copies, read = threading.Event(), [], VersionMemory.read
+    may_write, copies, read = threading.Event(), [], SnapshotMemory.read
 
     def slow_read(memory, *arguments, **options):
         assert may_write.wait(60)
         copies.append(weakref.ref(memory))
         return read(memory, *arguments, **options)
 
-    monkeypatch.setattr(VersionMemory, "read", slow_read)
+    monkeypatch.setattr(SnapshotMemory, "read", slow_read)
     with lone_job() as job:
         small = {str(index): torch.full((3,), float(index)) for index in range(40)}
         odd = {"transposed": torch.arange(6.0).view(2, 3).t(), "empty": torch.zeros(0)}
@@ -508,8 +508,8 @@ def test_training_continues_during_a_background_save_which_holds_the_state_of_it
 
 
 def test_a_save_waits_for_the_one_in_the_background_before_it_copies(tmp_path, disk, monkeypatch):
-    order, detach, second_is_due = [], VersionMemory.detach, threading.Event()
-    monkeypatch.setattr(VersionMemory, "detach", lambda memory: (order.append("copy"), detach(memory))[1])
+    order, detach, second_is_due = [], SnapshotMemory.detach, threading.Event()
+    monkeypatch.setattr(SnapshotMemory, "detach", lambda memory: (order.append("copy"), detach(memory))[1])
 
     def on_write(step, rank):
         assert second_is_due.wait(60)
@@ -577,7 +577,7 @@ def test_without_memory_for_a_copy_training_waits_for_the_save(tmp_path, monkeyp
     def detach(memory):
         raise MemoryError
 
-    monkeypatch.setattr(VersionMemory, "detach", detach)
+    monkeypatch.setattr(SnapshotMemory, "detach", detach)
     with lone_job() as job:
         job.train(2, tmp_path, background=True)
         assert file_of(tmp_path, 2).exists()

@@ -20,4 +20,4 @@ class DisplacedError(StateError):
 
 
 class DigestError(StateError):
-    """A version was received completely, but its bytes are not those that the donors have described."""
+    """A snapshot was received completely, but its bytes are not those that the donors have described."""

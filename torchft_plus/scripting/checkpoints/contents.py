@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 
 from lighthouse.common.messages import Head
 from torchft_plus.core.manager.job.saves.omissions import Omissions
-from torchft_plus.core.state.donor.version import Pin, Version
+from torchft_plus.core.state.donor.served_snapshot import Pin, ServedSnapshot
 from torchft_plus.core.state.model.manifest import Manifest, TensorSpec
 from torchft_plus.core.state.model.memory import contiguous_local, memory_of
 from torchft_plus.core.state.model.registry import StateRegistry
@@ -77,7 +77,7 @@ def copied_contents(state: StateRegistry, head: Head, selection: Selection | Non
     """
     selection = selection or Selection(state.snapshot())
     snapshot, lock = selection.stored, threading.Condition()
-    version = Version(head, snapshot, state.signature(), lock)
+    version = ServedSnapshot(head, snapshot, state.signature(), lock)
     version.pin = Pin(expected=1, deadline=math.inf)
     version.memory.recurs = True
     version.memory.detach()

@@ -16,7 +16,7 @@ LOSS_SUM = NOTE_PREFIX + "loss sum"
 LOSS_WEIGHT = NOTE_PREFIX + "loss weight"
 """The quotient of these two scalars is the job's mean loss, whichever groups have computed the batches."""
 MAX_BASES = 2
-"""The most versions kept for joiners at once. Each costs memory once the donor has moved past it."""
+"""The most snapshots kept for joiners at once. Each costs memory once the donor has moved past it."""
 
 _Value = TypeVar("_Value")
 
@@ -43,7 +43,7 @@ class Summary:
     hopeless: bool
     """No group has had finite gradients for the allowed number of steps, and no joiner is about to try."""
     bases: tuple[Head, ...]
-    """Versions that joiners are still fetching."""
+    """Snapshots that joiners are still fetching."""
     refetching: tuple[int, ...]
     """Replica ranks of the joiners that restart their fetch at the new head."""
     reader_states: tuple[pb.ReaderState, ...]
@@ -179,9 +179,9 @@ def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
 
 
 def plan_fetches(blocks: Sequence[pb.ControlBlock]) -> tuple[tuple[Head, ...], tuple[int, ...]]:
-    """Return the versions that donors keep, and the joiners that restart at the next head (rule M6).
+    """Return the snapshots that donors keep, and the joiners that restart at the next head (rule M6).
 
-    Joiners whose fetch failed restart. If that would need more than ``MAX_BASES`` versions, all joiners restart
+    Joiners whose fetch failed restart. If that would need more than ``MAX_BASES`` snapshots, all joiners restart
     except those of the oldest base. These can always finish, so no joiner starves.
     """
     failed = [at for at, block in enumerate(blocks) if block.fetch_failed]

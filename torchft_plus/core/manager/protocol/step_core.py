@@ -54,7 +54,7 @@ from torchft_plus.core.manager.protocol.group_liveness import (
 )
 from torchft_plus.core.manager.protocol.last_window import LastWindow
 from torchft_plus.core.manager.protocol.membership import Membership, QuorumStatus
-from torchft_plus.core.manager.protocol.pinned_versions import PinnedVersions
+from torchft_plus.core.manager.protocol.pinned_snapshots import PinnedSnapshots
 from torchft_plus.core.manager.protocol.replica import Replica, Sync, TransportKind
 from torchft_plus.core.manager.protocol.stall_watch import StallWatch
 from torchft_plus.core.manager.protocol.voting import Voting
@@ -77,12 +77,12 @@ class StepCore:
         The time of the acknowledgement would be unsafe, because it may have waited in a socket during a pause.
         """
         self._out, watch = Outbox(), Watch()
-        self._pinned_versions = PinnedVersions(self._out)
+        self._pinned_snapshots = PinnedSnapshots(self._out)
         self._liveness = GroupLiveness(group.group_world_size)
         self._replica = Replica(head, disk_head, group.has_state, self._out, group.batch.proves)
         self._member = Membership(group, self._replica, self._liveness, watch, self._out)
         self._voting = Voting(
-            self._member, self._replica, self._liveness, self._pinned_versions, watch, self._out
+            self._member, self._replica, self._liveness, self._pinned_snapshots, watch, self._out
         )
         self._stalls = StallWatch(self._member, self._replica, self._liveness, self._voting, self._out)
         self._build_limit = BuildLimit(group)
@@ -240,8 +240,8 @@ class StepCore:
             # The base stays readable for the joiners while this group takes further steps (rule M5).
             if self.in_sync and (joiners := len(quorum.members) - holders):
                 # Readers make the ranks copy their state, and only the hellos show whether there will be any.
-                self._pinned_versions.keep(quorum.base, 0 if member.can_carry else joiners)
-            self._pinned_versions.expect(None)
+                self._pinned_snapshots.keep(quorum.base, 0 if member.can_carry else joiners)
+            self._pinned_snapshots.expect(None)
             if member.quorum_status is QuorumStatus.CONFIGURING:
                 member.configuring_since_ms = now_ms
                 self._out.add(ConnectMesh(quorum, member.topology))
@@ -273,7 +273,7 @@ class StepCore:
             # The next block carries this, so all members fence after the same commit (rule M3).
             self._liveness.change_wanted = True
             if self.in_sync:
-                self._pinned_versions.expect(Head(attempt.step, quorum_id))
+                self._pinned_snapshots.expect(Head(attempt.step, quorum_id))
         return self._out.take()
 
     def retired(self, reason: str, left: bool, succeeded: bool = False) -> list[Effect]:
@@ -301,7 +301,9 @@ class StepCore:
         # ``configure`` may have ended the quorum. Otherwise the hellos have now shown which joiners download (rule M32).
         if self._member.acts_under(quorum_id) and self._member.can_carry:
             joiners = sum(not peer.contributor for peer in self._member.quorum.members)
-            self._pinned_versions.add_readers(self._member.quorum.base, joiners - len(self._member.receivers))
+            self._pinned_snapshots.add_readers(
+                self._member.quorum.base, joiners - len(self._member.receivers)
+            )
             self._release_senders()
             self._answer_boundary()
         return self._out.take()
@@ -793,7 +795,7 @@ class StepCore:
 
     def _is_donor(self) -> bool:
         """Return True if joiners need this group's state. In a quorum too small to connect, none can fetch it."""
-        needed = bool(self._pinned_versions) or self._liveness.kept_back
+        needed = bool(self._pinned_snapshots) or self._liveness.kept_back
         return self.in_sync and needed and self._member.quorum_status is not QuorumStatus.TOO_FEW
 
     def _only_waits(self) -> bool:

@@ -46,7 +46,7 @@ from torchft_plus.core.manager.protocol.group_liveness import GroupLiveness
 from torchft_plus.core.manager.protocol.handover import await_readers, first_announcements, next_work
 from torchft_plus.core.manager.protocol.membership import Membership, QuorumStatus
 from torchft_plus.core.manager.protocol.microbatches import Coverage, cover
-from torchft_plus.core.manager.protocol.pinned_versions import PinnedVersions
+from torchft_plus.core.manager.protocol.pinned_snapshots import PinnedSnapshots
 from torchft_plus.core.manager.protocol.proof_gate import ProofGate
 from torchft_plus.core.manager.protocol.replica import OpenVote, Replica, Sync
 from torchft_plus.core.manager.protocol.speeds import SpeedEstimator
@@ -76,7 +76,7 @@ class Voting:
         member: Membership,
         replica: Replica,
         liveness: GroupLiveness,
-        pinned_versions: PinnedVersions,
+        pinned_snapshots: PinnedSnapshots,
         watch: Watch,
         out: Outbox,
     ) -> None:
@@ -84,7 +84,7 @@ class Voting:
         self._member = member
         self._replica = replica
         self._liveness = liveness
-        self._pinned_versions = pinned_versions
+        self._pinned_snapshots = pinned_snapshots
         self._watch = watch
         self._out = out
         self._speed = SpeedEstimator(member.group)
@@ -829,11 +829,11 @@ class Voting:
 
     def _follow_fetches(self, head: Head, summary: Summary) -> None:
         """Update the pins before the commit, so that the ranks keep the new head from its boundary on (rule M6)."""
-        self._pinned_versions.keep_only(summary.bases)
+        self._pinned_snapshots.keep_only(summary.bases)
         if summary.refetching and self._replica.in_sync and not summary.change_wanted:
-            self._pinned_versions.keep(head, len(summary.refetching))
+            self._pinned_snapshots.keep(head, len(summary.refetching))
         elif summary.refetching and self._replica.in_sync and self._member.can_carry:
-            self._pinned_versions.expect(head)  # They start over there in the next quorum (rule M32).
+            self._pinned_snapshots.expect(head)  # They start over there in the next quorum (rule M32).
         if self._member.rank in summary.refetching:
             self._replica.sync = Sync.NEEDS_BASE
 

@@ -35,7 +35,7 @@ class CommunicatorTransport:
     """Tells the leader what this rank can do, sends its part on a helper thread, and supports its receiving.
 
     Args:
-        server: Has the versions to send.
+        server: Has the snapshots to send.
         communicators: Has the communicator of each quorum.
         mailbox: Wakes the training thread when the transfer has ended.
         report: Sends a frame to the leader (any thread).

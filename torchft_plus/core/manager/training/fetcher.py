@@ -28,7 +28,7 @@ logger = get_logger("core.manager.training.fetcher", former="manager.training.fe
 
 PROGRESS_EVERY_S = 1.0
 _MAX_PATIENCE = 8
-"""Donors keep a version for eight times ``transfer_stall_ms`` without a request."""
+"""Donors keep a snapshot for eight times ``transfer_stall_ms`` without a request."""
 
 
 class Route(NamedTuple):
@@ -105,7 +105,7 @@ class Fetcher:
         """Start fetching ``head``. A running fetch of the same head continues, and uses the new donors if it fails.
 
         Args:
-            head: The version.
+            head: The snapshot.
             donors: The addresses of their state servers.
             siblings: The state servers of this rank, and then of the group's other ranks on this host.
             why: The reason for the way that the state takes, for the log.

@@ -1,1 +1,1 @@
-"""The donor's side of state transfer: immutable versions and the server that serves them."""
+"""The donor's side of state transfer: immutable snapshots and the server that serves them."""

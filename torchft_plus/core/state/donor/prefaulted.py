@@ -1,4 +1,4 @@
-"""Memory for the copies of a version, with its pages faulted in ahead of time. No sockets.
+"""Memory for the copies of a snapshot, with its pages faulted in ahead of time. No sockets.
 
 The kernel zeroes each page on its first write, which takes five times as long as the copy itself. A donor can do
 that early, as soon as readers are announced. It prepares only the last third of the data, which they fetch last: if
@@ -26,7 +26,7 @@ LEAST_BYTES = 8 << 20
 
 @dataclass(frozen=True, slots=True)
 class DataLayout:
-    """The size of a version's data, and which parts of it are in host memory."""
+    """The size of a snapshot's data, and which parts of it are in host memory."""
 
     size_bytes: int
     host: tuple[tuple[int, int], ...]
@@ -50,10 +50,10 @@ class DataLayout:
 
 
 class PrefaultedMemory:
-    """A memory block for the copies of one version.
+    """A memory block for the copies of one snapshot.
 
     Args:
-        layout: The expected layout of the version's data.
+        layout: The expected layout of the snapshot's data.
 
     Raises:
         RuntimeError: The allocation failed.

@@ -1,4 +1,4 @@
-"""The state server of one rank: its versions over HTTP, as safetensors files."""
+"""The state server of one rank: its snapshots over HTTP, as safetensors files."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.state.donor.gate import Gate
 from torchft_plus.core.state.donor.relay import RelaySession, relay_of
 from torchft_plus.core.state.donor.session import ReaderSession
-from torchft_plus.core.state.donor.version_store import VersionStore
+from torchft_plus.core.state.donor.snapshot_store import SnapshotStore
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.model.registry import StateRegistry
 from torchft_plus.core.state.transport.listener import Listener
@@ -22,8 +22,8 @@ DEFAULT_TRANSFER_STALL_MS = Timeouts().transfer_stall_ms
 _LINGER_STALLS = 8
 
 
-class StateServer(VersionStore):
-    """A ``VersionStore`` that serves its versions over HTTP. A donor never waits for its readers.
+class StateServer(SnapshotStore):
+    """A ``SnapshotStore`` that serves its snapshots over HTTP. A donor never waits for its readers.
 
     The Manager calls these methods during a step:
 

@@ -1,4 +1,4 @@
-"""Answers the HTTP requests of one reader from the versions of a store."""
+"""Answers the HTTP requests of one reader from the snapshots of a store."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from dataclasses import replace
 import xxhash
 
 from torchft_plus.core.loggers import get_logger
-from torchft_plus.core.state.donor.version import Hold, Version
-from torchft_plus.core.state.donor.version_memory import Piece
-from torchft_plus.core.state.donor.version_store import NotServed, NotYetServed, VersionStore
+from torchft_plus.core.state.donor.served_snapshot import Hold, ServedSnapshot
+from torchft_plus.core.state.donor.snapshot_memory import Piece
+from torchft_plus.core.state.donor.snapshot_store import NotServed, NotYetServed, SnapshotStore
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.model.manifest import (
     PIECE_BYTES,
@@ -60,16 +60,16 @@ class ReaderSession:
       ``via=NAME``.
     - ``POST .../release?reader=NAME&start=A&end=B``: reports that the reader has verified this range of the data.
 
-    Status 404 means that the version will never be served, 410 that the bytes were released, and 503 that the
-    version is not available yet.
+    Status 404 means that the snapshot will never be served, 410 that the bytes were released, and 503 that the
+    snapshot is not available yet.
 
     Args:
         stream: The connection.
-        store: The versions to serve.
+        store: The snapshots to serve.
         transport: A transport to offer in addition to HTTP.
     """
 
-    def __init__(self, stream: Stream, store: VersionStore, transport: PieceTransport | None) -> None:
+    def __init__(self, stream: Stream, store: SnapshotStore, transport: PieceTransport | None) -> None:
         self._stream, self._store, self._transport = stream, store, transport
         self._channels: dict[str, PieceChannel] = {"http": HttpChannel(stream)}
         self._staging = SendStaging()
@@ -80,7 +80,7 @@ class ReaderSession:
             channel.close()
 
     def answer(self, request: Request, max_wait_ms: int) -> bool:
-        """Answer a request, waiting up to ``max_wait_ms`` for its version. Returns whether the connection stays usable."""
+        """Answer a request, waiting up to ``max_wait_ms`` for its snapshot. Returns whether the connection stays usable."""
         body = request.method != "HEAD"
         keep = request.headers.get("connection", "").lower() != "close"
         try:
@@ -138,26 +138,26 @@ class ReaderSession:
         if reader is not None and not 0 < len(reader) <= _MAX_READER_CHARACTERS:
             raise HttpError(400, f"reader must have 1 to {_MAX_READER_CHARACTERS} characters")
         wait_ms = min(request.integer("wait_ms", max_wait_ms), max_wait_ms)
-        version = self._store.acquire(head, wait_ms, reader)
+        snapshot = self._store.acquire(head, wait_ms, reader)
         if not action:
-            return self._send_file(request, version)
+            return self._send_file(request, snapshot)
         if action == "manifest":
-            send_body(self._stream, _manifest(version), "application/json", request)
+            send_body(self._stream, _manifest(snapshot), "application/json", request)
         elif action == "pieces":
-            return self._send_pieces(request, version)
+            return self._send_pieces(request, snapshot)
         elif reader is None:
             raise HttpError(400, "a release must name its reader: add ?reader=NAME")
         else:
             start, end = request.integer("start"), request.integer("end")
             with self._store.changed:
-                version.release(reader, start, end)
+                snapshot.release(reader, start, end)
             send_body(self._stream, b"", "text/plain", request)
         return True
 
-    def _send_file(self, request: Request, version: Version) -> bool:
+    def _send_file(self, request: Request, snapshot: ServedSnapshot) -> bool:
         """Send the file or a range of it. Returns False if the response was cut short."""
-        header = version.header()
-        size_bytes = len(header) + version.size_bytes
+        header = snapshot.header()
+        size_bytes = len(header) + snapshot.size_bytes
         wanted = parse_range(request.headers.get("range"), size_bytes)
         start, end = wanted or (0, size_bytes)
         headers = {"Content-Type": "application/octet-stream", "Accept-Ranges": "bytes"}
@@ -168,22 +168,22 @@ class ReaderSession:
         if request.method == "HEAD":
             self._stream.write([answer])
             return True
-        with version.hold(first, end - len(header)) as hold:
-            self._require(version, hold)
+        with snapshot.hold(first, end - len(header)) as hold:
+            self._require(snapshot, hold)
             self._stream.write([answer, header[start:end]])
             # We send the file from a copy, because its reader cannot request a piece again
             # that training changed while it was sent.
-            for _, memory in self._on_host(version, hold, copy=True):
+            for _, memory in self._on_host(snapshot, hold, copy=True):
                 self._stream.write(memory)
                 hold.start = _end_of_piece(hold.start, hold)
             return hold.start >= hold.end
 
-    def _send_pieces(self, request: Request, version: Version) -> bool:
+    def _send_pieces(self, request: Request, snapshot: ServedSnapshot) -> bool:
         """Send pieces with their checksums. Returns False if the response was cut short."""
         first, last = request.integer("first"), request.integer("last")
-        if not first < last <= -(-version.size_bytes // PIECE_BYTES):
+        if not first < last <= -(-snapshot.size_bytes // PIECE_BYTES):
             raise HttpError(416, f"the version has no pieces {first} <= i < {last}")
-        whole_end = min(last * PIECE_BYTES, version.size_bytes)
+        whole_end = min(last * PIECE_BYTES, snapshot.size_bytes)
         start, end = request.integer("start", first * PIECE_BYTES), request.integer("end", whole_end)
         if not (start < end <= whole_end and (start // PIECE_BYTES, -(-end // PIECE_BYTES)) == (first, last)):
             raise HttpError(416, f"start must lie in piece {first}, and end after it in piece {last - 1}")
@@ -195,33 +195,33 @@ class ReaderSession:
         if request.method == "HEAD":
             self._stream.write([ahead])
             return True
-        with version.hold(start, end) as hold:
-            self._require(version, hold)
-            for piece, memory in self._on_host(version, hold, copy=False):
+        with snapshot.hold(start, end) as hold:
+            self._require(snapshot, hold)
+            for piece, memory in self._on_host(snapshot, hold, copy=False):
                 checksum = piece_checksum(is_checked=request.query.get("checksums") != "0")
                 channel.send(ahead, memory, checksum.update)
                 with self._store.changed:
-                    intact = version.memory.is_intact(piece)
+                    intact = snapshot.memory.is_intact(piece)
                 ahead = trailer(checksum.digest() if intact else TORN)
                 hold.start = _end_of_piece(hold.start, hold)
             self._stream.write([ahead])
             return hold.start >= hold.end
 
-    def _require(self, version: Version, hold: Hold) -> None:
+    def _require(self, snapshot: ServedSnapshot, hold: Hold) -> None:
         """Respond with 410 if the first piece was released, while the status line has not been sent yet."""
         try:
             with self._store.changed:
-                version.memory.read(hold.start, _end_of_piece(hold.start, hold), copy=False)
+                snapshot.memory.read(hold.start, _end_of_piece(hold.start, hold), copy=False)
         except StateError as error:
             raise HttpError(410, str(error)) from error
 
-    def _pieces(self, version: Version, hold: Hold, *, copy: bool) -> Iterator[Piece]:
+    def _pieces(self, snapshot: ServedSnapshot, hold: Hold, *, copy: bool) -> Iterator[Piece]:
         """Yield the pieces of ``hold``, looking each up lazily. Stops early if one is released during the response."""
         start = hold.start
         while start < hold.end:
             try:
                 with self._store.changed:
-                    piece = version.memory.read(start, _end_of_piece(start, hold), copy=copy)
+                    piece = snapshot.memory.read(start, _end_of_piece(start, hold), copy=copy)
             except StateError as error:
                 _log.info("a response was cut short: %s", error)
                 return
@@ -229,7 +229,7 @@ class ReaderSession:
             start = _end_of_piece(start, hold)
 
     def _on_host(
-        self, version: Version, hold: Hold, *, copy: bool
+        self, snapshot: ServedSnapshot, hold: Hold, *, copy: bool
     ) -> Iterator[tuple[Piece, list[memoryview]]]:
         """Yield each piece with its bytes in host memory. While an accelerator's piece is sent, the next is being copied.
 
@@ -237,7 +237,7 @@ class ReaderSession:
         """
 
         def begin() -> Iterator[tuple[Piece, Staged]]:
-            pieces = self._pieces(version, hold, copy=copy)
+            pieces = self._pieces(snapshot, hold, copy=copy)
             return ((piece, self._staging.begin(piece.spans, piece.written)) for piece in pieces)
 
         current = next(begun := begin(), None)
@@ -246,10 +246,10 @@ class ReaderSession:
             memory = staged.wait()
             if staged.is_whole_copy:
                 with self._store.changed:
-                    intact = version.memory.is_intact(piece)
+                    intact = snapshot.memory.is_intact(piece)
                 if (
                     not intact
-                ):  # Training took the tensors back meanwhile, so read the version's copy of them.
+                ):  # Training took the tensors back meanwhile, so read the snapshot's copy of them.
                     current = next(begun := begin(), None)
                     continue
                 piece = replace(piece, live=False)
@@ -279,9 +279,9 @@ def send_error(
     stream.write([head, body] if with_body else [head])
 
 
-def _manifest(version: Version) -> bytes:
+def _manifest(snapshot: ServedSnapshot) -> bytes:
     """Return the manifest, or respond with 410 if bytes that its digest needs were already released."""
     try:
-        return version.manifest()
+        return snapshot.manifest()
     except StateError as error:
         raise HttpError(410, str(error)) from error

@@ -198,8 +198,8 @@ class CatchUp:
 
     Why this is correct: the options of step s+1 are a function of the values at ``s`` and of the gradients, and
     both are the same as on an in-sync replica. The same holds for all later steps. The optimizer state and the
-    parameters come from one version, and only optimizer steps and their hooks change them. Other registered tensors
-    would stay at the fetched version, and ``StateRegistry.obstacles_to_catch_up`` reports them. Code that reads
+    parameters come from one snapshot, and only optimizer steps and their hooks change them. Other registered tensors
+    would stay at the fetched snapshot, and ``StateRegistry.obstacles_to_catch_up`` reports them. Code that reads
     parameters between the backward and the optimizer step sees partially fetched values. The result of a replay is
     therefore compared with another group's state before it is accepted (rule M15).
 
@@ -211,7 +211,7 @@ class CatchUp:
         registry: The state to bring in sync.
         max_bytes: Memory limit for the recorded steps. Each holds a copy of the gradients.
         buffers: Returns the buffers that every committed step sets. They are recorded with the step.
-        checks_load: If True, reject a version after step 0 that a script's load function did not restore exactly.
+        checks_load: If True, reject a snapshot after step 0 that a script's load function did not restore exactly.
 
     Raises:
         StateError: ``max_bytes`` is not positive.
@@ -334,7 +334,7 @@ class CatchUp:
 
         Args:
             optimizers: The optimizers in the order in which they step. Empty for a skipped step.
-            head: The head that the step was committed as. If given, ``replay`` also accepts the version of that
+            head: The head that the step was committed as. If given, ``replay`` also accepts the snapshot of that
                 head. If it equals the head of the last recorded step, this call is added to that step.
             container: The object whose ``step`` steps ``optimizers``, if they are not called directly.
             averaged: Whether the step set the shared buffers although no optimizer steps, as after a gradient
@@ -395,7 +395,7 @@ class CatchUp:
         budget_ms: float | None = None,
         on_step: Callable[[], object] = lambda: None,
     ) -> bool:
-        """Load the fetched version, on the first call, and replay recorded steps. Call at a step boundary.
+        """Load the fetched snapshot, on the first call, and replay recorded steps. Call at a step boundary.
 
         Args:
             received: The result of fetching the base or a recorded head.
@@ -408,8 +408,8 @@ class CatchUp:
             True if this replica is now in sync.
 
         Raises:
-            StateError: The version is neither the base nor a recorded head, the catch-up was abandoned, the
-                version's trees are malformed, or an optimizer keeps counters among its options and the version is
+            StateError: The snapshot is neither the base nor a recorded head, the catch-up was abandoned, the
+                snapshot's trees are malformed, or an optimizer keeps counters among its options and the snapshot is
                 not the base.
         """
         started = time.monotonic()
@@ -436,25 +436,25 @@ class CatchUp:
         return True
 
     def _load(self, plan: LoadPlan) -> None:
-        version = plan.manifest.head
+        fetched_head = plan.manifest.head
         if self._overflown or not self._values_taken:
             raise StateError(
-                f"version {head_name(version)} cannot be caught up: "
+                f"version {head_name(fetched_head)} cannot be caught up: "
                 + ("too many steps were committed" if self._overflown else "take_values() never succeeded")
             )
         contained = 0
-        if version != self._base:
+        if fetched_head != self._base:
             heads = [step.head for step in self._steps]
-            if version not in heads:
-                raise StateError(f"version {head_name(version)} is neither the base nor a recorded head")
-            contained = heads.index(version) + 1
+            if fetched_head not in heads:
+                raise StateError(f"version {head_name(fetched_head)} is neither the base nor a recorded head")
+            contained = heads.index(fetched_head) + 1
         self._registry.apply_tensors(plan)
-        if self.checks_load and version.step:
+        if self.checks_load and fetched_head.step:
             check_devices(self._registry, plan.manifest)
             check_loaded(self._registry, plan.manifest)
         for _ in range(contained):
             self._forget_first()
-        self._loaded = version
+        self._loaded = fetched_head
 
     def _forget_first(self) -> None:
         self._size_bytes -= self._steps.popleft().size_bytes()

@@ -1,4 +1,4 @@
-"""Selection of the donors to fetch a version from: the largest set with equal digests."""
+"""Selection of the donors to fetch a snapshot from: the largest set with equal digests."""
 
 from __future__ import annotations
 

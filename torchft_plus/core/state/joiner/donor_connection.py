@@ -66,11 +66,11 @@ class _Asked:
 
 
 class DonorConnection(Connection):
-    """A connection that requests parts of one version from one donor. Used by one thread.
+    """A connection that requests parts of one snapshot from one donor. Used by one thread.
 
     Args:
         address: "host:port" of the donor's state server.
-        head: The version to fetch.
+        head: The snapshot to fetch.
         reader: The name under which the donor tracks what this joiner has received. None to read only the manifest.
         stall_ms: Timeout for connecting and for every wait for data.
         security: The credentials to present to the donor.
@@ -120,17 +120,17 @@ class DonorConnection(Connection):
         """Return the manifest's JSON. The donor may wait up to ``wait_ms`` for its next boundary.
 
         Raises:
-            DonorRefusal: The version will never be served (404), or is not available yet (503).
+            DonorRefusal: The snapshot will never be served (404), or is not available yet (503).
             OSError: The connection broke or stalled.
         """
         self._stream.write([self._request("GET", f"/manifest?{self._reader}&wait_ms={wait_ms}")])
         return self._answer(MAX_JSON_BYTES)
 
     def renew(self) -> None:
-        """Renew the donor's pin of the version, by releasing an empty range.
+        """Renew the donor's pin of the snapshot, by releasing an empty range.
 
         Raises:
-            DonorRefusal: The donor no longer has the version.
+            DonorRefusal: The donor no longer has the snapshot.
             OSError: The connection broke or stalled.
         """
         self._stream.write([self._request("POST", f"/release?{self._reader}&start=0&end=0")])

@@ -1,4 +1,4 @@
-"""Fetching a version from its donors, straight into the joiner's tensors."""
+"""Fetching a snapshot from its donors, straight into the joiner's tensors."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _log = get_logger("core.state.joiner.fetch", former="state.joiner.fetch")
 
 @dataclass(frozen=True, slots=True)
 class FetchReport:
-    """A version that was received completely and verified."""
+    """A snapshot that was received completely and verified."""
 
     head: Head
     size_bytes: int
@@ -75,11 +75,11 @@ def fetch_state(
     _patience: int = 1,
     _hashes_once: bool = False,
 ) -> FetchReport:
-    """Receive version ``head`` into the memory of the registered tensors. Blocks, so call it on a background thread.
+    """Receive snapshot ``head`` into the memory of the registered tensors. Blocks, so call it on a background thread.
 
     The bytes are written into live tensors, which must not be used for computation meanwhile.
     ``registry.holds_state`` is False from the first byte on, even after an error, until the result of a fetch is
-    applied on the training thread (``apply_values`` at the version's head, then ``apply_tensors``). Optimizer state
+    applied on the training thread (``apply_values`` at the snapshot's head, then ``apply_tensors``). Optimizer state
     that does not exist here yet is allocated as the manifest describes.
 
     All donors are used at once, and share the work according to their speed. In a large download, each piece is
@@ -92,7 +92,7 @@ def fetch_state(
 
     Args:
         registry: The registry that receives the state.
-        head: The version to fetch. All of its fields must match.
+        head: The snapshot to fetch. All of its fields must match.
         donors: "host:port" of each donor's state server, for the same shard as this rank's.
         transfer_stall_ms: A donor has stalled if it sends no data, or less than 1 MiB, for this long.
         wait_ms: How long donors may take to reach the boundary at which they can serve ``head``. Defaults to four
@@ -112,7 +112,7 @@ def fetch_state(
             is found all the same, but only at the end, and it fails the fetch with a ``DigestError``.
 
     Raises:
-        StateError: The donors could not provide the whole version, it does not match the registered state, or the
+        StateError: The donors could not provide the whole snapshot, it does not match the registered state, or the
             fetch was cancelled.
     """
     if not donors:
@@ -274,7 +274,7 @@ class _Fetch:
         return self._load is not None and self._load.stripes.complete
 
     def _is_over(self) -> bool:
-        # After the last piece, the workers still tell their donors to free the version.
+        # After the last piece, the workers still tell their donors to free the snapshot.
         done = self._is_complete() and self._ended_workers > 0 and not self._workers
         return done or self._error is not None or self._ended_threads == len(self._threads)
 
@@ -418,7 +418,7 @@ class _Fetch:
             raise StateError(f"its manifest differs from that of {self._load.donor} for the same version")
 
     def _plan(self, address: str, manifest: Manifest) -> _Load:
-        """Find memory for the version, and what is left to fetch."""
+        """Find memory for the snapshot, and what is left to fetch."""
         self._check_running()
         with training_stream():  # Memory allocated here becomes optimizer state.
             plan = self._registry.plan_load(manifest)

@@ -1,4 +1,4 @@
-"""Receives a version over a communicator, straight into the joiner's tensors. ``transport.link`` has the messages.
+"""Receives a snapshot over a communicator, straight into the joiner's tensors. ``transport.link`` has the messages.
 
 Unlike a download, it retries nothing. Every donor is a member of the communicator, so a failure ends the quorum.
 """
@@ -44,17 +44,17 @@ def receive_state(
     on_bytes: Callable[[int], None] = lambda count: None,
     security: Security | None = None,
 ) -> FetchReport:
-    """Receive version ``head`` from donors that call ``send_state``. The result is that of ``fetch_state``.
+    """Receive snapshot ``head`` from donors that call ``send_state``. The result is that of ``fetch_state``.
 
     Args:
         registry: The registry that receives the state.
-        head: The version.
+        head: The snapshot.
         donors: The rank of each donor in the communicator, by the address of its state server.
         connect: Returns the communicator. It is called late, so that its build overlaps with the planning.
         transfer_stall_ms, cancel, on_progress, on_bytes, security: See ``fetch_state``.
 
     Raises:
-        StateError: No donor provides the version, it does not fit, or its digest is wrong. The donors may still be
+        StateError: No donor provides the snapshot, it does not fit, or its digest is wrong. The donors may still be
             waiting, so the caller must end the quorum.
         CommunicatorError: The link has failed.
     """

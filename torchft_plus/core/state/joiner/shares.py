@@ -1,4 +1,4 @@
-"""Divides a download among many donors, so that each needs to keep only a part of the version. Pure."""
+"""Divides a download among many donors, so that each needs to keep only a part of the snapshot. Pure."""
 
 from __future__ import annotations
 

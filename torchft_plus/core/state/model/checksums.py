@@ -1,4 +1,4 @@
-"""The checksums of a version's segments, by which a joiner verifies its state and skips what it already holds.
+"""The checksums of a snapshot's segments, by which a joiner verifies its state and skips what it already holds.
 
 A wrong skip would go unnoticed, so these are stronger than the sentinel's digests. On the host, a range of bytes is
 hashed with xxh3_128. On an accelerator, each megabyte is reduced to two independent 64-bit sums (``chunk_sums``), and
@@ -110,7 +110,7 @@ def checksums_of(
     """Return the checksums of some segments, by index.
 
     Args:
-        segments: All segments of the version.
+        segments: All segments of the snapshot.
         indices: The segments to read.
         bytes_at: Returns the bytes of the segment with this index. Called once for each.
         on_bytes: Called, on any thread, with the size of each range that was read. It may raise to stop.
@@ -158,5 +158,5 @@ def unshared_indices(segments: Sequence[Segment]) -> list[int]:
 
 
 def state_digest(checksums: dict[int, str]) -> str:
-    """Return the digest of a version, given the checksums of all its shared segments."""
+    """Return the digest of a snapshot, given the checksums of all its shared segments."""
     return xxhash.xxh3_128_hexdigest("".join(checksums[index] for index in sorted(checksums)).encode())

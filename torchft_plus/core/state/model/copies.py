@@ -1,4 +1,4 @@
-"""Helpers that copy tensors for versions, in batches on the host or on the tensors' accelerator."""
+"""Helpers that copy tensors for snapshots, in batches on the host or on the tensors' accelerator."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ from torchft_plus.core.state.model.values import DecodeTensor, Json, decode
 class ExtraStateSource(StateDictSource):
     """A module's extra state, and the entries that ``state_dict`` overrides and hooks add.
 
-    Any code may change these at any time, and a joiner may request a version after the forward. They are therefore
+    Any code may change these at any time, and a joiner may request a snapshot after the forward. They are therefore
     copied when a step begins, and ``capture`` returns that copy until the optimizer steps.
 
     Args:

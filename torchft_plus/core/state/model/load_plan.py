@@ -1,4 +1,4 @@
-"""The joiner's destination memory for the bytes of a version."""
+"""The joiner's destination memory for the bytes of a snapshot."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ class LoadPlan:
     """Receive memory for each segment of a manifest: the target if it is one contiguous tensor, else a bounce buffer.
 
     The bytes are written directly, without autograd's knowledge. The tensors must not be used in any computation
-    until the version is applied.
+    until the snapshot is applied.
 
     Args:
-        manifest: The version to receive.
+        manifest: The snapshot to receive.
         targets: The destination for each of ``manifest.tensors``, in order.
         held: This rank's present tensors by name, as plain tensors, for ``reuse``.
 
@@ -91,7 +91,7 @@ class LoadPlan:
         return [(self._memory[index], first, last) for index, first, last in parts]
 
     def copy_from(self, between: Callable[[int, int], torch.Tensor]) -> None:
-        """Fill all tensors instead of receiving them. ``between`` returns a range of the version's data as a uint8 tensor."""
+        """Fill all tensors instead of receiving them. ``between`` returns a range of the snapshot's data as a uint8 tensor."""
         for memory, segment in zip(self._memory, self._segments, strict=True):
             memory.tensor.copy_(between(segment.offset, segment.end))
 

@@ -1,4 +1,4 @@
-"""The manifest of a version, and the safetensors file that its bytes form. No I/O.
+"""The manifest of a snapshot, and the safetensors file that its bytes form. No I/O.
 
 Tensors are laid out back to back. Those whose size is a multiple of the cache line come first, so that they keep
 their cache-line alignment in the data; the others follow. Each of the two runs is sorted by name. A donor
@@ -47,7 +47,7 @@ _fields_of = itemgetter(*_FIELDS)
 
 @dataclass(slots=True, unsafe_hash=True)  # Never modified. A frozen one takes four times as long to create.
 class TensorSpec:
-    """A named tensor of a version; for a DTensor the local shard."""
+    """A named tensor of a snapshot; for a DTensor the local shard."""
 
     name: str
     dtype: str
@@ -107,7 +107,7 @@ class TensorSpec:
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """The description of a version: everything except the bytes of its tensors."""
+    """The description of a snapshot: everything except the bytes of its tensors."""
 
     head: Head
     signature: dict[str, str]
@@ -118,7 +118,7 @@ class Manifest:
     trees: dict[str, Json]
     """Encoded plain values that are applied with the tensors (optimizer state, nested dicts), by registered name."""
     state_digest: str = ""
-    """Digest of all shared tensors. All donors of a version must agree on it (P11)."""
+    """Digest of all shared tensors. All donors of a snapshot must agree on it (P11)."""
     moves: dict[str, str] = field(default_factory=dict[str, str], compare=False)
     """Tensors that this donor has seen change outside optimizer steps, and where in the step. Replaying recorded
     steps does not update them. A donor that joined later may not have detected them yet."""
@@ -163,12 +163,12 @@ def trailer(checksum: bytes) -> bytes:
 
 
 def head_name(head: Head) -> str:
-    """Return a version's name in URLs: ``{step}-{quorum_id}``, followed at step 0 by ``-{digest}``."""
+    """Return a snapshot's name in URLs: ``{step}-{quorum_id}``, followed at step 0 by ``-{digest}``."""
     return f"{head.step}-{head.quorum_id}" + (f"-{head.digest}" if head.digest else "")
 
 
 def parse_head(text: str) -> Head | None:
-    """Inverse of ``head_name``. Returns None if ``text`` is not a version name."""
+    """Inverse of ``head_name``. Returns None if ``text`` is not a snapshot name."""
     match = re.fullmatch(r"([0-9]{1,20})-([0-9]{1,20})(?:-([0-9A-Za-z]{1,64}))?", text)
     return Head(int(match[1]), int(match[2]), match[3] or "") if match else None
 
@@ -203,10 +203,10 @@ def parse_manifest(data: bytes | bytearray, head: Head) -> Manifest:
 
     Args:
         data: JSON text.
-        head: The version that was requested.
+        head: The snapshot that was requested.
 
     Raises:
-        StateError: The manifest is malformed or describes another version, or its tensors overlap, leave gaps or
+        StateError: The manifest is malformed or describes another snapshot, or its tensors overlap, leave gaps or
             exceed a limit.
     """
     document: Any = parse_json(data, "the manifest")

@@ -663,7 +663,7 @@ class StateRegistry:
     def apply_values(self, values: Mapping[str, Json]) -> None:
         """Load the donor's plain values that advance with the step.
 
-        Call on the training thread, when this replica is at the version's head.
+        Call on the training thread, when this replica is at the snapshot's head.
 
         Raises:
             StateError: ``values`` is not in the format that ``snapshot`` produces.
@@ -673,7 +673,7 @@ class StateRegistry:
 
     @collection_paused()
     def apply_tensors(self, plan: LoadPlan) -> None:
-        """Load the tensors and trees of a complete, verified version. Call on the training thread.
+        """Load the tensors and trees of a complete, verified snapshot. Call on the training thread.
 
         Raises:
             StateError: The plan is incomplete, or a tree is not in the format that ``snapshot`` produces.

@@ -1,4 +1,4 @@
-"""Segments: the units in which a version is held, digested and skipped. No I/O.
+"""Segments: the units in which a snapshot is held, digested and skipped. No I/O.
 
 A segment is one tensor, or a *batch* of small tensors that lie next to each other in the manifest. A batch is copied
 to and from one buffer by a single call. Every call into torch releases the GIL, and a helper thread may wait 5 ms to

@@ -1,1 +1,1 @@
-"""Transports that carry the bytes of a version from donors to a joiner."""
+"""Transports that carry the bytes of a snapshot from donors to a joiner."""

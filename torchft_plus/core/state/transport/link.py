@@ -1,4 +1,4 @@
-"""How a version's bytes travel over a communicator, between the devices of a joiner and of its donors. No I/O.
+"""How a snapshot's bytes travel over a communicator, between the devices of a joiner and of its donors. No I/O.
 
 The manifest comes from the donors' state servers, as for a download. The joiner then exchanges with each donor:
 
@@ -50,7 +50,7 @@ class Request(NamedTuple):
 
 
 class Row(NamedTuple):
-    """The bytes ``[start, end)`` of a version's data. They lie in one segment."""
+    """The bytes ``[start, end)`` of a snapshot's data. They lie in one segment."""
 
     round: int
     start: int
@@ -65,7 +65,7 @@ def plan_orders(
     Segments that may differ between replicas come from the first donor alone.
 
     Args:
-        segments: All segments of the version.
+        segments: All segments of the snapshot.
         present: The byte ranges of the whole segments that the joiner already holds, in order.
         donors: The number of donors.
     """

@@ -20,7 +20,7 @@ CHUNK_MS = 100
 
 
 class Server:
-    """Test double for ``StateServer``: immutable versions of one rank's state, captured on request."""
+    """Test double for ``StateServer``: immutable snapshots of one rank's state, captured on request."""
 
     def __init__(self, read: Callable[[], State]) -> None:
         self.read = read
@@ -28,8 +28,8 @@ class Server:
         self.published: Head | None = None
         self.changing = self.withdrawn = False
         self.pins: dict[Head, int] = {}
-        """Expected number of readers per version. A version with 0 readers is released at the next update."""
-        self.versions: dict[Head, State] = {}
+        """Expected number of readers per snapshot. A snapshot with 0 readers is released at the next update."""
+        self.snapshots: dict[Head, State] = {}
 
     def publish(self, head: Head, update_follows: bool = False) -> None:
         """Record that the live state is at ``head``."""
@@ -37,40 +37,40 @@ class Server:
         self._serve_point()
 
     def before_update(self) -> None:
-        """Capture the state if it is pinned, and release unpinned versions, before an update."""
+        """Capture the state if it is pinned, and release unpinned snapshots, before an update."""
         if not self.changing:
             self._serve_point()
         self.changing = True
-        for head in [head for head in self.versions if not self.pins.get(head)]:
+        for head in [head for head in self.snapshots if not self.pins.get(head)]:
             self.unpin(head)
 
     def pin(self, head: Head, readers: int = 1) -> None:
-        """Keep the version at ``head`` for readers that may request it."""
+        """Keep the snapshot at ``head`` for readers that may request it."""
         self.pins[head] = max(readers, self.pins.get(head, 0))
 
     def unpin(self, head: Head) -> None:
-        """Release the version at ``head``."""
+        """Release the snapshot at ``head``."""
         self.pins.pop(head, None)
-        self.versions.pop(head, None)
+        self.snapshots.pop(head, None)
 
     def withdraw(self) -> None:
         """Stop serving until the next ``publish``."""
         self.pins.clear()
-        self.versions.clear()
+        self.snapshots.clear()
         self.withdrawn = True
 
     def is_asked_for(self, head: Head) -> bool:
         """Return True if ``head`` is pinned but not captured yet."""
-        return head in self.pins and head not in self.versions
+        return head in self.pins and head not in self.snapshots
 
     def close(self) -> None:
         self.withdraw()
 
     def acquire(self, head: Head, readers: int = 1) -> State | str | None:
-        """Return the version, None if it may still be captured, or a message that says why it is unavailable."""
-        if head in self.versions:
+        """Return the snapshot, None if it may still be captured, or a message that says why it is unavailable."""
+        if head in self.snapshots:
             self.pin(head, readers)
-            return self.versions[head]
+            return self.snapshots[head]
         if self.withdrawn:
             return "this replica serves nothing at the moment"
         published = self.published
@@ -83,7 +83,7 @@ class Server:
 
     def _serve_point(self) -> None:
         if self.published is not None and self.published in self.pins:
-            self.versions.setdefault(self.published, self.read())
+            self.snapshots.setdefault(self.published, self.read())
 
 
 class Directory:
@@ -116,11 +116,11 @@ class Directory:
             if state is None:
                 continue
             held = {
-                candidate: version
+                candidate: snapshot
                 for candidate in donors
-                if (version := self._version(reader, candidate, head))
+                if (snapshot := self._snapshot(reader, candidate, head))
             }
-            digests = {holder: state_digest(version) for holder, version in held.items()}
+            digests = {holder: state_digest(snapshot) for holder, snapshot in held.items()}
             if digests[donor] != donor_choice.largest_set(digests, donors):
                 continue
             life, updates = self._servers[donor][0], replica.updates
@@ -132,9 +132,9 @@ class Directory:
             if not self._download(reader, donor, transfer_ms, cancel, on_bytes):
                 break
             bad = not world.calm and world.chance(world.settings.bad_transfer_chance)
-            if not bad and self._version(reader, donor, head):
+            if not bad and self._snapshot(reader, donor, head):
                 state = state if updates == replica.updates else replace(state, content=TORN)
-                return Fetched(state, [version.flips for version in held.values()])
+                return Fetched(state, [snapshot.flips for snapshot in held.values()])
             world.hit("a transfer is bad" if bad else "a donor is lost in mid-transfer")
         world.hit("a fetch fails")
         raise StateError("no donor serves it")
@@ -185,7 +185,7 @@ class Directory:
             world.hit("the communicator delivers a wrong state")
             raise DigestError("its digest differs from the donors'")
         state = state if updates == replica.updates else replace(state, content=TORN)
-        return Fetched(state, [version.flips for version in held.values()])
+        return Fetched(state, [snapshot.flips for snapshot in held.values()])
 
     def send_state(self, server: Server, head: Head, seat: Seat, receivers: Sequence[int]) -> None:
         """Test double for ``send_state``."""
@@ -195,7 +195,7 @@ class Directory:
                 seat.wait_until(lambda rank=rank: seat.collective.seats[rank].has_received)
 
     def _manifest(self, reader: Life, donor: str, head: Head, cancel: Event) -> State | None:
-        """Wait for a donor's version for as long as it answers, without making it keep a copy."""
+        """Wait for a donor's snapshot for as long as it answers, without making it keep a copy."""
         stall_ms, answered_ms = self._world.settings.timeouts.transfer_stall_ms, reader.now_ms
         wait_ms = self._world.delay_ms()
         while not cancel.wait(wait_ms / 1000) and reader.now_ms - answered_ms <= stall_ms:
@@ -232,9 +232,9 @@ class Directory:
                 break
         return None
 
-    def _version(self, reader: Life, address: str, head: Head) -> State | None:
+    def _snapshot(self, reader: Life, address: str, head: Head) -> State | None:
         server = self._reach(reader, address)
-        return None if server is None else server.versions.get(head)
+        return None if server is None else server.snapshots.get(head)
 
     def _reach(self, reader: Life, address: str) -> Server | None:
         life, server = self._servers[address]

@@ -1,4 +1,4 @@
-"""The lifecycle of versions: publishing, pinning, capturing and dropping them. Thread-safe; no sockets."""
+"""The lifecycle of snapshots: publishing, pinning, capturing and dropping them. Thread-safe; no sockets."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from lighthouse.common.messages import Head
 from torchft_plus.core.device.threads import become_helper
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.state.donor.prefaulted import LEAST_BYTES, DataLayout, PrefaultedMemory
-from torchft_plus.core.state.donor.version import Pin, Version
+from torchft_plus.core.state.donor.served_snapshot import Pin, ServedSnapshot
 from torchft_plus.core.state.errors import DisplacedError, StateError
 from torchft_plus.core.state.model.collection import collection_paused
 from torchft_plus.core.state.model.manifest import head_name
@@ -24,22 +24,22 @@ from torchft_plus.core.state.model.transient_source import with_transient_buffer
 _MAX_PINS = 16
 _MAX_COPIES = 2
 _KEEPING_S = 60.0
-"""After a version was lost because tensors changed within the step, every boundary is captured for this long."""
+"""After a snapshot was lost because tensors changed within the step, every boundary is captured for this long."""
 _log = get_logger("core.state.donor.version_store", former="state.donor.version_store")
 
 
 class NotServed(StateError):
-    """The version is not served and will not be."""
+    """The snapshot is not served and will not be."""
 
 
 class NotYetServed(StateError):
-    """The version may still be served, at the next boundary."""
+    """The snapshot may still be served, at the next boundary."""
 
 
-class VersionStore:
-    """The versions of one rank's state.
+class SnapshotStore:
+    """The snapshots of one rank's state.
 
-    Capturing a version takes milliseconds, so it is done only on demand: ``publish`` records the head, and captures
+    Capturing a snapshot takes milliseconds, so it is done only on demand: ``publish`` records the head, and captures
     it if it is pinned or requested. A head that is pinned later is captured by the next ``publish`` of the same
     head, or at the latest by ``before_update``.
 
@@ -64,7 +64,7 @@ class VersionStore:
         self._pending_pins: deque[tuple[Head, int | None]] = deque()
         """Queued (head, number of readers) to pin, or (head, None) to unpin. Applied by the next thread that holds the lock."""
         self._pins: dict[Head, Pin] = {}
-        self._versions: dict[Head, Version] = {}
+        self._snapshots: dict[Head, ServedSnapshot] = {}
         self._dropped: OrderedDict[Head, str] = OrderedDict()
         self._helpers: set[threading.Thread] = set()
         self._layout: DataLayout | None = None
@@ -101,7 +101,7 @@ class VersionStore:
             self._changing = False
             if self._layout is None and self._updated:
                 self._layout = self._lay_out()
-            if not update_follows and self._clock() < self._keeping_until and head not in self._versions:
+            if not update_follows and self._clock() < self._keeping_until and head not in self._snapshots:
                 self._capture(head)
             if self._is_asked:
                 self._dropped.pop(head, None)
@@ -114,7 +114,7 @@ class VersionStore:
         with self.changed:
             pending = [readers is not None for pinned, readers in self._pending_pins.copy() if pinned == head]
             is_pinned = pending[-1] if pending else head in self._pins
-            return is_pinned and head not in self._versions
+            return is_pinned and head not in self._snapshots
 
     def before_update(self) -> int:
         """Preserve what readers need before the registered state changes. Training thread only; never waits for a reader.
@@ -128,8 +128,8 @@ class VersionStore:
                 self._changing = True
                 return 0
             self._serve_point()
-            versions = [version for version in self._versions.values() if version.memory.live]
-        copied_bytes = sum(self._detach(version) for version in versions)
+            snapshots = [snapshot for snapshot in self._snapshots.values() if snapshot.memory.live]
+        copied_bytes = sum(self._detach(snapshot) for snapshot in snapshots)
         with self.changed:
             self._changing = True
             self._sweep()
@@ -139,7 +139,7 @@ class VersionStore:
     def pin(self, head: Head, readers: int = 1) -> None:
         """Keep ``head`` for ``readers`` readers. Never blocks, because it is called by control threads that must answer heartbeats.
 
-        With 0 readers, the version is served from its boundary on, but kept across an update only if a reader has
+        With 0 readers, the snapshot is served from its boundary on, but kept across an update only if a reader has
         connected.
         """
         self._pending_pins.append((head, readers))
@@ -156,10 +156,10 @@ class VersionStore:
     def withdraw(self) -> None:
         """Stop serving until the next ``publish``, and abort responses in progress. Thread-safe."""
         with self.changed:
-            for version in self._versions.values():
-                self._forget_memory(version.memory.drop())
+            for snapshot in self._snapshots.values():
+                self._forget_memory(snapshot.memory.drop())
             self._pending_pins.clear()
-            self._versions.clear()
+            self._snapshots.clear()
             self._pins.clear()
             self._dropped.clear()
             self._let_go_of_prefaulted()
@@ -177,14 +177,14 @@ class VersionStore:
             helper.join(max(0.0, deadline - time.monotonic()))
 
     def _copy_ahead(self) -> None:
-        for version in self._versions.values():
-            if version.memory.live and not version.copies_ahead:
-                version.copies_ahead = True
-                self._help(version.memory.copy_ahead, f"copying version {head_name(version.head)} ahead")
+        for snapshot in self._snapshots.values():
+            if snapshot.memory.live and not snapshot.copies_ahead:
+                snapshot.copies_ahead = True
+                self._help(snapshot.memory.copy_ahead, f"copying version {head_name(snapshot.head)} ahead")
 
     def _prefault(self, head: Head, layout: DataLayout) -> None:
         with self.changed:
-            waited_for = head not in self._versions and self._why_never(head) is None
+            waited_for = head not in self._snapshots and self._why_never(head) is None
             if self._closed or self._prefaulted is not None or not waited_for:
                 return
             prefaulted = self._prefaulted = PrefaultedMemory(layout)
@@ -216,28 +216,28 @@ class VersionStore:
             with self.changed:
                 self._helpers.discard(threading.current_thread())
 
-    def _detach(self, version: Version) -> int:
+    def _detach(self, snapshot: ServedSnapshot) -> int:
         with self.changed:
-            self._expire(version.head)
-            if not version.is_held() and (
-                version.pin is None or not version.pin.needs(0, version.size_bytes)
+            self._expire(snapshot.head)
+            if not snapshot.is_held() and (
+                snapshot.pin is None or not snapshot.pin.needs(0, snapshot.size_bytes)
             ):
-                self._drop(version, "its readers have finished, or none connected in time")
+                self._drop(snapshot, "its readers have finished, or none connected in time")
                 return 0
         try:
-            copied_bytes = version.memory.detach()
+            copied_bytes = snapshot.memory.detach()
         except (MemoryError, RuntimeError, TimeoutError) as error:  # torch's allocator raises RuntimeError.
-            _log.warning("version %s cannot be kept: %s", head_name(version.head), error)
-            self._drop(version, f"it could not be copied before the next update: {error}")
+            _log.warning("version %s cannot be kept: %s", head_name(snapshot.head), error)
+            self._drop(snapshot, f"it could not be copied before the next update: {error}")
             return 0
-        if version.memory.lost:
+        if snapshot.memory.lost:
             self._drop(
-                version,
-                f"tensor {version.memory.lost[0]!r} was changed within the step, before it was copied",
+                snapshot,
+                f"tensor {snapshot.memory.lost[0]!r} was changed within the step, before it was copied",
             )
             return copied_bytes
         with self.changed:
-            copies = [other for other in self._versions.values() if not other.memory.live]
+            copies = [other for other in self._snapshots.values() if not other.memory.live]
             for other in copies[:-_MAX_COPIES]:
                 self._drop(other, f"{_MAX_COPIES} newer versions are kept")
         return copied_bytes
@@ -259,8 +259,8 @@ class VersionStore:
 
     # --- reader side ---
 
-    def acquire(self, head: Head, wait_ms: int, reader: str | None) -> Version:
-        """Return the version of ``head``, waiting for the training thread to reach that boundary if it still can.
+    def acquire(self, head: Head, wait_ms: int, reader: str | None) -> ServedSnapshot:
+        """Return the snapshot of ``head``, waiting for the training thread to reach that boundary if it still can.
 
         Args:
             head: The requested head. Requesting it pins it for ``linger_ms``.
@@ -268,7 +268,7 @@ class VersionStore:
             reader: The name of a reader that will release what it has received, or None.
 
         Raises:
-            NotServed: The version is gone, or too many other heads are pinned.
+            NotServed: The snapshot is gone, or too many other heads are pinned.
             NotYetServed: ``wait_ms`` expired.
         """
         deadline = time.monotonic() + wait_ms / 1000
@@ -279,7 +279,7 @@ class VersionStore:
                 if reason is not None:
                     raise NotServed(f"version {head_name(head)} is not served: {reason}")
                 pin = self._pins.get(head)
-                version = self._versions.get(head)
+                snapshot = self._snapshots.get(head)
                 if pin is None:
                     if len(self._pins) >= _MAX_PINS:
                         raise NotServed(
@@ -287,26 +287,26 @@ class VersionStore:
                         )
                     pin = self._add_pin(head)
                 pin.deadline = self._clock() + self._linger
-                if version is not None:
+                if snapshot is not None:
                     if reader is not None:
-                        version.add_reader(reader)
-                    return version
+                        snapshot.add_reader(reader)
+                    return snapshot
                 left = deadline - time.monotonic()
                 if left <= 0:
                     raise NotYetServed(f"version {head_name(head)} is not served yet: {self._describe()}")
                 self.changed.wait(left)
 
     def served(self) -> tuple[Head | None, tuple[Head, ...]]:
-        """The head that was published last, and the heads of the versions that can be read at once."""
+        """The head that was published last, and the heads of the snapshots that can be read at once."""
         with self.changed:
             self._apply_pending_pins()
-            return self._published, tuple(self._versions)
+            return self._published, tuple(self._snapshots)
 
     # --- called with the lock held ---
 
     @property
     def _is_asked(self) -> bool:
-        return bool(self._pending_pins or self._pins or self._versions or self._prefaulted)
+        return bool(self._pending_pins or self._pins or self._snapshots or self._prefaulted)
 
     def _lay_out(self) -> DataLayout:
         # Avoid an expensive snapshot that no reader requested: a user's save function may take seconds. With such a
@@ -333,7 +333,7 @@ class VersionStore:
             self._forget_memory([block])
 
     def _why_never(self, head: Head) -> str | None:
-        if head in self._versions:
+        if head in self._snapshots:
             return None
         if head in self._dropped:
             return self._dropped[head]
@@ -345,7 +345,7 @@ class VersionStore:
         return None
 
     def _describe(self) -> str:
-        names = ", ".join(head_name(head) for head in self._versions) or "no version"
+        names = ", ".join(head_name(head) for head in self._snapshots) or "no version"
         published = "none" if self._published is None else head_name(self._published)
         return f"this replica serves {names} and published {published} last"
 
@@ -357,17 +357,17 @@ class VersionStore:
                 pin.expected = max(pin.expected, readers)
                 continue
             self._pins.pop(head, None)
-            version = self._versions.get(head)
-            if version is not None:
-                version.pin = None
+            snapshot = self._snapshots.get(head)
+            if snapshot is not None:
+                snapshot.pin = None
             self._sweep()
 
     def _add_pin(self, head: Head) -> Pin:
         pin = self._pins[head] = Pin(0, self._clock() + self._linger)
         self._dropped.pop(head, None)
-        version = self._versions.get(head)
-        if version is not None:
-            version.pin = pin
+        snapshot = self._snapshots.get(head)
+        if snapshot is not None:
+            snapshot.pin = pin
         return pin
 
     def _serve_point(self) -> None:
@@ -375,7 +375,7 @@ class VersionStore:
         self._sweep()
         self.changed.notify_all()
         head = self._published
-        if head is None or head in self._versions or head not in self._pins:
+        if head is None or head in self._snapshots or head not in self._pins:
             return
         self._capture(head)
 
@@ -384,7 +384,7 @@ class VersionStore:
         try:
             snapshot = with_transient_buffers(self._registry.snapshot_of_boundary(), self._registry)
             moves = self._registry.movement.outside
-            version = Version(
+            served = ServedSnapshot(
                 head, snapshot, self._registry.signature(), self.changed, self._take_prefaulted(), moves
             )
         except DisplacedError as error:
@@ -399,46 +399,46 @@ class VersionStore:
             self._forget(head, f"its state could not be read: {type(error).__name__}: {error}")
             return
         optimizers = self._registry.optimizers()
-        version.memory.may_grow = not (
+        served.memory.may_grow = not (
             optimizers and all(getattr(optimizer, "state", None) for optimizer in optimizers)
         )
-        self._layout = DataLayout.of(version.specs)
-        version.pin = self._pins.get(head)
-        self._versions[head] = version
+        self._layout = DataLayout.of(served.specs)
+        served.pin = self._pins.get(head)
+        self._snapshots[head] = served
 
     def _sweep(self) -> None:
         for head in list(self._pins):
             self._expire(head)
-            if head not in self._versions and self._why_never(head) is not None:
+            if head not in self._snapshots and self._why_never(head) is not None:
                 self._pins.pop(head, None)
-        if not self._pending_pins and not self._pins.keys() - self._versions.keys():
+        if not self._pending_pins and not self._pins.keys() - self._snapshots.keys():
             self._let_go_of_prefaulted()
-        for version in list(self._versions.values()):
-            needed = version.pin is not None and version.pin.needs(0, version.size_bytes)
-            if not needed and not version.is_held() and version.head != self._published:
-                self._drop(version, "its readers have finished, or none connected in time")
+        for snapshot in list(self._snapshots.values()):
+            needed = snapshot.pin is not None and snapshot.pin.needs(0, snapshot.size_bytes)
+            if not needed and not snapshot.is_held() and snapshot.head != self._published:
+                self._drop(snapshot, "its readers have finished, or none connected in time")
 
     def _expire(self, head: Head) -> None:
         pin = self._pins.get(head)
-        version = self._versions.get(head)
+        snapshot = self._snapshots.get(head)
         if pin is None:
             return
-        if version is not None and version.is_held():
+        if snapshot is not None and snapshot.is_held():
             pin.deadline = self._clock() + self._linger
         elif pin.deadline < self._clock():
             del self._pins[head]
-            if version is not None:
-                version.pin = None
+            if snapshot is not None:
+                snapshot.pin = None
 
-    def _drop(self, version: Version, reason: str) -> None:
+    def _drop(self, snapshot: ServedSnapshot, reason: str) -> None:
         with self.changed:
-            if version.memory.lost:
-                self._keep_from_now_on(version.memory.lost)
-            self._forget_memory(version.memory.drop())
-            if self._versions.get(version.head) is version:  # else it was withdrawn meanwhile
-                del self._versions[version.head]
-                self._pins.pop(version.head, None)
-                self._forget(version.head, reason)
+            if snapshot.memory.lost:
+                self._keep_from_now_on(snapshot.memory.lost)
+            self._forget_memory(snapshot.memory.drop())
+            if self._snapshots.get(snapshot.head) is snapshot:  # else it was withdrawn meanwhile
+                del self._snapshots[snapshot.head]
+                self._pins.pop(snapshot.head, None)
+                self._forget(snapshot.head, reason)
 
     def _forget(self, head: Head, reason: str) -> None:
         self._dropped[head] = reason

@@ -1,7 +1,7 @@
-"""Immutable versions of the state, and the pins and holds that keep them. No sockets.
+"""Immutable snapshots of the state, and the pins and holds that keep them. No sockets.
 
-A version starts as references to live tensors. Just before the training thread modifies them (``before_update``),
-the version copies what its readers still need and releases the rest (``version_memory``). Training never waits for
+A snapshot starts as references to live tensors. Just before the training thread modifies them (``before_update``),
+the snapshot copies what its readers still need and releases the rest (``snapshot_memory``). Training never waits for
 a reader.
 
 The copy starts in the background while ``finish_step`` waits for the other groups, and works backward, because readers
@@ -9,7 +9,7 @@ start at the front. Copying in ``start_step`` would waste memory, since readers 
 Huge pages were slower, and freeing the copies gradually did not shorten any step. A joiner with more than two donors
 begins by releasing what it will fetch from the others (``joiner.shares``), so each copies only a part.
 
-If a script modifies a tensor within the step, the version is dropped, and for the next minute the donor copies such
+If a script modifies a tensor within the step, the snapshot is dropped, and for the next minute the donor copies such
 tensors at every boundary. The manifest's digest catches writes that version counters miss.
 """
 
@@ -24,7 +24,7 @@ import torch
 
 from lighthouse.common.messages import Head
 from torchft_plus.core.state.donor.ranges import RangeSet
-from torchft_plus.core.state.donor.version_memory import Piece, VersionMemory
+from torchft_plus.core.state.donor.snapshot_memory import Piece, SnapshotMemory
 from torchft_plus.core.state.model.checksums import (
     Hasher,
     Range,
@@ -46,7 +46,7 @@ _NO_BYTES = torch.empty(0, dtype=torch.uint8, device="cpu")
 
 @dataclass(slots=True)
 class Pin:
-    """Keeps a version for readers that are expected, or that have connected and not yet released all of it."""
+    """Keeps a snapshot for readers that are expected, or that have connected and not yet released all of it."""
 
     expected: int
     deadline: float
@@ -69,12 +69,12 @@ class Hold:
     end: int
 
 
-class Version:
+class ServedSnapshot:
     """The state at one head. The methods for readers require the lock ``changed``, except for ``hold``.
 
     Args:
         head: The head that the state belongs to.
-        snapshot: A snapshot just taken on the training thread.
+        snapshot: The registry's ``Snapshot``, just taken on the training thread.
         signature: The registry's signature.
         changed: The store's lock.
         block: Preallocated memory for the copies, if any.
@@ -98,7 +98,7 @@ class Version:
         snapshot = with_batches_last(snapshot)
         self.specs = snapshot.specs()
         self._segments = segments_of(self.specs)
-        self.memory = VersionMemory(
+        self.memory = SnapshotMemory(
             head_name(head), self._segments, snapshot.entries, self.needs, changed, block
         )
         self._holds: list[Hold] = []
@@ -126,7 +126,7 @@ class Version:
         Do not call this on the training thread, which would block on the digest.
 
         Raises:
-            StateError: Part of the version was already released.
+            StateError: Part of the snapshot was already released.
         """
         with self._manifest_lock:
             if self._manifest is None:
@@ -202,7 +202,7 @@ class Version:
     # --- readers ---
 
     def add_reader(self, reader: str) -> None:
-        """Add a reader. The version is kept until the reader has released everything or the pin expires."""
+        """Add a reader. The snapshot is kept until the reader has released everything or the pin expires."""
         if self.pin is not None and len(self.pin.released) < _MAX_READERS:
             self.pin.released.setdefault(reader, RangeSet())
 

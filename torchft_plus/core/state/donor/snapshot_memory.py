@@ -1,4 +1,4 @@
-"""The memory behind a version's tensors: the live training tensors at first, copies later. No sockets.
+"""The memory behind a snapshot's tensors: the live training tensors at first, copies later. No sockets.
 
 Just before the training thread modifies its tensors, the data that readers still need is copied and the rest is
 released. Host tensors are copied into one block, at their offsets in the data, and another thread can do that ahead
@@ -48,11 +48,11 @@ class Piece:
     """Indices of the live tensors that the piece was taken from."""
 
 
-class VersionMemory:
-    """The bytes of one version. All methods except ``copy_ahead`` and ``detach`` require the lock ``changed``.
+class SnapshotMemory:
+    """The bytes of one snapshot. All methods except ``copy_ahead`` and ``detach`` require the lock ``changed``.
 
     Args:
-        version: The version's name, for messages.
+        name: The snapshot's name, for messages.
         segments: The segments of the manifest. Below, a "tensor" is the memory of one segment.
         entries: The tensors and their names. Batches, and tensors that a forward may change, are copied immediately.
         needs: Returns whether a reader may still need bytes ``[start, end)`` of the data. Called with the lock
@@ -63,7 +63,7 @@ class VersionMemory:
 
     def __init__(
         self,
-        version: str,
+        name: str,
         segments: Sequence[Segment],
         entries: Sequence[tuple[str, CapturedTensor]],
         needs: Callable[[int, int], bool],
@@ -71,14 +71,14 @@ class VersionMemory:
         block: torch.Tensor | None = None,
     ) -> None:
         self.live = True
-        """Whether the version still refers to the memory of training tensors."""
+        """Whether the snapshot still refers to the memory of training tensors."""
         self.may_grow = True
         """Whether an optimizer may still allocate its state, for which copies on a GPU must leave room."""
         self.recurs = False
         """Whether such copies are made regularly. Those from a GPU then go to pinned memory, which torch reuses."""
         self._stays_on_device: bool | None = None
         """Whether the GPU has room for the copies. None until the first copy."""
-        self._version = version
+        self._name = name
         self._segments = segments
         self._needs = needs
         self._changed = changed
@@ -87,7 +87,7 @@ class VersionMemory:
         self._memory: list[Bytes | None] = []
         self._copied: list[bool] = []
         self._guards: list[tuple[torch.Tensor, int]] = []
-        """Each training tensor, and its version counter when this version was captured."""
+        """Each training tensor, and its version counter when this snapshot was captured."""
         self.lost: list[str] = []
         """Names of tensors that a reader needed and that were modified before they were copied."""
         for segment in segments:
@@ -144,7 +144,7 @@ class VersionMemory:
                     if name in self.lost
                     else "was released when training continued"
                 )
-                raise StateError(f"tensor {name!r} of version {self._version} {why}")
+                raise StateError(f"tensor {name!r} of version {self._name} {why}")
             live = live or not self._copied[index]
             spans.append((memory, first, last))
             if not self._copied[index]:
@@ -156,7 +156,7 @@ class VersionMemory:
                 copies = [memory.tensor[first:last].clone() for memory, first, last in spans]
                 done = written(copies)
             if any(self._is_lost(index) for index in tensors):
-                raise StateError(f"a tensor of version {self._version} was changed while it was copied")
+                raise StateError(f"a tensor of version {self._name} was changed while it was copied")
             return Piece(False, tuple((Bytes(copied), 0, len(copied)) for copied in copies), done)
         return Piece(live, tuple(spans), self._written, tuple(tensors))
 
@@ -283,7 +283,7 @@ class VersionMemory:
             }
             segments = self._segments
             needed = [index for index in there if self._needs(segments[index].offset, segments[index].end)]
-        # An optimizer's new state is as large as if the whole version were needed.
+        # An optimizer's new state is as large as if the whole snapshot were needed.
         size_bytes = sum(len(there[index]) for index in (there if self.may_grow else needed))
         return all(
             has_headroom(device, size_bytes, self.may_grow)
@@ -337,7 +337,7 @@ class VersionMemory:
         for (index, source), kept in zip(sources.items(), copies, strict=True):
             memory = self._memory[index]
             if memory is None or memory.tensor is not source:
-                continue  # the version was dropped meanwhile
+                continue  # the snapshot was dropped meanwhile
             if self._is_lost(index):
                 self._lose(index)
             else:

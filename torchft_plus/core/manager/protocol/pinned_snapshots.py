@@ -1,4 +1,4 @@
-"""The leader's record of the state versions that its ranks keep for joiners. Pure.
+"""The leader's record of the state snapshots that its ranks keep for joiners. Pure.
 
 If a third base would be needed, all joiners except those of the oldest base start over.
 """
@@ -13,7 +13,7 @@ from torchft_plus.core.manager.protocol.effects import Outbox
 from torchft_plus.pb import peer_pb2 as pb
 
 
-class PinnedVersions:
+class PinnedSnapshots:
     """The pinned heads, oldest first, and the head at which joiners are expected."""
 
     def __init__(self, out: Outbox) -> None:
