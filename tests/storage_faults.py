@@ -14,8 +14,8 @@ import torch
 from torchft_plus import SettingsError, StateError
 from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.core.manager.job.resuming import loading
+from torchft_plus.core.process.checkpoint_backup import VARIABLE, CheckpointBackup
 from torchft_plus.core.process.own_saves import OWN_SAVES_VARIABLE
-from torchft_plus.core.process.shelter import VARIABLE, Shelter
 
 NEWEST = "the newest checkpoint"
 PREVIOUS = "the one before"
@@ -105,8 +105,8 @@ FAULTS = {
 @pytest.fixture(params=FAULTS)
 def play_fault(request, tmp_path, monkeypatch, caplog):
     """Return a function that plays one row of ``FAULTS`` against a ``Checkpoints``, with the launcher's records."""
-    fault, shelter = FAULTS[request.param], Shelter(tmp_path / "shelter")
-    monkeypatch.setenv(VARIABLE, str(shelter.folder))
+    fault, backup = FAULTS[request.param], CheckpointBackup(tmp_path / "shelter")
+    monkeypatch.setenv(VARIABLE, str(backup.folder))
     monkeypatch.setenv(OWN_SAVES_VARIABLE, str(tmp_path / "own-saves"))
 
     def play(checkpoints):
@@ -121,7 +121,7 @@ def play_fault(request, tmp_path, monkeypatch, caplog):
         if fault.has_peers:
             monkeypatch.setattr(loading, "peers_hold_state", lambda *_: True)
         if fault.is_cleared:
-            shelter.open("restart")
+            backup.open("restart")
 
         def before_load():
             if fault.is_cleared:

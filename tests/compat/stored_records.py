@@ -1,4 +1,5 @@
-"""Writes a release's small records: the shelter, a run's own saves, the notes in an autosave folder, and a result of verify.
+"""Writes a release's small records: the checkpoint backup, a run's own saves, the notes in an autosave folder, and a
+result of verify.
 
 PYTHONPATH=CHECKOUT python tests/compat/stored_records.py tests/compat/fixtures/RELEASE
 """
@@ -14,12 +15,12 @@ from torchft_plus.manager.job.autosaves.guards import mark_suspect
 from torchft_plus.manager.job.autosaves.sharing import Sharing
 from torchft_plus.manager.job.resuming.named_start import OwnSaves
 from torchft_plus.manager.job.saves.folder import RankFolder
-from torchft_plus.process.shelter import Shelter
 
 from lighthouse.common.messages import Head
 from lighthouse.history.event import Event
 from lighthouse.history.programs import Programs
 from torchft_plus.core.launch.compared.results import Finding, Results
+from torchft_plus.core.process.checkpoint_backup import CheckpointBackup
 from torchft_plus.tools.runs.run import load_for_launch
 
 CHAIN = {"TORCHFT_PLUS_CHAIN": "7", "TORCHFT_PLUS_OWN_SAVES": "own-saves-7"}
@@ -32,9 +33,9 @@ def write_records():
     checkpoint = Path("out/last.pt")
     checkpoint.parent.mkdir()
     checkpoint.write_text("weights")
-    shelter = Shelter(Path("shelter"))
-    shelter.note(str(checkpoint), 4)
-    shelter.open("first")
+    backup = CheckpointBackup(Path("shelter"))
+    backup.note(str(checkpoint), 4)
+    backup.open("first")
     checkpoint.unlink()
     with mock.patch.dict(os.environ, CHAIN):
         for path, head in SAVES.items():

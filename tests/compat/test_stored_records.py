@@ -14,7 +14,7 @@ from stored_state import unpack
 from torchft_plus import SettingsError
 from torchft_plus.core.launch.compared.results import Finding
 from torchft_plus.core.manager.job.resuming.named_start import OwnSaves
-from torchft_plus.core.process.shelter import Shelter
+from torchft_plus.core.process.checkpoint_backup import CheckpointBackup
 
 FIXTURES = Path(__file__).with_name("fixtures")
 
@@ -27,7 +27,7 @@ def in_empty_folder(tmp_path, monkeypatch):
 @pytest.mark.parametrize("release", stored_since("0.5.0"))
 def test_the_shelter_puts_a_checkpoint_back(tmp_path, release):
     expected = unpack(FIXTURES / release / "records.tar.xz", tmp_path)
-    restored = Shelter(Path("shelter")).close("first").restored
+    restored = CheckpointBackup(Path("shelter")).close("first").restored
     assert {path: Path(path).read_text() for path in restored} == expected
 
 

@@ -139,7 +139,7 @@ RELEASE_OF_FOLDER = Deadline(
     "The next launch may have to wait until the group's claim is silent.",
     Cost.NOTHING,
 )
-SHELTER = Deadline(
+CHECKPOINT_BACKUP = Deadline(
     3.0,
     "Hard links to the checkpoints, before a group starts and around a save",
     "They are made in the background, so a script that clears its output folder may be faster.",

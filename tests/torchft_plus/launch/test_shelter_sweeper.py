@@ -8,33 +8,33 @@ from unittest import mock
 import pytest
 from launching import eventually
 
-from torchft_plus.core.launch.cluster.shelter_sweeper import ShelterSweeper
-from torchft_plus.core.launch.host.start_shelter import StartShelter
-from torchft_plus.core.process.shelter import FOLDER, Shelter
+from torchft_plus.core.launch.cluster.backup_sweeper import BackupSweeper
+from torchft_plus.core.launch.host.startup_backup import StartupBackup
+from torchft_plus.core.process.checkpoint_backup import FOLDER, CheckpointBackup
 
 
 @pytest.fixture
-def shelter(tmp_path):
-    return Shelter(tmp_path / "run" / FOLDER)
+def backup(tmp_path):
+    return CheckpointBackup(tmp_path / "run" / FOLDER)
 
 
 @pytest.fixture
-def saved(tmp_path, shelter):
+def saved(tmp_path, backup):
     (tmp_path / "out").mkdir()
     (file := tmp_path / "out/last.ckpt").write_text("weights")
-    shelter.note(str(file), 1)
+    backup.note(str(file), 1)
     return file
 
 
-def test_only_a_running_start_keeps_its_links_and_only_until_the_end(tmp_path, shelter, saved):
+def test_only_a_running_start_keeps_its_links_and_only_until_the_end(tmp_path, backup, saved):
     for name in ("running", "lost", "closing", "opening"):
-        shelter.open(name)
-    (shelter.folder / "starting/closing").rename(shelter.folder / "closed-closing")
+        backup.open(name)
+    (backup.folder / "starting/closing").rename(backup.folder / "closed-closing")
     (tmp_path / f".torchft_plus-opening-{'0' * 16}").hardlink_to(saved)
     (of_another_run := tmp_path / f".torchft_plus-other-{'0' * 16}").touch()
-    sweeper = ShelterSweeper(tmp_path / "run", "running".__eq__, log := mock.Mock())
+    sweeper = BackupSweeper(tmp_path / "run", "running".__eq__, log := mock.Mock())
     clock = itertools.count()
-    while saved.stat().st_nlink > 2 or shelter.incarnations() != {"running"}:
+    while saved.stat().st_nlink > 2 or backup.incarnations() != {"running"}:
         sweeper.tick(now_s := next(clock))
         assert now_s < 6000
         time.sleep(0.01)
@@ -43,11 +43,11 @@ def test_only_a_running_start_keeps_its_links_and_only_until_the_end(tmp_path, s
     assert saved.stat().st_nlink == 1 and of_another_run.exists() and not log.emit.called
 
 
-def test_links_remain_until_what_the_lost_script_has_cleared_is_back(tmp_path, shelter, saved):
-    shelter.open("lost")
+def test_links_remain_until_what_the_lost_script_has_cleared_is_back(tmp_path, backup, saved):
+    backup.open("lost")
     shutil.rmtree(saved.parent)
     saved.parent.touch()
-    sweeper = ShelterSweeper(tmp_path / "run", lambda _: False, log := mock.Mock())
+    sweeper = BackupSweeper(tmp_path / "run", lambda _: False, log := mock.Mock())
     sweeper.finish()
     assert "may keep pruned checkpoints" in log.emit.call_args.kwargs["text"]
     saved.parent.unlink()
@@ -58,8 +58,8 @@ def test_links_remain_until_what_the_lost_script_has_cleared_is_back(tmp_path, s
 
 @pytest.mark.parametrize(("offered", "used"), [("run", "run"), ("not mounted", "pod")])
 def test_a_pod_uses_the_launchers_folder_if_it_sees_that(tmp_path, saved, monkeypatch, offered, used):
-    monkeypatch.setattr("torchft_plus.core.launch.host.start_shelter.SHELTER", mock.Mock(s=100))
-    own = StartShelter(Shelter(tmp_path / "pod" / FOLDER), mock.Mock())
+    monkeypatch.setattr("torchft_plus.core.launch.host.startup_backup.CHECKPOINT_BACKUP", mock.Mock(s=100))
+    own = StartupBackup(CheckpointBackup(tmp_path / "pod" / FOLDER), mock.Mock())
     own.share(tmp_path / offered)
     eventually(lambda: own.settle() and own.prepare("start"))
-    assert own.folder == tmp_path / used / FOLDER and Shelter(own.folder).incarnations() == {"start"}
+    assert own.folder == tmp_path / used / FOLDER and CheckpointBackup(own.folder).incarnations() == {"start"}

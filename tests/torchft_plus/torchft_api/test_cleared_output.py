@@ -11,15 +11,15 @@ import pytest
 from checkpoint_jobs import Job, lone_job, manager_of, plain_weights, steps_in
 
 from lighthouse.server.threaded import LighthouseServer
-from torchft_plus.core.process.shelter import VARIABLE, Damage, Shelter
+from torchft_plus.core.process.checkpoint_backup import VARIABLE, CheckpointBackup, RemovedCheckpoints
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
 
 
 @pytest.fixture
-def shelter(tmp_path, monkeypatch):
+def backup(tmp_path, monkeypatch):
     monkeypatch.setenv(VARIABLE, str(tmp_path / "shelter"))
-    return Shelter(tmp_path / "shelter")
+    return CheckpointBackup(tmp_path / "shelter")
 
 
 @pytest.fixture
@@ -32,46 +32,46 @@ def contents_of(folder):
 
 
 @pytest.mark.parametrize("background", [False, True])
-def test_checkpoints_from_before_and_during_a_start_are_put_back(shelter, out, background):
+def test_checkpoints_from_before_and_during_a_start_are_put_back(backup, out, background):
     with lone_job() as job:
         job.train(3, out, keep=None, background=background)
-        shelter.open("restart")
+        backup.open("restart")
         job.train(5, out, keep=None, background=background)
     before = {path: (data, 1) for path, (data, _) in contents_of(out).items()}
     shutil.rmtree(out)
-    assert len(shelter.close("restart").restored) == 2
+    assert len(backup.close("restart").restored) == 2
     assert contents_of(out) == before
 
 
-def test_what_the_job_prunes_during_a_start_stays_away(shelter, out):
+def test_what_the_job_prunes_during_a_start_stays_away(backup, out):
     with lone_job() as job:
         job.train(3, out, keep=1)
-        shelter.open("restart")
+        backup.open("restart")
         job.train(40, out, keep=1)
-    assert shelter.close("restart") == Damage()
+    assert backup.close("restart") == RemovedCheckpoints()
     assert steps_in(out) == [40]
-    assert len(contents_of(shelter.folder)) <= 2
+    assert len(contents_of(backup.folder)) <= 2
 
 
-def test_the_links_stay_on_the_file_system_of_the_checkpoints(shelter):
+def test_the_links_stay_on_the_file_system_of_the_checkpoints(backup):
     with tempfile.TemporaryDirectory(dir="/dev/shm") as scratch:
         (out := Path(scratch, "out")).mkdir()
         (out / "last.ckpt").write_text("weights")
-        shelter.note(str(out / "last.ckpt"), 1)
-        shelter.open("restart")
+        backup.note(str(out / "last.ckpt"), 1)
+        backup.open("restart")
         shutil.rmtree(out)
-        shelter.close("restart")
+        backup.close("restart")
         assert contents_of(Path(scratch)) == {out / "last.ckpt": (b"weights", 1)}
 
 
-def test_without_hard_links_the_loss_is_reported_and_the_job_saves_again(shelter, out, monkeypatch, caplog):
+def test_without_hard_links_the_loss_is_reported_and_the_job_saves_again(backup, out, monkeypatch, caplog):
     def refuse(*args, **options):
         raise OSError(errno.EPERM, "no links")
 
     monkeypatch.setattr(os, "link", refuse)
     with lone_job() as job:
         job.train(3, out)
-        shelter.open("restart")
+        backup.open("restart")
         shutil.rmtree(out)
         job.manager._job.saves.files.restore()
         assert "are lost" in caplog.text

@@ -33,9 +33,9 @@ from lighthouse.tools import ADDRESS_FILE
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.backends.choice import make_fleet
 from torchft_plus.core.launch.clock import LoopClock
+from torchft_plus.core.launch.cluster.backup_sweeper import BackupSweeper
 from torchft_plus.core.launch.cluster.incarnations import Incarnation, Incarnations, signal_name
 from torchft_plus.core.launch.cluster.remote_fleet import Superseded
-from torchft_plus.core.launch.cluster.shelter_sweeper import ShelterSweeper
 from torchft_plus.core.launch.compared.notice import ComparisonNotice
 from torchft_plus.core.launch.display.start_watch import StartWatch
 from torchft_plus.core.launch.events.backlog import Backlog
@@ -234,7 +234,7 @@ class Supervisor:
         )
         self._scaler = Scaler(state, self._decide, follows_plan=plan is not None)
         self._faults = FaultInjector(state, plan, self._keeper, self._observer.say)
-        self._sweeper = ShelterSweeper(folder, state.incarnations.may_run, state.log)
+        self._sweeper = BackupSweeper(folder, state.incarnations.may_run, state.log)
         self._notice: ComparisonNotice | None = None
         if plan is None and run.launch.front_end.remembers_comparison:
             self._notice = ComparisonNotice(run, history, state.log.emit, self._observer.say)

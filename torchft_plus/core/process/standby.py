@@ -15,7 +15,7 @@ import threading
 from lighthouse.common import exit_status
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.process import loaded_program
-from torchft_plus.core.process.shelter import shelter_of_run
+from torchft_plus.core.process.checkpoint_backup import backup_of_run
 
 logger = get_logger("core.process.standby", former="process.standby")
 
@@ -54,7 +54,7 @@ def wait() -> None:
     if not is_waiting():
         return
     if os.environ.get("RANK") == "0":
-        threading.Thread(target=_leave_shelter, name="storage-reader", daemon=True).start()
+        threading.Thread(target=_close_backup, name="storage-reader", daemon=True).start()
     with contextlib.suppress(OSError):  # The launcher stops reading once it has sent TAKE_OVER.
         os.write(0, READY)
     try:
@@ -70,9 +70,9 @@ def wait() -> None:
     _taken_over.set()
 
 
-def _leave_shelter() -> None:
+def _close_backup() -> None:
     """The links of a standby's start would otherwise keep all later checkpoints on the disk."""
-    if (shelter := shelter_of_run()) is not None:
+    if (backup := backup_of_run()) is not None:
         with contextlib.suppress(OSError):
-            for fields in shelter.close(os.environ["TORCHFT_PLUS_INCARNATION"]).warnings():
+            for fields in backup.close(os.environ["TORCHFT_PLUS_INCARNATION"]).warnings():
                 logger.warning("%s", fields["text"])

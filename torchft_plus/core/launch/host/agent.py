@@ -34,12 +34,12 @@ from torchft_plus.core.launch.host.rank_environment import (
     rank_environment,
 )
 from torchft_plus.core.launch.host.stack_reader import StackReader
-from torchft_plus.core.launch.host.start_shelter import StartShelter
+from torchft_plus.core.launch.host.startup_backup import StartupBackup
 from torchft_plus.core.launch.host.warm_starts import WarmStarts
 from torchft_plus.core.launch.host.worker_environment import worker_process
 from torchft_plus.core.launch.host.zygote_keeper import ZygoteKeeper
 from torchft_plus.core.launch.updates import versions
-from torchft_plus.core.process import own_stacks, shelter, standby
+from torchft_plus.core.process import checkpoint_backup, own_stacks, standby
 from torchft_plus.core.process.fault_orders import send_fault
 from torchft_plus.core.process.own_saves import OWN_SAVES_VARIABLE, own_saves_folder
 from torchft_plus.pb import host_pb2 as pb
@@ -74,9 +74,9 @@ class HostAgent:
             self._environment[DEFAULT_AUTOSAVE_VARIABLE] = str((run_folder or folder).absolute() / "autosave")
         own_saves = own_saves_folder(run_folder or folder, traits.has_batch_jobs, environment)
         self._environment[OWN_SAVES_VARIABLE] = str(own_saves)
-        sheltered = (run_folder or folder).absolute() / shelter.FOLDER
-        self._environment[shelter.VARIABLE] = str(sheltered)
-        self.shelter = StartShelter(shelter.Shelter(sheltered), events)
+        backup_folder = (run_folder or folder).absolute() / checkpoint_backup.FOLDER
+        self._environment[checkpoint_backup.VARIABLE] = str(backup_folder)
+        self.backup = StartupBackup(checkpoint_backup.CheckpointBackup(backup_folder), events)
         self._waiting_log = folder / "logs" / "waiting.log"
         self.checker = Checker(run, folder / "logs", self._environment)
         self._ports = PortPicker()
@@ -191,9 +191,9 @@ class HostAgent:
         match order.WhichOneof("body"):
             case "start" | "start_worker" if not self.lighthouse_address:
                 return False
-            case "start" if not self.shelter.settle():
+            case "start" if not self.backup.settle():
                 return False
-            case "start" if order.start.host_rank == 0 and not self.shelter.prepare(order.start.incarnation):
+            case "start" if order.start.host_rank == 0 and not self.backup.prepare(order.start.incarnation):
                 return False
             case "start" if (number := order.start.version) not in self._programs:
                 if number not in self._loading:
@@ -238,7 +238,7 @@ class HostAgent:
                 updates.append(state)
             self._reported[name] = state
             if state.gone:
-                self.shelter.release(name)
+                self.backup.release(name)
             if incarnation.discarded and state.gone:
                 del self._incarnations[name], self._reported[name]
                 self._version_of.pop(name, None)
@@ -255,8 +255,8 @@ class HostAgent:
         self.poll(0.0)
         if not self.checker.close() or self._incarnations or not zygote_gone:
             return False
-        self.shelter.release_all()
-        if not self.shelter.is_idle:
+        self.backup.release_all()
+        if not self.backup.is_idle:
             return False
         prctl.adopt_orphans(False)
         for left in (self._folder / "events").glob("faults-*"):
@@ -320,7 +320,7 @@ class HostAgent:
         stands_by: bool,
     ) -> None:
         environment = rank_environment(self._environment, program.run, place, number)
-        environment[shelter.VARIABLE] = str(self.shelter.folder)
+        environment[checkpoint_backup.VARIABLE] = str(self.backup.folder)
         environment[own_stacks.VARIABLE] = self._stacks.address
         fork = None if program.zygote is None else program.zygote.fork
         is_warm = program.zygote is not None and program.zygote.is_warm

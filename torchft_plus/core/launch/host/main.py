@@ -317,7 +317,7 @@ class _Service:
         self._departure.on_admission()
         self._mark_admitted()
         if state.run_folder:
-            self._agent.shelter.share(Path(state.run_folder))
+            self._agent.backup.share(Path(state.run_folder))
         while self._lines and self._read_lines - len(self._lines) < state.lines_taken:
             self._lines.popleft()
         if self._sent_lines is None:

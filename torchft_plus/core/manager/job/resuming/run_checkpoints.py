@@ -2,7 +2,7 @@
 
 | Record | Lists | Lasts |
 | --- | --- | --- |
-| the shelter | complete saves, to put them back if a starting script removes them | as long as the run folder |
+| the checkpoint backup | complete saves, to put them back if a starting script removes them | as long as the run folder |
 | ``OwnSaves`` | the saves that were asked for since a named checkpoint | for a run, or a SLURM chain |
 | the autosave's ``job.json`` | a framework's last checkpoints | across launches, until the job is complete |
 

@@ -1,6 +1,7 @@
 """Defends the job's checkpoints against the start-up code of a restarted script.
 
-Under a launcher, ``core/process/shelter.py`` puts removed files back. In any run, the writer checks the newest checkpoint when
+Under a launcher, ``core/process/checkpoint_backup.py`` puts removed files back.
+In any run, the writer checks the newest checkpoint when
 the quorum changes. If one is lost, the groups agree on a step after which they save again.
 """
 
@@ -21,7 +22,7 @@ from torchft_plus.core.manager.job.notes import Notes
 from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
 from torchft_plus.core.manager.job.saves.writer import Writer
 from torchft_plus.core.manager.settings import Settings
-from torchft_plus.core.process.shelter import Damage, Shelter, shelter_of_run
+from torchft_plus.core.process.checkpoint_backup import CheckpointBackup, RemovedCheckpoints, backup_of_run
 from torchft_plus.core.process.verify_orders import AUTOSAVE
 
 logger = get_logger("core.manager.job.saves.saved_files", former="manager.job.saves.saved_files")
@@ -51,9 +52,9 @@ class SavedFiles:
         self._events = events
         self._notes = notes
         self._is_leader = settings.group_rank == 0
-        self._shelter = shelter_of_run() if self._is_leader else None
+        self._backup = backup_of_run() if self._is_leader else None
         self._overdue: Future[None] | None = None
-        """A call of the shelter that did not end in time. No other is made until it has."""
+        """A call of the checkpoint backup that did not end in time. No other is made until it has."""
         self._news: tuple[int, str] | None = None
         """The step and path of a checkpoint that this group has written, or ``_LOST``, until the next step offers it."""
         self._watched: _Watched | None = None
@@ -64,12 +65,12 @@ class SavedFiles:
 
     def restore(self) -> None:
         """Put back what a starting script has removed. Call before checkpoints are read or written."""
-        self._ask(Shelter.restore)
+        self._ask(CheckpointBackup.restore)
 
     def start_is_over(self) -> None:
         """Call when this group has begun its first step. Does not wait."""
-        if (shelter := self._shelter) is not None:
-            start_reading(lambda: self._report(shelter.close(self._settings.incarnation)))
+        if (backup := self._backup) is not None:
+            start_reading(lambda: self._report(backup.close(self._settings.incarnation)))
 
     def save_requested(self, name: str, step: int) -> None:
         """Call in every group."""
@@ -84,18 +85,18 @@ class SavedFiles:
             self._news = step, paths[-1]
 
     def keep(self, paths: Sequence[str], step: int) -> None:
-        """Add absolute paths to the shelter."""
+        """Add absolute paths to the checkpoint backup."""
 
-        def note(shelter: Shelter) -> None:
+        def note(backup: CheckpointBackup) -> None:
             for path in paths:
-                shelter.note(path, step)
+                backup.note(path, step)
 
         if paths:
             self._ask(note)
 
     def pruned(self, path: str) -> None:
         """Call if the framework would not remove this checkpoint a second time."""
-        self._ask(lambda shelter: shelter.forget(os.path.abspath(path)))
+        self._ask(lambda backup: backup.forget(os.path.abspath(path)))
 
     def step_began(self, head: Head) -> None:
         """Call on all ranks."""
@@ -127,25 +128,25 @@ class SavedFiles:
                 watched.exists = start_reading(exists)
         elif watched.exists.done() and watched.was_seen.done():
             if watched.was_seen.result() and not watched.exists.result():
-                self._report(Damage(lost={watched.path}))
+                self._report(RemovedCheckpoints(lost={watched.path}))
             watched.exists = None
 
-    def _ask(self, call: Callable[[Shelter], Damage | None]) -> None:
-        shelter = self._shelter
-        if shelter is None or (self._overdue is not None and not self._overdue.done()):
+    def _ask(self, call: Callable[[CheckpointBackup], RemovedCheckpoints | None]) -> None:
+        backup = self._backup
+        if backup is None or (self._overdue is not None and not self._overdue.done()):
             return
 
         def run() -> None:
             try:
-                self._report(call(shelter) or Damage())
+                self._report(call(backup) or RemovedCheckpoints())
             except OSError as error:
                 logger.warning("the checkpoints are not protected from a restarted script: %s", error)
 
         with contextlib.suppress(RuntimeError):  # No thread can start while Python exits.
-            if not ends_within(running := start_reading(run), deadlines.SHELTER.s):
+            if not ends_within(running := start_reading(run), deadlines.CHECKPOINT_BACKUP.s):
                 self._overdue = running
 
-    def _report(self, damage: Damage) -> None:
+    def _report(self, damage: RemovedCheckpoints) -> None:
         for fields in damage.warnings():
             logger.warning("%s", fields["text"])
             self._events.emit("warning", **fields)
@@ -156,10 +157,10 @@ class SavedFiles:
 
 def restore_without_manager() -> list[str]:
     """Like ``SavedFiles.restore``, on rank 0 of a front end that loads before it has a Manager. Return warnings."""
-    if (shelter := shelter_of_run()) is None:
+    if (backup := backup_of_run()) is None:
         return []
-    restoring = start_reading(shelter.restore)
-    if not ends_within(restoring, deadlines.SHELTER.s) or restoring.exception():
+    restoring = start_reading(backup.restore)
+    if not ends_within(restoring, deadlines.CHECKPOINT_BACKUP.s) or restoring.exception():
         return []
     return [fields["text"] for fields in restoring.result().warnings()]
 

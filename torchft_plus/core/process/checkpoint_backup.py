@@ -49,7 +49,7 @@ class _Entry:
 
 
 @dataclass(slots=True)
-class Damage:
+class RemovedCheckpoints:
     """The checkpoints that were found removed."""
 
     restored: set[str] = field(default_factory=set[str])
@@ -64,7 +64,7 @@ class Damage:
             yield warning_fields(text, Reservation(Code.CHECKPOINTS_REMOVED, LOSS))
 
 
-class Shelter:
+class CheckpointBackup:
     """The view of any process of the run. ``folder`` belongs to the run alone."""
 
     def __init__(self, folder: Path) -> None:
@@ -96,9 +96,9 @@ class Shelter:
         for entry in _entries(self._known):
             self._keep(start, entry)
 
-    def restore(self) -> Damage:
+    def restore(self) -> RemovedCheckpoints:
         """Put back what any starting script has removed. No existing file is replaced."""
-        damage = Damage()
+        damage = RemovedCheckpoints()
         for start in _children(self._starting):
             by_folder: dict[str, list[_Entry]] = defaultdict(list)
             for entry in _entries(start):
@@ -116,11 +116,11 @@ class Shelter:
         damage.lost -= damage.restored
         return damage
 
-    def close(self, incarnation: str) -> Damage:
+    def close(self, incarnation: str) -> RemovedCheckpoints:
         """Restore, and remove the incarnation's links. If restoring fails, they remain."""
         start = self._starting / incarnation
         if not start.exists():
-            return Damage()
+            return RemovedCheckpoints()
         damage = self.restore()
         ownership.move(start, self.folder / f"{_CLOSED}{incarnation}")
         self._remove_closed(incarnation)
@@ -131,7 +131,7 @@ class Shelter:
         closed = {path.name.removeprefix(_CLOSED) for path in self.folder.glob(f"{_CLOSED}*")}
         return closed.union(start.name for start in _children(self._starting))
 
-    def sweep(self, incarnation: str) -> Damage:
+    def sweep(self, incarnation: str) -> RemovedCheckpoints:
         """Like ``close``, for an incarnation whose host may have died within ``open`` or ``close``."""
         self._remove_closed(incarnation)
         damage = self.close(incarnation)
@@ -177,10 +177,10 @@ class Shelter:
                 ownership.remove_own(entry.links)
 
 
-def shelter_of_run() -> Shelter | None:
-    """Return the shelter of this rank's run, or None without a launcher."""
+def backup_of_run() -> CheckpointBackup | None:
+    """Return the checkpoint backup of this rank's run, or None without a launcher."""
     folder = os.environ.get(VARIABLE)
-    return Shelter(Path(folder)) if folder else None
+    return CheckpointBackup(Path(folder)) if folder else None
 
 
 def _link(source: Path, target: Path, makes_parent: bool = True) -> None:

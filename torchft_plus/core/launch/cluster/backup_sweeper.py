@@ -1,4 +1,4 @@
-"""The launcher's part in the shelter: it removes the links of starts whose agent can no longer do that."""
+"""The launcher's part in the checkpoint backup: it removes the links of starts whose agent can no longer do that."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.events import EventLog
 from lighthouse.common.spool import Spool
 from torchft_plus.core.launch.errands import errand
-from torchft_plus.core.process.shelter import FOLDER, Shelter
+from torchft_plus.core.process.checkpoint_backup import FOLDER, CheckpointBackup
 
 _EVERY_S = 2.0
 
 
-class ShelterSweeper:
-    """Compares the shelter with the running incarnations, which covers lost hosts and earlier launchers alike.
+class BackupSweeper:
+    """Compares the checkpoint backup with the running incarnations, which covers lost hosts and earlier launchers alike.
 
     It touches files only on its own thread.
 
@@ -29,7 +29,7 @@ class ShelterSweeper:
     """
 
     def __init__(self, run_folder: Path, may_run: Callable[[str], bool], log: EventLog) -> None:
-        self._shelter = Shelter(run_folder.absolute() / FOLDER)
+        self._backup = CheckpointBackup(run_folder.absolute() / FOLDER)
         self._may_run = may_run
         self._log = log
         self._spool = Spool("shelter sweeper")
@@ -55,28 +55,30 @@ class ShelterSweeper:
 
         def sweep_all() -> None:
             self._sweep(self._list())
-            self._shelter.remove_if_empty()
+            self._backup.remove_if_empty()
 
         listing = errand(self._spool, self._list)
         sweeping = errand(self._spool, sweep_all)
         # Storage that hangs gets the long limit only if it is known to hold links.
-        if wait([listing], deadlines.SHELTER.s).done or self._ended:
+        if wait([listing], deadlines.CHECKPOINT_BACKUP.s).done or self._ended:
             wait([sweeping], deadlines.LAST_SWEEP.s)
 
     def _sweep(self, incarnations: Collection[str]) -> set[str]:
         """Remove the links of these incarnations, and return those that still have some."""
         for name in incarnations:
             try:
-                for fields in self._shelter.sweep(name).warnings():
+                for fields in self._backup.sweep(name).warnings():
                     self._log.emit("warning", **fields)
             except OSError as error:
                 if name not in self._failed and name in self._list():
                     self._failed.add(name)
-                    text = f"the links in {self._shelter.folder} may keep pruned checkpoints on the disk: {error}"
+                    text = (
+                        f"the links in {self._backup.folder} may keep pruned checkpoints on the disk: {error}"
+                    )
                     self._log.emit("warning", text=text)
         return self._list()
 
     def _list(self) -> set[str]:
         with contextlib.suppress(OSError):
-            return self._shelter.incarnations()
+            return self._backup.incarnations()
         return set()

@@ -1,4 +1,4 @@
-"""An agent's part in the shelter: it links the checkpoints before a start, and ends that if the start fails."""
+"""An agent's part in the checkpoint backup: it links the checkpoints before a start, and ends that if the start fails."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from lighthouse.common.deadlines.storage import SHELTER
+from lighthouse.common.deadlines.storage import CHECKPOINT_BACKUP
 from lighthouse.common.events import EventLog
 from lighthouse.common.spool import Spool
 from torchft_plus.core.launch.errands import errand
-from torchft_plus.core.process.shelter import FOLDER, Shelter
+from torchft_plus.core.process.checkpoint_backup import FOLDER, CheckpointBackup
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,11 +28,11 @@ class _Task:
         return self.future.done() or time.monotonic() > self.due_s
 
 
-class StartShelter:
+class StartupBackup:
     """Touches files only on its own thread, in the order of the calls."""
 
-    def __init__(self, shelter: Shelter, events: EventLog) -> None:
-        self._shelter = shelter
+    def __init__(self, backup: CheckpointBackup, events: EventLog) -> None:
+        self._backup = backup
         self._events = events
         self._spool = Spool("shelter")
         self._openings: dict[str, _Task] = {}
@@ -44,8 +44,8 @@ class StartShelter:
 
     @property
     def folder(self) -> Path:
-        """The shelter's folder, which is final once ``settle`` has returned True."""
-        return self._shelter.folder
+        """The checkpoint backup's folder, which is final once ``settle`` has returned True."""
+        return self._backup.folder
 
     @property
     def is_idle(self) -> bool:
@@ -69,14 +69,14 @@ class StartShelter:
             if not check.is_over:
                 return False
             if check.future.done() and check.future.exception() is None:
-                self._shelter = Shelter(run_folder / FOLDER)
+                self._backup = CheckpointBackup(run_folder / FOLDER)
         self._is_settled = True
         return True
 
     def prepare(self, incarnation: str) -> bool:
         """Begin to link, unless that has begun. Return whether the incarnation may start."""
         if incarnation not in self._openings:
-            self._openings[incarnation] = self._submit(partial(self._shelter.open, incarnation))
+            self._openings[incarnation] = self._submit(partial(self._backup.open, incarnation))
         return self._openings[incarnation].is_over
 
     def release(self, incarnation: str) -> None:
@@ -90,12 +90,12 @@ class StartShelter:
             self.release(incarnation)
         if not self._is_closed:
             self._is_closed = True
-            self._submit(self._shelter.remove_if_empty)
+            self._submit(self._backup.remove_if_empty)
 
     def _submit(self, work: Callable[[], None]) -> _Task:
-        self._last = _Task(errand(self._spool, work), time.monotonic() + SHELTER.s)
+        self._last = _Task(errand(self._spool, work), time.monotonic() + CHECKPOINT_BACKUP.s)
         return self._last
 
     def _close(self, incarnation: str) -> None:
-        for fields in self._shelter.close(incarnation).warnings():
+        for fields in self._backup.close(incarnation).warnings():
             self._events.emit("warning", **fields)
