@@ -572,8 +572,8 @@ class QuorumCore:
             if not twice:
                 return plan
             delay_ms = self._blame.leave_out(EVERYBODY, self._timer.now_ms)
-            obstacle = "no fault singles out a group" if can_be_spared else "min_replicas allows no eviction"
-            text = f"{what} and {obstacle}; retrying in {delay_ms} ms" + ("" if is_guess else f"; {why}")
+            blocker = "no fault singles out a group" if can_be_spared else "min_replicas allows no eviction"
+            text = f"{what} and {blocker}; retrying in {delay_ms} ms" + ("" if is_guess else f"; {why}")
             self._decisions.announce(text, cause="failed_together")
             self._decisions.wait(_TO_RETRY)
             return None

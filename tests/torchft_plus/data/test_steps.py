@@ -177,8 +177,8 @@ def test_a_framework_computes_one_turn_and_its_last_backward_the_others(manager)
 def test_an_obstacle_changes_the_default_mode_to_wait_and_refuses_a_chosen_one(manager, dataset, caplog):
     job, loader = Job(manager), DataLoader(dataset)
     with pytest.raises(SettingsError, match="not possible with this script"):
-        job.wrap_loader(loader, lambda *_: loader, batch="constant", obstacle="this script")
-    wrapped = job.wrap_loader(loader, lambda *_: loader, default_batch="constant", obstacle="this script")
+        job.wrap_loader(loader, lambda *_: loader, batch="constant", blocker="this script")
+    wrapped = job.wrap_loader(loader, lambda *_: loader, default_batch="constant", blocker="this script")
     assert wrapped.batch == "wait" and 'this run uses batch="wait"' in caplog.text
 
 

@@ -39,8 +39,8 @@ LINK_SPANS = {Span.DEAD_LINK, Span.READMIT}
 class Script:
     """Plays the launcher and the ranks. A step takes a second."""
 
-    def __init__(self, groups=GROUPS, lighthouse_obstacle=""):
-        self.stages = Stages(groups, 5400, 2, lambda: lighthouse_obstacle)
+    def __init__(self, groups=GROUPS, lighthouse_blocker=""):
+        self.stages = Stages(groups, 5400, 2, lambda: lighthouse_blocker)
         self.groups = groups
         self.members = groups
         self.now_s, self.step, self.injected = 0.0, 0, []
@@ -433,7 +433,7 @@ def test_a_separate_lighthouse_is_asked_for_its_release_until_it_answers(monkeyp
     for thread in threading.enumerate():
         if thread.name == "lighthouse-check":
             thread.join(60)
-    assert check.obstacle() == text
+    assert check.blocker() == text
 
 
 def test_the_stock_job_numbers_the_ranks_of_all_groups():

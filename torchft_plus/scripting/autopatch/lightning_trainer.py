@@ -12,7 +12,7 @@ from torchft_plus.core.manager.job import single_use
 from torchft_plus.core.process.training_process import announce, claim_rank, refuse_command
 from torchft_plus.scripting.integrations.common.public_sizes import SIZES
 
-_OBSTACLE = "_torchft_plus_obstacle"
+_BLOCKER = "_torchft_plus_obstacle"
 """On the connector of a ``Trainer`` that was left alone: why it cannot ``fit``."""
 _OTHER_SIZE = (
     "Lightning's Trainer has num_nodes={} and devices={}, but they describe one group, which has {} and {}: leave them"
@@ -33,18 +33,18 @@ def patch(module: Any) -> None:
     def choose_strategy(self: Any, *args: Any, **kwargs: Any) -> None:
         bound = signature.bind(self, *args, **kwargs)
         bound.apply_defaults()
-        obstacle = (
+        blocker = (
             single_use.SECOND_TRAINING if single_use.has_trained() else _take_over(initialize, bound, package)
         )
-        if obstacle:
+        if blocker:
             vars(self).clear()
             initialize(self, *args, **kwargs)
-            setattr(self, _OBSTACLE, obstacle)
+            setattr(self, _BLOCKER, blocker)
 
     @functools.wraps(fit)
     def fit_or_refuse(self: Any, *args: Any, **kwargs: Any) -> Any:
-        if obstacle := getattr(self._accelerator_connector, _OBSTACLE, ""):
-            refuse_command(obstacle)
+        if blocker := getattr(self._accelerator_connector, _BLOCKER, ""):
+            refuse_command(blocker)
         return fit(self, *args, **kwargs)
 
     connector.__init__ = choose_strategy
@@ -85,10 +85,10 @@ def _take_over(initialize: Any, bound: inspect.BoundArguments, package: str) -> 
     initialize(*bound.args, **bound.kwargs)
     size = options["num_nodes"], len(bound.args[0].strategy.parallel_devices)
     if size != (hosts, per_host):
-        obstacle = _OTHER_SIZE.format(*size, hosts, per_host)
+        blocker = _OTHER_SIZE.format(*size, hosts, per_host)
         if size[1] > 1:  # Even to predict, it would wait for ranks that do not exist.
-            refuse_command(obstacle)
-        return obstacle
+            refuse_command(blocker)
+        return blocker
     claim_rank()
     if options["strategy"] is not given:
         name = repr(given) if isinstance(given, str) else type(given).__name__

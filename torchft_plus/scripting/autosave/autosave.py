@@ -260,7 +260,7 @@ class Autosave(StepObserver):
         def check_and_load(*_: object) -> Head | None:
             if self.is_named:
                 self.proof.compare_start(self._record, state)
-            if problem := self._obstacle(has_saved):
+            if problem := self._blocker(has_saved):
                 raise SettingsError(problem)
             head = self._load() if has_saved else None
             self.proof.loaded((head or self._job.status.head).step, state, self._parameters())
@@ -293,7 +293,7 @@ class Autosave(StepObserver):
     def _parameters(self) -> list[torch.Tensor]:
         return [tensor for part in self._attached for _, tensor in part.held_parameters()]
 
-    def _obstacle(self, has_saved: bool) -> str:
+    def _blocker(self, has_saved: bool) -> str:
         job, folder, settings = self._job, self._folder, self._settings
 
         def check() -> str:

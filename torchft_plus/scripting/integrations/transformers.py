@@ -264,8 +264,8 @@ class FaultTolerantMixin(HubUploads):
             seed=seed,
             batch=cast("BatchMode | None", self._given_batch),
             default_batch="elastic" if self._own_split else "constant",
-            obstacle=self._own_split,
-            likely_obstacle=one_turn_code.in_trainer(self),
+            blocker=self._own_split,
+            likely_blocker=one_turn_code.in_trainer(self),
             splits_turns=split_rule(self, self._split_turns),
         )
 

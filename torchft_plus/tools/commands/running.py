@@ -205,7 +205,7 @@ def _chaos_parser() -> Parser:
 
 
 def _kinds(text: str, run_file: RunFile) -> list[str]:
-    def obstacle(name: str) -> str:
+    def blocker(name: str) -> str:
         # A separate Lighthouse may be too old for link tests.
         if name in (*OF_LIGHTHOUSE, "dead_link") and run_file.fault_tolerance.lighthouse:
             return "a Lighthouse that the launcher starts"
@@ -222,12 +222,12 @@ def _kinds(text: str, run_file: RunFile) -> list[str]:
         if name not in KINDS:
             near = hint(name, [kind.replace("_", "-") for kind in KINDS]).replace("-", "_")
             raise ConfigError(f"--kinds has {name!r}{near or ', expected some of ' + ', '.join(KINDS)}")
-        if obstacle(name):
-            raise ConfigError(f"--kinds has {name}, which needs {obstacle(name)}: leave it out.")
+        if blocker(name):
+            raise ConfigError(f"--kinds has {name}, which needs {blocker(name)}: leave it out.")
     # A spike may damage the model, and under DiLoCo the inner optimizer may absorb it.
     on_request = ("spike",) if run_file.launch.restarts.spare_hosts else ("spike", "notice")
     usual = [name for name in KINDS if name not in on_request]
-    if not (kinds := list(filter(None, text.split(","))) or [name for name in usual if not obstacle(name)]):
+    if not (kinds := list(filter(None, text.split(","))) or [name for name in usual if not blocker(name)]):
         raise ConfigError("no kind of fault can be injected into this run: raise launch.replicas.")
     return kinds
 

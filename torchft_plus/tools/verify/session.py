@@ -195,21 +195,21 @@ def _make_trials(run: RunFile, named: str, options: Options) -> Trials:
     parent = Path(named or "outputs").resolve()
     if options.in_place and any(parent.is_relative_to(path) for path in outputs):
         parent = Path(tempfile.gettempdir()).resolve()
-    obstacle = ""
+    blocker = ""
     # The kernel cannot keep an overlay's changes on a network file system, or on another overlay.
     for folder in (parent / name, Path(tempfile.gettempdir()).resolve() / name, Path("/var/tmp", name)):
         try:
             folder.mkdir(mode=0o750, parents=True)
         except OSError as error:
-            obstacle = obstacle or f"{folder} cannot be created: {error.strerror}"
+            blocker = blocker or f"{folder} cannot be created: {error.strerror}"
             continue
         trials = Trials(run, folder, outputs, options.in_place)
-        if options.in_place or not (found := trials.obstacle()):
+        if options.in_place or not (found := trials.blocker()):
             return trials
-        obstacle = found
+        blocker = found
         ownership.remove_own(folder, within=trials.folder)
     raise ConfigError(
-        f"verify cannot protect your files on this machine ({obstacle}). It needs Linux 5.12, user namespaces or root, and"
+        f"verify cannot protect your files on this machine ({blocker}). It needs Linux 5.12, user namespaces or root, and"
         " launch.folder on a local disk. Or make the command write to a new folder, and pass --in-place --output FOLDER."
     )
 

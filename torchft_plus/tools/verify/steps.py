@@ -51,16 +51,16 @@ class Agreement:
 def compare_steps(stock: Testimony, ours: Testimony, tolerance: float = 0.0) -> Agreement:
     """Compare the steps that both jobs have reached. ``tolerance`` is the user's."""
     result = Agreement()
-    if obstacle := stock.obstacle or ours.obstacle or _obstacle(stock, ours):
-        result.not_compared.append(f"steps: {obstacle}")
-    if not ours.obstacle:
+    if blocker := stock.blocker or ours.blocker or _blocker(stock, ours):
+        result.not_compared.append(f"steps: {blocker}")
+    if not ours.blocker:
         _compare_settings(stock, ours, result)
-    if not obstacle:
+    if not blocker:
         _Walk(stock, ours, tolerance, result).run()
     return result
 
 
-def _obstacle(stock: Testimony, ours: Testimony) -> str:
+def _blocker(stock: Testimony, ours: Testimony) -> str:
     if not stock.steps:
         return "no forward, backward and optimizer step of it were seen"
     if not ours.steps:

@@ -36,7 +36,7 @@ class Testimony:
     """Empty unless a framework's trainer runs the loop."""
     steps: Mapping[int, JobStep] = field(default_factory=dict[int, JobStep])
     """The steps that have updated the model, by their numbers."""
-    obstacle: str = ""
+    blocker: str = ""
     """Why the steps cannot be compared, if so."""
     is_coarse: bool = False
     data_draws: bool = False

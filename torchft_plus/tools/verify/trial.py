@@ -54,7 +54,7 @@ class Trials:
     outputs: Sequence[Path] = ()
     in_place: bool = False
 
-    def obstacle(self) -> str:
+    def blocker(self) -> str:
         """Return why runs cannot be isolated in ``folder``, or an empty string."""
         place = self.folder / "probe"
         (place / "run").mkdir(parents=True)

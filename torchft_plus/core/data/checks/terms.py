@@ -80,7 +80,7 @@ class JobTerms(StepObserver):
     def step_begins(self, plan: StepPlan, at_boundary: bool) -> None:
         if self._own == self._agreed:
             return
-        if difference := self._obstacle(self._own, self._agreed, "{} in this group and {} in the run"):
+        if difference := self._blocker(self._own, self._agreed, "{} in this group and {} in the run"):
             raise SettingsError(f"this group cannot join, because {difference}. {_ADVICE}")
 
     def notes(self) -> Mapping[str, float]:
@@ -107,17 +107,17 @@ class JobTerms(StepObserver):
             )
             return
         for rank, _, terms in offers:  # All ranks raise together.
-            if difference := self._obstacle(
+            if difference := self._blocker(
                 terms, founders.get(rank, {}), "{} in one group and {} in another"
             ):
                 raise SettingsError(f"the groups do not train the same job: {difference}. {_ADVICE}")
         self._agreed.update(founders[self._rank])
 
-    def _obstacle(self, these: Terms, those: Terms, values: str) -> str:
+    def _blocker(self, these: Terms, those: Terms, values: str) -> str:
         """Like ``_difference``, but only report the tolerated terms, and only once."""
         binding = {name: value for name, value in these.items() if name not in self._tolerated}
-        if obstacle := _difference(binding, those, values):
-            return obstacle
+        if blocker := _difference(binding, those, values):
+            return blocker
         if not self._has_warned and (difference := _difference(these, those, values)):
             self._has_warned = True
             job_of(self._manager).events.warn(

@@ -191,7 +191,7 @@ class Reconciler:
         """
         workloads = self._workloads_by_owner()
         self._to_empty = {group for group in self._to_empty if self._awaits_emptying(group)}
-        obstacle = self._obstacle(workloads)
+        blocker = self._blocker(workloads)
         plan = Plan({}, self.pods.deletions(self._hosts, now_s), {}, set())
         stuck: list[Subject] = []
         for group, hosts in self._hosts_of.items():
@@ -202,11 +202,11 @@ class Reconciler:
                 plan.statuses.update({host: self._without_job(host, job_set, now_s) for host in hosts})
             else:
                 plan.job_of.update(dict.fromkeys(hosts, job_set.job_name(group)))
-                self._add_hosts(plan, stuck, job_set, hosts, workloads.get(job_set.uid), obstacle, now_s)
+                self._add_hosts(plan, stuck, job_set, hosts, workloads.get(job_set.uid), blocker, now_s)
         self.inquiries.keep(stuck, now_s)
         job_sets = {one.uid: one for one in self._job_sets.values() if not one.is_deleted}.values()
         for job_set in job_sets:
-            plan.writes.extend(self._switch(job_set, workloads.get(job_set.uid), obstacle))
+            plan.writes.extend(self._switch(job_set, workloads.get(job_set.uid), blocker))
         for job_set in job_sets:
             plan.writes.extend(self._expire(job_set, has_full_role))
         return plan
@@ -224,11 +224,11 @@ class Reconciler:
         job_set: JobSet,
         hosts: list[str],
         workload: Workload | None,
-        obstacle: str,
+        blocker: str,
         now_s: float,
     ) -> None:
         """Add the hosts of one Job to ``plan``, and to ``stuck`` what only events can explain."""
-        queued = self._queued_status(job_set, workload, obstacle)
+        queued = self._queued_status(job_set, workload, blocker)
         for index, host in enumerate(hosts):
             pod = self.pods.current.get(host)
             if pod is None and index >= job_set.size:
@@ -252,7 +252,7 @@ class Reconciler:
             if pod is not None and pod.is_ready:
                 plan.ready.add(host)
 
-    def _queued_status(self, job_set: JobSet, workload: Workload | None, obstacle: str) -> HostStatus | None:
+    def _queued_status(self, job_set: JobSet, workload: Workload | None, blocker: str) -> HostStatus | None:
         """Return the state of all of the JobSet's hosts, if it is not meant to have pods now."""
         name = job_set.name
         is_inactive = workload is not None and not workload.is_active
@@ -263,7 +263,7 @@ class Reconciler:
         if workload is None:
             return HostStatus(HostPhase.QUEUED, f"the JobSet {name} is suspended")
         if is_inactive and workload.is_held:
-            reason = f"its JobSet stays out of Kueue's queue {obstacle}" if obstacle else ""
+            reason = f"its JobSet stays out of Kueue's queue {blocker}" if blocker else ""
         elif is_inactive:
             cause = f" ({workload.reason})" if workload.reason else ""
             reason = f"the Workload {workload.name} was deactivated{cause}: set its spec.active to continue"
@@ -299,7 +299,7 @@ class Reconciler:
             return HostStatus(HostPhase.QUEUED, reason)
         return HostStatus(HostPhase.GONE, reason.removesuffix(f": {_APPLY}"), cause=Cause.FAILED)
 
-    def _obstacle(self, workloads: dict[str, Workload]) -> str:
+    def _blocker(self, workloads: dict[str, Workload]) -> str:
         """Return until when the run can use no further JobSet, as a clause. It is empty if enough groups are admitted."""
         admitted = 0
         shared: JobSet | None = None
@@ -312,7 +312,7 @@ class Reconciler:
             return ""
         return "until enough groups are admitted" if shared is None else f"until {shared.name} is admitted"
 
-    def _switch(self, job_set: JobSet, workload: Workload | None, obstacle: str) -> list[Write]:
+    def _switch(self, job_set: JobSet, workload: Workload | None, blocker: str) -> list[Write]:
         """Return the call that starts or stops the JobSet, if it is not in the state that the launcher wants."""
         if job_set.ending or job_set.is_shared:
             return []
@@ -325,7 +325,7 @@ class Reconciler:
         if workload is None or workload.is_finished:
             return []
         # Without a JobSet of the first groups, the single ones have to add up to enough.
-        is_of_no_use = bool(obstacle) and (not group.isdecimal() or self._has_shared_job_set())
+        is_of_no_use = bool(blocker) and (not group.isdecimal() or self._has_shared_job_set())
         if is_of_no_use and group not in self._with_only_copy:
             should_run = False
         is_ours_to_change = workload.is_active or workload.is_held

@@ -141,18 +141,18 @@ class MeshAgents:
         """Start an agent, under SLURM in a job step of its own if that is possible."""
         self._result(starter.initialized)
         step = self._locate(starter, host)
-        obstacle = ""
+        blocker = ""
         if step is not None and not step.has_whole_node:
-            obstacle = "Monarch's worker runs in a container, or shares its node"
+            blocker = "Monarch's worker runs in a container, or shares its node"
         elif step is not None:
             failure = self._run_agent(starter, host, command, step)
             if failure is None:
                 return
-            obstacle = failure.reason
+            blocker = failure.reason
         if (failure := self._run_agent(starter, host, command, None)) is not None:
             self._losses.put(failure)
-        elif obstacle and host not in self._awaited and not self._is_over.is_set():
-            _warn_of_shared_step(obstacle)
+        elif blocker and host not in self._awaited and not self._is_over.is_set():
+            _warn_of_shared_step(blocker)
 
     def _locate(self, starter: Any, host: str) -> WorkerStep | None:
         self.machines[host], step = self._result(starter.locate.call_one())
@@ -175,10 +175,10 @@ class MeshAgents:
         }
         words = command.words(host, shared_folder=False)
         call = starter.start.call_one(words, variables, os.getcwd(), str(command.log_of(host)), beside)
-        if obstacle := self._result(call):
+        if blocker := self._result(call):
             if beside is None:
-                raise OSError(obstacle)
-            return Loss(host, obstacle)
+                raise OSError(blocker)
+            return Loss(host, blocker)
         while host in self._awaited and not self._is_over.wait(POLL_S):
             if ended := self._result(starter.poll.call_one()):
                 status, last_line = ended
@@ -205,12 +205,12 @@ class MeshAgents:
         return result_of(future, lambda: min(end_s, self._give_up_s))
 
 
-@functools.cache  # All hosts are likely to have the same obstacle.
-def _warn_of_shared_step(obstacle: str) -> None:
+@functools.cache  # All hosts are likely to have the same blocker.
+def _warn_of_shared_step(blocker: str) -> None:
     logger.warning(
         "An agent runs in the job step of Monarch's worker, so its group cannot save when the job ends."
         " It did not get a step of its own: %s.",
-        obstacle,
+        blocker,
     )
 
 

@@ -22,10 +22,10 @@ _FAILED = 255
 _READ_RANK = ("lightning.fabric.utilities.rank_zero", "lightning_fabric.utilities.rank_zero")
 
 
-def repeat_imports(imports: Imports, obstacle: Callable[[], str | None]) -> tuple[int, str] | None:
+def repeat_imports(imports: Imports, blocker: Callable[[], str | None]) -> tuple[int, str] | None:
     """Import a rank's modules. If one must not come before the script, return its index and the reason.
 
-    That module cannot be unloaded, so this process is then of no use. ``obstacle`` says why it could not fork any more.
+    That module cannot be unloaded, so this process is then of no use. ``blocker`` says why it could not fork any more.
     """
     for index, (name, file) in enumerate(imports.modules):
         if name in sys.modules:
@@ -45,7 +45,7 @@ def repeat_imports(imports: Imports, obstacle: Callable[[], str | None]) -> tupl
             if variable in imports.of_rank or (first <= index and value != os.environ.get(variable)):
                 return index, f"importing {name} reads {variable}, which is set later"
         is_suspect = driver_is_initialised() or not threads.issuperset(os.listdir("/proc/self/task"))
-        if is_suspect and (reason := obstacle()):
+        if is_suspect and (reason := blocker()):
             return index, f"with {name}, {reason}"
     return None
 

@@ -76,8 +76,8 @@ def main(launcher_pid: int, preload: list[str], arguments: list[str]) -> None:
     if (message := channel.recv(imported.MOST_BYTES)) != NO_IMPORTS:
         _repeat_imports(imported.Imports.from_bytes(message), channel)
     loaded_program.note_modules()
-    if obstacle := _obstacle():
-        print(obstacle, file=sys.stderr, flush=True)
+    if blocker := _blocker():
+        print(blocker, file=sys.stderr, flush=True)
         os._exit(1)  # Python would wait for such a thread.
     heap.freeze()
     channel.send(READY)
@@ -86,7 +86,7 @@ def main(launcher_pid: int, preload: list[str], arguments: list[str]) -> None:
 
 
 def _repeat_imports(imports: imported.Imports, channel: socket.socket) -> None:
-    if stop := preloading.repeat_imports(imports, _obstacle):
+    if stop := preloading.repeat_imports(imports, _blocker):
         count, reason = stop
         print(
             f"preloading only {count} of {len(imports.modules)} modules: {reason}",
@@ -107,7 +107,7 @@ def stand_in_for(arguments: list[str]) -> None:
         sys.path[0] = os.getcwd() if is_module else os.path.dirname(os.path.realpath(arguments[0]))
 
 
-def _obstacle() -> str | None:
+def _blocker() -> str | None:
     if driver_is_initialised():
         return "its imports initialised the GPU driver, which then sees every GPU: do not call torch.cuda at import"
     # A pool that is prepared for forks, such as OpenBLAS's, ends its threads at the first one.

@@ -584,8 +584,8 @@ class RestartPolicy:
             )
         if count < least:
             return f"the run needs at least {count_of(least, 'group')} (min_replica_size): stop it instead"
-        if changes and order.obstacle:
-            return order.obstacle
+        if changes and order.blocker:
+            return order.blocker
         can_get_hosts = bool(self._limits.offer.allocations)
         if added and not can_get_hosts and (lacking := self._placement.shortage(added, self._now_ms)):
             return f"{count_of(count, 'group')} would need {count_of(lacking, 'more working host')} than the run has"
@@ -678,7 +678,7 @@ class RestartPolicy:
             return "reported", why
         if not event.is_dispensable:
             return "reported", f"{why}, and the others would not be faster without it"
-        return ("reported", event.obstacle) if event.obstacle else ("evicted", "")
+        return ("reported", event.blocker) if event.blocker else ("evicted", "")
 
     # --- groups that fail the link tests --------------------------------------------------------------------
 

@@ -174,7 +174,7 @@ class Scale:
 
     id: str
     replicas: int
-    obstacle: str = ""
+    blocker: str = ""
     """Why the number of groups cannot change, if the supervisor knows a reason."""
     least: int = 1
     """The trainers' own ``min_replica_size``."""
@@ -193,7 +193,7 @@ class Slow:
     """Its compute time, as a multiple of a typical group's."""
     is_dispensable: bool
     """Whether the others would train on more samples per second without it."""
-    obstacle: str = ""
+    blocker: str = ""
     least: int = 1
     out_of_sync: frozenset[str] = frozenset()
     """These three are as in ``Scale``."""

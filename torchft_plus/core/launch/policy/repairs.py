@@ -42,14 +42,14 @@ class Repairs:
         if is_new and incarnation.progressed and now_ms >= group.repairs_renewed_ms:
             group.restarted_for_link = False
             group.moved_for_link = False
-        obstacle = self._obstacle(group, event)
+        blocker = self._blocker(group, event)
         is_lasting = event.failures >= LASTING_FAILURES
-        needs_host = is_lasting and group.restarted_for_link and not obstacle
+        needs_host = is_lasting and group.restarted_for_link and not blocker
         incarnation.suspect(Suspicion(event.ranks, event.others_hold_state, needs_host))
         if not is_lasting:
             return False
-        if obstacle:
-            self._report(group, "none", obstacle)
+        if blocker:
+            self._report(group, "none", blocker)
             return False
         if needs_host and not self._has_spares(group, now_ms):
             self._report(group, "none", "a restart has not helped, and no spare is free")
@@ -84,7 +84,7 @@ class Repairs:
         group.incarnation.clear()
         return moves
 
-    def _obstacle(self, group: SupervisedGroup, event: Suspected) -> str:
+    def _blocker(self, group: SupervisedGroup, event: Suspected) -> str:
         """Return why the group gets no repair, or an empty string."""
         if not (event.others_hold_state and self._has_peer(group)):
             return "it may hold the only copy of the newest state"

@@ -39,13 +39,13 @@ class Scaler:
     def _pass_on(self, event: Scale | Slow, now_s: float) -> None:
         event = replace(
             event,
-            obstacle=self._obstacle(),
+            blocker=self._blocker(),
             least=self._history.min_replica_size,
             out_of_sync=self._history.progress.out_of_sync,
         )
         self._decide(event, now_s)
 
-    def _obstacle(self) -> str:
+    def _blocker(self) -> str:
         if self._follows_plan:
             return "torchft-plus chaos needs all of its groups"
         if not self._history.progress.step:  # By then each data loader has said whether it can follow.

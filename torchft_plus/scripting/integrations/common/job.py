@@ -109,7 +109,7 @@ class Job:
         """In a script's own loop over a step, the virtual rank of the running micro-batch, if there is one."""
         self.unsplit: UnsplitData | None = None
         """Set before ``wrap_loader`` if every virtual rank reads the whole loader. It is cleared once that was reported."""
-        self._obstacle = ""
+        self._blocker = ""
         """What makes ``batch="constant"`` impossible for the loader, if anything."""
         self._expected: Mapping[str, int] = {}
         """The positions of the checkpoint that the framework is loading."""
@@ -196,8 +196,8 @@ class Job:
         random_seed: int | None = None,
         batch: BatchMode | None = None,
         default_batch: BatchMode = "elastic",
-        obstacle: str = "",
-        likely_obstacle: str = "",
+        blocker: str = "",
+        likely_blocker: str = "",
         splits_turns: Callable[[], bool] = lambda: False,
         kind: type[FrameworkLoader] = FrameworkLoader,
     ) -> StepLoader:
@@ -212,7 +212,7 @@ class Job:
             random_seed: with the script's seed, seeds dropout and the loaders of ``build``. Default: ``seed``, or 0.
             batch: the mode, if the script names one.
             default_batch: the mode if neither the script nor the run file names one.
-            obstacle: what makes "constant" impossible in this script, if anything.
+            blocker: what makes "constant" impossible in this script, if anything.
             likely_obstacle: what seems to do so. It counts only if nothing asks for a constant batch.
             splits_turns: returns at the first step whether several groups may each compute some batches of one virtual rank's step.
             kind: the class of the loader, unless the mode is "elastic".
@@ -228,9 +228,9 @@ class Job:
             found = split_of(loader)[0]
             return found if seed is None else replace(found, seed=seed)
 
-        if likely_obstacle and not (obstacle or _is_chosen(batch) or _needs_constant()):
-            obstacle = likely_obstacle
-        mode, self._obstacle = self._mode(batch, default_batch, obstacle), obstacle
+        if likely_blocker and not (blocker or _is_chosen(batch) or _needs_constant()):
+            blocker = likely_blocker
+        mode, self._blocker = self._mode(batch, default_batch, blocker), blocker
         try:
             if mode == "elastic":
                 split()
@@ -282,21 +282,21 @@ class Job:
             self.storage.warn(*warning)
         self.unsplit = None
 
-    def _mode(self, batch: BatchMode | None, default: BatchMode, obstacle: str) -> BatchMode:
-        """Return the mode in force. An obstacle changes the default to "wait", which trains the same model."""
+    def _mode(self, batch: BatchMode | None, default: BatchMode, blocker: str) -> BatchMode:
+        """Return the mode in force. A blocker changes the default to "wait", which trains the same model."""
         mode = resolve_batch({"batch": batch}, os.environ, default).batch or default
         fallback: BatchMode = "wait"
         if job_of(self.manager).step.calls.policy.shards:
-            obstacle, fallback = "a Manager with FIXED_WITH_SPARES", "elastic"
-        if mode != "constant" or not obstacle:
+            blocker, fallback = "a Manager with FIXED_WITH_SPARES", "elastic"
+        if mode != "constant" or not blocker:
             return mode
         if _is_chosen(batch):
             raise SettingsError(
-                f'batch="constant" is not possible with {obstacle}: change that, or use batch="{fallback}"'
+                f'batch="constant" is not possible with {blocker}: change that, or use batch="{fallback}"'
             )
         effect = "the others wait for it" if fallback == "wait" else "its batches are skipped"
         text = (
-            f'batch="constant" is not possible with {obstacle}, so this run uses batch="{fallback}": while a group is '
+            f'batch="constant" is not possible with {blocker}, so this run uses batch="{fallback}": while a group is '
             f"down, {effect}. Set fault_tolerance.batch to choose the mode yourself"
         )
         logger.warning("%s", text)
@@ -360,7 +360,7 @@ class Job:
     def _refuse_other_layout(self) -> None:
         """A framework derives its epoch, its last step and its schedule from the step count and the loader's length."""
         if self.loader is not None and (change := services_of(self.loader).data.layout_change()):
-            otherwise = "" if self._obstacle else ' or else batch="constant" and its virtual_groups'
+            otherwise = "" if self._blocker else ' or else batch="constant" and its virtual_groups'
             raise SettingsError(
                 f"{change}, so the steps and the schedule would differ: resume with the same batch size, accumulation and "
                 f"data, and with as many ranks{otherwise}. Or load only the weights, and start a new run"

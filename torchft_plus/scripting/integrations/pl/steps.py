@@ -211,7 +211,7 @@ def _optimized(trainer: Any) -> list[torch.Tensor]:
     return [parameter for group in trainer.optimizers[0].param_groups for parameter in group["params"]]
 
 
-def obstacle_in(module: Any) -> str:
+def blocker_in(module: Any) -> str:
     """Return what keeps ``module`` from computing the batches of several virtual ranks, or an empty string."""
     if not module.automatic_optimization:
         return "automatic_optimization=False"

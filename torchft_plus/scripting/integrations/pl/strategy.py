@@ -36,8 +36,8 @@ from torchft_plus.scripting.integrations.pl.plateau import Monitors
 from torchft_plus.scripting.integrations.pl.progress import TrainingLoader
 from torchft_plus.scripting.integrations.pl.steps import (
     LightningSteps,
+    blocker_in,
     can_split_turns,
-    obstacle_in,
     takes_iterator,
 )
 from torchft_plus.scripting.loaders.step_loader import services_of
@@ -283,8 +283,8 @@ class FaultTolerant(Checkpointing):
             random_seed=int(os.environ.get("PL_GLOBAL_SEED", "0")),
             batch=self._batch,
             default_batch="constant" if is_automatic else "wait",
-            obstacle=obstacle_in(self.lightning_module),
-            likely_obstacle=one_turn_code.in_lightning(self.lightning_module, trainer.callbacks),
+            blocker=blocker_in(self.lightning_module),
+            likely_blocker=one_turn_code.in_lightning(self.lightning_module, trainer.callbacks),
             # The answer depends on the optimizer, which may not exist yet: configure_optimizers builds the loader if it
             # reads estimated_stepping_batches.
             splits_turns=lambda: self._splits_turns,

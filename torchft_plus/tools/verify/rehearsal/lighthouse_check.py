@@ -21,15 +21,15 @@ class LighthouseCheck:
     """
 
     def __init__(self, address: str, job_id: str, security: Security) -> None:
-        self._obstacle = "the Lighthouse has not said which release it is" if address else ""
+        self._blocker = "the Lighthouse has not said which release it is" if address else ""
         self._closing = threading.Event()
         if address:
             arguments = (address, job_id, security)
             threading.Thread(target=self._ask, args=arguments, name="lighthouse-check", daemon=True).start()
 
-    def obstacle(self) -> str:
+    def blocker(self) -> str:
         """Return why the Lighthouse may be unable to find a group with a dead link, or an empty string."""
-        return self._obstacle
+        return self._blocker
 
     def close(self) -> None:
         """Make no further call."""
@@ -45,5 +45,5 @@ class LighthouseCheck:
                 self._closing.wait(_EVERY_S)
             else:
                 # This field came with the same release as the link tests.
-                self._obstacle = "" if reply.instance else "a Lighthouse up to 0.6.0 runs no link tests"
+                self._blocker = "" if reply.instance else "a Lighthouse up to 0.6.0 runs no link tests"
                 return

@@ -19,11 +19,11 @@ class LinkTrial:
         lighthouse_obstacle: returns why the Lighthouse could not find the culprit, or an empty string.
     """
 
-    def __init__(self, groups: Sequence[str], ranks: int, lighthouse_obstacle: Callable[[], str]) -> None:
+    def __init__(self, groups: Sequence[str], ranks: int, lighthouse_blocker: Callable[[], str]) -> None:
         self.victim = groups[min(1, len(groups) - 1)]
         self.rank = ranks - 1
         self._groups = groups
-        self._lighthouse_obstacle = lighthouse_obstacle
+        self._lighthouse_blocker = lighthouse_blocker
         self._members: dict[str, Sequence[str]] = {}
         """The members of each group's newest quorum."""
         self._trains_without_one = False
@@ -46,7 +46,7 @@ class LinkTrial:
         elif event.kind == "fault":
             self._broken_s = None
 
-    def obstacle(self) -> str:
+    def blocker(self) -> str:
         """Return why the link must not be broken, or an empty string. Call it after the kill has been rehearsed."""
         if len(self._groups) < _LEAST_GROUPS:
             return "with fewer than three groups, no test can tell which end of a link is at fault"
@@ -55,7 +55,7 @@ class LinkTrial:
                 'the others took no step without the killed group, as with min_replica_size or batch = "wait",'
                 " so a dead link would stop them too"
             )
-        return self._lighthouse_obstacle()
+        return self._lighthouse_blocker()
 
     def begin(self, now_s: float) -> None:
         """Note that the fault has been ordered."""

@@ -31,7 +31,7 @@ class StockTiming:
 
     step_s: float | None = None
     memory: Memory = field(default_factory=Memory)
-    obstacle: str = ""
+    blocker: str = ""
     """Why there is no ``step_s``."""
 
 
@@ -69,7 +69,7 @@ def conclude(
         _comparison(steps),
         _table(times),
         _table(_cost_rows(measured, stock))
-        + [f"The stock job was not timed: {stock.obstacle}."] * bool(stock.obstacle),
+        + [f"The stock job was not timed: {stock.blocker}."] * bool(stock.blocker),
         [f"Warning: {text}" for text in measured.warnings],
         reservation_lines(summary.coded_reservations) if summary else [],
         [verdict],

@@ -44,7 +44,7 @@ def rehearse(run: RunFile, environment: Mapping[str, str], console: Console) -> 
     run = replace(run, launch=replace(run.launch, folder=escape(str(folder))), chaos=(), warnings=())
     limit_s = 3 * run.fault_tolerance.busy_timeout_ms / 1000
     stock = _StockJob(run, folder)
-    if not stock.timing.obstacle:
+    if not stock.timing.blocker:
         console.out("Running a few steps of the stock job.", highlight=False)
         stock.start(environment, limit_s)
     if stock.signal_status:
@@ -52,7 +52,7 @@ def rehearse(run: RunFile, environment: Mapping[str, str], console: Console) -> 
         return Verdict(exit_code=stock.signal_status, message=message, folder=folder, summary={})
     table = expanded.fault_tolerance
     lighthouse = LighthouseCheck(table.lighthouse, table.job_id, expanded.security.resolve(environment))
-    stages = Stages(run.replica_ids, limit_s, run.launch.ranks_per_replica, lighthouse.obstacle)
+    stages = Stages(run.replica_ids, limit_s, run.launch.ranks_per_replica, lighthouse.blocker)
     with closing(lighthouse):
         summary = supervise(stock.our_run(), environment, console, stages)
     if summary is not None and summary.finished:
@@ -73,7 +73,7 @@ def rehearse(run: RunFile, environment: Mapping[str, str], console: Console) -> 
     return replace(verdict_of(summary, folder), exit_code=int(outcome), message=report.splitlines()[-1])
 
 
-def _obstacle_to_stock(run: RunFile, folder: Path) -> str:
+def _blocker_to_stock(run: RunFile, folder: Path) -> str:
     if not run.launch.cluster.traits.serves_several_runs:
         return f"the hosts of the backend {run.launch.cluster.backend} serve only one run"
     if not has_stock_job(run):
@@ -87,7 +87,7 @@ class _StockJob:
     def __init__(self, run: RunFile, folder: Path) -> None:
         self._run = run
         self._folder = folder / "stock"
-        self.timing = StockTiming(obstacle=_obstacle_to_stock(run, folder))
+        self.timing = StockTiming(blocker=_blocker_to_stock(run, folder))
         self.signal_status = 0
         """The exit status if a signal has ended the stock job. It was meant for the whole rehearsal."""
         self._store: Any = None
@@ -108,7 +108,7 @@ class _StockJob:
                     stock, environment, Console(file=file), StockWatch(limit_s), is_stock_job=True
                 )
         except (ConfigError, OSError) as error:
-            self.timing = StockTiming(obstacle=str(error).rstrip("."))
+            self.timing = StockTiming(blocker=str(error).rstrip("."))
             return
         if summary is not None and summary.exit_code > 128:
             self.signal_status = summary.exit_code
@@ -124,7 +124,7 @@ class _StockJob:
     def our_run(self) -> RunFile:
         """Return the run, with a recorder if it can be compared. Other hosts read the run from its arguments."""
         run = self._run
-        if self._obstacle():
+        if self._blocker():
             return run
         launch = replace(run.launch, env=run.launch.env | {VARIABLE: self._brief.text()})
         arguments = (*run.trainer_arguments, f"--launch.env.{VARIABLE}", self._brief.text())
@@ -132,8 +132,8 @@ class _StockJob:
 
     def compare(self) -> Agreement:
         """Call when ``our_run`` has ended."""
-        if obstacle := self._obstacle():
-            return Agreement(not_compared=[f"steps: {obstacle}"])
+        if blocker := self._blocker():
+            return Agreement(not_compared=[f"steps: {blocker}"])
         ours = testimony_of(self._take_notes())
         result = compare_steps(self._testimony, ours)
         if result.is_complete and not (self._has_all_steps and self._brief.last_step in ours.steps):
@@ -146,9 +146,9 @@ class _StockJob:
             result.not_compared.append(f"steps after {max(ours.steps)}: {why}")
         return result
 
-    def _obstacle(self) -> str:
+    def _blocker(self) -> str:
         if not self._brief.host:
-            return self._testimony.obstacle or self.timing.obstacle or "none of its updates was seen"
+            return self._testimony.blocker or self.timing.blocker or "none of its updates was seen"
         if (groups := stock_groups(self._run)) != self._run.launch.replicas:
             return f"it has run on the ranks of {self._run.launch.replicas} groups, but the data is split for {groups}"
         return ""

@@ -70,7 +70,7 @@ class Stages:
         groups: Sequence[str],
         limit_s: float,
         ranks: int = 1,
-        lighthouse_obstacle: Callable[[], str] = str,
+        lighthouse_blocker: Callable[[], str] = str,
     ) -> None:
         self.finished = ""
         self.planned = [stage for stage in Stage if stage is not Stage.RETURN or len(groups) > 1]
@@ -84,7 +84,7 @@ class Stages:
         self.skipped = ""
         """Why the ``LINK_STAGES`` that had not passed were taken out of ``planned``, if they were."""
         self.measurements = Measurements()
-        self._link = LinkTrial(groups, ranks, lighthouse_obstacle)
+        self._link = LinkTrial(groups, ranks, lighthouse_blocker)
         self._groups, self._limit_s = groups, limit_s
         self._progress_s: float | None = None
         """When the stage began, or when a group last completed one of the steps that it requires."""
@@ -243,8 +243,8 @@ class Stages:
         return [Injection(action, group, step=self._stopped_step, is_planned=is_planned) for group in victims]
 
     def _break_link(self, now_s: float) -> list[Injection]:
-        if obstacle := self._link.obstacle():
-            self._skip_link(obstacle)
+        if blocker := self._link.blocker():
+            self._skip_link(blocker)
             return []
         self._link.begin(now_s)
         return [Injection("dead_link", self._link.victim, self._link.rank, self._last_step, math.inf)]
