@@ -14,7 +14,7 @@ from state_replicas import head_at
 
 from lighthouse.common.addresses import parse_address
 from lighthouse.common.security import Security
-from torchft_plus.core.state.donor import gate
+from torchft_plus.core.state.donor import acceptor
 from torchft_plus.core.state.joiner.donor_connection import DonorConnection, DonorRefusal
 from torchft_plus.core.state.transport.http import CHECKSUM_HEADER, ProtocolError, response_head
 from torchft_plus.state import StateRegistry, StateServer
@@ -92,7 +92,7 @@ def test_the_read_only_token_does_not_read_the_training_state() -> None:
 
 
 def test_the_number_of_readers_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gate, "_MAX_READERS", 1)
+    monkeypatch.setattr(acceptor, "_MAX_READERS", 1)
     with (
         contextlib.closing(StateServer(StateRegistry(), security=SECURITY)) as server,
         connection_to(server.address, SECURITY) as first,
@@ -104,8 +104,8 @@ def test_the_number_of_readers_is_limited(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_the_oldest_unauthenticated_connection_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gate, "max_unauthenticated", lambda: 1)
-    monkeypatch.setattr(gate, "HANDSHAKE_DEADLINE_S", 600)
+    monkeypatch.setattr(acceptor, "max_unauthenticated", lambda: 1)
+    monkeypatch.setattr(acceptor, "HANDSHAKE_DEADLINE_S", 600)
     with (
         contextlib.closing(
             StateServer(StateRegistry(), security=SECURITY, transfer_stall_ms=600_000)

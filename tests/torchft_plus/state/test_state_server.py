@@ -221,7 +221,7 @@ def test_a_stalled_reader_does_not_slow_the_donor() -> None:
 def test_a_reader_that_is_too_slow_is_disconnected(sip_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """It must read a megabyte in 300 ms. Otherwise it could hold the donor's copy forever."""
     asked = threading.Event()  # The short deadline must not begin before the request arrives.
-    monkeypatch.setattr("torchft_plus.core.state.donor.gate.become_helper", lambda _: asked.wait(30))
+    monkeypatch.setattr("torchft_plus.core.state.donor.acceptor.become_helper", lambda _: asked.wait(30))
     registry, _ = big_registry(60, filled=True)
     server = StateServer(registry, transfer_stall_ms=300)
     serve(server, HEAD)

@@ -78,8 +78,8 @@ class Run(ExitStack):
         self.head = Head(step, 7)
         for one in self.publishers:
             assert one.publish() and one.version.step == step
-            until(lambda one=one: not one._link._wake.is_set())
-            assert one._link.call(one._report()) is not None
+            until(lambda one=one: not one._reporter._wake.is_set())
+            assert one._reporter.call(one._report()) is not None
 
     def reader(self, target=None, **options):
         options = {"security": self.security.read_only(), "timeout_s": WAIT_S} | options
@@ -398,7 +398,7 @@ def test_a_restarted_lighthouse_learns_the_versions_again(run):
     assert run.reader(network(2)).update(WAIT_S)
     run.lighthouse.shutdown()
     assert reader.update() is None
-    publisher._link.report_now()
+    publisher._reporter.report_now()
     run.enter_context(LighthouseServer(run.address, security=run.security))
     assert reader.update(WAIT_S) == publisher.version
     assert_holds(own, model.state_dict())

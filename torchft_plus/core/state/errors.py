@@ -15,7 +15,7 @@ class StalledError(StateError):
     """A fetch failed after a donor had exceeded a time limit, so it may succeed with a longer one."""
 
 
-class DisplacedError(StateError):
+class ModifiedInStepError(StateError):
     """A tensor was modified during the step, so its value at the step boundary is no longer available."""
 
 

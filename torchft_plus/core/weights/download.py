@@ -15,7 +15,7 @@ from lighthouse.pb import lighthouse_pb2 as pb
 from torchft_plus.core.state.transport.connection import Connection, DonorRefusal
 from torchft_plus.core.state.transport.http import MAX_HEAD_BYTES, ProtocolError, request_head
 from torchft_plus.core.weights.manifest import digest_of
-from torchft_plus.core.weights.server import PATH, Part, Shelf
+from torchft_plus.core.weights.server import PATH, Part, PartStore
 
 _MAX_MANIFEST_BYTES = 256 << 20
 _NOT_YET = 503
@@ -90,10 +90,10 @@ class Download:
                         self.errors[address] = self._describe(error)
         raise Incomplete
 
-    def fill(self, parts: Sequence[Part], shelf: Shelf) -> None:
-        """Download the missing pieces of ``parts``, which ``shelf`` serves meanwhile. Raises Incomplete."""
+    def fill(self, parts: Sequence[Part], store: PartStore) -> None:
+        """Download the missing pieces of ``parts``, which ``store`` serves meanwhile. Raises Incomplete."""
         self._wanted = {part: sorted(part.missing) for part in parts}
-        self._changed, self._progress_s = shelf.changed, time.monotonic()
+        self._changed, self._progress_s = store.changed, time.monotonic()
         with self._changed:
             for address in self._readers:
                 self._start(address)

@@ -116,7 +116,7 @@ def version_digest(digests: Sequence[str]) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Whole:
+class FullTensor:
     """A published tensor, and the blocks that cover it."""
 
     dtype: torch.dtype
@@ -130,9 +130,9 @@ class Whole:
         return [(rank, shard.offset) for rank, shard in self.blocks]
 
 
-def join(manifests: Sequence[Manifest]) -> dict[str, Whole]:
+def join(manifests: Sequence[Manifest]) -> dict[str, FullTensor]:
     """Return the whole tensors of a version. Raises StateError if the ranks' parts do not form them."""
-    found: dict[str, Whole] = {}
+    found: dict[str, FullTensor] = {}
     seen: dict[object, Shard] = {}
     for rank, manifest in enumerate(manifests):
         for name, sample in manifest.samples.items():
@@ -143,7 +143,7 @@ def join(manifests: Sequence[Manifest]) -> dict[str, Whole]:
                 )
         for shard in manifest.shards:
             dtype, shape = dtype_by_name(shard.dtype), tuple(shard.shape)
-            whole = found.setdefault(shard.name, Whole(dtype, shape))
+            whole = found.setdefault(shard.name, FullTensor(dtype, shape))
             if (whole.dtype, whole.shape) != (dtype, shape):
                 raise StateError(
                     f"the ranks of a learner publish {shard.name!r} with different shapes or dtypes"
@@ -181,7 +181,7 @@ def _is_grid(shards: Sequence[Shard], shape: Sequence[int]) -> bool:
     return sum(math.prod(shard.sizes) for shard in shards) == math.prod(shape)
 
 
-def difference(published: Mapping[str, Whole], target: Mapping[str, torch.Tensor]) -> str | None:
+def difference(published: Mapping[str, FullTensor], target: Mapping[str, torch.Tensor]) -> str | None:
     """Describe the first tensor that prevents loading ``published`` into ``target``, or return None."""
     first_names: dict[object, str] = {}
     for name, whole in published.items():

@@ -19,9 +19,9 @@ from lighthouse.pb import lighthouse_pb2 as pb
 from torchft_plus.core.device.threads import become_helper, record_event
 from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.state.errors import StateError
-from torchft_plus.core.weights.link import Link, held
+from torchft_plus.core.weights.lighthouse_reporter import LighthouseReporter, held
 from torchft_plus.core.weights.manifest import Manifest, Version, digest_of, identity
-from torchft_plus.core.weights.server import Part, Shelf, WeightServer, allocate
+from torchft_plus.core.weights.server import Part, PartStore, WeightServer, allocate
 from torchft_plus.core.weights.tensors import Tensors, lay_out
 
 
@@ -84,9 +84,9 @@ class Publisher:
         self._copies: tuple[_Copy, ...] = ()
         """Oldest first."""
         self._hashing: threading.Thread | None = None
-        self._shelf = Shelf()
-        self._server = WeightServer(self._shelf, learner.host, learner.security)
-        self._link = Link(
+        self._store = PartStore()
+        self._server = WeightServer(self._store, learner.host, learner.security)
+        self._reporter = LighthouseReporter(
             learner.lighthouse_address, learner.security, deadlines.WEIGHTS_SOURCE.s, self._report
         )
 
@@ -99,7 +99,7 @@ class Publisher:
     @property
     def sent_bytes(self) -> int:
         """The bytes of tensors that this rank has sent to readers."""
-        return self._shelf.sent_bytes
+        return self._store.sent_bytes
 
     def publish(self) -> bool:
         """Publish the weights of the last committed step. Call it on every rank, after the step's last update.
@@ -132,7 +132,7 @@ class Publisher:
             self.closed = True
             self._finish_hashing()
             self._server.close()
-            self._link.close()
+            self._reporter.close()
             self._keep(())
 
     def _copy(self, head: Head) -> None:
@@ -163,7 +163,7 @@ class Publisher:
         would never finish.
         """
         if len(self._copies) == 2:
-            with self._shelf.changed:
+            with self._store.changed:
                 kept, freed = self._copies if self._copies[0].part.sessions else self._copies[::-1]
                 self._keep((kept,))
             if freed.part.manifest.shards == layout.shards:
@@ -194,12 +194,12 @@ class Publisher:
         part = Part(digest_of(encoded), encoded, manifest, memory)
         version = Version(head, part.digest, self._first_quorum_id())
         self._keep((*self._copies, _Copy(version, published_s, part)))
-        self._link.report_now()
+        self._reporter.report_now()
 
     def _keep(self, copies: tuple[_Copy, ...]) -> None:
         self._copies = copies
         # If two copies are equal, readers get the older one, which is then not overwritten.
-        self._shelf.offer(copy.part for copy in reversed(copies))
+        self._store.offer(copy.part for copy in reversed(copies))
 
     def _finish_hashing(self) -> None:
         if self._hashing is not None:

@@ -35,17 +35,17 @@ from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.state.errors import StateError, UnsupportedStateError
 from torchft_plus.core.state.model.memory import is_expanded, local_tensor
 from torchft_plus.core.weights.download import Download, Incomplete
-from torchft_plus.core.weights.link import RETRY_PAUSE_S, Link, held
+from torchft_plus.core.weights.lighthouse_reporter import RETRY_PAUSE_S, LighthouseReporter, held
 from torchft_plus.core.weights.manifest import (
+    FullTensor,
     Manifest,
     Version,
     WeightMismatchError,
-    Whole,
     difference,
     join,
     version_digest,
 )
-from torchft_plus.core.weights.server import Part, Shelf, WeightServer, allocate
+from torchft_plus.core.weights.server import Part, PartStore, WeightServer, allocate
 from torchft_plus.core.weights.tensors import Tensors, named_tensors
 
 logger = get_logger("core.weights.reader", former="weights.reader")
@@ -63,7 +63,7 @@ class _Staged:
 
     version: Version
     published_s: float
-    tensors: dict[str, Whole]
+    tensors: dict[str, FullTensor]
     parts: list[Part]
 
     def copy(self, name: str, into: torch.Tensor) -> torch.Tensor:
@@ -169,10 +169,10 @@ class WeightReader:
         self._direct = self._closed = False
         self.received_bytes: dict[str, int] = {}
         """The bytes that each learner or reader sent in the last download, by address."""
-        self._shelf = Shelf()
+        self._store = PartStore()
         self._server: WeightServer | None = None
-        self._link = Link(self._lighthouse, self._security, timeout_s, self._report)
-        self._link.report_now()
+        self._reporter = LighthouseReporter(self._lighthouse, self._security, timeout_s, self._report)
+        self._reporter.report_now()
         atexit.register(self.close)
 
     @property
@@ -237,8 +237,8 @@ class WeightReader:
             return
         self._closed = True
         atexit.unregister(self.close)
-        self._link.close()
-        self._shelf.offer(())
+        self._reporter.close()
+        self._store.offer(())
         if self._server is not None:
             self._server.close()
         self._drop_parts()
@@ -261,7 +261,7 @@ class WeightReader:
     def _hold(self, staged: _Staged, streamed: bool) -> None:
         self._held = (staged.version, staged.published_s)
         self._unfinished, self._streamed = None, staged if streamed else None
-        self._link.report_now()
+        self._reporter.report_now()
 
     def _stage(self, wait_s: float, at_least: int | None, owed: _Staged | None) -> _Staged | None:
         """Find and download a newer version, trying other sources and versions after a failure.
@@ -282,7 +282,7 @@ class WeightReader:
         try:
             while True:
                 # The Lighthouse may name this reader as a source before its reply arrives here.
-                self._shelf.offer(more_coming=True)
+                self._store.offer(more_coming=True)
                 # A later download has taken its memory, or the caller now needs a newer step.
                 if owed and (owed.parts is not self._parts or owed.version.step < (at_least or 0)):
                     owed = None
@@ -305,19 +305,19 @@ class WeightReader:
                 if reply is None:
                     time.sleep(min(RETRY_PAUSE_S, left_s))
         finally:
-            self._shelf.offer()
+            self._store.offer()
 
     def _ask(self, end_s: float, at_least: int, failed: list[pb.WeightsSource]) -> pb.WeightsReply | None:
-        if self._link.is_down:  # Its thread keeps trying, so that the caller does not wait for a timeout.
+        if self._reporter.is_down:  # Its thread keeps trying, so that the caller does not wait for a timeout.
             return None
         if self._serves and self._server is None:
             with contextlib.suppress(OSError, ValueError):  # The Lighthouse's address is not known yet.
                 self._host = self._host or route_to(*parse_address(candidates(self._lighthouse)[0]))
             if self._host:
-                self._server = WeightServer(self._shelf, self._host, self._security)
+                self._server = WeightServer(self._store, self._host, self._security)
         wait_ms = math.ceil(1000 * max(0.0, min(_POLL_S, end_s - time.monotonic())))
         query = pb.WeightsQuery(at_least=at_least, wait_ms=wait_ms, direct=self._direct, failed=failed)
-        return self._link.call(self._report(query))
+        return self._reporter.call(self._report(query))
 
     def _download(self, reply: pb.WeightsReply, failed: list[pb.WeightsSource]) -> _Staged | None:
         """Make one attempt. If it fails, add the learners that failed to ``failed``."""
@@ -332,8 +332,8 @@ class WeightReader:
             self._check(tensors)
             parts = self._allocate(encoded, manifests)
             self._parts = [parts[digest] for digest in reply.digests]
-            self._shelf.offer(self._parts, more_coming=True)
-            download.fill(list(parts.values()), self._shelf)
+            self._store.offer(self._parts, more_coming=True)
+            download.fill(list(parts.values()), self._store)
         except Incomplete:
             errors = dict(download.errors)
             failed += [source for source in reply.learners if source.address in errors]
@@ -351,7 +351,7 @@ class WeightReader:
         if {part.digest for part in self._parts} == manifests.keys():
             return {part.digest: part for part in self._parts}
         self._drop_parts()
-        self._shelf.offer((), more_coming=True)
+        self._store.offer((), more_coming=True)
         sizes = [manifest.size_bytes for manifest in manifests.values()]
         if sum(sizes) != len(self._memory):
             self._memory = allocate(sum(sizes))
@@ -360,7 +360,7 @@ class WeightReader:
             for (digest, manifest), memory in zip(manifests.items(), self._memory.split(sizes), strict=True)
         }
 
-    def _check(self, published: dict[str, Whole]) -> dict[str, torch.Tensor]:
+    def _check(self, published: dict[str, FullTensor]) -> dict[str, torch.Tensor]:
         """Return the target's tensors, if there is a target. Raises WeightMismatchError."""
         if self._target is None:
             return {}

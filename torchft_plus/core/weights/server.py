@@ -22,7 +22,7 @@ import torch
 
 from lighthouse.common.addresses import join_address
 from lighthouse.common.security import Security
-from torchft_plus.core.state.donor.gate import Gate
+from torchft_plus.core.state.donor.acceptor import Acceptor
 from torchft_plus.core.state.donor.server import DEFAULT_TRANSFER_STALL_MS
 from torchft_plus.core.state.donor.session import send_body, send_error
 from torchft_plus.core.state.transport.http import Request, Stream, aligned_head
@@ -61,7 +61,7 @@ class Part:
         return self.memory.numpy().data[self.manifest.piece(index)]
 
 
-class Shelf:
+class PartStore:
     """The parts that a process serves. Thread-safe."""
 
     def __init__(self) -> None:
@@ -106,8 +106,8 @@ class Shelf:
 
 
 class _Session:
-    def __init__(self, stream: Stream, shelf: Shelf) -> None:
-        self._stream, self._shelf = stream, shelf
+    def __init__(self, stream: Stream, store: PartStore) -> None:
+        self._stream, self._store = stream, store
 
     def answer(self, request: Request, max_wait_ms: int) -> bool:
         match = re.fullmatch(PATH + r"([0-9a-f]{32})(?:/([0-9]{1,9}))?", request.path)
@@ -115,7 +115,7 @@ class _Session:
             send_error(self._stream, 404, f"this port serves only GET {PATH}DIGEST", request.method != "HEAD")
             return False
         index = None if match[2] is None else int(match[2])
-        part = self._shelf.find(match[1], index, self)
+        part = self._store.find(match[1], index, self)
         if isinstance(part, int):
             send_error(self._stream, part, "it does not have this version", True)
         elif index is None:
@@ -125,31 +125,31 @@ class _Session:
         else:
             piece = part.piece(index)
             self._stream.write([aligned_head(len(piece), self._stream.sent_bytes), piece])
-            with self._shelf.changed:
-                self._shelf.sent_bytes += len(piece)
+            with self._store.changed:
+                self._store.sent_bytes += len(piece)
         return True
 
     def close(self) -> None:
-        self._shelf.release(self)
+        self._store.release(self)
 
 
 class WeightServer:
-    """Serves a shelf on a free port of ``host``, to callers that have the read-only token.
+    """Serves a store on a free port of ``host``, to callers that have the read-only token.
 
     Raises:
         StateError: It cannot listen on ``host``.
     """
 
-    def __init__(self, shelf: Shelf, host: str, security: Security) -> None:
+    def __init__(self, store: PartStore, host: str, security: Security) -> None:
         listener = Listener(host, 0, socket.SOMAXCONN)
         self.address = join_address(host, listener.port)
-        self._gate = Gate(
+        self._acceptor = Acceptor(
             {self.address: listener},
             security.read_only(),
-            lambda stream: _Session(stream, shelf),
+            lambda stream: _Session(stream, store),
             lambda: DEFAULT_TRANSFER_STALL_MS,
         )
 
     def close(self) -> None:
         """Stop serving, and disconnect all readers."""
-        self._gate.close()
+        self._acceptor.close()

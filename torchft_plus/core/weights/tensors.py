@@ -26,7 +26,7 @@ _WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module")
 _SAMPLE_VALUES = 256
 
 
-class Named(NamedTuple):
+class ModelTensor(NamedTuple):
     """A tensor of a model."""
 
     name: str
@@ -34,7 +34,7 @@ class Named(NamedTuple):
     is_buffer: bool = False
 
 
-def named_tensors(source: Tensors) -> list[Named]:
+def named_tensors(source: Tensors) -> list[ModelTensor]:
     """Return the parameters, persistent buffers and listed tensors of ``source``, without wrappers' prefixes.
 
     This does not call ``state_dict``, whose hooks may return copies, run collectives or reshard a module.
@@ -43,7 +43,7 @@ def named_tensors(source: Tensors) -> list[Named]:
         TypeError: ``source`` holds something else.
         ValueError: It has no tensors, or two with the same name.
     """
-    found: dict[str, Named] = {}
+    found: dict[str, ModelTensor] = {}
     for named in _walk(source, ""):
         if found.setdefault(named.name, named) is not named:
             raise ValueError(f"two tensors of the weights are named {named.name!r}: rename one")
@@ -54,9 +54,9 @@ def named_tensors(source: Tensors) -> list[Named]:
     return list(found.values())
 
 
-def _walk(source: object, prefix: str) -> Iterator[Named]:
+def _walk(source: object, prefix: str) -> Iterator[ModelTensor]:
     if isinstance(source, torch.Tensor) and prefix:
-        yield Named(prefix[:-1], source)
+        yield ModelTensor(prefix[:-1], source)
     elif isinstance(source, nn.Module):
         yield from _walk_module(source, prefix, _sharded_parameters(source))
     elif isinstance(source, Mapping):
@@ -71,13 +71,13 @@ def _walk(source: object, prefix: str) -> Iterator[Named]:
         )
 
 
-def _walk_module(module: Any, prefix: str, sharded: Mapping[int, torch.Tensor]) -> Iterator[Named]:
+def _walk_module(module: Any, prefix: str, sharded: Mapping[int, torch.Tensor]) -> Iterator[ModelTensor]:
     for key, parameter in module._parameters.items():
         if parameter is not None:
-            yield Named(prefix + key, sharded.get(id(parameter), parameter))
+            yield ModelTensor(prefix + key, sharded.get(id(parameter), parameter))
     for key, buffer in module._buffers.items():
         if buffer is not None and key not in module._non_persistent_buffers_set:
-            yield Named(prefix + key, buffer, is_buffer=True)
+            yield ModelTensor(prefix + key, buffer, is_buffer=True)
     is_ddp = isinstance(module, nn.parallel.DistributedDataParallel)
     for key, child in module._modules.items():
         if child is not None:

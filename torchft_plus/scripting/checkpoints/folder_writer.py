@@ -19,7 +19,7 @@ from torchft_plus.core.manager.job.saves.storage import LocalStorage
 from torchft_plus.core.manager.job.services import JobServices
 from torchft_plus.core.manager.training.outcome import ManagerError
 from torchft_plus.core.process.memory import available_bytes
-from torchft_plus.core.state.errors import DisplacedError
+from torchft_plus.core.state.errors import ModifiedInStepError
 from torchft_plus.core.state.model.snapshot import Snapshot
 from torchft_plus.scripting.checkpoints import folder_save
 from torchft_plus.scripting.checkpoints.contents import Selection, copied_contents, live_contents
@@ -89,7 +89,7 @@ class FolderWriter:
         def look_back() -> None:
             try:
                 found.append(state.snapshot_of_boundary())
-            except DisplacedError as error:
+            except ModifiedInStepError as error:
                 raise OSError(str(error)) from error
 
         folder_save.on_all_ranks(self._job.group.exchange, look_back)

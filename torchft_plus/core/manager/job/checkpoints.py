@@ -38,7 +38,7 @@ from torchft_plus.core.manager.job.status import RankStatus
 from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.manager.training.outcome import ManagerError
 from torchft_plus.core.process.settings_error import SettingsError
-from torchft_plus.core.state.errors import DisplacedError, StateError
+from torchft_plus.core.state.errors import ModifiedInStepError, StateError
 
 logger = get_logger("core.manager.job.checkpoints", former="manager.job.checkpoints")
 
@@ -372,7 +372,7 @@ class Checkpoints:
             problem = ""
             try:
                 if pending.restore_point is None or pending.weights_changed():
-                    raise DisplacedError("the state has changed")
+                    raise ModifiedInStepError("the state has changed")
                 stack.enter_context(pending.restore_point.tensors_restored())
             except StateError as error:
                 problem = f"its writer is gone, and in the other groups {error} since"

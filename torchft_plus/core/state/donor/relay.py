@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary
 import xxhash
 
 from lighthouse.common.messages import Head
-from torchft_plus.core.state.donor.gate import Session
+from torchft_plus.core.state.donor.acceptor import Session
 from torchft_plus.core.state.donor.ranges import RangeSet
 from torchft_plus.core.state.donor.session import send_body, send_error
 from torchft_plus.core.state.model.load_plan import LoadPlan

@@ -35,7 +35,7 @@ from torchft_plus.core.state.model.checksums import (
     state_digest,
     unshared_indices,
 )
-from torchft_plus.core.state.model.collection import collection_paused
+from torchft_plus.core.state.model.gc_pause import gc_paused
 from torchft_plus.core.state.model.manifest import Manifest, head_name, safetensors_header
 from torchft_plus.core.state.model.segments import segments_of, with_batches_last
 from torchft_plus.core.state.model.snapshot import Snapshot
@@ -133,7 +133,7 @@ class ServedSnapshot:
                 self._manifest = self._describe(self._checksums(shared_indices(self._segments)))
             return self._manifest
 
-    @collection_paused()
+    @gc_paused()
     def _describe(self, checksums: dict[int, str]) -> bytes:
         return Manifest(
             self.head,

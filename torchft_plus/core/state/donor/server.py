@@ -9,7 +9,7 @@ from lighthouse.common.security import (
     Security,
 )
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.core.state.donor.gate import Gate
+from torchft_plus.core.state.donor.acceptor import Acceptor
 from torchft_plus.core.state.donor.relay import RelaySession, relay_of
 from torchft_plus.core.state.donor.session import ReaderSession
 from torchft_plus.core.state.donor.snapshot_store import SnapshotStore
@@ -91,7 +91,7 @@ class StateServer(SnapshotStore):
             listeners[join_address(second_host, second.port)] = second
         self.addresses = tuple(listeners)
         relay = relay_of(registry)
-        self._gate = Gate(
+        self._acceptor = Acceptor(
             listeners,
             security or Security(),
             lambda stream: RelaySession(stream, relay, ReaderSession(stream, self, transport)),
@@ -110,5 +110,5 @@ class StateServer(SnapshotStore):
     def close(self) -> None:
         """Stop serving and join all threads. Must not be called from one of the server's own threads."""
         self.withdraw()
-        self._gate.close()
+        self._acceptor.close()
         super().close()

@@ -15,8 +15,8 @@ from torchft_plus.core.device.threads import become_helper
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.state.donor.prefaulted import LEAST_BYTES, DataLayout, PrefaultedMemory
 from torchft_plus.core.state.donor.served_snapshot import Pin, ServedSnapshot
-from torchft_plus.core.state.errors import DisplacedError, StateError
-from torchft_plus.core.state.model.collection import collection_paused
+from torchft_plus.core.state.errors import ModifiedInStepError, StateError
+from torchft_plus.core.state.model.gc_pause import gc_paused
 from torchft_plus.core.state.model.manifest import head_name
 from torchft_plus.core.state.model.registry import StateRegistry
 from torchft_plus.core.state.model.transient_source import with_transient_buffers
@@ -379,7 +379,7 @@ class SnapshotStore:
             return
         self._capture(head)
 
-    @collection_paused()
+    @gc_paused()
     def _capture(self, head: Head) -> None:
         try:
             snapshot = with_transient_buffers(self._registry.snapshot_of_boundary(), self._registry)
@@ -387,7 +387,7 @@ class SnapshotStore:
             served = ServedSnapshot(
                 head, snapshot, self._registry.signature(), self.changed, self._take_prefaulted(), moves
             )
-        except DisplacedError as error:
+        except ModifiedInStepError as error:
             _log.warning("version %s cannot be served: %s", head_name(head), error)
             self._keep_from_now_on(())
             self._pins.pop(head, None)

@@ -35,7 +35,7 @@ _MAX_OFFER_BYTES = 1 << 20
 _log = get_logger("core.state.joiner.donor_connection", former="state.joiner.donor_connection")
 
 
-class PieceVerdict(Enum):
+class PieceResult(Enum):
     """The result of verifying a received piece."""
 
     INTACT = "intact"
@@ -160,7 +160,7 @@ class DonorConnection(Connection):
         self._stream.expect(asked.content_bytes(self._channel))
         self._asked.append(asked)
 
-    def receive(self, staging: ReceiveStaging, received: Callable[[int], None]) -> Iterator[PieceVerdict]:
+    def receive(self, staging: ReceiveStaging, received: Callable[[int], None]) -> Iterator[PieceResult]:
         """Receive the oldest requested range into ``staging``, and verify its checksums.
 
         Args:
@@ -168,7 +168,7 @@ class DonorConnection(Connection):
             received: Called with a byte count whenever data arrives.
 
         Yields:
-            The verdict for each piece, in order.
+            The result for each piece, in order.
 
         Raises:
             DonorRefusal: The donor no longer has the range.
@@ -189,15 +189,15 @@ class DonorConnection(Connection):
             try:
                 self._receive_parts(previous_trailer, memory, checksum, received)
             except OSError:
-                if previous_trailer and _verdict(sent, before) is PieceVerdict.INTACT:
+                if previous_trailer and _piece_result(sent, before) is PieceResult.INTACT:
                     # The piece before this one had arrived when the connection broke.
-                    yield _settle(staging, PieceVerdict.INTACT)
+                    yield _settle(staging, PieceResult.INTACT)
                 raise
             if previous_trailer:
-                yield _settle(staging, _verdict(sent, before))
+                yield _settle(staging, _piece_result(sent, before))
             previous_trailer, before = [memoryview(sent)], checksum
         self._stream.read_into(previous_trailer)
-        yield _settle(staging, _verdict(sent, before))
+        yield _settle(staging, _piece_result(sent, before))
 
     def _receive_parts(
         self,
@@ -230,13 +230,13 @@ class DonorConnection(Connection):
         return request_head(method, self._path + rest, self._host)
 
 
-def _settle(staging: ReceiveStaging, verdict: PieceVerdict) -> PieceVerdict:
-    staging.settle(verdict is PieceVerdict.INTACT)
-    return verdict
+def _settle(staging: ReceiveStaging, result: PieceResult) -> PieceResult:
+    staging.settle(result is PieceResult.INTACT)
+    return result
 
 
-def _verdict(sent: bytearray, checksum: Checksum) -> PieceVerdict:
+def _piece_result(sent: bytearray, checksum: Checksum) -> PieceResult:
     received = bytes(sent)
     if received == trailer(TORN):
-        return PieceVerdict.TORN
-    return PieceVerdict.INTACT if received == trailer(checksum.digest()) else PieceVerdict.DAMAGED
+        return PieceResult.TORN
+    return PieceResult.INTACT if received == trailer(checksum.digest()) else PieceResult.DAMAGED

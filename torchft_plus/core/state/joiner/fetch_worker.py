@@ -12,7 +12,7 @@ from typing import Protocol
 from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.security import describe_tls_error
 from torchft_plus.core.state.errors import StateError
-from torchft_plus.core.state.joiner.donor_connection import DonorConnection, PieceVerdict
+from torchft_plus.core.state.joiner.donor_connection import DonorConnection, PieceResult
 from torchft_plus.core.state.joiner.retries import Retries, is_stall
 from torchft_plus.core.state.joiner.shares import Share
 from torchft_plus.core.state.model.load_plan import LoadPlan
@@ -117,8 +117,8 @@ class FetchWorker:
         self._stripes = stripes
         self._connection = connection
         self._asked: deque[tuple[int, int]] = deque()
-        self._verdicts: list[PieceVerdict] = []
-        """Verdicts for the pieces received so far of the oldest requested range."""
+        self._results: list[PieceResult] = []
+        """Results for the pieces received so far of the oldest requested range."""
         self._announced = 0
         self._retries = Retries(host.stall_s)
         self._bad_pieces = 0
@@ -214,8 +214,8 @@ class FetchWorker:
 
     def _receive(self) -> None:
         assert self._connection is not None
-        for verdict in self._connection.receive(self._staging, self._received):
-            self._verdicts.append(verdict)
+        for result in self._connection.receive(self._staging, self._received):
+            self._results.append(result)
         self._retries.succeeded()
         self._settle_first()
         self._last_bytes_per_s = self._received_bytes / max(time.monotonic() - self._started, 1e-9)
@@ -225,11 +225,11 @@ class FetchWorker:
     def _settle_first(self) -> None:
         """Finish the oldest requested range, and requeue its pieces that did not arrive intact."""
         first, last = self._asked.popleft()
-        verdicts = dict(enumerate(self._verdicts, first))
-        self._verdicts.clear()
-        bad = [piece for piece in range(first, last) if verdicts.get(piece) is not PieceVerdict.INTACT]
-        self._bad_pieces += sum(verdict is not PieceVerdict.INTACT for verdict in verdicts.values())
-        damaged = [piece for piece, verdict in verdicts.items() if verdict is PieceVerdict.DAMAGED]
+        results = dict(enumerate(self._results, first))
+        self._results.clear()
+        bad = [piece for piece in range(first, last) if results.get(piece) is not PieceResult.INTACT]
+        self._bad_pieces += sum(result is not PieceResult.INTACT for result in results.values())
+        damaged = [piece for piece, result in results.items() if result is PieceResult.DAMAGED]
         if damaged:
             self._host.note(
                 f"donor {self.address}: pieces {damaged} arrived corrupted and will be fetched again"

@@ -17,7 +17,7 @@ import xxhash
 from lighthouse.common.deadlines import state as deadlines
 from torchft_plus.core.state.donor.ranges import RangeSet
 from torchft_plus.core.state.donor.relay import RELAY_PATH
-from torchft_plus.core.state.joiner.donor_connection import DonorConnection, DonorRefusal, PieceVerdict
+from torchft_plus.core.state.joiner.donor_connection import DonorConnection, DonorRefusal, PieceResult
 from torchft_plus.core.state.model.load_plan import LoadPlan
 from torchft_plus.core.state.model.manifest import PIECE_BYTES, Manifest
 from torchft_plus.core.state.transport.stripes import Stripes
@@ -115,8 +115,8 @@ class SiblingConnection(DonorConnection):
                 start, end = stripes.span(*blocks[0])
                 self.wait(start, end, self._stall_s / 2)
                 self.ask(start, end, ())
-                verdicts = enumerate(self.receive(staging, on_bytes), blocks[0][0])
-                bad = [piece for piece, verdict in verdicts if verdict is not PieceVerdict.INTACT]
+                results = enumerate(self.receive(staging, on_bytes), blocks[0][0])
+                bad = [piece for piece, result in results if result is not PieceResult.INTACT]
                 stripes.settle(*blocks.popleft(), bad, end - start)
                 on_block(end - start)
         finally:

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from torchft_plus.core.state.errors import DisplacedError
+from torchft_plus.core.state.errors import ModifiedInStepError
 from torchft_plus.core.state.model.movement import Kind, Movement
 from torchft_plus.core.state.model.sources import Captured, StateDictSource
 
@@ -30,7 +30,7 @@ class BoundarySource(StateDictSource):
         if self._kept is None:
             return self.capture()
         if moved := self._movement.moved_within_step():
-            raise DisplacedError(f"tensor {min(moved)!r} was changed within the step for the first time")
+            raise ModifiedInStepError(f"tensor {min(moved)!r} was changed within the step for the first time")
         return self._kept
 
     def step_begins(self) -> None:

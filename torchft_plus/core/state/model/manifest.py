@@ -21,7 +21,7 @@ from typing import Any
 
 from lighthouse.common.messages import Head
 from torchft_plus.core.state.errors import StateError
-from torchft_plus.core.state.model.collection import collection_paused
+from torchft_plus.core.state.model.gc_pause import gc_paused
 from torchft_plus.core.state.model.memory import CACHE_LINE_BYTES, SAFETENSORS_DTYPES, dtype_by_name
 from torchft_plus.core.state.model.values import Json, parse_json
 
@@ -197,7 +197,7 @@ def _declared(dtype: str, shape: tuple[int, ...], size_bytes: int) -> str:
     return f'"dtype":"{name or "U8"}","shape":[{sizes}]'
 
 
-@collection_paused()
+@gc_paused()
 def parse_manifest(data: bytes | bytearray, head: Head) -> Manifest:
     """Parse and fully validate an untrusted manifest.
 

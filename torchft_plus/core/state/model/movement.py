@@ -292,7 +292,7 @@ class Movement:
             self._find(self._after, now, tuple(Kind), "between two optimizers' steps", found)
         else:
             self._find(self._start, now, (Kind.ADVANCED,), "before the optimizer's step", found)
-            self._find_displaced(self._start, now, found)
+            self._find_modified_in_step(self._start, now, found)
         return self._note(found)
 
     def after_step(self) -> None:
@@ -309,7 +309,7 @@ class Movement:
         self.within_step |= {name for name, kind in moved if kind is not Kind.REDUCED}
         return {name for name, _ in moved}
 
-    def _find_displaced(self, start: _Mark, now: _Mark, found: dict[str, str]) -> None:
+    def _find_modified_in_step(self, start: _Mark, now: _Mark, found: dict[str, str]) -> None:
         """Find stepped tensors that changed within the step and were not restored. Only a close check can decide that."""
         self._suspects = False
         for index in start.differs(now):

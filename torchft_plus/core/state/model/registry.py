@@ -13,13 +13,13 @@ from torch import nn
 from torch.optim import Optimizer
 
 from lighthouse.common.messages import Head
-from torchft_plus.core.state.errors import DisplacedError, StateError, UnsupportedStateError
+from torchft_plus.core.state.errors import ModifiedInStepError, StateError, UnsupportedStateError
 from torchft_plus.core.state.model.allocate import allocate, arrange, fits
 from torchft_plus.core.state.model.attributes import ChangedAttributes
 from torchft_plus.core.state.model.boundary_source import BoundarySource
-from torchft_plus.core.state.model.collection import collection_paused
 from torchft_plus.core.state.model.composite import leaves, local_of
 from torchft_plus.core.state.model.extra_source import ExtraStateSource
+from torchft_plus.core.state.model.gc_pause import gc_paused
 from torchft_plus.core.state.model.load_plan import LoadPlan
 from torchft_plus.core.state.model.manifest import Manifest, TensorSpec
 from torchft_plus.core.state.model.memory import (
@@ -474,7 +474,7 @@ class StateRegistry:
         kept = {(tensor.data_ptr(), tensor.shape): (tensor, copy) for tensor, copy in self.kept_at_boundary()}
         if not (kept or moved or self.movement.within_step):
             return snapshot
-        unseen, displaced = dict(kept), set(moved)
+        unseen, modified = dict(kept), set(moved)
         entries: list[tuple[str, CapturedTensor]] = []
         for name, entry in snapshot.entries:
             key = (entry.local.data_ptr(), entry.local.shape)
@@ -482,19 +482,19 @@ class StateRegistry:
                 unseen.pop(key, None)
                 entry = replace(entry, local=local_tensor(kept[key][1], name))
             if key in kept or not entry.shared:
-                displaced.discard(name)
+                modified.discard(name)
             if key in kept or name in self.movement.within_step:
                 entry = replace(entry, changes_in_forward=True)
             entries.append((name, entry))
         if not self.watchlist.has_callables:
-            displaced &= {name for name, _ in entries}
+            modified &= {name for name, _ in entries}
         elif not all(torch.equal(*pair) for pair in unseen.values()) or self._has_copied_buffer(
             snapshot, kept
         ):
-            displaced.add("a buffer")  # A save function may have returned a copy of the buffer.
-        if displaced:
-            raise DisplacedError(
-                f"tensor {min(displaced)!r} was changed within the step, after the step boundary that this version belongs to"
+            modified.add("a buffer")  # A save function may have returned a copy of the buffer.
+        if modified:
+            raise ModifiedInStepError(
+                f"tensor {min(modified)!r} was changed within the step, after the step boundary that this version belongs to"
             )
         return replace(snapshot, entries=tuple(entries))
 
@@ -575,7 +575,7 @@ class StateRegistry:
 
     # --- loading ---
 
-    @collection_paused()
+    @gc_paused()
     def plan_load(self, manifest: Manifest) -> LoadPlan:
         """Validate a donor's manifest against the registered state, and find or allocate memory for its tensors.
 
@@ -671,7 +671,7 @@ class StateRegistry:
         for name, value in values.items():
             self._sources[name].apply_values(value)
 
-    @collection_paused()
+    @gc_paused()
     def apply_tensors(self, plan: LoadPlan) -> None:
         """Load the tensors and trees of a complete, verified snapshot. Call on the training thread.
 

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 
 from lighthouse.common.messages import Head
-from torchft_plus.core.state.errors import DisplacedError
+from torchft_plus.core.state.errors import ModifiedInStepError
 from torchft_plus.core.state.model.composite import version_of
 from torchft_plus.core.state.model.memory import local_tensor
 from torchft_plus.core.state.model.registry import StateRegistry
@@ -122,7 +122,7 @@ class RestorePoint:
             # A forward may have put a new tensor in the place of a buffer.
             for tensor in (entry.local, held.get(name, entry).local):
                 if tensor.shape != earlier.shape:
-                    raise DisplacedError(f"tensor {name!r} has changed its shape")
+                    raise ModifiedInStepError(f"tensor {name!r} has changed its shape")
                 if _place(tensor) != _place(earlier) and not torch.equal(tensor, earlier):
                     changed.append((tensor, earlier))
         return changed
@@ -134,7 +134,7 @@ class RestorePoint:
         if _place(tensor) in kept:
             return local_tensor(kept[_place(tensor)], name)
         if version_of(tensor) != self._versions[name]:
-            raise DisplacedError(f"tensor {name!r} has changed")
+            raise ModifiedInStepError(f"tensor {name!r} has changed")
         return tensor
 
     def _source_of(self, tensor_name: str) -> StateSource:

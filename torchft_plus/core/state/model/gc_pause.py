@@ -15,7 +15,7 @@ _lock = threading.Lock()
 
 
 @contextmanager
-def collection_paused() -> Generator[None]:
+def gc_paused() -> Generator[None]:
     """Disable automatic collection within the block. If blocks overlap, it resumes when the first one ends."""
     with _lock:
         was_enabled = gc.isenabled()

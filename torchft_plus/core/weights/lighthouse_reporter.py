@@ -30,7 +30,7 @@ def held(version: Version, published_s: float) -> pb.WeightsHeld:
     return pb.WeightsHeld(head=head, digest=version.digest, age_ms=age_ms, first_quorum_id=first)
 
 
-class Link:
+class LighthouseReporter:
     """Sends ``report()`` to the Lighthouse regularly, starting with the first ``report_now``.
 
     Args:

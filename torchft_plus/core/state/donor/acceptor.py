@@ -52,7 +52,7 @@ class Session(Protocol):
         ...
 
 
-class Gate:
+class Acceptor:
     """Accepts connections, runs each on its own thread, and admits those that authenticate as part of the run.
 
     Args:
@@ -74,15 +74,15 @@ class Gate:
         self._lock = threading.Lock()
         self._connections: dict[threading.Thread, Stream] = {}
         self._readers: set[Stream] = set()
-        self._unproved: dict[Stream, None] = {}
+        self._unauthenticated: dict[Stream, None] = {}
         """Connections that have not authenticated yet, oldest first."""
         self._refusals = Refusals(_log, "a reader of state")
         self._closed = threading.Event()
-        self._acceptors = [
+        self._accept_threads = [
             threading.Thread(target=self._accept, args=(address,), name="state-server", daemon=True)
             for address in listeners
         ]
-        for acceptor in self._acceptors:
+        for acceptor in self._accept_threads:
             acceptor.start()
 
     def close(self) -> None:
@@ -94,7 +94,7 @@ class Gate:
             listener.close()
         for stream in threads.values():
             stream.abort()
-        for thread in [*self._acceptors, *threads]:
+        for thread in [*self._accept_threads, *threads]:
             thread.join(self._stall_ms() / 1000)
 
     def _accept(self, address: str) -> None:
@@ -117,14 +117,14 @@ class Gate:
                 if self._closed.is_set():
                     stream.close()
                     continue
-                if len(self._unproved) >= min(_MAX_READERS, max_unauthenticated()):
-                    oldest = next(iter(self._unproved))
-                    del self._unproved[oldest]
+                if len(self._unauthenticated) >= min(_MAX_READERS, max_unauthenticated()):
+                    oldest = next(iter(self._unauthenticated))
+                    del self._unauthenticated[oldest]
                     oldest.abort()
                     self._refusals.add(
                         "too many unauthenticated connections are open, and this one was the oldest"
                     )
-                self._unproved[stream] = None
+                self._unauthenticated[stream] = None
                 self._connections[thread] = stream
                 thread.start()
 
@@ -148,7 +148,7 @@ class Gate:
             session.close()
             with self._lock:
                 self._connections.pop(threading.current_thread(), None)
-                self._unproved.pop(stream, None)
+                self._unauthenticated.pop(stream, None)
                 self._readers.discard(stream)
 
     def _admit(self, stream: Stream) -> bool:
@@ -197,7 +197,7 @@ class Gate:
         with self._lock:
             if len(self._readers) >= _MAX_READERS:
                 return False
-            self._unproved.pop(stream, None)
+            self._unauthenticated.pop(stream, None)
             self._readers.add(stream)
         stream.limit(self._stall_ms() / 1000)
         if proof is not None:
