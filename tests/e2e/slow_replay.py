@@ -17,7 +17,7 @@ import torch
 
 from torchft_plus.core.manager.control.system import System
 from torchft_plus.core.reduce.local_tensors import local_part
-from torchft_plus.core.sentinel.whole import WholeDigest
+from torchft_plus.core.sentinel.whole_digest import WholeDigest
 from torchft_plus.core.state.joiner.catch_up import CatchUp
 
 STEPS = 5

@@ -14,7 +14,7 @@ from rank_processes import Rank, run_ranks
 
 from lighthouse.common.messages import Head
 from torchft_plus.core.device.threads import become_helper, note_training_thread
-from torchft_plus.core.sentinel.whole import WholeDigest
+from torchft_plus.core.sentinel.whole_digest import WholeDigest
 from torchft_plus.core.state.joiner import siblings
 from torchft_plus.core.state.model.copies import written
 from torchft_plus.core.state.model.digest import chunk_sums, device_digest, digests_from_sums, unsigned

@@ -20,7 +20,7 @@ from torchft_plus.core.manager.protocol.replica import Replica
 from torchft_plus.core.manager.protocol.step_core import StepCore
 from torchft_plus.core.manager.protocol.verification import Verification
 from torchft_plus.core.manager.protocol.voting import Voting
-from torchft_plus.core.sentinel import verdict, watch
+from torchft_plus.core.sentinel import decision, divergence_monitor
 from torchft_plus.pb import peer_pb2 as pb
 
 
@@ -195,8 +195,8 @@ def scripts_wait_for_ever(m: pytest.MonkeyPatch) -> None:
 def replicas_that_differ_vote(m: pytest.MonkeyPatch) -> None:
     original = Voting._compare_replicas
 
-    def compare(self: Voting, blocks: list[pb.ControlBlock]) -> verdict.Action:
-        return verdict.Action.GO_ON if any(block.inspects for block in blocks) else original(self, blocks)
+    def compare(self: Voting, blocks: list[pb.ControlBlock]) -> decision.Action:
+        return decision.Action.GO_ON if any(block.inspects for block in blocks) else original(self, blocks)
 
     m.setattr(Voting, "_compare_replicas", compare)
 
@@ -213,12 +213,12 @@ def label_is_ignored(m: pytest.MonkeyPatch) -> None:
         found = [digest for digests in newest for digest in digests]
         return {(0, 0, 0, 1, 0): found} if found else {}
 
-    m.setattr(verdict, "_labels", labels)
+    m.setattr(decision, "_labels", labels)
 
 
 @mutation("P11: every rank of a group is compared", "flips")
 def only_the_leader_is_compared(m: pytest.MonkeyPatch) -> None:
-    original = verdict.judge
+    original = decision.judge
 
     def judge(blocks, names):
         bare = [pb.ControlBlock() for _ in blocks]
@@ -227,12 +227,12 @@ def only_the_leader_is_compared(m: pytest.MonkeyPatch) -> None:
             del copy.evidence[1:]
         return original(bare, names)
 
-    m.setattr(watch, "judge", judge)
+    m.setattr(divergence_monitor, "judge", judge)
 
 
 @mutation("P11: more than half decide, and nobody else", "flips")
 def the_first_one_is_right(m: pytest.MonkeyPatch) -> None:
-    original = verdict._differences
+    original = decision._differences
 
     def differences(group_rank, values, **options):
         return [
@@ -243,7 +243,7 @@ def the_first_one_is_right(m: pytest.MonkeyPatch) -> None:
             for one in original(group_rank, values, **options)
         ]
 
-    m.setattr(verdict, "_differences", differences)
+    m.setattr(decision, "_differences", differences)
 
 
 @mutation(

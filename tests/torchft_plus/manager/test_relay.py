@@ -19,7 +19,7 @@ from torchft_plus.core.manager.protocol.effects import ConnectMesh, Emit, SendPe
 from torchft_plus.core.manager.protocol.frame_validation import FrameValidator, WireError
 from torchft_plus.core.manager.protocol.relay import Deliver, Relay, Write
 from torchft_plus.core.manager.protocol.step_core import GroupInfo, StepCore
-from torchft_plus.core.sentinel.verdict import judge
+from torchft_plus.core.sentinel.decision import judge
 from torchft_plus.pb import peer_pb2 as pb
 
 TIMEOUTS = Timeouts()

@@ -27,7 +27,7 @@ class SlowPeer:
         self.operation = PostedOperation(tensor)
         return self.operation
 
-    def look_after(self) -> None:
+    def expect_long_wait(self) -> None:
         if self.is_awaited and not self.operation.poll():
             self.now_s += 50
             self.operation.finish(None)
@@ -43,7 +43,7 @@ def test_a_wait_for_a_result_is_not_own_time(way: str, monkeypatch: pytest.Monke
     peer, recorded = SlowPeer(), RecordedOperations()
     meter = StepMeter(lambda: peer.now_s)
     recorded.clock = meter.now_s
-    monkeypatch.setattr(recorded, "look_after", peer.look_after)
+    monkeypatch.setattr(recorded, "expect_long_wait", peer.expect_long_wait)
     for _ in range(2):
         meter.restart(recorded.waited_s)
         recorded.begin(peer, 1.0)

@@ -13,7 +13,7 @@ from torch.distributed import ReduceOp
 
 from torchft_plus.core.communicators.base import Communicator
 from torchft_plus.core.reduce.codec import codec
-from torchft_plus.core.reduce.layout import TensorSpec, plan, with_sleeping
+from torchft_plus.core.reduce.layout import TensorSpec, plan, with_optional
 from torchft_plus.core.reduce.reducer import GradientReducer
 
 
@@ -23,13 +23,13 @@ def entries(*sizes: int, name: str = "p") -> list[TensorSpec]:
 
 def test_a_layout_without_frozen_parameters_has_no_sleeping_buckets() -> None:
     layout = plan(entries(4, 4))
-    assert with_sleeping(layout, plan([])) is layout
-    assert (layout.sleeping, layout.always) == (0, 1)
+    assert with_optional(layout, plan([])) is layout
+    assert (layout.optional, layout.always) == (0, 1)
 
 
 def test_the_last_bucket_asks_for_each_sleeping_one() -> None:
-    layout = with_sleeping(plan(entries(4, 4, 4), 16, 16), plan(entries(8, 8, 2, name="f"), 32, 32))
-    assert (layout.always, layout.sleeping) == (3, 2)
+    layout = with_optional(plan(entries(4, 4, 4), 16, 16), plan(entries(8, 8, 2, name="f"), 32, 32))
+    assert (layout.always, layout.optional) == (3, 2)
     assert layout.bucket_of == (2, 1, 0, 4, 3, 3)
     asking = layout.buckets[2]
     assert [slot.index for slot in asking.slots] == [0, 6, 7]
@@ -44,8 +44,8 @@ def test_the_digest_depends_on_the_frozen_parameters() -> None:
     own = plan(entries(4, 4))
     digests = {
         own.digest,
-        with_sleeping(own, plan(entries(4, name="f"))).digest,
-        with_sleeping(own, plan(entries(5, name="f"))).digest,
+        with_optional(own, plan(entries(4, name="f"))).digest,
+        with_optional(own, plan(entries(5, name="f"))).digest,
         plan(entries(4, 4, 4)).digest,
     }
     assert len(digests) == 4
@@ -138,7 +138,7 @@ def test_the_first_member_to_unfreeze_wakes_the_bucket_on_all_members_including_
 ) -> None:
     first, second = run_ranks(_join, 2, compressed)
     assert first == second
-    # One more round when it wakes, on each communicator, and when rank 1's hooks fire where none had in the step before.
+    # One more round when it activates, on each communicator, and when rank 1's hooks fire where none had in the step before.
     assert [row[0] for row in first] == [0, 0, 1, 0, 1, 1, 0, 0]
     assert [row[1] is not None for row in first] == [False, False, *[True] * 6]
     assert all(row[2] is None and row[3] is not None for row in first), "what stays frozen gets no gradient"

@@ -10,9 +10,9 @@ import torch
 from torch import nn
 
 from lighthouse.common.messages import Head
+from torchft_plus.core.sentinel.decision import LAYOUT
 from torchft_plus.core.sentinel.sentinel import Sentinel
 from torchft_plus.core.sentinel.slices import slice_of
-from torchft_plus.core.sentinel.verdict import LAYOUT
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.state import StateRegistry

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from torchft_plus.core.sentinel.decision import LAYOUT, Action, describe, items_of, judge, shown
+from torchft_plus.core.sentinel.divergence_monitor import DivergenceMonitor
 from torchft_plus.core.sentinel.options import option_text, option_values, options_digest
-from torchft_plus.core.sentinel.verdict import LAYOUT, Action, describe, items_of, judge, shown
-from torchft_plus.core.sentinel.watch import Watch
 from torchft_plus.pb import peer_pb2 as pb
 
 NAMES = ["a", "b", "c", "d"]
@@ -160,7 +160,7 @@ def test_no_inspection_is_repeated_after_all_groups_have_warned() -> None:
 
 
 def test_a_watch_tracks_the_last_equal_step_and_reports_complete_cycles() -> None:
-    watch = Watch()
+    watch = DivergenceMonitor()
     told: list[dict[str, int]] = []
     for step in range(1, 31):
         one = said(digest(step, step=step, slice_=step % 3, slices=3))
@@ -237,7 +237,7 @@ def test_the_message_names_what_cannot_be_healed() -> None:
 
 
 def filled(
-    watch: Watch, *evidence: pb.RankEvidence, inspects: bool = False, warns: bool = False
+    watch: DivergenceMonitor, *evidence: pb.RankEvidence, inspects: bool = False, warns: bool = False
 ) -> pb.ControlBlock:
     watch.fill(
         own := block(), [pb.RankPosted(evidence=one, warns=warns) for one in evidence or [None]], inspects
@@ -248,13 +248,15 @@ def filled(
 def test_a_block_has_the_evidence_of_all_ranks_or_of_none() -> None:
     silent = pb.RankEvidence()
     for one in (said(), said(digest(1), options=0), parts(x=1)):
-        assert filled(Watch(), silent, one) == block(silent, one)
-    Watch().fill(own := block(), [pb.RankPosted(digest_slices=3, warns=True), pb.RankPosted()], True)
+        assert filled(DivergenceMonitor(), silent, one) == block(silent, one)
+    DivergenceMonitor().fill(
+        own := block(), [pb.RankPosted(digest_slices=3, warns=True), pb.RankPosted()], True
+    )
     assert own == block(digest_slices=3, inspects=True)
 
 
 def test_a_watch_reports_a_heal_in_one_fence_and_remembers_it_for_inspections() -> None:
-    watch, members = Watch(), (parts(x=1), parts(x=2), parts(x=1))
+    watch, members = DivergenceMonitor(), (parts(x=1), parts(x=2), parts(x=1))
     assert watch.fenced(3) == pb.PeerFenced(quorum_id=3)
     told = {
         "step": 7,
@@ -274,7 +276,7 @@ def test_a_watch_reports_a_heal_in_one_fence_and_remembers_it_for_inspections() 
 
 
 def test_a_watch_remembers_that_it_has_warned() -> None:
-    watch = Watch()
+    watch = DivergenceMonitor()
     for outcome in ("warn", "end"):
         assert not watch.ends
         _, events = watch.examine(inspection(parts(x=1), parts(x=2), warns=outcome == "warn"), NAMES, 7)
@@ -282,19 +284,19 @@ def test_a_watch_remembers_that_it_has_warned() -> None:
         assert filled(watch, warns=True).warned and not filled(watch).warned
 
 
-def agree(watch: Watch, step: int, slices: int, empty: int = 0) -> list[dict[str, int]]:
+def agree(watch: DivergenceMonitor, step: int, slices: int, empty: int = 0) -> list[dict[str, int]]:
     one = block(said(digest(1, step, step % slices, slices)))
     one.evidence[0].digests[0].filled -= empty
     return [fields for _, fields in watch.examine([one, one], NAMES, step)[1]]
 
 
 def test_a_watch_reports_the_last_step_at_which_replicas_were_equal() -> None:
-    def until(watch: Watch, option: str = "1") -> tuple[int | None, int]:
+    def until(watch: DivergenceMonitor, option: str = "1") -> tuple[int | None, int]:
         watch.examine([block(said(digest(n, 8, slices=2))) for n in (1, 2)], NAMES, 8)
         ((_, told),) = watch.examine(inspection(parts(x=1), parts({"o lr": option}, x=2)), NAMES, 8)[1]
         return told["equal_until"], told["slices"]
 
-    watch = Watch()
+    watch = DivergenceMonitor()
     assert until(watch, option="2") == (None, 2)
     for step in (4, 2, 5):
         agree(watch, step, 2)
@@ -304,7 +306,7 @@ def test_a_watch_reports_the_last_step_at_which_replicas_were_equal() -> None:
 
 
 def test_a_cycle_completes_despite_a_late_digest_and_restarts_with_another_cut() -> None:
-    watch = Watch()
+    watch = DivergenceMonitor()
     assert [step for step in range(1, 21) if agree(watch, step, 1)] == [10, 20]
     told = [one for step in (30, 31, 29, *range(32, 40)) for one in agree(watch, step, 10)]
     assert told == [{"step": 39, "commits": 11, "slices": 10}]
@@ -345,7 +347,7 @@ def test_the_options_of_a_real_optimizer_are_collected() -> None:
 def test_a_difference_is_found_after_rounds_that_repeat_their_digests() -> None:
     same = block(said(digest(1)), said(digest(1)))
     for differing in (said(digest(2)), said(digest(1), options=2)):
-        watch = Watch()
+        watch = DivergenceMonitor()
         for _ in range(3):
             assert watch.examine([same] * 3, NAMES, 7)[0].action is Action.GO_ON
         blocks = [same, same, block(said(digest(1)), differing)]

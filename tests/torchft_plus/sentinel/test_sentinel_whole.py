@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from lighthouse.common.messages import Head
-from torchft_plus.core.sentinel.whole import WholeDigest
+from torchft_plus.core.sentinel.whole_digest import WholeDigest
 from torchft_plus.core.state.model.registry import StateRegistry
 
 HEAD = Head(3, 1)

@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 from lighthouse.common.messages import Head
-from torchft_plus.core.sentinel.whole import ATTRIBUTES, WholeDigest
+from torchft_plus.core.sentinel.whole_digest import ATTRIBUTES, WholeDigest
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.model.registry import StateRegistry, attributes_of
 from torchft_plus.scripting.watch.marks import marks_of

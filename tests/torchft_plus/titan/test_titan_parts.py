@@ -126,7 +126,7 @@ def test_a_refused_step_leaves_the_head_that_a_group_has_caught_up_to(context, r
 def test_a_window_that_did_not_count_is_read_again_from_the_others_state(context, reader, partial):
     context.manager.__job__ = Mock()
     mode = Windows(context, reader, Mock())
-    mode._loop = loop = Mock(joined=partial, spoilt=False, inner_steps=0)
+    mode._loop = loop = Mock(joined=partial, dropped_progress=False, inner_steps=0)
     loop.inner_step_done.return_value = (
         committed(contributed=False) if partial else StepOutcome(Head(), refused=True)
     )

@@ -12,7 +12,7 @@ from small_loops import a_manager, backward, net
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import EpochDataLoader, prepare
 from torchft_plus.core.manager.control.system import System
-from torchft_plus.core.sentinel.whole import ATTRIBUTES
+from torchft_plus.core.sentinel.whole_digest import ATTRIBUTES
 
 EPOCHS = 3
 

@@ -46,7 +46,7 @@ from torchft_plus.core.communicators.gloo_waits import ForgottenWaits, Unsupport
 from torchft_plus.core.communicators.local import LocalCommunicator
 from torchft_plus.core.communicators.operation import PostedOperation, check_arguments, check_exchange, ended
 from torchft_plus.core.communicators.posting_order import Place
-from torchft_plus.core.communicators.stopwatch import Standstill
+from torchft_plus.core.communicators.stopwatch import StallDetector
 from torchft_plus.core.loggers import get_logger
 
 logger = get_logger("core.communicators.gloo", former="communicators.gloo")
@@ -272,12 +272,12 @@ class GlooCommunicator(Communicator):
             options.timeout = _NEVER
         return options
 
-    def _check_deadline(self, standstill: Standstill) -> None:
+    def _check_deadline(self, stall_detector: StallDetector) -> None:
         """Fail the communicator if operations are pending and nothing has moved for ``timeout_ms``. Watcher thread."""
         progress, now_s = self.progress(), time.monotonic()
         if progress != self._last_progress or not self._pending:
             self._last_progress, self._moved_s = progress, now_s
-        if standstill.look(max(self._moved_s, self.renewed_s), self.spec.timeout_ms / 1000):
+        if stall_detector.look(max(self._moved_s, self.renewed_s), self.spec.timeout_ms / 1000):
             self._break(
                 CommunicatorTimeout(f"gloo: an operation moved no data for {self.spec.timeout_ms} ms")
             )
@@ -343,10 +343,10 @@ def _watch(
 ) -> None:
     """Fail the communicator when a connection breaks or an operation stalls, and see to it that its operations end."""
     look_ms = min(_MAX_LOOK_MS, max(1, group.spec.timeout_ms // _DEADLINE_CHECKS))
-    standstill = Standstill(look_ms / 1000)
+    stall_detector = StallDetector(look_ms / 1000)
     while not group.sockets.wait_broken(look_ms if keeps_deadline else None):
         if (communicator := communicator_reference()) is not None:
-            communicator._check_deadline(standstill)  # pyright: ignore[reportPrivateUsage]
+            communicator._check_deadline(stall_detector)  # pyright: ignore[reportPrivateUsage]
         del communicator  # Do not keep the communicator alive while this thread waits.
     # A peer that has its results may exit while this rank still reads its own.
     group.disconnected.wait(collectives.LAST_RESULTS.s)

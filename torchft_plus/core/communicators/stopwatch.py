@@ -24,7 +24,7 @@ class Stopwatch:
         return self.elapsed_s
 
 
-def wait_awake(wait: Callable[[float], object], limit_s: float) -> bool:
+def wait_excluding_pauses(wait: Callable[[float], object], limit_s: float) -> bool:
     """Call ``wait`` with short timeouts until it returns a true value. Return False after ``limit_s`` on a ``Stopwatch``."""
     watch = Stopwatch()
     while not wait(_SLICE_S):
@@ -33,7 +33,7 @@ def wait_awake(wait: Callable[[float], object], limit_s: float) -> bool:
     return True
 
 
-class Standstill:
+class StallDetector:
     """Tells a communicator's watcher when nothing has moved for too long. A pause of the watcher does not count."""
 
     def __init__(self, every_s: float) -> None:

@@ -39,7 +39,7 @@ from torchft_plus.core.manager.training.step_loop import StepLoop
 from torchft_plus.core.process import own_stacks, standby, succession
 from torchft_plus.core.reduce.recorded import RecordedOperations
 from torchft_plus.core.sentinel.sentinel import Sentinel
-from torchft_plus.core.sentinel.whole import WholeDigest
+from torchft_plus.core.sentinel.whole_digest import WholeDigest
 from torchft_plus.core.state.donor.server import StateServer
 from torchft_plus.core.state.joiner.catch_up import CatchUp
 from torchft_plus.core.state.model.registry import StateRegistry, follow_checks

@@ -10,27 +10,27 @@ from torchft_plus.core.reduce.layout import BucketLayout
 class BucketOrder:
     """The order of the buckets of ``layout``, which is the same on every replica.
 
-    Parameters that were frozen at the start have their own buckets, which *sleep*: they take no memory and are not
+    Parameters that were frozen at the start have their own buckets, which are *optional*: they take no memory and are not
     posted. A replica that finds a gradient in one (the parameter was unfrozen) requests that bucket through a flag in
     the last regular bucket, and marks the round as stale. All replicas read the same flags, and post that bucket too
-    from then on. On a new communicator all such buckets sleep again, so that a replica that has just joined agrees with
+    from then on. On a new communicator all such buckets are inactive again, so that a replica that has just joined agrees with
     the others.
     """
 
     def __init__(self, layout: BucketLayout) -> None:
         self._layout = layout
         self._communicator: object = None
-        self.awake: set[int] = set()
-        """Sleeping buckets that a replica has asked for on this communicator."""
+        self.activated: set[int] = set()
+        """Optional buckets that a replica has asked for on this communicator."""
         self.restart(None)
 
     def restart(self, communicator: object) -> None:
         """Begin a round in which nothing is posted yet; ``communicator`` is None while there is none."""
         if communicator is not None and communicator is not self._communicator:
-            self.awake.clear()
+            self.activated.clear()
             self._communicator = communicator
         last = self._layout.always - 1
-        self.buckets = [*range(last), *sorted(self.awake), last]
+        self.buckets = [*range(last), *sorted(self.activated), last]
         self.places = {bucket: place for place, bucket in enumerate(self.buckets)}
         self.posted = 0
 
@@ -44,12 +44,12 @@ class BucketOrder:
         Args:
             missing: the number of gradients that each bucket still waits for.
         """
-        place, end = self.posted, len(self.buckets) - (self._layout.sleeping > 0)
+        place, end = self.posted, len(self.buckets) - (self._layout.optional > 0)
         while place < end and not missing[self.buckets[place]]:
             place += 1
         return place
 
-    def asleep(self) -> list[int]:
+    def inactive(self) -> list[int]:
         """Return the buckets that this round skips."""
         return [
             bucket
@@ -57,6 +57,6 @@ class BucketOrder:
             if bucket not in self.places
         ]
 
-    def wake(self, requests: Sequence[float]) -> None:
-        """From the next round on, post each sleeping bucket whose count in ``requests`` is positive."""
-        self.awake |= {self._layout.always + n for n, count in enumerate(requests) if count > 0}
+    def activate(self, requests: Sequence[float]) -> None:
+        """From the next round on, post each optional bucket whose count in ``requests`` is positive."""
+        self.activated |= {self._layout.always + n for n, count in enumerate(requests) if count > 0}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import Enum, auto
 
 
-class Intake(Enum):
+class GradientHandling(Enum):
     """What becomes of a gradient that arrives."""
 
     COUNTED = auto()
@@ -34,15 +34,15 @@ class Contribution:
     """The states of a ``GradientReducer`` that the training loop decides. Only these methods change them."""
 
     def __init__(self) -> None:
-        self._intake = Intake.COUNTED
+        self._handling = GradientHandling.COUNTED
         self._buffers = BufferRole.AVERAGED
         self._ranks = RankCombination.AVERAGED
         self._unit: float | None = None
 
     @property
-    def intake(self) -> Intake:
+    def handling(self) -> GradientHandling:
         """What becomes of the next gradient."""
-        return self._intake
+        return self._handling
 
     @property
     def buffers(self) -> BufferRole:
@@ -61,11 +61,11 @@ class Contribution:
 
     def pause(self) -> None:
         """Ignore the gradients of the next backward passes."""
-        self._intake = Intake.IGNORED
+        self._handling = GradientHandling.IGNORED
 
     def resume(self) -> None:
         """Count gradients again."""
-        self._intake = Intake.COUNTED
+        self._handling = GradientHandling.COUNTED
 
     def take_buffers_of_one_group(self, is_this_one: bool) -> None:
         """Stop averaging the buffers. Call again if another group is to send them."""

@@ -68,7 +68,7 @@ class ExactBucket(StagedBucket):
         self._starts = [0, *accumulate(map(fixed_point.blocks_of, sizes))]
         """The first row of each tensor and of the flags, and then the number of rows."""
         self._rows = fixed_point.empty_rows(0, bucket.dtype, device)
-        """Empty until it is used, since the bucket may be asleep. Rows after the flags are padding."""
+        """Empty until it is used, since the bucket may be inactive. Rows after the flags are padding."""
         self._is_clear = True
 
     @property

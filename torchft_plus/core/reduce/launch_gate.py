@@ -17,7 +17,7 @@ from torch.distributed import distributed_c10d
 
 from lighthouse.common.deadlines import collectives
 from torchft_plus.core.communicators.base import Communicator
-from torchft_plus.core.communicators.stopwatch import wait_awake
+from torchft_plus.core.communicators.stopwatch import wait_excluding_pauses
 from torchft_plus.core.loggers import get_logger
 
 logger = get_logger("core.reduce.launch_gate", former="reduce.launch_gate")
@@ -89,7 +89,7 @@ class LaunchGate:
         communicator = self._settled
         if self._script is _Script.SILENT or communicator is None or not self._can_order(communicator):
             return
-        if not wait_awake(communicator.wait_for_launches, collectives.LAUNCH.s):
+        if not wait_excluding_pauses(communicator.wait_for_launches, collectives.LAUNCH.s):
             logger.warning("NCCL has not launched a collective within %g s; continuing", collectives.LAUNCH.s)
             self._settled = None
 

@@ -72,17 +72,17 @@ class BucketLayout:
     """Bucket of each entry."""
     digest: str
     """Equal on two replicas if and only if entries and buckets are."""
-    sleeping: int = 0
-    """Number of trailing buckets that are posted only when a replica requests them. See ``with_sleeping``."""
+    optional: int = 0
+    """Number of trailing buckets that are posted only when a replica requests them. See ``with_optional``."""
 
     @property
     def always(self) -> int:
         """Number of buckets that are posted in every step."""
-        return len(self.buckets) - self.sleeping
+        return len(self.buckets) - self.optional
 
     @property
     def size_bytes(self) -> int:
-        """Size of the buckets that are posted in every step. Sleeping buckets take no memory."""
+        """Size of the buckets that are posted in every step. Optional buckets take no memory."""
         return sum(bucket.size_bytes for bucket in self.buckets[: self.always])
 
 
@@ -116,22 +116,22 @@ def plan(
     return BucketLayout(buckets, tuple(bucket_of), _digest(entries, buckets))
 
 
-def with_sleeping(layout: BucketLayout, sleeping: BucketLayout) -> BucketLayout:
+def with_optional(layout: BucketLayout, optional: BucketLayout) -> BucketLayout:
     """Add the buckets of tensors that have no gradient yet (frozen parameters).
 
-    The last bucket of ``layout`` gets an extra one-element slot for each sleeping bucket. That slot's presence flag
-    counts the replicas that request the bucket. Entries are numbered in this order: ``layout``, ``sleeping``, then the
+    The last bucket of ``layout`` gets an extra one-element slot for each optional bucket. That slot's presence flag
+    counts the replicas that request the bucket. Entries are numbered in this order: ``layout``, ``optional``, then the
     request slots.
     """
-    if not sleeping.buckets:
+    if not optional.buckets:
         return layout
     own = len(layout.bucket_of)
     moved = tuple(
         replace(bucket, slots=tuple(replace(slot, index=slot.index + own) for slot in bucket.slots))
-        for bucket in sleeping.buckets
+        for bucket in optional.buckets
     )
     last = layout.buckets[-1]
-    first_request = own + len(sleeping.bucket_of)
+    first_request = own + len(optional.bucket_of)
     requests = tuple(
         Slot(first_request + number, last.flags_offset + number, 1, (1,)) for number in range(len(moved))
     )
@@ -144,8 +144,8 @@ def with_sleeping(layout: BucketLayout, sleeping: BucketLayout) -> BucketLayout:
     always = (*layout.buckets[:-1], asking)
     return BucketLayout(
         always + moved,
-        layout.bucket_of + tuple(len(always) + bucket for bucket in sleeping.bucket_of),
-        hashlib.sha256(f"{layout.digest} {sleeping.digest}".encode()).hexdigest()[:16],
+        layout.bucket_of + tuple(len(always) + bucket for bucket in optional.bucket_of),
+        hashlib.sha256(f"{layout.digest} {optional.digest}".encode()).hexdigest()[:16],
         len(moved),
     )
 

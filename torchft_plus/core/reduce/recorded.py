@@ -71,7 +71,7 @@ class RecordedOperations:
         self._reposts = 0
         self._waiting = 0
         """Number of threads that are waiting for a result."""
-        self._looked_after = False
+        self._expects_long_wait = False
         """True once the repeater has been notified that a caller may wait."""
         self._known = False
         """True once the repeater has been notified that the step has operations."""
@@ -121,7 +121,7 @@ class RecordedOperations:
             self.failed()
         if not self._known:
             self._known = True
-            self.look_after()
+            self.expect_long_wait()
         self._counted_s = self.clock()
         return work
 
@@ -181,7 +181,7 @@ class RecordedOperations:
         """Return how many leading operations have a result, or None if the script is not waiting, polling or holding a future."""
         with self._lock:
             if not self._is_awaited():
-                self._looked_after = False
+                self._expects_long_wait = False
                 return None
             works = self._works[: self._released]
             return next((i for i, work in enumerate(works) if not work.has_ended_well()), len(works))
@@ -255,10 +255,10 @@ class RecordedOperations:
             self.give_up()
             self.deliver()
 
-    def look_after(self) -> None:
+    def expect_long_wait(self) -> None:
         """Notify the repeater that a caller may wait for a long time."""
         with self._lock:
-            new, self._looked_after = not self._looked_after, True
+            new, self._expects_long_wait = not self._expects_long_wait, True
         if new and self._repeater is not None:
             self._repeater.wake()
 
@@ -344,7 +344,7 @@ class RecordedOperations:
                 (work.settle if committed else work.close)()
             self._works, self._communicator = [], None
             self._released = self._reposts = 0
-            self._retry = self._closed = self._looked_after = False
+            self._retry = self._closed = self._expects_long_wait = False
         for work in works:
             work.complete()
 

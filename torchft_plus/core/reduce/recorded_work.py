@@ -55,7 +55,7 @@ class WorkOwner(Protocol):
         """Report a failed operation, so that it is posted again if possible."""
         ...
 
-    def look_after(self) -> None:
+    def expect_long_wait(self) -> None:
         """Report that a caller may wait for a long time."""
         ...
 
@@ -135,7 +135,7 @@ class RecordedWork(Work):
                 found = self.try_wait(late=end is not None and time.monotonic() >= end)
                 if found is not None:
                     return found
-                self._owner.look_after()
+                self._owner.expect_long_wait()
 
     def try_wait(self, late: bool = False) -> bool | None:
         """Return what ``wait`` would return now and mark it as shown, or None if ``wait`` would block. Never blocks.
@@ -159,7 +159,7 @@ class RecordedWork(Work):
         found = self.try_wait()
         self._polled = found is None
         if found is None:
-            self._owner.look_after()
+            self._owner.expect_long_wait()
         return found is not None
 
     def is_completed(self) -> bool:
@@ -199,7 +199,7 @@ class RecordedWork(Work):
         self._owner.demand(now=False)
         self.complete()
         if not self._completed:
-            self._owner.look_after()
+            self._owner.expect_long_wait()
         return self._future
 
     # --- for RecordedOperations --------------------------------------------------------------------------------------

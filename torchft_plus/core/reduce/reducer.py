@@ -26,7 +26,7 @@ from torchft_plus.core.process.allocator import keep_freed_blocks
 from torchft_plus.core.reduce.backward import current_task
 from torchft_plus.core.reduce.bucket_order import BucketOrder
 from torchft_plus.core.reduce.codec import Codec
-from torchft_plus.core.reduce.contribution import BufferRole, Contribution, Intake
+from torchft_plus.core.reduce.contribution import BufferRole, Contribution, GradientHandling
 from torchft_plus.core.reduce.exact import ExactBucket
 from torchft_plus.core.reduce.finite import examine, examine_and_read, extremes, norm_of
 from torchft_plus.core.reduce.late_changes import LateChanges
@@ -36,7 +36,7 @@ from torchft_plus.core.reduce.layout import (
     FIRST_BUCKET_BYTES,
     Bucket,
     plan,
-    with_sleeping,
+    with_optional,
 )
 from torchft_plus.core.reduce.local_tensors import (
     GradientList,
@@ -157,7 +157,7 @@ class GradientReducer:
         self._dtypes = [entry.dtype for entry in entries]
         if codec is not None:
             entries = [replace(entry, dtype=torch.float32) for entry in entries]
-        self._layout = with_sleeping(
+        self._layout = with_optional(
             plan(entries[: len(trainable)], bucket_bytes, first_bucket_bytes),
             plan(entries[len(trainable) :], bucket_bytes, bucket_bytes),
         )
@@ -216,7 +216,7 @@ class GradientReducer:
         """The factor that the last step's results still need. A lone group skips weighting, but its ranks' weights may differ."""
         self._replaced: set[int] = set()
         self._shards: GroupShards | None = None
-        """Set if the buckets that every step posts are summed within the group first. Sleeping buckets never are."""
+        """Set if the buckets that every step posts are summed within the group first. Optional buckets never are."""
         self._gathered_scale: float | None = None
         """Turns the gathered sums of the committed step into averages. None for a lone group."""
         self._total_weight = 1.0
@@ -334,7 +334,7 @@ class GradientReducer:
                     self._buffer_operations = persistent + further
             operations = tuple(staged.operation for staged in self._posted()) + self._buffer_operations
             stale = self._round is PostingState.STALE or any(
-                self._is_asked_for(bucket) for bucket in self._order.asleep()
+                self._is_asked_for(bucket) for bucket in self._order.inactive()
             )
             stale = stale or (self._shards is not None and self._shards.stale)
             stale = stale or (self._weight > 0 and self._further_buffers.is_stale())
@@ -347,10 +347,10 @@ class GradientReducer:
             self._round = PostingState.WITHDRAWN
 
     def retry(self) -> None:
-        """Make the next ``post`` post everything again, plus the sleeping buckets that replicas requested in this round."""
+        """Make the next ``post`` post everything again, plus the optional buckets that replicas requested in this round."""
         with self._lock:
             self._round = PostingState.WITHDRAWN
-            self._wake()
+            self._activate_requested()
             self._further_buffers.retry()
             if self._shards is not None:
                 self._shards.next_round()
@@ -387,7 +387,7 @@ class GradientReducer:
             scale = 1 / total_weight
         self._gathered_scale = scale
         self._write_gradients(
-            self._order.buckets if self._shards is None else sorted(self._order.awake), scale
+            self._order.buckets if self._shards is None else sorted(self._order.activated), scale
         )
         buffer_scale = scale if self.contribution.buffers is BufferRole.AVERAGED else 1.0
         self._buffers.write_back(buffer_scale)
@@ -574,7 +574,7 @@ class GradientReducer:
         } - kept
 
     def reduced_parameters(self) -> Sequence[tuple[str, torch.Tensor]]:
-        """Return the named parameters, except repeated ones, replaced ones, and frozen ones whose bucket is asleep."""
+        """Return the named parameters, except repeated ones, replaced ones, and frozen ones whose bucket is inactive."""
         return [
             named
             for named, bucket in zip(self._parameters, self._layout.bucket_of, strict=True)
@@ -619,7 +619,7 @@ class GradientReducer:
     def _enter(self, index: int, parameter: torch.Tensor) -> bool:
         """Handle the first gradient from a graph task and stream, and return whether it belongs to a step."""
         self._task = None
-        if self.contribution.intake is Intake.IGNORED or self._streams.capturing():
+        if self.contribution.handling is GradientHandling.IGNORED or self._streams.capturing():
             return False
         is_informed = self._before_gradient is None or self._before_gradient(index, parameter) is True
         with self._lock:
@@ -659,7 +659,7 @@ class GradientReducer:
         del self._arrived[: len(arrived)]
         places, posted = self._order.places, self._order.posted
         self._invalidate_shards(fired := self._readiness.fired(arrived))
-        # A bucket without a place is asleep, and ``post`` requests it.
+        # A bucket without a place is inactive, and ``post`` requests it.
         if any(places.get(bucket, posted) < posted for bucket in fired):
             self._outdate_round()
             if self._late is not None:
@@ -763,30 +763,30 @@ class GradientReducer:
             return []
         gradients, layout = self._lists[bucket].read(), self._layout
         if bucket == layout.always - 1:
-            sleeping = range(layout.always, len(layout.buckets))
+            optional = range(layout.always, len(layout.buckets))
             gradients += [
-                self._request(sleeping_bucket, self._buckets[bucket]) for sleeping_bucket in sleeping
+                self._request(optional_bucket, self._buckets[bucket]) for optional_bucket in optional
             ]
         return gradients
 
     def _request(self, bucket: int, staged: StagedBucket) -> torch.Tensor | None:
-        """Return the content of the slot that requests the sleeping ``bucket``, or None for no request."""
-        if bucket in self._order.awake or not self._is_asked_for(bucket):
+        """Return the content of the slot that requests the optional ``bucket``, or None for no request."""
+        if bucket in self._order.activated or not self._is_asked_for(bucket):
             return None
         return torch.ones(1, dtype=staged.bucket.dtype, device=self._device_of(staged.bucket.slots[0].index))
 
-    def _wake(self) -> None:
-        """Wake the buckets that were requested in the finished round. All replicas read the same requests."""
+    def _activate_requested(self) -> None:
+        """Activate the buckets that were requested in the finished round. All replicas read the same requests."""
         communicator, last = self._communicator, self._buckets[self._layout.always - 1]
         if (
-            not self._layout.sleeping
+            not self._layout.optional
             or communicator is None
             or self._sends_nothing(communicator)
             or not self._order.is_complete()
         ):
             return
         if last.operation.poll() and last.operation.error is None:
-            self._order.wake(last.flags()[-self._layout.sleeping :].tolist())
+            self._order.activate(last.flags()[-self._layout.optional :].tolist())
 
     def _is_asked_for(self, bucket: int) -> bool:
         """Return whether this replica contributes a gradient in ``bucket``."""

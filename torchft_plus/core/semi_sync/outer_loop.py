@@ -174,7 +174,7 @@ class OuterLoop:
         return self._joined
 
     @property
-    def spoilt(self) -> bool:
+    def dropped_progress(self) -> bool:
         """Whether the last inner step ended in a sync that dropped this group's progress as not finite, or as a spike.
 
         The inner optimizer's state is then unusable too.

@@ -20,6 +20,7 @@ from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.messages import Head
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.sentinel.cadence import Cadence
+from torchft_plus.core.sentinel.decision import LAYOUT, WHOLE_STATE, label_of
 from torchft_plus.core.sentinel.hasher import Hasher
 from torchft_plus.core.sentinel.moved import moved_digest
 from torchft_plus.core.sentinel.options import (
@@ -28,10 +29,9 @@ from torchft_plus.core.sentinel.options import (
     option_values,
     options_digest,
 )
-from torchft_plus.core.sentinel.pending import Pending, part_digest
+from torchft_plus.core.sentinel.pending_digest import PendingDigest, part_digest
 from torchft_plus.core.sentinel.shared import Bytes, SharedState
 from torchft_plus.core.sentinel.slices import Layout, Part, slice_of, units_of
-from torchft_plus.core.sentinel.verdict import LAYOUT, WHOLE_STATE, label_of
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.model.registry import StateRegistry
 from torchft_plus.pb import peer_pb2 as pb
@@ -76,8 +76,8 @@ class Sentinel:
         self._slices = 0
         """The number of slices of the last digest."""
         self._last: Head | None = None
-        self._pending: list[Pending] = []
-        self._recent: deque[tuple[pb.SliceDigest, Pending]] = deque(maxlen=KEPT_DIGESTS)
+        self._pending: list[PendingDigest] = []
+        self._recent: deque[tuple[pb.SliceDigest, PendingDigest]] = deque(maxlen=KEPT_DIGESTS)
         self._whole: Head | None = None
         """The head of the last whole-state digest in the event log."""
         self._torn = False
@@ -232,7 +232,7 @@ class Sentinel:
         self._cadence.laid_out(time.thread_time() - started)
         return layout
 
-    def _start(self, head: Head, layout: Layout, slice_: int, slices: int) -> Pending | None:
+    def _start(self, head: Head, layout: Layout, slice_: int, slices: int) -> PendingDigest | None:
         """Start a digest. Return None if the slice is empty or the layout is out of date."""
         units: list[list[Bytes]] = []
         for number in units_of(layout, slice_, slices):
@@ -251,7 +251,7 @@ class Sentinel:
             layout=layout.digest,
             filled=min(slices, len(layout.units)),
         )
-        return Pending(label, units, self._hasher)
+        return PendingDigest(label, units, self._hasher)
 
     def _collect(self) -> None:
         """Collect the finished digests, in order."""
@@ -269,7 +269,7 @@ class Sentinel:
             if self._every is not None:
                 self._log_digest(pending, digest)
 
-    def _log_digest(self, pending: Pending, digest: int | None) -> None:
+    def _log_digest(self, pending: PendingDigest, digest: int | None) -> None:
         label = pending.label
         if digest is None:
             return
@@ -328,7 +328,7 @@ class Sentinel:
 
     def _time(self, unit: list[Bytes]) -> float:
         started = time.perf_counter()
-        pending = Pending(pb.SliceDigest(), [unit], self._hasher)
+        pending = PendingDigest(pb.SliceDigest(), [unit], self._hasher)
         self._hasher.drain(DRAIN_S)
         pending.synchronize()
         return pending.seconds or time.perf_counter() - started

@@ -266,7 +266,7 @@ class DiLoCo:
             outcome = self._loop.inner_step_done(self._scalars, tokens=self.step_tokens)
         if outcome is not None and self._loop.joined:
             self._continue_schedules(in_step=True)
-        if self._loop.spoilt:
+        if self._loop.dropped_progress:
             self._inner_optimizer.state.clear()
         if outcome is None:
             job_of(self._manager).parts.get(Exits).between_inner_steps(self._loop.rest_s)

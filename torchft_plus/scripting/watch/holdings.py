@@ -21,7 +21,7 @@ from torchft_plus.core.reduce.contribution import RankCombination
 from torchft_plus.core.reduce.local_tensors import local_part
 from torchft_plus.core.reduce.model_buffers import BufferPlace, persistent_buffers
 from torchft_plus.core.reduce.reducer import GradientReducer
-from torchft_plus.core.sentinel.pending import part_digest
+from torchft_plus.core.sentinel.pending_digest import part_digest
 from torchft_plus.core.sentinel.ranks import Copy, replicas_of
 from torchft_plus.core.state.model.digest import plain
 from torchft_plus.scripting.watch import rank_layout

@@ -214,7 +214,7 @@ class Windows:
             self.metrics.started(False, time.monotonic())
             self._take_over()
             return
-        if self.loop.spoilt:
+        if self.loop.dropped_progress:
             # The window was not finite, so the inner optimizers' moments are not either, and we clear them.
             # We do not read its batches again, because they would give the same result.
             for optimizer in self._port.optimizers:

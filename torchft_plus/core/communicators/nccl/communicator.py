@@ -28,7 +28,7 @@ from torchft_plus.core.communicators.nccl.plan import BuildPlan
 from torchft_plus.core.communicators.nccl.settings import NcclSettings
 from torchft_plus.core.communicators.operation import PostedOperation, ended
 from torchft_plus.core.communicators.posting_order import Place
-from torchft_plus.core.communicators.stopwatch import Standstill, Stopwatch, wait_awake
+from torchft_plus.core.communicators.stopwatch import StallDetector, Stopwatch, wait_excluding_pauses
 from torchft_plus.core.device.memory import first_use_limit_s, note_kernel_source
 from torchft_plus.core.device.runtime import DeviceError
 from torchft_plus.core.device.threads import become_helper
@@ -261,7 +261,7 @@ class NcclCommunicator(Communicator):
         except NcclError as error:
             self._fail(error)
             if handle.aborting and handle.state is HandleState.IN_PROGRESS:
-                wait_awake(handle.gone.wait, self._settings.abort_timeout_ms / 1000)
+                wait_excluding_pauses(handle.gone.wait, self._settings.abort_timeout_ms / 1000)
 
     # --- the waiter ---
 
@@ -297,17 +297,17 @@ class NcclCommunicator(Communicator):
     # --- the watcher ---
 
     def _watch(self) -> None:
-        standstill = Standstill(_LOOK_S)
+        stall_detector = StallDetector(_LOOK_S)
         while not self._broken.wait(_LOOK_S):
-            self._check_health(standstill)
+            self._check_health(stall_detector)
         self._stop_kernels()
         self._wait_for_kernels()
         # No build claims a link test's communicator, so it waits only for the peers' kernels to stop.
         keep_ms = self._settings.grace_ms if self.spec.is_test else self.spec.timeout_ms
-        if not wait_awake(self._claimed.wait, keep_ms / 1000) and self.claim():
+        if not wait_excluding_pauses(self._claimed.wait, keep_ms / 1000) and self.claim():
             free(self._settings, [self.handle], after_grace=False)
 
-    def _check_health(self, standstill: Standstill) -> None:
+    def _check_health(self, stall_detector: StallDetector) -> None:
         with self._changed:
             oldest = next(iter(self._running), None) or self._posting or next(iter(self._queued), None)
         if oldest is None:
@@ -316,7 +316,7 @@ class NcclCommunicator(Communicator):
             self.handle.poll()
         except NcclError as error:
             self._fail(error)
-        if standstill.look(max(oldest.queued_s, self.renewed_s), self.spec.timeout_ms / 1000):
+        if stall_detector.look(max(oldest.queued_s, self.renewed_s), self.spec.timeout_ms / 1000):
             self._break(CommunicatorTimeout(f"an operation did not end within {self.spec.timeout_ms} ms"))
 
     def _stop_kernels(self) -> None:
@@ -375,7 +375,7 @@ class NcclCommunicator(Communicator):
         limit_ms, stuck = self._settings.stuck_timeout_ms, False
         while not stuck:
             started = [task for task in self._in_library() if task.started]
-            if wait_awake(self.quiet.wait, limit_ms / 1000):
+            if wait_excluding_pauses(self.quiet.wait, limit_ms / 1000):
                 return
             stuck = any(task in started for task in self._in_library())
         self._fatal(f"a kernel on {self._settings.device} still runs {limit_ms} ms after its abort")

@@ -18,7 +18,7 @@ from functools import partial
 from torchft_plus.core.communicators.deadline import run_in_background
 from torchft_plus.core.communicators.nccl.api import IN_PROGRESS, SUCCESS, NcclError
 from torchft_plus.core.communicators.nccl.settings import NcclSettings
-from torchft_plus.core.communicators.stopwatch import wait_awake
+from torchft_plus.core.communicators.stopwatch import wait_excluding_pauses
 from torchft_plus.core.loggers import get_logger
 
 logger = get_logger("core.communicators.nccl.handle", former="communicators.nccl.handle")
@@ -106,7 +106,7 @@ class Handle:
             return
         self.aborting = True
         # No new call can start now. Only the abort itself can unblock a call that is stuck in the library.
-        if wait_awake(partial(self._lock.acquire, True), self._settings.grace_ms / 1000):
+        if wait_excluding_pauses(partial(self._lock.acquire, True), self._settings.grace_ms / 1000):
             self._lock.release()
         else:
             logger.warning("an NCCL call has not returned; aborting its communicator to unblock it")
@@ -166,7 +166,7 @@ def free(settings: NcclSettings, handles: Sequence[Handle], *, after_grace: bool
 
     def abort() -> None:
         if after_grace:
-            wait_awake(time.sleep, settings.grace_ms / 1000)
+            wait_excluding_pauses(time.sleep, settings.grace_ms / 1000)
         settings.enter_thread()
         for handle in handles:
             handle.abort()

@@ -25,7 +25,7 @@ from torchft_plus.core.communicators.errors import CommunicatorTimeout
 from torchft_plus.core.communicators.nccl.backend import stopped_at_exit
 from torchft_plus.core.communicators.operation import PostedOperation, check_arguments, check_exchange, ended
 from torchft_plus.core.communicators.posting_order import Place
-from torchft_plus.core.communicators.stopwatch import Standstill, wait_awake
+from torchft_plus.core.communicators.stopwatch import StallDetector, wait_excluding_pauses
 from torchft_plus.core.communicators.works import OperationWork
 from torchft_plus.core.device.memory import LibraryMemory, first_use_limit_s, note_kernel_source
 from torchft_plus.core.device.runtime import Priority, runtime
@@ -207,25 +207,25 @@ class TorchNcclCommunicator(Communicator):
 
     def _watch(self) -> None:
         timeout_ms = self.spec.timeout_ms
-        standstill = Standstill(_LOOK_S)
+        stall_detector = StallDetector(_LOOK_S)
         while not self._broken.wait(_LOOK_S):
             with self._changed:
                 since_s = max(self._tasks[0].queued_s, self.renewed_s) if self._tasks else time.monotonic()
-            if standstill.look(since_s, timeout_ms / 1000):
+            if stall_detector.look(since_s, timeout_ms / 1000):
                 self._break(CommunicatorTimeout(f"an operation did not end within {timeout_ms} ms"))
         run_in_background(timeout_ms, self._revoke_and_free, "nccl abort")
-        if not wait_awake(self.quiet.wait, collectives.KERNELS_STOP.s):
+        if not wait_excluding_pauses(self.quiet.wait, collectives.KERNELS_STOP.s):
             self._fail_pending()  # The task keeps the tensors until its kernel has ended.
 
     def _revoke_and_free(self) -> None:
         torch.cuda.set_device(self._device)
         runtime().enter_thread(self._device.index)
         # A call that waits for a dead peer to connect returns only after the revoke.
-        if wait_awake(partial(self._posting.acquire, True), collectives.REVOKE.s):
+        if wait_excluding_pauses(partial(self._posting.acquire, True), collectives.REVOKE.s):
             self._posting.release()
         self._backend.abort()
-        if wait_awake(self.quiet.wait, self.spec.timeout_ms / 1000):
-            wait_awake(time.sleep, collectives.REVOKE.s)
+        if wait_excluding_pauses(self.quiet.wait, self.spec.timeout_ms / 1000):
+            wait_excluding_pauses(time.sleep, collectives.REVOKE.s)
             self._backend.shutdown()  # torch frees the communicator, and warns that it had failed.
             self._group = self._backend = None
             runtime().destroy_stream(self._stream.cuda_stream)

@@ -15,7 +15,7 @@ from torchft_plus.core.manager.protocol.microbatches import assign
 from torchft_plus.core.manager.protocol.replica import Replica, Sync, TransportKind
 from torchft_plus.core.manager.protocol.succession import Succession
 from torchft_plus.core.manager.protocol.topology import Topology
-from torchft_plus.core.sentinel.watch import Watch
+from torchft_plus.core.sentinel.divergence_monitor import DivergenceMonitor
 from torchft_plus.pb import peer_pb2 as pb
 
 
@@ -46,7 +46,12 @@ class Membership:
     """The last adopted quorum, and the promise not to act under older ones."""
 
     def __init__(
-        self, group: GroupInfo, replica: Replica, liveness: GroupLiveness, watch: Watch, out: Outbox
+        self,
+        group: GroupInfo,
+        replica: Replica,
+        liveness: GroupLiveness,
+        watch: DivergenceMonitor,
+        out: Outbox,
     ) -> None:
         self.group = group
         self.quorum_status = QuorumStatus.FENCED

@@ -59,7 +59,7 @@ from torchft_plus.core.manager.protocol.replica import Replica, Sync, TransportK
 from torchft_plus.core.manager.protocol.stall_watch import StallWatch
 from torchft_plus.core.manager.protocol.voting import Voting
 from torchft_plus.core.reduce.scale import first_exponent
-from torchft_plus.core.sentinel.watch import Watch
+from torchft_plus.core.sentinel.divergence_monitor import DivergenceMonitor
 from torchft_plus.pb import peer_pb2 as pb
 
 
@@ -76,7 +76,7 @@ class StepCore:
 
         The time of the acknowledgement would be unsafe, because it may have waited in a socket during a pause.
         """
-        self._out, watch = Outbox(), Watch()
+        self._out, watch = Outbox(), DivergenceMonitor()
         self._pinned_snapshots = PinnedSnapshots(self._out)
         self._liveness = GroupLiveness(group.group_world_size)
         self._replica = Replica(head, disk_head, group.has_state, self._out, group.batch.proves)

@@ -63,8 +63,8 @@ from torchft_plus.core.manager.protocol.verification import (
     verify,
 )
 from torchft_plus.core.reduce.scale import next_exponent
-from torchft_plus.core.sentinel.verdict import Action, explain_expulsion
-from torchft_plus.core.sentinel.watch import Watch
+from torchft_plus.core.sentinel.decision import Action, explain_expulsion
+from torchft_plus.core.sentinel.divergence_monitor import DivergenceMonitor
 from torchft_plus.pb import peer_pb2 as pb
 
 
@@ -77,7 +77,7 @@ class Voting:
         replica: Replica,
         liveness: GroupLiveness,
         pinned_snapshots: PinnedSnapshots,
-        watch: Watch,
+        watch: DivergenceMonitor,
         out: Outbox,
     ) -> None:
         self._group = member.group

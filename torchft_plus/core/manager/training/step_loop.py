@@ -50,7 +50,7 @@ from torchft_plus.core.reduce.recorded import RecordedOperations
 from torchft_plus.core.reduce.recorded_work import PATIENCE_S
 from torchft_plus.core.reduce.reduction import Reduction
 from torchft_plus.core.sentinel.sentinel import Sentinel
-from torchft_plus.core.sentinel.whole import WholeDigest
+from torchft_plus.core.sentinel.whole_digest import WholeDigest
 from torchft_plus.core.state.donor.server import StateServer
 from torchft_plus.core.state.joiner import kept
 from torchft_plus.core.state.joiner.catch_up import CatchUp

@@ -6,8 +6,8 @@ import hashlib
 from collections import deque
 
 from lighthouse.common.messages import Head
+from torchft_plus.core.sentinel.decision import LAYOUT
 from torchft_plus.core.sentinel.slices import slice_of
-from torchft_plus.core.sentinel.verdict import LAYOUT
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.tools.simulator.content import State
 from torchft_plus.tools.simulator.doubles.replica import Replica

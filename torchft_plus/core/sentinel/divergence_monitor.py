@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Any
 
-from torchft_plus.core.sentinel.verdict import Action, Finding, describe, healed_entry, items_of, judge
+from torchft_plus.core.sentinel.decision import Action, Finding, describe, healed_entry, items_of, judge
 from torchft_plus.pb import peer_pb2 as pb
 
 _REMEMBERED = 256
@@ -15,7 +15,7 @@ _CHECKED_EVERY = 10
 """The minimum number of commits between two ``checked`` events."""
 
 
-class Watch:
+class DivergenceMonitor:
     """One leader's record of whether the replicas are equal.
 
     ``ends`` and ``condemned`` are sent with its fence, so that peers that have not received all blocks act in the same way.

@@ -59,7 +59,7 @@ class Difference:
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """The verdict of one round."""
+    """The decision of one round."""
 
     action: Action
     inspect: pb.SliceDigest | None = None
@@ -76,7 +76,7 @@ class Finding:
 def judge(
     blocks: Sequence[pb.ControlBlock], names: Sequence[str], missed_steps: Sequence[int] = ()
 ) -> Finding:
-    """Return the verdict of one round.
+    """Return the decision of one round.
 
     Args:
         blocks: The blocks of all members, by replica rank. Those of joiners have no evidence.

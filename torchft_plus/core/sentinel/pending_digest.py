@@ -18,7 +18,7 @@ INLINE_BYTES = 1 << 20
 """Up to this size, digesting inline is faster than handing the work to another thread."""
 
 
-class Pending:
+class PendingDigest:
     """The digest of some units. Create and query it on the training thread.
 
     Parts that a forward pass may change are digested, and copied into ``kept``, before the constructor returns. Parts on

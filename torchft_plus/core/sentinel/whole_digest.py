@@ -13,10 +13,10 @@ import xxhash
 
 from lighthouse.common.messages import Head
 from torchft_plus.core.loggers import get_logger
+from torchft_plus.core.sentinel.decision import LAYOUT
 from torchft_plus.core.sentinel.options import compared_optimizers, option_values
 from torchft_plus.core.sentinel.shared import SharedState
 from torchft_plus.core.sentinel.slices import Part
-from torchft_plus.core.sentinel.verdict import LAYOUT
 from torchft_plus.core.state.model.digest import chunk_sums, combine, digests_from_sums, host_digest
 from torchft_plus.core.state.model.registry import StateRegistry, attributes_of
 
