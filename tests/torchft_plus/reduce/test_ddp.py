@@ -19,7 +19,7 @@ from torchft_plus.core.reduce.backward import BackwardWatch
 from torchft_plus.core.reduce.reduction import Reduction
 from torchft_plus.core.state.model.registry import StateRegistry
 from torchft_plus.scripting.torchft_api.ddp import DistributedDataParallel
-from torchft_plus.scripting.watch.holdings import Declarations
+from torchft_plus.scripting.watch.tensor_inventory import Declarations
 from torchft_plus.scripting.watch.training_loop import WrappedModel
 
 

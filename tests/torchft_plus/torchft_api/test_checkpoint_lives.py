@@ -24,7 +24,7 @@ from torchft_plus.core.state.errors import StateError
 from torchft_plus.scripting.autosave import autosave
 from torchft_plus.scripting.autosave.removal import Removal
 from torchft_plus.scripting.checkpoints.script_checkpoints import checkpoints_of
-from torchft_plus.scripting.watch import holdings, objects, schedulers
+from torchft_plus.scripting.watch import objects, schedulers, tensor_inventory
 
 pytestmark = pytest.mark.slow
 
@@ -194,7 +194,7 @@ class AutosaveFolder(Format):
 @pytest.fixture(autouse=True)
 def without_heap_searches(monkeypatch):
     """The searches for a scheduler and a scaler would take most of the time."""
-    for module in (fixed_settings, holdings, objects, schedulers):
+    for module in (fixed_settings, tensor_inventory, objects, schedulers):
         monkeypatch.setattr(module, "instances_of", lambda kind: [])
 
 

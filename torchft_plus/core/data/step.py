@@ -81,7 +81,7 @@ class StepSetup:
     sums: AccumulationSums
     seed: int
     virtual_rank: Callable[[int], int]
-    """Returns the virtual rank that this rank plays for a virtual group."""
+    """Returns the virtual rank that this rank acts as for a virtual group."""
     open: Callable[[int], None]
     """Prepares a virtual group for reading in the running step."""
     read: Callable[[int], list[Any]]
@@ -235,7 +235,8 @@ class StepRunner:
         """See ``StepControl``."""
         self.accumulation = Accumulation()
         self._had_batches = False
-        """Whether this group had any batch in the last call of ``_play``. If not, ``accumulation`` is an earlier one."""
+        """Whether this group had any batch in the last call of ``_yield_accumulation``.
+        If not, ``accumulation`` is an earlier one."""
         self._read_batches: dict[int, list[Any]] = {}
         """By virtual group, the accumulations that were computed only in part. A top-up may need the rest."""
         self._is_last = False
@@ -261,7 +262,7 @@ class StepRunner:
         order = setup.calls.proof
         setup.sums.step_begins()
         if setup.leave is not None:
-            yield from self._play_one_batch(planned[0] // setup.splits)
+            yield from self._yield_one_batch(planned[0] // setup.splits)
             setup.leave()
         if setup.calls.audit_is_due:
             yield from self._audit()
@@ -274,7 +275,7 @@ class StepRunner:
             yield from self._witness(order)
             remaining = [index for index in planned if index != order.shard]
         elif (group := self._expected_group(planned)) is not None:
-            yield from self._play_expected(group, setup.by_virtual_group(planned)[group])
+            yield from self._yield_expected(group, setup.by_virtual_group(planned)[group])
             remaining = [index for index in planned if index // setup.splits != group]
 
         yield from self._compute(remaining, has_work=bool(planned))
@@ -302,7 +303,7 @@ class StepRunner:
             for done, (virtual_group, offsets) in enumerate(accumulations, 1):
                 batches = self._take(virtual_group)
                 is_last = done == len(accumulations)
-                yield from self._play(Role.COUNTS, virtual_group, batches, offsets, is_last)
+                yield from self._yield_accumulation(Role.COUNTS, virtual_group, batches, offsets, is_last)
                 self._count_accumulation(virtual_group)
             if work:
                 self._await_device()
@@ -327,7 +328,7 @@ class StepRunner:
             return self._read_batches[virtual_group]  # A top-up may need other offsets.
         return self._read_batches.pop(virtual_group)
 
-    def _play(
+    def _yield_accumulation(
         self,
         role: Role,
         virtual_group: int,
@@ -373,7 +374,7 @@ class StepRunner:
             )
 
     def _count_accumulation(self, virtual_group: int) -> None:
-        """Keep the result of the accumulation that was just played, unless it had no batch."""
+        """Keep the result of the accumulation that was just computed, unless it had no batch."""
         if not self._had_batches:
             return
         setup = self._setup
@@ -402,7 +403,7 @@ class StepRunner:
 
     def _fill(self) -> Iterator[Any]:
         """Yield a batch that does not count, so that the loop's variables exist in a group without work."""
-        yield from self._play(Role.FILLS, 0, self._setup.filler(), None)
+        yield from self._yield_accumulation(Role.FILLS, 0, self._setup.filler(), None)
 
     def _vote(self) -> StepOutcome:
         """Average the gradients with the other groups, and vote. The outcome may ask for a top-up."""
@@ -515,7 +516,7 @@ class StepRunner:
     def _audit(self) -> Iterator[Any]:
         """Yield the batch that all groups compute, and report the fingerprint of its gradients."""
         setup = self._setup
-        yield from self._play(Role.FILLS, 0, setup.filler(), None)
+        yield from self._yield_accumulation(Role.FILLS, 0, setup.filler(), None)
         with generators_kept():
             self.seed_batch()
             setup.calls.audited(fingerprint(setup.sums.gradients()))
@@ -566,7 +567,7 @@ class StepRunner:
         own = batches[offset :: setup.splits]
         digest = _digest(own)  # Before the script gets a batch, which it may change.
         self._losses = []
-        yield from self._play(role, virtual_group, batches, (offset,))
+        yield from self._yield_accumulation(role, virtual_group, batches, (offset,))
         gradients = sums.gradients() if own else []
         result = gradient_result(gradients, sums.unit, sums.reduced_buffers(), setup.manager.ranks.rank)
         result.batches = len(own)
@@ -592,13 +593,15 @@ class StepRunner:
 
     # --- the proof of a resumed job ---
 
-    def _play_one_batch(self, virtual_group: int) -> Iterator[Any]:
+    def _yield_one_batch(self, virtual_group: int) -> Iterator[Any]:
         """Yield the first batch of an accumulation, whose other batches a framework may count."""
         self._setup.open(virtual_group)
         batches = self._take(virtual_group)
         if self._setup.sample is None or not self._setup.sample.watches(virtual_group):
             return
-        with contextlib.closing(self._play(Role.PROVES, virtual_group, batches, None)) as accumulation:
+        with contextlib.closing(
+            self._yield_accumulation(Role.PROVES, virtual_group, batches, None)
+        ) as accumulation:
             yield next(accumulation)
             next(accumulation, None)
 
@@ -608,7 +611,7 @@ class StepRunner:
         group = sample.expected_group if sample else None
         return group if group is not None and group * self._setup.splits in planned else None
 
-    def _play_expected(self, virtual_group: int, offsets: Collection[int]) -> Iterator[Any]:
+    def _yield_expected(self, virtual_group: int, offsets: Collection[int]) -> Iterator[Any]:
         """Compute an accumulation as often as ``StepSetup.sample`` wants. Only the last time counts."""
         setup = self._setup
         sample = setup.sample
@@ -616,10 +619,14 @@ class StepRunner:
         self._read_anew(virtual_group)
         with setup.calls.computing():
             while True:
-                yield from self._play(Role.COUNTS, virtual_group, self._copy_of(virtual_group), offsets)
+                yield from self._yield_accumulation(
+                    Role.COUNTS, virtual_group, self._copy_of(virtual_group), offsets
+                )
                 if not sample.wants_repeat:
                     break
-                self.accumulation.role = Role.PROVES  # The next ``_play`` then drops its gradients.
+                self.accumulation.role = (
+                    Role.PROVES
+                )  # The next ``_yield_accumulation`` then drops its gradients.
                 self._weight = 0.0
                 self._added.clear()
             self._count_accumulation(virtual_group)

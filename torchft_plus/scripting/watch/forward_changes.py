@@ -14,8 +14,8 @@ from torchft_plus.core.manager.training.outcome import StepOutcome, StepPlan
 from torchft_plus.core.state.model.attributes import listed
 from torchft_plus.core.state.model.forward_values import Rows
 from torchft_plus.core.state.model.registry import attributes_of
-from torchft_plus.scripting.watch.holdings import Declarations
 from torchft_plus.scripting.watch.marks import marks_of
+from torchft_plus.scripting.watch.tensor_inventory import Declarations
 
 logger = get_logger("scripting.watch.forward_changes", former="script.forward_changes")
 

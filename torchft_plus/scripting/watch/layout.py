@@ -14,8 +14,8 @@ from torchft_plus.core.manager.job.group.ranks import Layout
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.training.outcome import StepOutcome, UnsupportedLoopError
 from torchft_plus.scripting.watch.exchange_watch import ExchangeWatch
-from torchft_plus.scripting.watch.holdings import DECLARE, HeldParameter, Holdings
 from torchft_plus.scripting.watch.rank_layout import Start
+from torchft_plus.scripting.watch.tensor_inventory import DECLARE, HeldParameter, TensorInventory
 
 logger = get_logger("scripting.watch.layout", former="script.layout")
 
@@ -25,19 +25,19 @@ class LayoutDetection:
 
     Args:
         manager: this rank's Manager.
-        holdings: what the ranks hold at the start.
+        inventory: what the ranks hold at the start.
         models: the wrapped models.
     """
 
-    def __init__(self, manager: Manager, holdings: Holdings, models: Sequence[nn.Module]) -> None:
-        self._manager, self._holdings, self._models = manager, holdings, models
+    def __init__(self, manager: Manager, inventory: TensorInventory, models: Sequence[nn.Module]) -> None:
+        self._manager, self._inventory, self._models = manager, inventory, models
         self.replicated: bool | None = None
         """Whether the plain parameters are copies of one model; None until the first commit with gradients."""
         self._watch: ExchangeWatch | None = None
         """None once this rank has computed a committed step, or without torch.distributed."""
         if dist.is_initialized():
             # Context parallelism also sends DTensors between replicas, but those start from equal values.
-            count_dtensors = not holdings.sharded and holdings.start is not Start.EQUAL
+            count_dtensors = not inventory.sharded and inventory.start is not Start.EQUAL
             self._watch = ExchangeWatch(self._before_exchange, count_dtensors)
         self._overwritten: list[tuple[torch.Tensor, torch.Tensor]] = []
         """Tensors that got rank 0's values before the layout was certain, each with its original values."""
@@ -65,7 +65,7 @@ class LayoutDetection:
                 for module in model.modules()
                 if not changed.isdisjoint(map(id, [*module.parameters(False), *module.buffers(False)]))
             ]
-        self._references = {member.name: _references(member.parameter) for member in self._holdings.plain}
+        self._references = {member.name: _references(member.parameter) for member in self._inventory.plain}
 
     def suggests_parts(self) -> bool:
         """Return whether the ranks hold parts of one model, by the decision or by the evidence so far."""
@@ -77,12 +77,12 @@ class LayoutDetection:
         """Return this rank's evidence, or its decision."""
         if self.replicated is not None:
             # A restarted group adopts this decision, since it may have to average before it has computed anything.
-            return {"replicated" if self.replicated else "in parts": 1.0} if self._holdings.plain else {}
+            return {"replicated" if self.replicated else "in parts": 1.0} if self._inventory.plain else {}
         found = {
-            "computed": self._holdings.has_gradients(),
+            "computed": self._inventory.has_gradients(),
             "exchanges": self._watch is not None and bool(self._watch.first),
             "overwritten": bool(self._overwritten),
-            "other values": self._holdings.start is Start.OTHER_VALUES,
+            "other values": self._inventory.start is Start.OTHER_VALUES,
         }
         return {name: 1.0 for name, is_so in found.items() if is_so}
 
@@ -98,12 +98,12 @@ class LayoutDetection:
                 return None  # A step without gradients shows nothing, and leaves nothing to average.
             self.replicated = self._decide(notes)
             self.drop_own_values()
-            compared = self._holdings.plain if self._watch is None else None
-            layout = self._holdings.layout(self.replicated, compared)
+            compared = self._inventory.plain if self._watch is None else None
+            layout = self._inventory.layout(self.replicated, compared)
         if self._watch is not None and outcome.contributed:
             role = "" if self.replicated else self._watch.first
             self.stop()
-            layout = self._holdings.layout(self.replicated, self._compared(role), role)
+            layout = self._inventory.layout(self.replicated, self._compared(role), role)
         return layout
 
     def drop_own_values(self) -> None:
@@ -123,9 +123,9 @@ class LayoutDetection:
 
     def _before_exchange(self) -> None:
         """Note which parameters the forward has used. Hooks miss those of a ``ParameterList``, or of a direct ``forward``."""
-        if self._used_early is not None and (self._sees_use or self._holdings.has_gradients()):
+        if self._used_early is not None and (self._sees_use or self._inventory.has_gradients()):
             return
-        plain = self._holdings.plain
+        plain = self._inventory.plain
         used = {
             member.name for member in plain if _references(member.parameter) > self._references[member.name]
         }
@@ -154,13 +154,13 @@ class LayoutDetection:
     def _decide(self, notes: Mapping[str, float]) -> bool:
         if "replicated" in notes or "in parts" in notes:
             return "replicated" in notes
-        exchanges, difference = "exchanges" in notes, self._holdings.first_difference
+        exchanges, difference = "exchanges" in notes, self._inventory.first_difference
         if "overwritten" in notes if exchanges else "other values" in notes:
             raise UnsupportedLoopError(
                 f"{difference!r} starts with different values on the ranks of a group, and it is unclear "
                 f"whether they hold copies of one model or parts of it: {DECLARE}"
             )
-        if not exchanges and self._holdings.start not in (Start.OTHER_SHAPES, Start.PARTLY_SHARED):
+        if not exchanges and self._inventory.start not in (Start.OTHER_SHAPES, Start.PARTLY_SHARED):
             return True
         if self._manager.ranks.rank == 0:
             logger.warning(
@@ -179,8 +179,8 @@ class LayoutDetection:
         if first_exchange.startswith("recv"):
             return []
         if first_exchange.startswith("alltoall") and self._sees_use:
-            return [member for member in self._holdings.plain if member.name in (self._used_early or ())]
-        return self._holdings.plain
+            return [member for member in self._inventory.plain if member.name in (self._used_early or ())]
+        return self._inventory.plain
 
 
 def _references(tensor: torch.Tensor) -> int:

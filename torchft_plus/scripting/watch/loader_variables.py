@@ -11,7 +11,7 @@ from typing import Any
 
 from torchft_plus.core.data.copies.changes import ScriptChanges
 from torchft_plus.core.data.copies.loader_parts import contents, is_long, name_of, parts_near
-from torchft_plus.core.data.copies.picture import Picture
+from torchft_plus.core.data.copies.shallow_snapshot import ShallowSnapshot
 from torchft_plus.core.process.code_origin import is_library_code
 
 
@@ -36,16 +36,16 @@ class _Variables:
             for name, cell in zip(one.__code__.co_freevars, one.__closure__ or (), strict=True)
         }
         self.values = self._read()
-        self._picture = Picture(parts_near(self.values, changes.known_parts()))
+        self._snapshot = ShallowSnapshot(parts_near(self.values, changes.known_parts()))
         self._changed: set[str] = set()
 
     def remember(self) -> None:
         self.values.update(self._read())
-        self._picture.remember()
+        self._snapshot.remember()
 
     def collect(self) -> None:
         self.values.update(self._read())
-        self._changed.update(name_of(path) for _, path, _ in self._picture.differences())
+        self._changed.update(name_of(path) for _, path, _ in self._snapshot.differences())
 
     def take_changed(self) -> list[str]:
         changed, self._changed = self._changed, set()

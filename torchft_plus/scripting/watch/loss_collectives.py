@@ -38,9 +38,9 @@ from torchft_plus.core.process.patching import replaced
 from torchft_plus.core.reduce.backward import untraced
 from torchft_plus.core.reduce.reducer import GradientReducer
 from torchft_plus.scripting.watch.collective_calls import COLLECTIVE_CALLS, tensors_in
-from torchft_plus.scripting.watch.holdings import Declarations
 from torchft_plus.scripting.watch.skipped_collectives import collectives_after, guarded_gather
 from torchft_plus.scripting.watch.stock_size import ONE_GROUP, stock_groups
+from torchft_plus.scripting.watch.tensor_inventory import Declarations
 from torchft_plus.scripting.watch.value_flow import ValueFlow, divisors_in, graph_of, sources_in
 
 logger = get_logger("scripting.watch.loss_collectives", former="script.loss_collectives")

@@ -24,9 +24,9 @@ from torchft_plus.core.state.joiner.fetch import FetchReport
 from torchft_plus.core.state.joiner.fsdp import reshard_all
 from torchft_plus.core.state.model.probing import is_saved_directly
 from torchft_plus.core.state.model.registry import attributes_of, register_for_script
-from torchft_plus.scripting.watch.holdings import Declarations
 from torchft_plus.scripting.watch.schedulers import register_schedulers
 from torchft_plus.scripting.watch.stock_titan import require_checkpointer
+from torchft_plus.scripting.watch.tensor_inventory import Declarations
 from torchft_plus.scripting.watch.training_loop import WrappedModel
 
 logger = get_logger("scripting.watch.objects", former="script.objects")

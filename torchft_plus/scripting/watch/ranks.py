@@ -17,9 +17,9 @@ from torchft_plus.core.manager.training.outcome import StepOutcome, StepPlan, Un
 from torchft_plus.core.reduce.reducer import GradientReducer
 from torchft_plus.core.reduce.reduction import AttachedReduction
 from torchft_plus.scripting.watch import rank_layout
-from torchft_plus.scripting.watch.holdings import PER_RANK, Declarations, Holdings
 from torchft_plus.scripting.watch.layout import LayoutDetection
 from torchft_plus.scripting.watch.rank_layout import Start
+from torchft_plus.scripting.watch.tensor_inventory import PER_RANK, Declarations, TensorInventory
 
 logger = get_logger("scripting.watch.ranks", former="script.ranks")
 
@@ -36,14 +36,14 @@ class ScriptRanks(StepObserver):
 
     def __init__(self, manager: Manager, declared: Declarations) -> None:
         self._manager, self._ranks, self._declared = manager, manager.ranks, declared
-        self._holdings: Holdings | None = None
+        self._inventory: TensorInventory | None = None
         self._detection: LayoutDetection | None = None
 
     def averages_everything(self) -> bool:
         """Whether the ranks are plain data-parallel replicas, each of which should read its own data."""
-        if self._holdings is None or not (self._detection is None or self._detection.replicated):
+        if self._inventory is None or not (self._detection is None or self._detection.replicated):
             return False
-        averaged = {id(member.shared) for member in self._holdings.averaged}
+        averaged = {id(member.shared) for member in self._inventory.averaged}
         held = (parameter for part in self._manager.attached for _, parameter in part.held_parameters())
         return all(id(parameter) in averaged for parameter in held if parameter.requires_grad)
 
@@ -61,24 +61,24 @@ class ScriptRanks(StepObserver):
         """Compare what the ranks hold, and copy rank 0's values where they are replicas. All state is registered."""
         if self._ranks.size == 1:
             return
-        self._holdings = holdings = Holdings(self._manager, self._declared)
-        _refuse_declarations(holdings)
-        if holdings.start is not Start.OTHER_SHAPES:
-            for device in dict.fromkeys(member.parameter.device for member in holdings.averaged):
+        self._inventory = inventory = TensorInventory(self._manager, self._declared)
+        _refuse_declarations(inventory)
+        if inventory.start is not Start.OTHER_SHAPES:
+            for device in dict.fromkeys(member.parameter.device for member in inventory.averaged):
                 self._ranks.collectives().connect(device)  # now, so that no other group waits for the build
         trains_plain = any(
-            tensor.trained for report in holdings.reports for tensor in report.tensors.values()
+            tensor.trained for report in inventory.reports for tensor in report.tensors.values()
         )
         if self._declared.local is None and trains_plain:
             models = [model for model, _ in self._declared.models]
-            self._detection = LayoutDetection(self._manager, holdings, models)
+            self._detection = LayoutDetection(self._manager, inventory, models)
         else:
-            self._ranks.declare(holdings.layout(replicated=True, compared=holdings.plain))
+            self._ranks.declare(inventory.layout(replicated=True, compared=inventory.plain))
         if (
             self._declared.local is not None
         ):  # A detected layout is known too late: all groups must post alike.
             self._ranks.shard_gradients(self._manager.attached)
-        has_computed = holdings.start in (Start.EQUAL, Start.UNSEEDED) and self._copy_from_first(holdings)
+        has_computed = inventory.start in (Start.EQUAL, Start.UNSEEDED) and self._copy_from_first(inventory)
         if self._detection is not None:
             self._detection.begin(has_computed)
 
@@ -100,23 +100,23 @@ class ScriptRanks(StepObserver):
                 self._ranks.declare(layout)
             if self._detection.replicated is None:
                 return
-        if self._holdings is not None and notes.get("weights"):
-            self._refuse_unequal_weights(self._holdings)
+        if self._inventory is not None and notes.get("weights"):
+            self._refuse_unequal_weights(self._inventory)
 
     def close(self, wait: bool) -> None:
         if self._detection is not None:
             self._detection.stop()
 
-    def _copy_from_first(self, holdings: Holdings) -> bool:
+    def _copy_from_first(self, inventory: TensorInventory) -> bool:
         """Give this rank the values of rank 0. Return whether it had to drop gradients of its own values."""
-        names = rank_layout.differing(holdings.reports)
-        if holdings.start is Start.EQUAL and self._declared.local is None:
+        names = rank_layout.differing(inventory.reports)
+        if inventory.start is Start.EQUAL and self._declared.local is None:
             # The script does not appear to rely on a copy, so copy only the tensors that are about to be averaged.
-            averaged = {place.name for place in holdings.buffers}
+            averaged = {place.name for place in inventory.buffers}
             names = [name for name in names if name in averaged]
         if not names:
             return False
-        if holdings.has_gradients():
+        if inventory.has_gradients():
             raise UnsupportedLoopError(
                 f"{names[0]!r} starts with different values on the ranks of a group, and a backward has used them already: "
                 "call manager.start_quorum() before the first forward"
@@ -128,27 +128,27 @@ class ScriptRanks(StepObserver):
                 names[0],
                 len(names) - 1,
             )
-        holdings.first_difference = holdings.first_difference or names[0]
+        inventory.first_difference = inventory.first_difference or names[0]
         shared = {
-            member.name: member.shared for member in holdings.plain if member.shared is not member.parameter
+            member.name: member.shared for member in inventory.plain if member.shared is not member.parameter
         }
         for name in names:
-            for tensor in [holdings.tensors[name], *([shared[name]] if name in shared else [])]:
+            for tensor in [inventory.tensors[name], *([shared[name]] if name in shared else [])]:
                 if self._detection is not None:
                     self._detection.keep_own_values(tensor)
                 self._ranks.collectives().copy_from_first(tensor.data)
         # DiLoCo may start within its first inner step.
         stale = [
             member.parameter
-            for member in holdings.plain
+            for member in inventory.plain
             if self._ranks.rank and member.parameter.grad is not None
         ]
         for parameter in stale:
             parameter.grad = None
         return bool(stale)
 
-    def _refuse_unequal_weights(self, holdings: Holdings) -> None:
-        if any(member.summed for member in holdings.plain):
+    def _refuse_unequal_weights(self, inventory: TensorInventory) -> None:
+        if any(member.summed for member in inventory.plain):
             raise UnsupportedLoopError(
                 f"count returned different numbers on the ranks of a group: {PER_RANK}"
             )
@@ -160,16 +160,16 @@ class ScriptRanks(StepObserver):
             )
 
 
-def _refuse_declarations(holdings: Holdings) -> None:
-    declared = [report.declared for report in holdings.reports]
+def _refuse_declarations(inventory: TensorInventory) -> None:
+    declared = [report.declared for report in inventory.reports]
     if any(declared) and not all(declared):
         raise UnsupportedLoopError(
             f"rank {declared.index(True)} of this group calls manager.set_rank_local, and rank "
             f"{declared.index(False)} does not: call it on every rank, with [] where nothing is rank-local"
         )
-    if all(declared) and holdings.start is Start.OTHER_SHAPES:
+    if all(declared) and inventory.start is Start.OTHER_SHAPES:
         raise UnsupportedLoopError(
-            f"parameter {holdings.first_difference!r} is not on every rank of this group with the same shape and dtype, "
+            f"parameter {inventory.first_difference!r} is not on every rank of this group with the same shape and dtype, "
             "so it cannot be averaged: add it to manager.set_rank_local"
         )
 

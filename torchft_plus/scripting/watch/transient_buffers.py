@@ -37,7 +37,7 @@ from torchft_plus.core.state.model.memory import (
 from torchft_plus.core.state.model.registry import register_source
 from torchft_plus.core.state.model.transient_source import NAME
 from torchft_plus.scripting.watch.buffer_source import BufferSource
-from torchft_plus.scripting.watch.holdings import Declarations
+from torchft_plus.scripting.watch.tensor_inventory import Declarations
 from torchft_plus.scripting.watch.watched_buffer import Kind, WatchedBuffer
 from torchft_plus.scripting.watch.written_buffers import WrittenBuffers
 

@@ -322,7 +322,7 @@ class VirtualGroupReaders(BatchReader[list[Batch]]):
             positions.get(str(virtual_group), 0) for virtual_group in range(self._virtual_groups())
         )
         with changes:
-            changes.date(position)
+            changes.assign_positions(position)
         changes.batch_read(position - 1)
 
     def needs_seed(self, virtual_group: int) -> bool:

@@ -7,7 +7,7 @@ from contextlib import contextmanager, nullcontext
 from typing import Any, cast
 
 from torchft_plus.core.data.checks.reservations import DataReservations
-from torchft_plus.core.data.copies.changes import Follower
+from torchft_plus.core.data.copies.changes import ChangeReplayer
 from torchft_plus.core.data.copies.identity import passed_to_workers
 from torchft_plus.core.data.sources.closing import one_pass, stop_workers
 from torchft_plus.core.data.sources.held import held
@@ -43,7 +43,7 @@ class VirtualGroupReader:
         changes = context.loaders.changes
         self._unrecorded = changes if changes and loader is context.port.loader else nullcontext()
         """Keeps what reading does to the trainer's loader out of the record of the trainer's changes."""
-        self._follower = Follower(changes, loader) if changes and follows else None
+        self._replayer = ChangeReplayer(changes, loader) if changes and follows else None
         options = context.plugin.fault_tolerance
         state_every = options.reader_state_every
         # A state is only as recent as the workers' last snapshot.
@@ -123,7 +123,7 @@ class VirtualGroupReader:
         """Release the loader and its workers. This object is in a reference cycle, and torchtitan disables the collector."""
         self.stop()
         self._context.port.close_loader(self._loader)
-        del self.batches, self._checked, self._loader, self._follower
+        del self.batches, self._checked, self._loader, self._replayer
 
     def _load(self, position: int) -> Iterator[Batch]:
         position = self._in_loader(position)
@@ -156,7 +156,7 @@ class VirtualGroupReader:
         """Like the stock trainer, this calls no ``set_epoch``."""
         self._follow(position)
         with one_pass(self._loader) as batches:
-            yield batches if self._follower is None else self._following(batches, position)
+            yield batches if self._replayer is None else self._following(batches, position)
 
     def _following(self, batches: Iterator[Batch], start: int) -> Iterator[Batch]:
         self._follow(start)
@@ -165,6 +165,6 @@ class VirtualGroupReader:
             self._follow(position)
 
     def _follow(self, position: int) -> None:
-        doubtful = self._follower.advance(position + self._lag) if self._follower else {}
+        doubtful = self._replayer.advance(position + self._lag) if self._replayer else {}
         if doubtful and self.reservations is not None:
             self.reservations.cannot_follow(", ".join(doubtful))

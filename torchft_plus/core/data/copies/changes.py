@@ -32,7 +32,7 @@ from torchft_plus.core.data.copies.loader_parts import (
     name_of,
     parts_near,
 )
-from torchft_plus.core.data.copies.picture import ChangeKind, Picture
+from torchft_plus.core.data.copies.shallow_snapshot import ChangeKind, ShallowSnapshot
 from torchft_plus.core.process import started_threads
 
 _MAX_CHANGES = 4096
@@ -147,7 +147,7 @@ class ScriptChanges:
         found = parts_near(parts, self.known_parts())
         # Two objects can share their attributes, as Accelerate's states do.
         unshared = {path: part for path, part in found.items() if not self._watched.covers(part)}
-        self._copy = _WatchedCopy(parts, Picture(unshared), report)
+        self._copy = _WatchedCopy(parts, ShallowSnapshot(unshared), report)
 
     def known_parts(self) -> set[int]:
         """Return the ids of the objects that need no further watch."""
@@ -157,7 +157,7 @@ class ScriptChanges:
         """Return whether the script has called ``set_epoch`` of ``part``, or for None of any part."""
         return bool(self._told) if part is None else id(part) in self._told
 
-    def date(self, epoch_start: int) -> list[str]:
+    def assign_positions(self, epoch_start: int) -> list[str]:
         """Call in the block before reading from an epoch. Return the names of the new changes that lie within it."""
         position = 0 if self.front is None else max(self.front, epoch_start)
         names: list[str] = []
@@ -277,7 +277,7 @@ class ScriptChanges:
     def _began_alike(self, changes: list[_SharedChange]) -> bool:
         return all(str(self.initial.get(change.path)) == change.initial for change in changes)
 
-    def _watch(self) -> Picture:
+    def _watch(self) -> ShallowSnapshot:
         parts = parts_near(self.loader, self.shared)
         for part in parts.values():
             if (
@@ -287,7 +287,7 @@ class ScriptChanges:
             ):
                 _record_setters(type(part))
                 _RECORDERS[id(part)] = self
-        return Picture(parts)
+        return ShallowSnapshot(parts)
 
     def _collect(self) -> None:
         if self._copy is not None and self._copy.watched.differences():
@@ -317,13 +317,13 @@ def _folded(changes: list[_Change], kept: int) -> list[_Change]:
     return sorted(last.values(), key=lambda change: change.number) + changes[-kept:]
 
 
-class Follower:
+class ChangeReplayer:
     """Repeats the script's changes on a new loader of another rank, each before the batch that it preceded."""
 
     def __init__(self, changes: ScriptChanges, loader: Any) -> None:
         self._changes = changes
         self._loader = loader
-        self._initial = Picture(parts_near(loader, changes.shared)).summaries()
+        self._initial = ShallowSnapshot(parts_near(loader, changes.shared)).summaries()
         self._next = 0
         """The number of the first change that has not been repeated."""
 
@@ -376,7 +376,7 @@ def _apply(change: _Change, target: Any, value: Any) -> None:
 
 class _WatchedCopy(NamedTuple):
     parts: list[Any]
-    watched: Picture
+    watched: ShallowSnapshot
     report: Callable[[], None]
 
 

@@ -27,7 +27,7 @@ from torchft_plus.core.process.patching import replaced
 _INHERITED = object()
 
 
-class Answer(NamedTuple):
+class Override(NamedTuple):
     """An attribute of a module or a class that is replaced while any thread has an identity."""
 
     owner: object
@@ -41,15 +41,15 @@ class Identity:
     Args:
         rank: the virtual rank.
         world_size: the number of virtual ranks.
-        answers: a framework's ways to ask for these. See ``attribute``.
+        overrides: a framework's ways to ask for these. See ``attribute``.
     """
 
-    def __init__(self, rank: int, world_size: int, answers: Sequence[Answer] = ()) -> None:
+    def __init__(self, rank: int, world_size: int, overrides: Sequence[Override] = ()) -> None:
         require(Feature.LOADERS)
         self._rank = rank
         self._world_size = world_size
-        self._answers = (*_COMMON_ANSWERS, *answers)
-        _Process.known |= {answer[:2]: answer for answer in self._answers}
+        self._overrides = (*_COMMON_ANSWERS, *overrides)
+        _Process.known |= {override[:2]: override for override in self._overrides}
         self._asked = mmap.mmap(-1, 2)
         """One byte for the rank and one for the size, which forked workers can set too."""
         self.of_group = {name: _of_group(name) for name in _VARIABLES}
@@ -77,7 +77,7 @@ class Identity:
         return bool(self._asked[0] or self._asked[1])
 
     def __enter__(self) -> Identity:
-        _install(self._answers)
+        _install(self._overrides)
         _thread.entered += (self,)
         return self
 
@@ -96,8 +96,8 @@ class _Process:
     blocks = 0
     """The open blocks of all threads. ``replaced`` is empty if there are none."""
     replaced: dict[tuple[object, str], object] = {}  # noqa: RUF012
-    known: dict[tuple[object, str], Answer] = {}  # noqa: RUF012
-    """The answers of all identities so far."""
+    known: dict[tuple[object, str], Override] = {}  # noqa: RUF012
+    """The overrides of all identities so far."""
 
 
 _thread = _Thread()
@@ -109,7 +109,7 @@ def current() -> Identity | None:
 
 
 @contextmanager
-def answers_in_place() -> Generator[None]:
+def overrides_in_place() -> Generator[None]:
     """Enter this before replacing an attribute that identities replace too, or another thread's block could undo that."""
     _install(list(_Process.known.values()))
     try:
@@ -118,10 +118,10 @@ def answers_in_place() -> Generator[None]:
         _uninstall()
 
 
-def _install(answers: Sequence[Answer]) -> None:
+def _install(overrides: Sequence[Override]) -> None:
     with _Process.lock:
         _Process.blocks += 1
-        for owner, name, replacement in answers:
+        for owner, name, replacement in overrides:
             if (owner, name) not in _Process.replaced:
                 own = owner.__dict__
                 _Process.replaced[owner, name] = own[name] if name in own else _INHERITED  # noqa: SIM401
@@ -141,20 +141,20 @@ def _uninstall() -> None:
         _Process.replaced = {}
 
 
-def attribute(owner: type, name: str, answer: Callable[[Identity], object]) -> Answer:
-    """Return the ``Answer`` for a property of ``owner``, or for an attribute of its instances."""
+def attribute(owner: type, name: str, override: Callable[[Identity], object]) -> Override:
+    """Return the ``Override`` for a property of ``owner``, or for an attribute of its instances."""
     stock: Any = inspect.getattr_static(owner, name, None)
 
     def get(instance: object) -> object:
         if identity := current():
-            return answer(identity)
+            return override(identity)
         if stock is not None:
             return stock.__get__(instance, owner)
         if name not in vars(instance):
             raise AttributeError(name)
         return vars(instance)[name]
 
-    return Answer(owner, name, property(get, lambda instance, value: vars(instance).update({name: value})))
+    return Override(owner, name, property(get, lambda instance, value: vars(instance).update({name: value})))
 
 
 @contextmanager
@@ -192,10 +192,10 @@ def _keep_in_child() -> None:
             _stock_set_variable(os.environ, name, value)
 
 
-def _of_default_group(name: str, variable: str) -> Answer:
+def _of_default_group(name: str, variable: str) -> Override:
     stock = getattr(dist, name)
 
-    def answer(group: Any = None) -> int:
+    def override(group: Any = None) -> int:
         identity = current()
         if identity is None or group not in (None, dist.group.WORLD):
             return stock(group)
@@ -204,7 +204,7 @@ def _of_default_group(name: str, variable: str) -> Answer:
             return int(identity.variables[variable])
         return _VARIABLES[variable](identity)
 
-    return Answer(dist, name, answer)
+    return Override(dist, name, override)
 
 
 def _variable(environ: Any, name: str) -> str:
@@ -261,10 +261,10 @@ _stock_barrier: Callable[..., Any] = vars(dist)["barrier"]
 _COMMON_ANSWERS = (
     _of_default_group("get_rank", "RANK"),
     _of_default_group("get_world_size", "WORLD_SIZE"),
-    Answer(dist, "is_initialized", _is_initialized),
-    Answer(dist, "barrier", _barrier),
-    Answer(type(os.environ), "__getitem__", _variable),
-    Answer(type(os.environ), "__iter__", _names),
-    Answer(type(os.environ), "__setitem__", _set_variable),
+    Override(dist, "is_initialized", _is_initialized),
+    Override(dist, "barrier", _barrier),
+    Override(type(os.environ), "__getitem__", _variable),
+    Override(type(os.environ), "__iter__", _names),
+    Override(type(os.environ), "__setitem__", _set_variable),
 )
 os.register_at_fork(after_in_child=_keep_in_child)

@@ -6,7 +6,7 @@ PRIVATE_NAMES = (
     Entry(
         "Version counters, views and hooks show whether a tensor has changed.",
         if_wrong="A snapshot or a step would fail.",
-        files="core/data/copies/picture.py scripting/loaders/positions/committed.py"
+        files="core/data/copies/shallow_snapshot.py scripting/loaders/positions/committed.py"
         " scripting/integrations/hf/token_weights.py core/manager/surviving_rank.py core/reduce/accumulation_sums.py"
         " core/reduce/fingerprints.py core/reduce/late_changes.py scripting/watch/layout.py"
         " scripting/watch/loss_collectives.py scripting/watch/value_flow.py core/state/model/composite.py"
@@ -150,7 +150,7 @@ PRIVATE_NAMES = (
         "torch's wrappers and its own collectives are recognized by name, and our wrapper answers a call that is"
         " meant for DDP.",
         if_wrong="A compiled, checkpointed or FSDP1 model may be refused, or its published weights get other names.",
-        files="scripting/preload.py scripting/watch/exchange_watch.py scripting/watch/holdings.py"
+        files="scripting/preload.py scripting/watch/exchange_watch.py scripting/watch/tensor_inventory.py"
         " scripting/watch/loss_collectives.py titan/training/fragments.py scripting/torchft_api/ddp.py"
         " core/weights/tensors.py",
         names=(
@@ -241,7 +241,7 @@ PRIVATE_NAMES = (
     Entry(
         "A copy of a loader leaves its workers behind, and unused workers are ended.",
         if_wrong="Two virtual ranks would read from the same workers.",
-        files="core/data/copies/picture.py core/data/copies/loader_parts.py scripting/loaders/copies/rank_loaders.py"
+        files="core/data/copies/shallow_snapshot.py core/data/copies/loader_parts.py scripting/loaders/copies/rank_loaders.py"
         " scripting/loaders/copies/unread.py core/data/sources/closing.py scripting/loaders/streams/dataset_state.py"
         " scripting/integrations/pl/loaders.py",
         names=(

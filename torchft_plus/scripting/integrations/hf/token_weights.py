@@ -14,7 +14,7 @@ from typing import Any, ClassVar, NamedTuple
 
 import torch
 
-from torchft_plus.core.data.copies.identity import answers_in_place
+from torchft_plus.core.data.copies.identity import overrides_in_place
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.reduce.backward import untraced
 from torchft_plus.scripting.integrations.common.public_sizes import SIZES
@@ -99,7 +99,7 @@ class TokenWeights:
         may_seek = (
             not self._trainer.manager.is_participating()
         )  # A joiner opens its stream on another thread.
-        with answers_in_place() if may_seek else nullcontext(), self._factor.observing():
+        with overrides_in_place() if may_seek else nullcontext(), self._factor.observing():
             loss = training_step(_Watched.of(torch.as_tensor(items)))
         if self._form is None:
             raise SettingsError(

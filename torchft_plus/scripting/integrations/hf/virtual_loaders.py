@@ -20,7 +20,7 @@ from torch.utils.data import (
     RandomSampler,
 )
 
-from torchft_plus.core.data.copies.identity import Answer, Identity, attribute
+from torchft_plus.core.data.copies.identity import Identity, Override, attribute
 from torchft_plus.core.data.copies.loader_parts import parts_near
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.manager.training.step_data import OTHER_ORDER
@@ -94,7 +94,7 @@ class VirtualLoaders(Builder):
         data_seed: int | None,
         shared: Callable[[], Iterable[object]],
     ) -> None:
-        super().__init__(self._copy, _answers(shared()))
+        super().__init__(self._copy, _overrides(shared()))
         self._job, self._config, self._seed, self._data_seed = job, config, seed, data_seed
         self._shared, self._kept = shared, dict[int, object]()
         self._build: LoaderFunction
@@ -225,12 +225,12 @@ def _shared_parts(loader: Any) -> list[object]:
     return [*datasets, *(getattr(one, name, None) for one in inner for name in _SHARED_OPTIONS)]
 
 
-def _answers(shared: Iterable[object]) -> list[Answer]:
+def _overrides(shared: Iterable[object]) -> list[Override]:
     accelerators = [type(one) for one in shared if isinstance(one, Accelerator)]
     return [
-        attribute(owner, name, answer)
+        attribute(owner, name, override)
         for owner in (PartialState, AcceleratorState, *accelerators)
-        for name, answer in (("process_index", Identity.rank), ("num_processes", Identity.world_size))
+        for name, override in (("process_index", Identity.rank), ("num_processes", Identity.world_size))
     ]
 
 

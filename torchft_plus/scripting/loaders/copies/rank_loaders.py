@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from torchft_plus.core.data.checks.reservations import DataReservations
-from torchft_plus.core.data.copies.changes import Follower, ScriptChanges
-from torchft_plus.core.data.copies.identity import Answer, Identity
+from torchft_plus.core.data.copies.changes import ChangeReplayer, ScriptChanges
+from torchft_plus.core.data.copies.identity import Identity, Override
 from torchft_plus.core.data.copies.loader_parts import Path, find, parts_near
 from torchft_plus.core.data.randomness.seeding import generators_kept, seed_all
 from torchft_plus.core.loggers import get_logger
@@ -52,9 +52,9 @@ class Builder:
     if_rank_is_unread = ""
     """The error for a loader that gives a batch without having asked for its rank. Empty if it need not ask."""
 
-    def __init__(self, function: LoaderFunction, answers: Sequence[Answer] = ()) -> None:
+    def __init__(self, function: LoaderFunction, overrides: Sequence[Override] = ()) -> None:
         self._function = function
-        self.answers = list(answers)
+        self.overrides = list(overrides)
         self.owners: list[object] = [] if getattr(function, "__self__", None) is self else [function]
         """The objects and functions in which building a loader may store references to its parts."""
         self._identities: dict[tuple[int, int], Identity] = {}
@@ -88,7 +88,7 @@ class Builder:
     def identity(self, rank: int, ranks: int) -> Identity:
         """Return the block in which a rank's loaders are built and read."""
         if (rank, ranks) not in self._identities:
-            self._identities[rank, ranks] = Identity(rank, ranks, self.answers)
+            self._identities[rank, ranks] = Identity(rank, ranks, self.overrides)
         return self._identities[rank, ranks]
 
     def has_read_any_rank(self) -> bool:
@@ -224,7 +224,7 @@ class RankLoaders:
     def copy(self, virtual_rank: int) -> RankLoader:
         """Return a new loader, which follows the script's own."""
         loader = self._build_copy(virtual_rank)
-        return RankLoader(self, loader, Follower(self.changes, loader))
+        return RankLoader(self, loader, ChangeReplayer(self.changes, loader))
 
     def build_ahead(self, virtual_rank: int) -> None:
         """Build the copy for the next call of ``with_unread_copy``."""
@@ -244,7 +244,7 @@ class RankLoaders:
             if not self.changes.all:
                 raise
         loader = self._build_copy(virtual_rank)
-        Follower(self.changes, loader).advance(sys.maxsize)
+        ChangeReplayer(self.changes, loader).advance(sys.maxsize)
         return read(_Unfollowed(self, loader, None))
 
     @contextmanager
@@ -347,17 +347,17 @@ def _reference_counts(parts: Mapping[Path, Any]) -> dict[Path, int]:
 class RankLoader:
     """One loader of a virtual rank."""
 
-    def __init__(self, loaders: RankLoaders, given: Any, follower: Follower | None) -> None:
+    def __init__(self, loaders: RankLoaders, given: Any, replayer: ChangeReplayer | None) -> None:
         self.given = given
         self.is_own = given is loaders.own
         self.compared_to = 0
         """The batches before this position are compared with those that the rank has really read."""
         self._loaders = loaders
-        self._follower = follower
+        self._replayer = replayer
 
     def follow(self, position: int) -> None:
         """Repeat what the script did to its own loader before the batch at ``position``."""
-        for name, made_at in self._follower.advance(position).items() if self._follower else ():
+        for name, made_at in self._replayer.advance(position).items() if self._replayer else ():
             if made_at >= self.compared_to:
                 self._loaders.reservations.cannot_follow(name)
 

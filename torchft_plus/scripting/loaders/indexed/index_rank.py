@@ -63,7 +63,7 @@ class IndexRank:
         with closing(self._reads(epoch, start, stop, seed, repeated)) as reads:
             while True:
                 with loaders.using(self._virtual_rank):
-                    loaders.changes.date(epoch * EPOCH)
+                    loaders.changes.assign_positions(epoch * EPOCH)
                     read = next(reads, None)
                 if read is None:
                     return

@@ -85,7 +85,7 @@ class RankGenerators:
         stream, loaders = self._stream, self._stream.loaders
         stream.epoch_begins(epoch)
         with loaders.using(self._virtual_rank):
-            if (changed := loaders.changes.date(epoch * EPOCH)) and not repeats:
+            if (changed := loaders.changes.assign_positions(epoch * EPOCH)) and not repeats:
                 self._changed_within_epoch(changed[0])
             # The stock job makes this very read, so it advances the script's own generators.
             if self._is_home and not repeats and stream.seed() is None:

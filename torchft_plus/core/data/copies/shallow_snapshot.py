@@ -1,4 +1,4 @@
-"""Finds the changes to some objects by comparing them with a shallow picture."""
+"""Finds the changes to some objects by comparing them with a shallow snapshot."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ class ChangeKind(Enum):
     """New contents of a list, a tensor or an array."""
 
 
-class Picture:
-    """A shallow picture of the parts of a loader. Taking and comparing it runs little Python code."""
+class ShallowSnapshot:
+    """A shallow snapshot of the parts of a loader. Taking and comparing it runs little Python code."""
 
     def __init__(self, parts: Mapping[Path, Any]) -> None:
         self._parts = parts
@@ -54,7 +54,7 @@ class Picture:
         self.remember()
 
     def remember(self) -> bool:
-        """Take the picture again. Return False if a container has grown too large for that."""
+        """Take the snapshot again. Return False if a container has grown too large for that."""
         self._values: list[Any] = list(itertools.chain.from_iterable(self._views))
         self._dicts_before: list[Any] = list(map(_copy, self._dicts.values()))
         self._lists_before: list[Any] = list(map(_copy, self._lists.values()))
@@ -62,7 +62,7 @@ class Picture:
         return max(map(len, self._views), default=0) <= _MAX_WATCHED_ITEMS
 
     def differences(self) -> list[tuple[ChangeKind, Path, Any]]:
-        """Return the kind, the path and the new value of what has changed since the picture."""
+        """Return the kind, the path and the new value of what has changed since the snapshot."""
         numbers = self._numbers()
         values = list(itertools.chain.from_iterable(self._views))
         if numbers == self._numbers_before and _are_same(values, self._values):
@@ -83,7 +83,7 @@ class Picture:
         return found
 
     def covers(self, part: object) -> bool:
-        """Return whether the picture includes the attributes of ``part``."""
+        """Return whether the snapshot includes the attributes of ``part``."""
         return not is_long(part) and id(contents(part)) in map(id, self._dicts.values())
 
     def summaries(self) -> dict[Path, object]:

@@ -90,7 +90,7 @@ class HeldParameter:
     """The script sums its gradient over the ranks itself."""
 
 
-class Holdings:
+class TensorInventory:
     """Sorts this rank's tensors, and compares them with the other ranks'. Creating it is a collective over the group.
 
     Args:
