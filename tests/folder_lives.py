@@ -121,7 +121,7 @@ class Process:
         self.owns = False
         self.has_trained = False
         self.is_superseded = False
-        self.last_words = ""
+        self.exit_reason = ""
 
 
 class Life:
@@ -162,7 +162,7 @@ class Life:
 
         def end_now(message, status):
             assert status == 2, message
-            self._acting.last_words = message  # It goes on here, and must still change nothing.
+            self._acting.exit_reason = message  # It goes on here, and must still change nothing.
 
         def sleep(seconds):
             self._now_s += seconds
@@ -226,8 +226,8 @@ class Life:
                     process.launch.train(1)
                     process.launch.save(self._new_stamp(0, None))
             except Refused as error:
-                process.last_words = str(error)
-        assert f"host-of-{self.running.name}" in process.last_words, (
+                process.exit_reason = str(error)
+        assert f"host-of-{self.running.name}" in process.exit_reason, (
             "owner: a second launch was not told of the first"
         )
         self._kill(process)
@@ -311,7 +311,7 @@ class Life:
             process.launch.train(1)
             has_written = (process.launch.save_on_leaving if on_leaving else process.launch.save)(stamp)
         assert not has_written and self._format.found() == self.places, "owner: a superseded launch has saved"
-        assert on_leaving or process.last_words, "owner: a superseded launch does not end"
+        assert on_leaving or process.exit_reason, "owner: a superseded launch does not end"
         self._kill(process)
         self._check_unchanged({self._head})
 
@@ -338,7 +338,7 @@ class Life:
         assert waited_s <= LONGEST_WAIT_S * may_wait, f"owner: a launch has waited for {waited_s} s"
 
     def _after(self, fault):
-        assert not self.running.last_words, "owner: the only live launch has ended"
+        assert not self.running.exit_reason, "owner: the only live launch has ended"
         if self.fault_has_hit and fault[0] == DEATH:
             self._kill(self.running)
             self.running = None

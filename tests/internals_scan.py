@@ -26,7 +26,7 @@ METHODS = {
     "closures": "__closure__ __globals__ cell_contents getclosurevars",
     "autograd": "next_functions autograd_inputs",
     "tensors": "__torch_function__ __torch_dispatch__",
-    "walk": "getmembers walking.walk instance_dict",
+    "walk": "getmembers object_graph.walk instance_dict",
 }
 """The names that reveal each kind of introspection. A loop over an object's attributes is a walk too."""
 _METHOD_OF = {name: method for method, names in METHODS.items() for name in names.split()}

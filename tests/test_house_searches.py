@@ -101,7 +101,7 @@ def test_only_code_origin_defines_library_code():
 def test_only_one_module_walks_objects():
     _, searches = _findings()
     assert searches <= {
-        "core/process/walking.py",
+        "core/process/object_graph.py",
         # These go through documents and folders.
         "core/process/documents.py",
         "core/launch/updates/project_files.py",
@@ -109,4 +109,4 @@ def test_only_one_module_walks_objects():
         "core/state/model/classes.py",
         "core/state/model/sources.py",
     }
-    assert "core/process/walking.py" in searches
+    assert "core/process/object_graph.py" in searches

@@ -89,7 +89,7 @@ PLANTED = [
     ("guess", "heap", "from gc import get_objects"),
     ("guess", "closures", "getattr(f, '__closure__')"),
     ("guess", "walk", "[value for value in vars(model).values()]"),
-    ("guess", "walk", "from torchft_plus.core.process.walking import walk"),
+    ("guess", "walk", "from torchft_plus.core.process.object_graph import walk"),
     ("private", "_secret", "trainer._secret"),
     ("private", "_secret", "getattr(trainer, '_secret', None)"),
     ("private", "_secret", "from torch._secret import thing"),

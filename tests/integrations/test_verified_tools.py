@@ -10,7 +10,7 @@ from seeding import FIRST_SEED
 from torch.distributed import TCPStore
 
 from torchft_plus.core.launch.host.rank_environment import patching_path
-from torchft_plus.core.process.recorder_notes import NOTES, VARIABLE, Brief
+from torchft_plus.core.process.recorder_notes import NOTES, VARIABLE, RecorderSettings
 from torchft_plus.tools.verify.rehearsal import one_job
 
 STEPS = "batches, losses, gradient norms, learning rates"
@@ -104,7 +104,7 @@ def test_the_stock_job_of_a_rehearsal_saves_nothing_even_if_it_stops_early(packa
         "RANK": "0",
         "LOCAL_RANK": "0",
         "REPLICA_ID": "replica_0",
-        VARIABLE: Brief(0, port=store.port).text(),
+        VARIABLE: RecorderSettings(0, port=store.port).text(),
         **patching_path(os.environ),
     }
     subprocess.run(

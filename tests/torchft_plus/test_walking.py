@@ -1,6 +1,6 @@
 """The walker of objects."""
 
-from torchft_plus.core.process.walking import instance_dict, walk
+from torchft_plus.core.process.object_graph import instance_dict, walk
 
 
 def test_a_cycle_is_walked_once_and_nearest_first():

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 from lighthouse.common import exit_status
 from torchft_plus.core.config.strict_table import ConfigError
-from torchft_plus.core.process import last_words
+from torchft_plus.core.process import exit_report
 from torchft_plus.core.process.verify_orders import stock_group_size
 from torchft_plus.titan import program, versions
 from torchft_plus.titan.adapters import complete, load_adapter
@@ -56,7 +56,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if isinstance(error, SetupError):
             traceback.print_exception(error.__cause__)
         print(f"torchft-plus: {error}", file=sys.stderr)
-        last_words.report(exit_status.REFUSED, str(error))
+        exit_report.report(exit_status.REFUSED, str(error))
         return exit_status.REFUSED
     return 0
 

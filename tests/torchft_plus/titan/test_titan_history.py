@@ -11,7 +11,7 @@ from in_process import DILOCO, STOCK, saved_steps, saving
 from lighthouse.common import exit_status
 from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.core.manager.job.folders import holders, owner
-from torchft_plus.core.process import last_words
+from torchft_plus.core.process import exit_report
 from torchft_plus.core.process.verify_orders import REHEARSAL_VARIABLE
 
 pytestmark = [pytest.mark.titan, pytest.mark.torchtitan("0.4", "0.5")]
@@ -24,7 +24,7 @@ KEEP_TWO = "--checkpointer.keep_latest_k=2"
 def told(monkeypatch):
     """Return the fields of the events that the launcher would get from a rank without a Manager."""
     events = []
-    monkeypatch.setattr(last_words, "emit", lambda kind, **fields: events.append(fields))
+    monkeypatch.setattr(exit_report, "emit", lambda kind, **fields: events.append(fields))
     return events
 
 

@@ -11,7 +11,7 @@ from checkpoint_jobs import lone_job, plain_weights, run_all, steps_in
 from lighthouse.common import exit_status
 from lighthouse.common.deadlines import storage as deadlines
 from torchft_plus.core.manager.job.folders import holders, owner
-from torchft_plus.core.process import last_words
+from torchft_plus.core.process import exit_report
 from torchft_plus.scripting.checkpoints import folder_save
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
@@ -33,7 +33,7 @@ def endings(monkeypatch):
 def causes(monkeypatch):
     """Return the causes that the launcher would have been told."""
     told = []
-    monkeypatch.setattr(last_words, "emit", lambda kind, **fields: told.append(fields.get("cause")))
+    monkeypatch.setattr(exit_report, "emit", lambda kind, **fields: told.append(fields.get("cause")))
     return told
 
 

@@ -45,7 +45,7 @@ def test_a_compiled_loop_with_two_models_is_noted(tmp_path):
         "WORLD_SIZE": "1",
         verify_orders.VARIABLE: str(tmp_path),
         verify_orders.STOCK_VARIABLE: "1",
-        recorder_notes.VARIABLE: recorder_notes.Brief(0, last_step=3).text(),
+        recorder_notes.VARIABLE: recorder_notes.RecorderSettings(0, last_step=3).text(),
     }
     environment = os.environ | variables | patching_path(os.environ)
     lines = subprocess.check_output([sys.executable, "-c", SCRIPT], env=environment, timeout=560).splitlines()

@@ -5,13 +5,13 @@ from dataclasses import asdict, replace
 
 import pytest
 
-from torchft_plus.core.process.recorder_notes import TOTAL_STEPS, BatchPrint, StepNote
+from torchft_plus.core.process.recorder_notes import TOTAL_STEPS, BatchFingerprint, StepNote
 from torchft_plus.tools.verify import stock, testimony
 from torchft_plus.tools.verify.compare import Difference
 from torchft_plus.tools.verify.record import Record
 from torchft_plus.tools.verify.verdict import Comparison, Evidence, Outcome, VerifyVerdict, with_stock
 
-A, B = BatchPrint("a", 1.0, 2.0), BatchPrint("b")
+A, B = BatchFingerprint("a", 1.0, 2.0), BatchFingerprint("b")
 STEP = testimony.JobStep([A, B], 2.0, None, 0.5, [0.1], parameters=8, weight_sum=1.0, weight_norm=3.0)
 STOCK = testimony.Testimony({"accumulation": 4, TOTAL_STEPS: 4}, dict.fromkeys(range(1, 5), STEP))
 FILES = ["v0/model.pt", "v0/optimizer_0.pt", "v0/optimizer_1.pt"]
@@ -95,7 +95,11 @@ def test_a_difference_is_named(case, text):
         ({"ours": changed(3, is_whole=False)}, "step 3 and later ones", "batches"),
         ({"ours": changed(1, parameters=4)}, "different parts of the gradient", "gradient norms"),
         ({"ours": changed(1, loss=None)}, "no backward has started", "losses"),
-        (dict.fromkeys(("ours", "theirs"), changed(1, batches=[BatchPrint("")])), "no tensors", "batches"),
+        (
+            dict.fromkeys(("ours", "theirs"), changed(1, batches=[BatchFingerprint("")])),
+            "no tensors",
+            "batches",
+        ),
         ({"theirs": replace(STOCK, is_stopped=True)}, "ended after step 4", "weights within"),
         ({"files": ["v0/model.pt"], "is_ported": True}, "writes no such file", "file names"),
     ],

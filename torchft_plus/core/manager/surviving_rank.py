@@ -38,7 +38,7 @@ from torchft_plus.core.communicators.gloo_sockets import break_connections, open
 from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.end import process_end
-from torchft_plus.core.process import last_words, standby
+from torchft_plus.core.process import exit_report, standby
 from torchft_plus.core.state.joiner import kept
 from torchft_plus.core.state.model.registry import StateRegistry
 
@@ -170,7 +170,7 @@ def _find_cache_clearing() -> Callable[[], None]:
             f'launch.restart = "rank" must clear DTensor\'s caches, which torch {torch.__version__} cannot do:'
             " remove the key, or see docs/limits.md"
         )
-        last_words.report(exit_status.REFUSED, refusal)
+        exit_report.report(exit_status.REFUSED, refusal)
         exit_status.end_now(refusal, exit_status.REFUSED)
     return _clear_sharding_prop_cache
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import gc
 from typing import TypeVar, cast
 
-from torchft_plus.core.process.walking import walk
+from torchft_plus.core.process.object_graph import walk
 
 T = TypeVar("T")
 

@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from torchft_plus.core.process.code_origin import is_installed
-from torchft_plus.core.process.walking import instance_dict
+from torchft_plus.core.process.object_graph import instance_dict
 
 MOST_BYTES = 1 << 17
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from torchft_plus.core.process.code_origin import is_in_project, is_installed
 from torchft_plus.core.process.command import Command, digest
 from torchft_plus.core.process.named_files import settings_in_files
-from torchft_plus.core.process.walking import instance_dict
+from torchft_plus.core.process.object_graph import instance_dict
 
 _parts: dict[str, str] = {}
 """Invariant: a part keeps the value that it had when it was first seen, because its file may be edited afterwards."""

@@ -10,7 +10,7 @@ from urllib.parse import parse_qsl, urlencode
 from torchft_plus.core.process.verify_orders import stock_group_size
 
 VARIABLE = "TORCHFT_PLUS_RECORDER"
-"""Holds the ``Brief``."""
+"""Holds the ``RecorderSettings``."""
 NOTES = "notes"
 """The key in the launcher's store, or the prefix of the files among the marks of ``verify``. Each line is a JSON object."""
 COMPARED_STEPS = 10
@@ -20,7 +20,7 @@ TOTAL_STEPS = "the number of steps"
 
 
 @dataclass(frozen=True, slots=True)
-class Brief:
+class RecorderSettings:
     """The instructions for the recorders of one job."""
 
     seed: int
@@ -40,7 +40,7 @@ class Brief:
         return urlencode(asdict(self))
 
     @classmethod
-    def of_process(cls) -> Brief:
+    def of_process(cls) -> RecorderSettings:
         """Read ``VARIABLE``."""
         values = dict(parse_qsl(os.environ[VARIABLE]))
         host = values.pop("host", "")
@@ -55,10 +55,12 @@ def first_seed() -> int | None:
     if not (os.environ.get(VARIABLE) and os.environ.get("RANK")):
         return None
     group = 0 if stock_group_size() else int(os.environ.get("REPLICA_ID", "0").rpartition("_")[2])
-    return Brief.of_process().seed + group * int(os.environ["WORLD_SIZE"]) + int(os.environ["RANK"])
+    return (
+        RecorderSettings.of_process().seed + group * int(os.environ["WORLD_SIZE"]) + int(os.environ["RANK"])
+    )
 
 
-class BatchPrint(NamedTuple):
+class BatchFingerprint(NamedTuple):
     """Identifies a batch. Floating-point numbers may have been computed, so they are compared up to rounding."""
 
     exact: str
@@ -77,7 +79,7 @@ class StepNote:
     """A later note with the same identity replaces this one."""
     ranks: int = 1
     """How many ranks must report this step."""
-    batches: list[BatchPrint] = field(default_factory=list[BatchPrint])
+    batches: list[BatchFingerprint] = field(default_factory=list[BatchFingerprint])
     loss: float | None = None
     """This rank's term of the job's loss."""
     unclipped_norm: float | None = None
@@ -98,5 +100,5 @@ class StepNote:
     def of(cls, values: dict[str, Any]) -> StepNote:
         """Invert ``asdict`` and JSON."""
         note = cls(**values)
-        note.batches = [BatchPrint(*batch) for batch in note.batches]
+        note.batches = [BatchFingerprint(*batch) for batch in note.batches]
         return note

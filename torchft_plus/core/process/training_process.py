@@ -13,7 +13,7 @@ import sys
 import threading
 
 from lighthouse.common import exit_status
-from torchft_plus.core.process import last_words
+from torchft_plus.core.process import exit_report
 from torchft_plus.core.process.pidfd import open_pidfd
 
 
@@ -24,7 +24,7 @@ def claim_rank() -> socket.socket:
     Exits if another process of the rank does so already.
     """
     rank = os.getsid(0)  # The launcher starts each rank in a session of its own.
-    last_words.speak_for_rank()
+    exit_report.report_as_rank()
     claim = socket.socket(socket.AF_UNIX)
     try:
         claim.bind(f"\0torchft-plus-{os.environ.get('TORCHFT_PLUS_INCARNATION')}-{rank}")
@@ -51,8 +51,8 @@ def _end_with(pidfd: int) -> None:
 
 def refuse_command(reason: str) -> None:
     """Exit, and tell the launcher that a restart cannot help."""
-    last_words.speak_for_rank()
-    last_words.report(exit_status.REFUSED, reason)
+    exit_report.report_as_rank()
+    exit_report.report(exit_status.REFUSED, reason)
     exit_status.end_now(reason, exit_status.REFUSED)
 
 

@@ -11,17 +11,21 @@ from typing import Any
 
 from torch.distributed import TCPStore
 
-from torchft_plus.core.process.recorder_notes import NOTES, Brief
+from torchft_plus.core.process.recorder_notes import NOTES, RecorderSettings
 from torchft_plus.core.process.verify_orders import VARIABLE
 
 
-def send(brief: Brief, **note: object) -> None:
+def send(recorder_settings: RecorderSettings, **note: object) -> None:
     """Deliver ``note`` before returning. Training continues if that fails, and the report names the gap."""
     line = json.dumps(note, default=str) + "\n"
-    if not brief.port:
+    if not recorder_settings.port:
         with Path(os.environ[VARIABLE], f"{NOTES}{os.getpid()}").open("a") as file:
             file.write(line)
-    elif (store := _store(brief.host or os.environ["MASTER_ADDR"], brief.port, os.getpid())) is not None:
+    elif (
+        store := _store(
+            recorder_settings.host or os.environ["MASTER_ADDR"], recorder_settings.port, os.getpid()
+        )
+    ) is not None:
         with contextlib.suppress(RuntimeError):
             store.append(NOTES, line)
             store.check([NOTES])  # append() waits for no answer.

@@ -96,7 +96,7 @@ def _is_main_thread() -> bool:
 
 def _watch_loaders(recorder: Recorder) -> None:
     fetchers: Any = sys.modules["torch.utils.data._utils.fetch"]
-    report_draws = functools.cache(lambda: channel.send(recorder.brief, data_draws=True))
+    report_draws = functools.cache(lambda: channel.send(recorder.recorder_settings, data_draws=True))
 
     def unseeded(stock: Any, fetcher: Any, indices: Any) -> Any:
         if not stock_group_size():
@@ -114,7 +114,7 @@ def _watch_loaders(recorder: Recorder) -> None:
         if not _is_main_thread():  # The generators belong to that thread.
             return unseeded(stock, fetcher, indices)
         plain = [one.tolist() if hasattr(one, "tolist") else one for one in measures.leaves(indices)]
-        with generators.seeded(recorder.brief.seed, *measures.leaves(plain)):
+        with generators.seeded(recorder.recorder_settings.seed, *measures.leaves(plain)):
             return stock(fetcher, indices)
 
 

@@ -11,8 +11,8 @@ import numpy as np
 import torch
 import xxhash
 
-from torchft_plus.core.process.recorder_notes import BatchPrint
-from torchft_plus.core.process.walking import autograd_inputs, walk
+from torchft_plus.core.process.object_graph import autograd_inputs, walk
+from torchft_plus.core.process.recorder_notes import BatchFingerprint
 
 _MOST_FLOATS = 1 << 18
 """Larger tensors of floating-point numbers are sampled evenly, so that images do not distort the step's time."""
@@ -51,7 +51,7 @@ def local(tensor: Any) -> torch.Tensor:
     return tensor if tensor.layout == torch.strided and not tensor.is_nested else tensor.values()
 
 
-def print_of(batch: object) -> BatchPrint:
+def print_of(batch: object) -> BatchFingerprint:
     """Identify ``batch`` by its tensors, arrays and text."""
     parts: list[bytes] = []
     floats: list[Any] = [np.zeros(0)]
@@ -70,11 +70,11 @@ def print_of(batch: object) -> BatchPrint:
             else:
                 parts.append(flat.cpu().numpy().tobytes())
     if not parts:
-        return BatchPrint("")
+        return BatchFingerprint("")
     # Without arcsinh, the huge numbers of an attention mask would hide all others.
     values = np.arcsinh(np.nan_to_num(np.concatenate(floats)))
     weights = np.random.default_rng(0).uniform(-1, 1, len(values))
-    return BatchPrint(
+    return BatchFingerprint(
         xxhash.xxh3_64_hexdigest(b"".join(parts)), float(values @ weights), float(np.linalg.norm(values))
     )
 

@@ -18,7 +18,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 import torch
 
 from torchft_plus.core.device import usage
-from torchft_plus.core.process.recorder_notes import COMPARED_STEPS, TOTAL_STEPS, BatchPrint, Brief, StepNote
+from torchft_plus.core.process.recorder_notes import (
+    COMPARED_STEPS,
+    TOTAL_STEPS,
+    BatchFingerprint,
+    RecorderSettings,
+    StepNote,
+)
 from torchft_plus.core.process.verify_orders import stock_group_size
 from torchft_plus.core.recording import channel, generators, measures
 
@@ -48,7 +54,7 @@ class Recorder:
         """The ``AccumulationSums`` of the last accumulation, if the loop has accumulations."""
         self.accumulation_counts = True
         self.framework: Framework | None = None
-        self.unseen: list[BatchPrint] = []
+        self.unseen: list[BatchFingerprint] = []
         """The batches that the next backward belongs to."""
         self._note: StepNote | None = None
         """Of the running step, unless that is not compared."""
@@ -68,9 +74,9 @@ class Recorder:
         self._has_given_up = False
 
     @functools.cached_property
-    def brief(self) -> Brief:
+    def recorder_settings(self) -> RecorderSettings:
         """The instructions."""
-        return Brief.of_process()
+        return RecorderSettings.of_process()
 
     @property
     def is_noting(self) -> bool:
@@ -82,7 +88,7 @@ class Recorder:
     def give_up(self, reason: str) -> None:
         """Report that this job's steps cannot be compared, and stop noting them."""
         if not self._has_given_up:
-            channel.send(self.brief, obstacle=reason)
+            channel.send(self.recorder_settings, obstacle=reason)
         self._has_given_up = True
         self._note = None
 
@@ -97,10 +103,10 @@ class Recorder:
             settings = framework.settings(trainer)
             self._planned_steps = settings[TOTAL_STEPS]
             if os.environ.get("RANK") == "0" and self._is_wanted(step):
-                channel.send(self.brief, settings=settings)
-        if stock_group_size() and self.brief.port:
+                channel.send(self.recorder_settings, settings=settings)
+        if stock_group_size() and self.recorder_settings.port:
             framework.stop_saving(trainer)
-        elif stock_group_size() and 0 < self.brief.last_step <= step:
+        elif stock_group_size() and 0 < self.recorder_settings.last_step <= step:
             framework.stop_after_step(trainer)
         self._enter(step)
 
@@ -109,13 +115,13 @@ class Recorder:
         if self.manager is not None:
             self._enter(self.manager.current_step() + 1)
         elif stock_group_size():
-            if self._has_updated and self._step == self.brief.last_step > 0:
-                channel.send(self.brief, is_stopped=True)
+            if self._has_updated and self._step == self.recorder_settings.last_step > 0:
+                channel.send(self.recorder_settings, is_stopped=True)
                 end_process()
             self._enter(self._step + self._has_updated)
 
     def _is_wanted(self, step: int) -> bool:
-        return not (self._has_given_up or 0 < self.brief.last_step < step)
+        return not (self._has_given_up or 0 < self.recorder_settings.last_step < step)
 
     def _enter(self, step: int) -> None:
         is_repeated = False
@@ -134,21 +140,23 @@ class Recorder:
         self._losses = []
         self._seed_key = []
         self._note = StepNote(step, uuid.uuid4().hex) if self._is_wanted(step) else None
-        if stock_group_size() and self.brief.port:
+        if stock_group_size() and self.recorder_settings.port:
             self._time_stock_step()
 
     def _time_stock_step(self) -> None:
         """In a rehearsal, the stock job ends before it would save anything."""
         if os.environ["RANK"] == "0":
             host = os.environ["MASTER_ADDR"]
-            channel.send(self.brief, began_s=time.monotonic(), usage=usage.peak_usage(), host=host)
+            channel.send(
+                self.recorder_settings, began_s=time.monotonic(), usage=usage.peak_usage(), host=host
+            )
         if self._steps_begun > COMPARED_STEPS or self._step == self._planned_steps:
             end_process()
 
     # --- within a step ---
 
     @contextmanager
-    def forward(self, batch: object, continues: bool = False) -> Generator[list[BatchPrint]]:
+    def forward(self, batch: object, continues: bool = False) -> Generator[list[BatchFingerprint]]:
         """Seed the block from ``batch``. Yield the batch's print, or nothing if this forward is not compared.
 
         A forward that ``continues`` the last one has no data of its own, and derives its seed from that one's.
@@ -161,7 +169,7 @@ class Recorder:
         self._seed_key = [*self._seed_key, ""] if continues else [found.exact, f"{found.checksum:.1e}"]
         self._is_seeded = True
         try:
-            with generators.seeded(self.brief.seed, self._step, self._seed_key):
+            with generators.seeded(self.recorder_settings.seed, self._step, self._seed_key):
                 yield [found]
         finally:
             self._is_seeded = False
@@ -221,7 +229,7 @@ class Recorder:
             return
         self._measure(note, optimizer)
         self._weigh(note)
-        channel.send(self.brief, step=asdict(note))
+        channel.send(self.recorder_settings, step=asdict(note))
 
     def _measure(self, note: StepNote, optimizer: Any) -> None:
         parameters: list[Any] = []
@@ -256,7 +264,9 @@ class Recorder:
             assert outcome is not None
             ranks = job_of(self.manager).settings.group_world_size
             # Without accumulations, nobody computes the batch of a group that has started late.
-            note.ranks = ranks * (outcome.contributors if self.accumulation_sums else self.brief.groups)
+            note.ranks = ranks * (
+                outcome.contributors if self.accumulation_sums else self.recorder_settings.groups
+            )
             own_weight = job_of(self.manager).parts.get(Stepper).step_weight
             total_weight = outcome.total_weight
         if self._losses and total_weight:

@@ -44,7 +44,7 @@ from torchft_plus.core.manager.job.services import JobServices, RunsJob, job_of
 from torchft_plus.core.manager.settings import Settings, SettingsError
 from torchft_plus.core.manager.start import fixed_settings
 from torchft_plus.core.manager.training.outcome import Ended, StepOutcome, StepPlan
-from torchft_plus.core.process import last_words
+from torchft_plus.core.process import exit_report
 from torchft_plus.core.process.autosave_layout import RECORD, SUBFOLDER
 from torchft_plus.core.process.verify_orders import AUTOSAVE, own_autosave
 from torchft_plus.core.reduce.reduction import AttachedReduction
@@ -287,7 +287,7 @@ class Autosave(StepObserver):
 
     def _make_owner(self) -> None:
         if self._settings.group_rank == 0 and self._owner is None:
-            report = partial(last_words.report, exit_status.REFUSED)
+            report = partial(exit_report.report, exit_status.REFUSED)
             self._owner = owner_for(self._folder.storage, self._folder.root, self._settings, report)
 
     def _parameters(self) -> list[torch.Tensor]:
@@ -306,7 +306,7 @@ class Autosave(StepObserver):
                 for used in (folder, self._given) if self._continues_earlier else (folder,):
                     problem = problem or guards.suspect_state(used)
             except FolderInUse as error:
-                last_words.report(exit_status.REFUSED, str(error), Refusal.FOLDER_IN_USE)
+                exit_report.report(exit_status.REFUSED, str(error), Refusal.FOLDER_IN_USE)
                 return str(error)
             except FormatError as error:
                 return str(error)

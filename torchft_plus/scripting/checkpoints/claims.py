@@ -21,7 +21,7 @@ from torchft_plus.core.manager.job.folders.owner import FolderOwner, owner_for
 from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
 from torchft_plus.core.manager.job.saves.storage_errors import SaveDeclined
 from torchft_plus.core.manager.settings import Settings
-from torchft_plus.core.process import last_words
+from torchft_plus.core.process import exit_report
 from torchft_plus.scripting.checkpoints.folder import RankFolder
 
 logger = get_logger("scripting.checkpoints.claims")
@@ -88,7 +88,7 @@ class Claims:
         self._last_of_series[series] = folder.root
         if not resumes and (gets_new_folders or len(self._owners) >= _MAX_CLAIMS):
             return
-        report = partial(last_words.report, exit_status.REFUSED)
+        report = partial(exit_report.report, exit_status.REFUSED)
         owner = owner_for(folder.storage, folder.root, self._settings, report)
         try:
             owner.start()

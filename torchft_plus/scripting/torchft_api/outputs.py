@@ -9,7 +9,7 @@ from typing import Any, cast
 import torch
 from torch import nn
 
-from torchft_plus.core.process.walking import walk
+from torchft_plus.core.process.object_graph import walk
 
 MAX_DEPTH = 6
 MAX_OBJECTS = 10_000

@@ -12,7 +12,7 @@ from types import CodeType, FunctionType
 from typing import Any
 
 from torchft_plus.core.process.code_origin import script_functions
-from torchft_plus.core.process.walking import walk
+from torchft_plus.core.process.object_graph import walk
 
 _COMPUTE_LOSS = ("forward", "training_step", "compute_loss")
 _SIZES = ("world_size", "num_processes")

@@ -19,7 +19,7 @@ from torch._dynamo.symbolic_convert import InstructionTranslator
 from torch.utils._pytree import tree_leaves
 from torch.utils.weak import WeakIdKeyDictionary
 
-from torchft_plus.core.process.walking import autograd_inputs, walk
+from torchft_plus.core.process.object_graph import autograd_inputs, walk
 from torchft_plus.core.reduce.backward import untraced
 
 _KEY = "torchft_plus sources"

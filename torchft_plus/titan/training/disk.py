@@ -36,7 +36,7 @@ from torchft_plus.core.manager.job.saves.storage_errors import cause_of
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.manager.training.outcome import StepOutcome
-from torchft_plus.core.process import last_words
+from torchft_plus.core.process import exit_report
 from torchft_plus.core.process.own_saves import run_name
 from torchft_plus.core.process.verify_orders import is_verifying, remote_refusal
 from torchft_plus.titan.training import save_process
@@ -109,7 +109,7 @@ class Disk(StepObserver):
                     keeper.owner.acquire()
             except FolderInUse as error:
                 reason = f"{error} (dump_folder or {self._table}.folder)."
-                last_words.report(exit_status.REFUSED, reason, Refusal.FOLDER_IN_USE)
+                exit_report.report(exit_status.REFUSED, reason, Refusal.FOLDER_IN_USE)
                 return reason
             return ""
 
@@ -118,7 +118,7 @@ class Disk(StepObserver):
 
     def _report_loss(self, reason: str, cause: Refusal) -> None:
         if self._context.joined is None:
-            last_words.report(exit_status.REFUSED, reason, cause)
+            exit_report.report(exit_status.REFUSED, reason, cause)
         else:
             job_of(self._context.manager).events.emit(
                 "fatal", reason=reason, status=exit_status.REFUSED, cause=cause.value
@@ -179,7 +179,7 @@ class Disk(StepObserver):
             return resume(self._run_checkpoints, checkpoints) is True
         except BaseException:
             for checkpoint in self._unusable:  # No Manager will log them.
-                last_words.emit("unusable", checkpoint=checkpoint)
+                exit_report.emit("unusable", checkpoint=checkpoint)
             raise
 
     def _note_unusable(self, checkpoint: str) -> None:

@@ -18,7 +18,7 @@ from torchft_plus.core.config.cluster import ClusterOptions
 from torchft_plus.core.config.run_file import LighthouseTable
 from torchft_plus.core.launch.compared.results import Results
 from torchft_plus.core.launch.run_paths import for_launcher
-from torchft_plus.core.process.recorder_notes import Brief
+from torchft_plus.core.process.recorder_notes import RecorderSettings
 from torchft_plus.core.process.verify_orders import Orders
 from torchft_plus.tools.runs.check import check
 from torchft_plus.tools.verify.outputs import Output, compare_outputs
@@ -136,7 +136,7 @@ def _run_and_judge(trials: Trials, options: Options, programs: Programs) -> Veri
     # The runs above must not be seeded like these, which would hide a generator that a restart resets.
     launch = trials.run.launch
     is_ported = bool(launch.stock_command)
-    recorded = trials.recorded(Brief(0, len(groups), int(launch.patch_trainers), orders.last_step))
+    recorded = trials.recorded(RecorderSettings(0, len(groups), int(launch.patch_trainers), orders.last_step))
     _say("The stock job, under plain torchrun:")
     stock = Output.of(*recorded.start_stock(orders, limit_s), options.ignored)
     testimony = stock.record.testimony

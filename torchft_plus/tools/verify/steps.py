@@ -9,7 +9,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from torchft_plus.core.process.recorder_notes import COMPARED_STEPS, TOTAL_STEPS, BatchPrint
+from torchft_plus.core.process.recorder_notes import COMPARED_STEPS, TOTAL_STEPS, BatchFingerprint
 from torchft_plus.tools.verify.testimony import JobStep, Testimony
 
 BATCHES, LOSSES, NORMS, RATES = QUANTITIES = "batches", "losses", "gradient norms", "learning rates"
@@ -172,7 +172,9 @@ class _Walk:
 
     # Each of these returns the difference in words, or an empty string.
 
-    def _batches(self, number: int, stock: Sequence[BatchPrint], ours: Sequence[BatchPrint]) -> str:
+    def _batches(
+        self, number: int, stock: Sequence[BatchFingerprint], ours: Sequence[BatchFingerprint]
+    ) -> str:
         if len(stock) != len(ours):
             return f"the number of batches is {len(ours)} instead of {len(stock)}"
         if not all(batch.exact for batch in stock):
@@ -241,7 +243,7 @@ def _norm_pairs(stock: JobStep, ours: JobStep) -> dict[str, tuple[float, float]]
     return pairs
 
 
-def _is_same_batch(stock: BatchPrint, ours: BatchPrint) -> bool:
+def _is_same_batch(stock: BatchFingerprint, ours: BatchFingerprint) -> bool:
     largest = max(abs(stock.checksum - ours.checksum), abs(stock.norm - ours.norm))
     return stock.exact == ours.exact and largest <= _SAME_INPUTS * stock.norm
 

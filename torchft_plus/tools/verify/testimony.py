@@ -9,14 +9,14 @@ from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Any
 
-from torchft_plus.core.process.recorder_notes import BatchPrint, StepNote
+from torchft_plus.core.process.recorder_notes import BatchFingerprint, StepNote
 
 
 @dataclass(frozen=True, slots=True)
 class JobStep:
     """One step of all ranks. None means that a value was not seen. ``StepNote`` explains the fields."""
 
-    batches: Sequence[BatchPrint] = ()
+    batches: Sequence[BatchFingerprint] = ()
     loss: float | None = None
     unclipped_norm: float | None = None
     gradient_norm: float | None = None

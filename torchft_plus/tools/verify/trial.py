@@ -64,9 +64,11 @@ class Trials:
             isolation.remove(place / "layers")
             ownership.remove_own(place, within=self.folder)
 
-    def recorded(self, brief: recorder_notes.Brief) -> Trials:
+    def recorded(self, recorder_settings: recorder_notes.RecorderSettings) -> Trials:
         """Return trials whose ranks note their steps, and are seeded for that."""
-        launch = replace(self.run.launch, env=self.run.launch.env | {recorder_notes.VARIABLE: brief.text()})
+        launch = replace(
+            self.run.launch, env=self.run.launch.env | {recorder_notes.VARIABLE: recorder_settings.text()}
+        )
         return replace(self, run=replace(self.run, launch=launch))
 
     def start(self, name: str, orders: Orders) -> tuple[Record, dict[str, Path]]:

@@ -12,7 +12,7 @@ from typing import Any, TypeAlias
 import numpy as np
 import torch
 
-from torchft_plus.core.process.walking import instance_dict, walk
+from torchft_plus.core.process.object_graph import instance_dict, walk
 
 Path: TypeAlias = tuple[Any, ...]
 """Names of attributes, keys and indices."""

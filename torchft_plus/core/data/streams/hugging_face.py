@@ -14,7 +14,7 @@ from typing import Any, cast
 from torch.utils.data import DataLoader, Dataset
 
 from torchft_plus.core.internals.check import Feature, require
-from torchft_plus.core.process.walking import walk
+from torchft_plus.core.process.object_graph import walk
 
 _MAX_DEPTH = 6
 _MAX_ITEMS = 1024

@@ -275,7 +275,7 @@ GUESSES = (
         "Most searches of objects, and those of autograd graphs, use one walker. Batches and registered state have"
         " searches of their own.",
         if_wrong="A search misses what lies beyond its limits, with the consequence in its own row.",
-        files="core/process/walking.py",
+        files="core/process/object_graph.py",
         marks="walk autograd",
     ),
     Entry(

@@ -36,7 +36,7 @@ from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.resuming.loading import CheckpointMismatch
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.manager.training.outcome import RegistrationError
-from torchft_plus.core.process import gloo_workers, last_words, worker_signals
+from torchft_plus.core.process import exit_report, gloo_workers, worker_signals
 from torchft_plus.core.state.errors import UnsupportedStateError
 
 logger = get_logger("core.manager.end.process_end", former="manager.end.process_end")
@@ -138,7 +138,9 @@ def _end_all() -> None:
     elif error is not None and _used.is_set():
         _end_later(error)
     elif reason is not None:
-        last_words.report(exit_status.REFUSED if isinstance(error, SettingsError) else EXIT_EXCEPTION, reason)
+        exit_report.report(
+            exit_status.REFUSED if isinstance(error, SettingsError) else EXIT_EXCEPTION, reason
+        )
 
 
 def _end_later(error: BaseException) -> None:

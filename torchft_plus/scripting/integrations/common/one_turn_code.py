@@ -13,7 +13,7 @@ from collections.abc import Container, Iterable, Iterator
 from types import CodeType, FunctionType
 
 from torchft_plus.core.process.code_origin import runs_the_loop, script_functions
-from torchft_plus.core.process.walking import walk
+from torchft_plus.core.process.object_graph import walk
 
 _USE_GRADIENTS = {"grad", "clip_grad_norm_", "clip_grad_value_"}
 

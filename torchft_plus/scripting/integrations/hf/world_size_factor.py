@@ -16,8 +16,8 @@ import torch.distributed as dist
 from torchft_plus.core.data.copies.identity import current
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.process.code_origin import runs_the_loop
+from torchft_plus.core.process.object_graph import autograd_inputs, walk
 from torchft_plus.core.process.patching import replaced
-from torchft_plus.core.process.walking import autograd_inputs, walk
 from torchft_plus.scripting.integrations.common.public_sizes import SIZES, reader
 from torchft_plus.scripting.watch.stock_size import ONE_GROUP
 from torchft_plus.scripting.watch.value_flow import constant_of

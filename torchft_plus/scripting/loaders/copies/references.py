@@ -14,7 +14,7 @@ from typing import Any
 
 from torchft_plus.core.data.copies.loader_parts import SCALARS, contents, is_long, is_part
 from torchft_plus.core.process.code_origin import is_library, is_library_code
-from torchft_plus.core.process.walking import walk
+from torchft_plus.core.process.object_graph import walk
 
 _DEPTH = 3
 _MAX_FUNCTIONS = 32

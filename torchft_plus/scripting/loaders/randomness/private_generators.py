@@ -23,7 +23,7 @@ import torch
 
 from torchft_plus.core.data.checks.batch_digest import digest_of
 from torchft_plus.core.data.randomness.seeding import seed_of
-from torchft_plus.core.process.walking import instance_dict, walk
+from torchft_plus.core.process.object_graph import instance_dict, walk
 
 _KINDS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 _LEAVES = (str, bytes, int, float, type, ModuleType, torch.Tensor, np.ndarray, np.generic)

@@ -27,7 +27,7 @@ from torchft_plus.core.data.randomness.seeding import generators_kept, seed_all
 from torchft_plus.core.data.sources.closing import close_reader
 from torchft_plus.core.data.sources.opening import Openings
 from torchft_plus.core.manager.training.readers import ReaderState
-from torchft_plus.core.process.walking import walk
+from torchft_plus.core.process.object_graph import walk
 from torchft_plus.scripting.loaders.checks.repeated_batches import RepeatedBatches
 from torchft_plus.scripting.loaders.indexed.by_index import IndexLoader, options_of
 from torchft_plus.scripting.loaders.indexed.sampling import Order

@@ -20,7 +20,7 @@ from torchft_plus.core.launch.compared.results import Results
 from torchft_plus.core.launch.host.rank_environment import rank_command
 from torchft_plus.core.launch.run_paths import for_launcher
 from torchft_plus.core.launch.verdict import Verdict, verdict_of
-from torchft_plus.core.process.recorder_notes import COMPARED_STEPS, NOTES, VARIABLE, Brief
+from torchft_plus.core.process.recorder_notes import COMPARED_STEPS, NOTES, VARIABLE, RecorderSettings
 from torchft_plus.tools.runs.check import check
 from torchft_plus.tools.runs.run import folder_of, supervise
 from torchft_plus.tools.verify.rehearsal import one_job
@@ -91,17 +91,19 @@ class _StockJob:
         self.signal_status = 0
         """The exit status if a signal has ended the stock job. It was meant for the whole rehearsal."""
         self._store: Any = None
-        self._brief = Brief(secrets.randbits(31), run.launch.replicas, int(run.launch.patch_trainers))
+        self._recorder_settings = RecorderSettings(
+            secrets.randbits(31), run.launch.replicas, int(run.launch.patch_trainers)
+        )
         self._testimony = Testimony()
         self._has_all_steps = False
 
     def start(self, environment: Mapping[str, str], limit_s: float) -> None:
         """Run the same ranks as one job without fault tolerance."""
         self._store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-        self._brief = replace(self._brief, port=self._store.port)
+        self._recorder_settings = replace(self._recorder_settings, port=self._store.port)
         log = self._folder / "console.log"
         try:
-            stock = _as_one_job(self._run, self._folder, self._brief)
+            stock = _as_one_job(self._run, self._folder, self._recorder_settings)
             self._folder.mkdir(mode=0o750, parents=True, exist_ok=True)
             with log.open("w", errors="replace") as file:
                 summary = supervise(
@@ -119,15 +121,17 @@ class _StockJob:
         self._testimony = testimony_of(notes)
         self._has_all_steps = len(starts) > COMPARED_STEPS
         if starts and self._testimony.steps:
-            self._brief = replace(self._brief, host=starts[0]["host"], last_step=max(self._testimony.steps))
+            self._recorder_settings = replace(
+                self._recorder_settings, host=starts[0]["host"], last_step=max(self._testimony.steps)
+            )
 
     def our_run(self) -> RunFile:
         """Return the run, with a recorder if it can be compared. Other hosts read the run from its arguments."""
         run = self._run
         if self._blocker():
             return run
-        launch = replace(run.launch, env=run.launch.env | {VARIABLE: self._brief.text()})
-        arguments = (*run.trainer_arguments, f"--launch.env.{VARIABLE}", self._brief.text())
+        launch = replace(run.launch, env=run.launch.env | {VARIABLE: self._recorder_settings.text()})
+        arguments = (*run.trainer_arguments, f"--launch.env.{VARIABLE}", self._recorder_settings.text())
         return replace(run, launch=launch, trainer_arguments=arguments)
 
     def compare(self) -> Agreement:
@@ -136,7 +140,9 @@ class _StockJob:
             return Agreement(not_compared=[f"steps: {blocker}"])
         ours = testimony_of(self._take_notes())
         result = compare_steps(self._testimony, ours)
-        if result.is_complete and not (self._has_all_steps and self._brief.last_step in ours.steps):
+        if result.is_complete and not (
+            self._has_all_steps and self._recorder_settings.last_step in ours.steps
+        ):
             result.is_complete = False
             why = (
                 "this job has not reported them"
@@ -147,7 +153,7 @@ class _StockJob:
         return result
 
     def _blocker(self) -> str:
-        if not self._brief.host:
+        if not self._recorder_settings.host:
             return self._testimony.blocker or self.timing.blocker or "none of its updates was seen"
         if (groups := stock_groups(self._run)) != self._run.launch.replicas:
             return f"it has run on the ranks of {self._run.launch.replicas} groups, but the data is split for {groups}"
@@ -159,14 +165,14 @@ class _StockJob:
         return read_notes(text)
 
 
-def _as_one_job(run: RunFile, folder: Path, brief: Brief) -> RunFile:
+def _as_one_job(run: RunFile, folder: Path, recorder_settings: RecorderSettings) -> RunFile:
     launch = with_stock_command(run).launch
     command = launch.command or ["python", *rank_command(run)[1:]]
-    wrapped = ["python", "-m", one_job.__name__, str(launch.replicas), str(brief.port), *command]
+    wrapped = ["python", "-m", one_job.__name__, str(launch.replicas), str(recorder_settings.port), *command]
     overrides = {
         "launch.command": json.dumps(wrapped, ensure_ascii=False),
         "launch.expand_command": str(bool(launch.command) and launch.expand_command).lower(),
-        f"launch.env.{VARIABLE}": brief.text(),
+        f"launch.env.{VARIABLE}": recorder_settings.text(),
         "launch.folder": escape(str(folder)),
         "launch.adopt": "false",
         "launch.copy_code": "false",

@@ -9,12 +9,12 @@ from lighthouse.common.event_schema import Refusal
 from lighthouse.common.events import EventLog
 from torchft_plus.core.process import standby, succession
 
-_speaker: list[int] = []
+_reporting_pid: list[int] = []
 
 
-def speak_for_rank() -> None:
+def report_as_rank() -> None:
     """Let this process report, although it is only a descendant of the rank."""
-    _speaker[:] = [os.getpid()]
+    _reporting_pid[:] = [os.getpid()]
 
 
 def report(status: int, reason: str, cause: Refusal | None = None) -> None:
@@ -26,7 +26,7 @@ def emit(kind: str, **fields: Any) -> None:
     """Log an event if this process is a rank that our launcher has started. Never raises."""
     replica_id, rank = os.environ.get("REPLICA_ID"), os.environ.get("RANK")
     # A rank leads its session, unlike the processes that inherit its variables. A standby shares its group's log.
-    is_rank = os.environ.get("TORCHFT_PLUS_LAUNCHED") and os.getpid() in (os.getsid(0), *_speaker)
+    is_rank = os.environ.get("TORCHFT_PLUS_LAUNCHED") and os.getpid() in (os.getsid(0), *_reporting_pid)
     if is_rank and replica_id and rank and not (standby.is_waiting() or succession.overlaps()):
         events = EventLog.from_environment(f"{replica_id}.{rank}", f"{replica_id}.{rank}")
         events.emit(kind, **fields)
