@@ -16,7 +16,7 @@ from stored_state import LOOPS, has_titan, resume, train, unpack
 
 from lighthouse.common.formats import FormatError, check_format
 from lighthouse.common.messages import Head
-from torchft_plus.titan.metrics.ledger import Ledger
+from torchft_plus.titan.metrics.run_statistics import RunStatistics
 from torchft_plus.titan.training.checkpoint import SavedHead
 
 FIXTURES = Path(__file__).with_name("fixtures")
@@ -68,7 +68,7 @@ def test_the_metrics_ledger_in_a_titan_checkpoint_loads_completely(tmp_path, rel
     state = {"train_state.torchft_plus": ""}
     dcp.load(state, checkpoint_id=tmp_path / "dump/checkpoint/step-4", no_dist=True)
     stored = json.loads(state["train_state.torchft_plus"])["metrics"]["ledger"]
-    assert stored and stored.items() <= asdict(Ledger(**stored)).items()
+    assert stored and stored.items() <= asdict(RunStatistics(**stored)).items()
 
 
 def test_a_titan_checkpoint_has_a_version():

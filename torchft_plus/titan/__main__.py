@@ -40,7 +40,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         # Imported late: these import torch, and configuration errors should be reported first.
         from torchft_plus.core.manager import surviving_rank
         from torchft_plus.core.manager.job import single_use
-        from torchft_plus.titan.seam import prepare_backend
+        from torchft_plus.titan.manager_setup import prepare_backend
 
         def train() -> None:
             # A trainer modifies its settings, so a rank that survives its group needs new ones for each incarnation.

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 from in_process import CONSTANT, DILOCO, STOCK, TOKENS, micro_batches, not_finite, saving, with_peer
 
-from torchft_plus.titan.metrics import curve
+from torchft_plus.titan.metrics import shared_logger
 from torchft_plus.titan.metrics.combining import MEAN_LOSS
 from torchft_plus.titan.metrics.handover import Handover, Row, Term
 from torchft_plus.titan.metrics.tensorboard_sink import TensorBoardSink
@@ -114,7 +114,7 @@ def resumed_after_total_loss(job, monkeypatch, written, change=with_tensorboard)
     ("written", "lost"), [(0, "after step 0 up to step 2"), (1, "after step 1 up"), (2, "")]
 )
 def test_points_that_are_older_than_a_checkpoints_rows_get_a_reservation(job, monkeypatch, written, lost):
-    monkeypatch.setattr(curve, "_SAVED_ROWS", 2)
+    monkeypatch.setattr(shared_logger, "_SAVED_ROWS", 2)
     group = resumed_after_total_loss(job, monkeypatch, written)
     assert group.reservations() == ["metrics_lost"] * bool(lost)
     assert all(lost in one["text"] for one in group.events("warning") if one.get("reservation"))
@@ -145,7 +145,9 @@ def test_a_sink_that_still_fails_when_training_ends_gets_a_reservation(job, monk
     monkeypatch.setattr(TensorBoardSink, "write", write_to_full_disk)
     group = job.build(4, change=with_tensorboard)
     # The first try must not be that of the end.
-    group.after_attempt = lambda: len(group.attempts) == 2 and group.trainer.ft_session.curves[0].settle()
+    group.after_attempt = lambda: (
+        len(group.attempts) == 2 and group.trainer.ft_session.shared_loggers[0].settle()
+    )
     group.train()
     is_written = any(Path("dump").rglob("events.out.tfevents.*"))
     assert (group.reservations(), is_written) == ((["metrics_lost"], False) if failures > 1 else ([], True))

@@ -8,7 +8,7 @@ import pytest
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import UnsupportedLoopError
 from torchft_plus.titan.config import read
-from torchft_plus.titan.seam import connect
+from torchft_plus.titan.manager_setup import connect
 
 REFERENCE = (Path(__file__).parents[3] / "docs/api.md").read_text()
 SETTINGS = {

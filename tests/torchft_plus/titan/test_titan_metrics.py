@@ -18,9 +18,9 @@ from titan_runs import shown
 
 from lighthouse.common.messages import Head
 from torchft_plus.core.manager.training.outcome import Speed, StepOutcome
-from torchft_plus.titan.metrics.curve import Curve
 from torchft_plus.titan.metrics.handover import Row, Term
-from torchft_plus.titan.metrics.ledger import BATCHES, CLOCK, Ledger
+from torchft_plus.titan.metrics.run_statistics import BATCHES, CLOCK, RunStatistics
+from torchft_plus.titan.metrics.shared_logger import SharedLogger
 from torchft_plus.titan.metrics.tensorboard_sink import TensorBoardSink
 from torchft_plus.titan.metrics.throughput import Throughput
 
@@ -31,13 +31,13 @@ def outcome(step: int, contributors: int = 4, **more: Any) -> StepOutcome:
     return StepOutcome(Head(step, 1), applied=contributors > 0, contributors=contributors, **more)
 
 
-def steady() -> Ledger:
-    """Return a ledger in which four groups have committed 400 tokens a second for 10 steps."""
-    ledger = Ledger()
-    ledger.commit(outcome(1, scalars={CLOCK: 4 * 86400.5}), 1, 400, 1)
+def steady() -> RunStatistics:
+    """Return statistics in which four groups have committed 400 tokens a second for 10 steps."""
+    run_stats = RunStatistics()
+    run_stats.commit(outcome(1, scalars={CLOCK: 4 * 86400.5}), 1, 400, 1)
     for step in range(2, 11):
-        ledger.commit(outcome(step), 1, 400, step)
-    return ledger
+        run_stats.commit(outcome(step), 1, 400, step)
+    return run_stats
 
 
 @pytest.mark.parametrize(
@@ -55,22 +55,22 @@ def steady() -> Ledger:
 def test_goodput_and_time_since_failure_follow_the_commits(
     last: StepOutcome, tokens: int, seconds: float, useful_s: float, failed: bool
 ) -> None:
-    ledger = steady()
-    ledger.commit(last, 2, tokens, 10 + seconds)
-    values = ledger.values(0)
+    run_stats = steady()
+    run_stats.commit(last, 2, tokens, 10 + seconds)
+    values = run_stats.values(0)
     assert values["ft/goodput"] == pytest.approx((9 + useful_s) / (9 + seconds))
     assert values["ft/seconds_since_failure"] == pytest.approx(0 if failed else 9 + seconds)
-    assert ledger.run_id == "19700102-000000-500000"
+    assert run_stats.run_id == "19700102-000000-500000"
 
 
 @pytest.mark.parametrize(
     ("micro_batches", "tokens", "seconds"), [(4, 400, 2.0), (4, 400, 1.7), (16, 400, 1.45), (3, 300, 1.0)]
 )
 def test_the_longer_steps_of_a_long_absence_never_become_useful(micro_batches, tokens, seconds) -> None:
-    ledger = steady()
+    run_stats = steady()
     for step in range(1, 51):
-        ledger.commit(outcome(10 + step, 3, micro_batches=micro_batches), 2, tokens, 10 + step * seconds)
-    assert ledger.values(0)["ft/goodput"] == pytest.approx((9 + 50 * tokens / 400) / (9 + 50 * seconds))
+        run_stats.commit(outcome(10 + step, 3, micro_batches=micro_batches), 2, tokens, 10 + step * seconds)
+    assert run_stats.values(0)["ft/goodput"] == pytest.approx((9 + 50 * tokens / 400) / (9 + 50 * seconds))
 
 
 def play(work: Sequence[tuple[float, int]], steps: int) -> tuple[dict[str, float], list[str]]:
@@ -103,7 +103,7 @@ def test_no_group_is_reported_as_slow_without_enough_evidence(work: tuple[float,
     assert values and not said
 
 
-def train(curve: Curve, steps: range, loss: float, term: Term | None) -> Curve:
+def train(curve: SharedLogger, steps: range, loss: float, term: Term | None) -> SharedLogger:
     for step in steps:
         curve.committed(step, term)
         curve.log({"loss": loss}, step)
@@ -113,7 +113,7 @@ def train(curve: Curve, steps: range, loss: float, term: Term | None) -> Curve:
 
 @pytest.mark.parametrize(("torn_bytes", "kept"), [(0, 3), (7, 2), (10_000, 0)])
 def test_a_new_writer_adds_the_missing_points(tmp_path: Path, torn_bytes: int, kept: int) -> None:
-    first, second = (Curve(TensorBoardSink(str(tmp_path))) for _ in range(2))
+    first, second = (SharedLogger(TensorBoardSink(str(tmp_path))) for _ in range(2))
     train(second, range(1, 6), 2, None)
     train(first, range(1, 4), 1, TERM).close()
     (file,) = tmp_path.glob("run/*")
@@ -124,8 +124,8 @@ def test_a_new_writer_adds_the_missing_points(tmp_path: Path, torn_bytes: int, k
 
 
 def test_steps_that_were_rolled_back_or_never_committed_are_not_shown(tmp_path: Path) -> None:
-    train(Curve(TensorBoardSink(str(tmp_path))), range(1, 9), 1, TERM).close()
-    resumed = train(Curve(TensorBoardSink(str(tmp_path))), range(3, 5), 2, Term("run", "2", 2, 2))
+    train(SharedLogger(TensorBoardSink(str(tmp_path))), range(1, 9), 1, TERM).close()
+    resumed = train(SharedLogger(TensorBoardSink(str(tmp_path))), range(3, 5), 2, Term("run", "2", 2, 2))
     resumed.log({"loss": 2}, 5)
     resumed.close()
     assert shown(tmp_path / "run")["loss"] == {1: 1, 2: 1, 3: 2, 4: 2}
@@ -151,7 +151,7 @@ def test_a_disk_that_hangs_and_fails_costs_no_step_and_no_point(
                 raise OSError("disk full" if trained.wait(60) else "training has waited")
             super().write(rows)
 
-    curve = train(Curve(Full(str(tmp_path))), range(1, 3), 1, TERM)
+    curve = train(SharedLogger(Full(str(tmp_path))), range(1, 3), 1, TERM)
     assert hangs.wait(60)
     train(curve, range(3, 6), 1, TERM)
     trained.set()
@@ -161,11 +161,11 @@ def test_a_disk_that_hangs_and_fails_costs_no_step_and_no_point(
 
 
 def test_the_batches_of_a_skipped_step_count_as_lost():
-    ledger = Ledger()
+    run_stats = RunStatistics()
     for step, is_skipped in ((1, False), (2, True)):
         outcome = StepOutcome(
             Head(step, 1), applied=not is_skipped, skipped=is_skipped, contributors=1, scalars={BATCHES: 3.0}
         )
-        ledger.commit(outcome, 1, 48.0, float(step))
-    values = ledger.values(batches_read=6)
-    assert (values["ft/skips"], values["ft/batches_lost"], ledger.tokens) == (1, 3, 48.0)
+        run_stats.commit(outcome, 1, 48.0, float(step))
+    values = run_stats.values(batches_read=6)
+    assert (values["ft/skips"], values["ft/batches_lost"], run_stats.tokens) == (1, 3, 48.0)

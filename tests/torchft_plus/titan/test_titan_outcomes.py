@@ -218,7 +218,7 @@ def test_a_constant_batch_reports_a_trainer_that_it_cannot_follow(job):
     session.context.loaders.own = None
     group.engine.load_checkpoint()
     session._mode.start()
-    (placeholder,) = session._mode.stand_ins()
+    (placeholder,) = session._mode.placeholders()
     session.check_placeholders([placeholder])
     assert group.reservations() == ["trainer_not_followed"]
     for _ in range(2):

@@ -17,8 +17,8 @@ from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.core.config.windows import WindowOptions
 from torchft_plus.core.manager.protocol.control_blocks import LOSS_SUM, LOSS_WEIGHT
 from torchft_plus.core.manager.training.outcome import Speed, StepOutcome, StepPlan
-from torchft_plus.titan.metrics.curve import Row, Term
-from torchft_plus.titan.metrics.ledger import BATCHES, CLOCK, HEAL_SECONDS, HEALS, REFUSALS
+from torchft_plus.titan.metrics.run_statistics import BATCHES, CLOCK, HEAL_SECONDS, HEALS, REFUSALS
+from torchft_plus.titan.metrics.shared_logger import Row, Term
 from torchft_plus.titan.metrics.wandb_sink import WandbSink
 from torchft_plus.titan.setup_errors import SetupError, setting_up
 from torchft_plus.titan.stock import loggers
@@ -243,7 +243,7 @@ def test_only_a_spare_shows_the_throughput_of_the_others(context, own, is_behind
 
 
 def test_a_curve_is_written_only_while_its_group_is_the_writer(context):
-    metrics, (curve,) = FaultToleranceMetrics(context, window=2), context.curves
+    metrics, (curve,) = FaultToleranceMetrics(context, window=2), context.shared_loggers
     for step, writes in ((2, False), (3, True), (4, True)):
         context.manager.is_writer_group = lambda writes=writes: writes
         metrics.finished(committed(step, scalars={CLOCK: 0.0} if step == 2 else {}), 1)

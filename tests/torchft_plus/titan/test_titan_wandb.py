@@ -17,8 +17,8 @@ from in_process import CONSTANT, STOCK, saving
 from wandb_server import WandbServer
 
 from torchft_plus.titan.metrics import wandb_files
-from torchft_plus.titan.metrics.curve import Curve
 from torchft_plus.titan.metrics.handover import Row, Term
+from torchft_plus.titan.metrics.shared_logger import SharedLogger
 from torchft_plus.titan.metrics.wandb_sink import WandbSink
 
 pytestmark = [pytest.mark.titan, pytest.mark.slow, pytest.mark.torchtitan("0.4", "0.5")]
@@ -46,7 +46,7 @@ def synced(server, folder, name="loss"):
 
 def trained(folder, steps, loss, term, **more):
     """Return the closed curve of a group that is the writer from ``term.from_step``, and what it has reported."""
-    curve, losses = Curve(WandbSink(str(folder), {})), []
+    curve, losses = SharedLogger(WandbSink(str(folder), {})), []
     curve.on_handover.append(lambda handover: losses.append(handover.loss(lambda _: True, False)))
     for step in steps:
         curve.committed(step, term if step > term.from_step else None)

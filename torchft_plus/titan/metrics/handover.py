@@ -19,7 +19,7 @@ class Row(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Term:
-    """One group's period as the writer. The ids come from the ``Ledger``, and the steps are torchtitan's."""
+    """One group's period as the writer. The ids come from the ``RunStatistics``, and the steps are torchtitan's."""
 
     run_id: str
     start_id: str

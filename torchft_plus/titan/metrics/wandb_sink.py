@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from torchft_plus.core.loggers import get_logger
-from torchft_plus.titan.metrics.curve import CLOSE_TIMEOUT_S
 from torchft_plus.titan.metrics.handover import Row, Term
+from torchft_plus.titan.metrics.shared_logger import CLOSE_TIMEOUT_S
 from torchft_plus.titan.metrics.wandb_files import WriterFiles
 
 logger = get_logger("titan.metrics.wandb_sink")

@@ -20,9 +20,9 @@ from torch.utils.data import DataLoader
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.process.patching import replaced
 from torchft_plus.titan.config import TitanConfig
-from torchft_plus.titan.seam import connect
+from torchft_plus.titan.manager_setup import connect
 from torchft_plus.titan.setup_errors import setting_up
-from torchft_plus.titan.stock.loggers import curves_for_loggers
+from torchft_plus.titan.stock.loggers import building_shared_loggers
 from torchft_plus.titan.stock.port import StockPort
 from torchft_plus.titan.stock.sources import with_shared_sources
 from torchft_plus.titan.stock.weights import are_stock, drawing_zeros
@@ -46,7 +46,10 @@ class FaultTolerantMixin(_Stock):
         session = self.ft_session = Session(self.plugin, self.connect)
         self._trains, self._compiles = not config.checkpoint.create_seed_checkpoint, config.compile.enable
         self._micro_batches = 0
-        with setting_up(), curves_for_loggers("torchtitan.components.metrics", self.plugin, session.curves):
+        with (
+            setting_up(),
+            building_shared_loggers("torchtitan.components.metrics", self.plugin, session.shared_loggers),
+        ):
             super().__init__(config)
         session.built(_Port(self))
 

@@ -22,7 +22,7 @@ _WHOLE_DATASET = -1
 _END = object()
 
 
-class _StandIn:
+class _Proxy:
     """Behaves like ``target``, except for the given attributes."""
 
     _target: Any
@@ -37,7 +37,7 @@ class _StandIn:
         setattr(self._target, name, value)
 
 
-class _BatchCounter(_StandIn):
+class _BatchCounter(_Proxy):
     """A metrics processor that calls ``on_batch``. Validators have no hook, but count the tokens of each batch there."""
 
     def __setattr__(self, name: str, value: object) -> None:
@@ -173,7 +173,7 @@ class DividedValidator:
         def keep(loss: float, step: int, extra_metrics: dict[str, float] | None = None) -> None:
             metrics.update({_LOSS: float(loss), **(extra_metrics or {})})
 
-        processor = _StandIn(validator.metrics_processor, log_validation=keep, reset=lambda: None)
+        processor = _Proxy(validator.metrics_processor, log_validation=keep, reset=lambda: None)
         loader, attributes = self._data_of(virtual_group)
         modes = [(module, module.training) for part in self._port.model_parts for module in part.modules()]
         with replaced(validator, metrics_processor=processor, **attributes):
@@ -196,7 +196,7 @@ class DividedValidator:
         place = {"dp_rank": rank, "dp_world_size": size}
         if not self._is_0_2:
             loader = _PartLoader(validator.dl_config.build, identity, self._port)
-            return loader, {**place, "dl_config": _StandIn(validator.dl_config, build=loader.build)}
+            return loader, {**place, "dl_config": _Proxy(validator.dl_config, build=loader.build)}
         build = importlib.import_module(_MODULE_UNTIL_0_3).build_text_validation_dataloader
         loader = _PartLoader(build, identity, self._port)
         loader.build(**place, tokenizer=validator.tokenizer, job_config=validator.job_config, infinite=True)

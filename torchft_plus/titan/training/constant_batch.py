@@ -65,8 +65,8 @@ class ConstantSteps(GradientSteps):
         self._readers = VirtualGroupReaders(context, lambda: self.virtual_groups, reader)
         self._counts: dict[int, torch.Tensor] = {}
         """The token counts of the micro-batches that are computed next, by their ``id``."""
-        self._stand_in: Batch | None = None
-        self._stand_in_contents: Contents | None = None
+        self._placeholder: Batch | None = None
+        self._placeholder_contents: Contents | None = None
         """None once a change has been reported."""
         self._changes_are_noted = False
         """Whether the running step has recorded what the trainer has done to its dataloader."""
@@ -151,15 +151,15 @@ class ConstantSteps(GradientSteps):
         self._readers.handover_expected = manager.quorum_size() > manager.num_participants()
         return self._plan
 
-    def stand_ins(self) -> Iterator[Batch]:
+    def placeholders(self) -> Iterator[Batch]:
         """See ``StepMode``. The first is read only when the trainer asks for it, since it may change its loader before."""
-        if self._stand_in is None:
+        if self._placeholder is None:
             # A resumed run has read its data before, so an error may pass, and a restart is worth trying.
             is_new_run = self._context.step == 1
             with setting_up(self._port.exhausted, ManagerError) if is_new_run else nullcontext():
                 self._find_placeholder()
         for _ in range(self._context.batches_per_step):
-            yield self._stand_in
+            yield self._placeholder
 
     def _find_placeholder(self) -> None:
         """Copy a batch that the running step needs anyway, if it needs any."""
@@ -179,8 +179,8 @@ class ConstantSteps(GradientSteps):
             self._keep_placeholder(batches.prefetch(1)[0])
 
     def _keep_placeholder(self, batch: Batch) -> None:
-        self._stand_in = held(batch)
-        self._stand_in_contents = contents_of(self._stand_in)
+        self._placeholder = held(batch)
+        self._placeholder_contents = contents_of(self._placeholder)
 
     def _note_changes(self) -> None:
         if not self._changes_are_noted:
@@ -189,9 +189,9 @@ class ConstantSteps(GradientSteps):
 
     def check_placeholders(self, batches: Sequence[Batch]) -> None:
         """Give the verdict a reservation if ``train_step`` has changed its batches, because that has no effect."""
-        given = self._stand_in_contents
+        given = self._placeholder_contents
         if given is not None and any(contents_of(batch) != given for batch in batches):
-            self._stand_in_contents = None
+            self._placeholder_contents = None
             self._reserve(
                 "the trainer's train_step has changed its batches",
                 "it only gets placeholders, so the change has no effect. Make it in microbatch_generator or in the engine",

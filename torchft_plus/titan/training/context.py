@@ -14,7 +14,7 @@ from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.protocol.control_blocks import LOSS_SUM, LOSS_WEIGHT
 from torchft_plus.titan.config import TitanConfig
-from torchft_plus.titan.metrics.curve import Curve
+from torchft_plus.titan.metrics.shared_logger import SharedLogger
 from torchft_plus.titan.setup_errors import setting_up
 from torchft_plus.titan.training.data import Batch, VirtualGroup
 from torchft_plus.titan.training.loaders import VirtualGroupLoaders
@@ -29,7 +29,7 @@ class Context:
     port: TrainerPort
     virtual_group: VirtualGroup
     loaders: VirtualGroupLoaders
-    curves: Sequence[Curve]
+    shared_loggers: Sequence[SharedLogger]
     joined: Manager | None = None
     """The Manager, or None before training starts."""
     step: int = 0

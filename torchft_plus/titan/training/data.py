@@ -117,7 +117,7 @@ class CommittedBatches:
             self._sample = next(self._batches)
             self._held.append(self._sample)
 
-    def stand_ins(self) -> Iterator[Batch]:
+    def placeholders(self) -> Iterator[Batch]:
         """Return placeholder batches for a step that computes nothing. The reader may be seeking meanwhile."""
         assert self._sample is not None, "a batch is read before the first step"
         return itertools.repeat(self._sample)

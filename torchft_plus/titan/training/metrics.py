@@ -14,7 +14,14 @@ from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.training.outcome import StepOutcome
 from torchft_plus.titan.metrics.handover import Handover, Term
-from torchft_plus.titan.metrics.ledger import BATCHES, CLOCK, HEAL_SECONDS, HEALS, REFUSALS, Ledger
+from torchft_plus.titan.metrics.run_statistics import (
+    BATCHES,
+    CLOCK,
+    HEAL_SECONDS,
+    HEALS,
+    REFUSALS,
+    RunStatistics,
+)
 from torchft_plus.titan.metrics.throughput import Throughput
 from torchft_plus.titan.training.context import Context
 
@@ -37,7 +44,7 @@ class FaultToleranceMetrics:
         self._ranks = dist.get_world_size()
         self._copies = context.port.token_copies
         """How many times the scalar "tokens" counts each token, because several ranks hold the same batch."""
-        self._ledger = Ledger()
+        self._run_stats = RunStatistics()
         self._throughput = Throughput(self._window)
         self._term: Term | None = None
         self._unsent: dict[str, float] = {}
@@ -46,7 +53,7 @@ class FaultToleranceMetrics:
         self._own_tokens = 0.0
         self._logged_s: float | None = None
         self._logged_tokens = 0.0
-        """The ledger's seconds and tokens at the last logged step. The seconds are None if this ledger has had none."""
+        """The run's seconds and tokens at the last logged step. The seconds are None if these statistics have had none."""
         self._complete: Callable[[Callable[[], object]], None] | None = None
         """Set from the last commit until the last points are written."""
 
@@ -57,34 +64,37 @@ class FaultToleranceMetrics:
         lost = 0
         # A checkpoint from another folder starts a new experiment.
         if saved and saved["folder"] == self._folder:
-            self._ledger, lost = replace(Ledger(**saved["ledger"]), start_id=""), saved["batches_lost"]
-            for curve in self._context.curves:
-                curve.restore(rows)
-        for curve in self._context.curves:
-            curve.on_handover.append(self._check_handover)
-        self._ledger.batches = self._batches_read() - lost  # A resumed run may split the data differently.
+            self._run_stats, lost = (
+                replace(RunStatistics(**saved["ledger"]), start_id=""),
+                saved["batches_lost"],
+            )
+            for shared_logger in self._context.shared_loggers:
+                shared_logger.restore(rows)
+        for shared_logger in self._context.shared_loggers:
+            shared_logger.on_handover.append(self._check_handover)
+        self._run_stats.batches = self._batches_read() - lost  # A resumed run may split the data differently.
         # Each group has its own clock, so the values are left out of the digest.
         self._context.manager.state.register_values(
-            "titan_metrics", lambda: asdict(self._ledger), self._take_ledger, shared=False
+            "titan_metrics", lambda: asdict(self._run_stats), self._take_run_stats, shared=False
         )
 
     def to_save(self) -> dict[str, Any]:
         """Return plain values for a checkpoint."""
-        if not self._ledger.run_id:
+        if not self._run_stats.run_id:
             return {}
         return {
             "folder": self._folder,
-            "ledger": asdict(self._ledger),
-            "batches_lost": self._batches_read() - self._ledger.batches,
+            "ledger": asdict(self._run_stats),
+            "batches_lost": self._batches_read() - self._run_stats.batches,
         }
 
     def rows_to_save(self, commits: int) -> Sequence[Any]:
         """Return this rank's last points, for the checkpoint after that many commits."""
-        curves = self._context.curves  # They all get the same rows.
-        return curves[0].to_save(commits * self._window) if curves else ()
+        shared_loggers = self._context.shared_loggers  # They all get the same rows.
+        return shared_loggers[0].to_save(commits * self._window) if shared_loggers else ()
 
-    def _take_ledger(self, values: dict[str, Any]) -> None:
-        self._ledger, self._logged_s = Ledger(**values), None
+    def _take_run_stats(self, values: dict[str, Any]) -> None:
+        self._run_stats, self._logged_s = RunStatistics(**values), None
 
     # --- a step ------------------------------------------------------------------------------------------------------
 
@@ -110,7 +120,7 @@ class FaultToleranceMetrics:
         report = dict(self._unsent)
         report[BATCHES] = batches
         # The groups agree on the id of this start through the mean of their clocks.
-        if not self._ledger.start_id:
+        if not self._run_stats.start_id:
             report[CLOCK] = time.time()
         # The run's reports read "data_tokens".
         scalars = {**scalars, "data_tokens": scalars.get("tokens", 0.0) / self._copies}
@@ -121,11 +131,11 @@ class FaultToleranceMetrics:
         """Record the outcome of a step that ran under ``quorum_id``."""
         if outcome.refused:
             self._unsent[REFUSALS] = self._unsent.get(REFUSALS, 0.0) + 1
-            self._update_curves(outcome.head.step, writes=False)
+            self._update_loggers(outcome.head.step, writes=False)
             return
         context, layout = self._context, self._context.port.layout
         tokens = outcome.scalars.get("tokens", 0.0) / self._copies
-        self._ledger.commit(outcome, quorum_id, tokens, time.time())
+        self._run_stats.commit(outcome, quorum_id, tokens, time.time())
         slow = self._throughput.commit(outcome.head.step, outcome.speeds, time.monotonic())
         # The scalars of a group without weight are not summed, so it sends them again.
         if outcome.contributed:
@@ -135,27 +145,27 @@ class FaultToleranceMetrics:
             readers = outcome.contributors * self._ranks / (layout.cp * layout.tp * layout.pp)
             context.port.count_throughput(round(tokens / readers))
         writes = context.manager.is_writer_group()
-        self._update_curves(outcome.head.step, writes)
+        self._update_loggers(outcome.head.step, writes)
         if writes and dist.get_rank() == 0:
             for text in slow:
                 logger.warning("%s", text)
                 context.warn(text)
 
-    def _update_curves(self, commits: int, writes: bool) -> None:
-        ledger, step = self._ledger, commits * self._window
-        if not (writes and ledger.start_id):
+    def _update_loggers(self, commits: int, writes: bool) -> None:
+        run_stats, step = self._run_stats, commits * self._window
+        if not (writes and run_stats.start_id):
             self._term = None
-        elif self._term is None or self._term.start_id != ledger.start_id:
+        elif self._term is None or self._term.start_id != run_stats.start_id:
             self._term = Term(
-                ledger.run_id, ledger.start_id, ledger.start_step * self._window, step - self._window
+                run_stats.run_id, run_stats.start_id, run_stats.start_step * self._window, step - self._window
             )
-        for curve in self._context.curves:
-            curve.committed(step, self._term, done=step >= self._context.port.total_steps)
+        for shared_logger in self._context.shared_loggers:
+            shared_logger.committed(step, self._term, done=step >= self._context.port.total_steps)
 
     def last_step_committed(self) -> None:
         """Call on all ranks of a group that holds the final state, before its last save and validation."""
         job = job_of(self._context.manager)
-        if any(job.group.exchange(bool(self._context.curves))):
+        if any(job.group.exchange(bool(self._context.shared_loggers))):
             self._complete = job.peers.announce_last_output("metrics")
 
     def training_ended(self) -> None:
@@ -167,9 +177,9 @@ class FaultToleranceMetrics:
     def _write_last_points(self) -> None:
         """Wait for the sinks now, because the event log is closed before they are."""
         self._become_writer()
-        for curve in self._context.curves:
-            if not curve.settle():
-                text = f"{curve.sink_name} may lack the last points, because it could not be written to when training ended"
+        for shared_logger in self._context.shared_loggers:
+            if not shared_logger.settle():
+                text = f"{shared_logger.sink_name} may lack the last points, because it could not be written to when training ended"
                 report_loss(self._context, Reservation(Code.METRICS_LOST, text, is_guess=True))
 
     def _check_handover(self, handover: Handover) -> None:
@@ -191,17 +201,17 @@ class FaultToleranceMetrics:
 
     def _become_writer(self) -> None:
         if self._term is None:
-            self._update_curves(self._context.manager.current_step(), writes=True)
+            self._update_loggers(self._context.manager.current_step(), writes=True)
 
     def take_values(self) -> dict[str, float]:
         """Return the metrics to log now, and start the next logging interval."""
-        ledger = self._ledger
-        if ledger.committed_at is None:
+        run_stats = self._run_stats
+        if run_stats.committed_at is None:
             return {}
-        values = ledger.values(self._batches_read()) | self._throughput.take_values()
-        if self._logged_s is not None and (seconds := ledger.elapsed_s - self._logged_s) > 0:
-            values["ft/committed_tokens_per_second"] = (ledger.tokens - self._logged_tokens) / seconds
-        self._logged_s, self._logged_tokens = ledger.elapsed_s, ledger.tokens
+        values = run_stats.values(self._batches_read()) | self._throughput.take_values()
+        if self._logged_s is not None and (seconds := run_stats.elapsed_s - self._logged_s) > 0:
+            values["ft/committed_tokens_per_second"] = (run_stats.tokens - self._logged_tokens) / seconds
+        self._logged_s, self._logged_tokens = run_stats.elapsed_s, run_stats.tokens
         if self._windowed:
             values["ft/syncs"] = self._context.manager.current_step()
         return values

@@ -174,7 +174,7 @@ class Windows:
     def _step(self) -> int:
         return self._context.manager.current_step() * self.steps_per_commit + self.loop.inner_steps
 
-    def stand_ins(self) -> None:
+    def placeholders(self) -> None:
         """Return None, because every inner step is computed."""
 
     def computed(self, loss: torch.Tensor, divisor: float | torch.Tensor) -> None:

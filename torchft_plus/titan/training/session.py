@@ -37,8 +37,8 @@ from torchft_plus.core.process.own_saves import run_name
 from torchft_plus.core.process.scaling import declare_own_share
 from torchft_plus.titan import program
 from torchft_plus.titan.config import TitanConfig
-from torchft_plus.titan.metrics.curve import Curve
-from torchft_plus.titan.seam import connect, loading_together, peers_hold_state, settings_of
+from torchft_plus.titan.manager_setup import connect, loading_together, peers_hold_state, settings_of
+from torchft_plus.titan.metrics.shared_logger import SharedLogger
 from torchft_plus.titan.setup_errors import setting_up
 from torchft_plus.titan.training import sources
 from torchft_plus.titan.training.checkpoint import KEY, READERS, CommittedCheckpoints, SavedHead
@@ -82,7 +82,7 @@ class Session:
         self.plugin = plugin
         self.share = VirtualGroup(plugin.replica_index, plugin.group_size)
         """The virtual ranks whose data this group reads."""
-        self.curves: list[Curve] = []
+        self.shared_loggers: list[SharedLogger] = []
         """The loggers that replace torchtitan's. The adapter adds them while the trainer is built."""
         self.profilers: list[Profiler] = []
         """The profilers that the trainer is running."""
@@ -95,7 +95,7 @@ class Session:
         self.relies_on_peers = False
         """Whether other groups hold the state, so that this one reads no checkpoint."""
         self._connect = connect_manager or (lambda: connect(plugin))
-        self._stand_ins: Iterator[Batch] | None = None
+        self._placeholders: Iterator[Batch] | None = None
         self._saved: SavedHead | None = None
         self._saved_readers: dict[str, Any] = {}
         self._saved_attributes: str | None = None
@@ -191,7 +191,7 @@ class Session:
         table = self.plugin.fault_tolerance
         self.port = port
         loaders = self._loaders_of(port)
-        self.context = context = Context(self.plugin, port, self.share, loaders, self.curves)
+        self.context = context = Context(self.plugin, port, self.share, loaders, self.shared_loggers)
         self.reader = VirtualGroupReader(context, port.loader, loaders.virtual_group)
         self._checkpoints = CommittedCheckpoints(port.checkpoints, _DataOnly(self))
         self._disk = Disk(context, self._checkpoints, lambda: settings_of(self.plugin))
@@ -302,8 +302,8 @@ class Session:
             try:
                 context.step = self._mode.start()
                 self._align_profilers()
-                self._stand_ins = self._mode.stand_ins()
-                self.port.run_step(context.step, self._stand_ins or self.reader.batches.step())
+                self._placeholders = self._mode.placeholders()
+                self.port.run_step(context.step, self._placeholders or self.reader.batches.step())
             finally:
                 self._mode.end()
         except self.port.exhausted:
@@ -344,7 +344,7 @@ class Session:
             The loss, made finite. The protocol excludes a group whose step is not finite, whereas torchtitan would
             exit the process.
         """
-        if self._stand_ins is not None:
+        if self._placeholders is not None:
             return torch.zeros((), dtype=torch.float32, device=self.port.device)
         with self.context.computing():
             loss = compute()

@@ -20,8 +20,8 @@ from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.training.outcome import StepOutcome, StepPlan
 from torchft_plus.core.sentinel.ranks import Copy, replicas_of
 from torchft_plus.core.state.joiner.collective import CheckedContainer
+from torchft_plus.titan.manager_setup import gradient_reducer
 from torchft_plus.titan.metrics.combining import MEAN_LOSS
-from torchft_plus.titan.seam import gradient_reducer
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import Batch
 from torchft_plus.titan.training.experts import ExpertBalance
@@ -71,7 +71,7 @@ class StepMode(Protocol):
         """Whether this step skips the forward and the backward."""
         ...
 
-    def stand_ins(self) -> Iterator[Batch] | None:
+    def placeholders(self) -> Iterator[Batch] | None:
         """Return placeholder batches for torchtitan's ``train_step``, or None if it should get real ones."""
         ...
 
@@ -244,9 +244,9 @@ class GradientSteps:
         """See ``StepMode``."""
         return self._catching_up
 
-    def stand_ins(self) -> Iterator[Batch] | None:
+    def placeholders(self) -> Iterator[Batch] | None:
         """See ``StepMode``."""
-        return self._reader.batches.stand_ins() if self._catching_up else None
+        return self._reader.batches.placeholders() if self._catching_up else None
 
     def computed(self, loss: torch.Tensor, divisor: float | torch.Tensor) -> None:
         """See ``StepMode``."""

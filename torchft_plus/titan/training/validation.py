@@ -86,8 +86,8 @@ class Validations:
                 text = f"{handover.sink} lacks the validation of step {step}, from which the run resumed"
                 report_loss(self._context, Reservation(Code.VALIDATION_DIFFERS, text))
 
-        for curve in self._context.curves:
-            curve.on_handover.append(check)
+        for shared_logger in self._context.shared_loggers:
+            shared_logger.on_handover.append(check)
 
     def _of_group(self, own: Part) -> Part:
         """Only the last stage of a pipeline has the loss, and only data-parallel ranks have different tokens."""

@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 
 from torchtitan.models.common.attention import VarlenInnerAttention
 
-from torchft_plus.titan.stock.loggers import curves_for_loggers
+from torchft_plus.titan.stock.loggers import building_shared_loggers
 from torchft_plus.titan.training.session import Session
 from torchft_plus.titan.v04.port import Port
 
@@ -86,7 +86,9 @@ class Titan04:
 
     def patch_loggers(self, session: Session) -> AbstractContextManager[object]:
         """Return the context in which the trainer is built, so that it gets the loggers that all groups share."""
-        return curves_for_loggers("torchtitan.observability.metrics", session.plugin, session.curves)
+        return building_shared_loggers(
+            "torchtitan.observability.metrics", session.plugin, session.shared_loggers
+        )
 
     def configure_loggers(self, made: Any, session: Session) -> None:
         """Put the shared loggers into ``made``, in a version that configures them. Called just before they are built."""

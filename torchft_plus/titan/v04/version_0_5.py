@@ -168,7 +168,7 @@ class Titan05(Titan04):
         kinds = (_config_class("metrics", "TensorBoardLogger"), _config_class("metrics", "WandBLogger"))
         shared = {
             kind: type("Config", (kind,), {"build": staticmethod(build)})()
-            for kind, build in zip(kinds, curve_builders(session.plugin, session.curves), strict=True)
+            for kind, build in zip(kinds, curve_builders(session.plugin, session.shared_loggers), strict=True)
         }
         loggers = [shared.get(type(config), config) for config in made.metrics.loggers]
         made.metrics = dataclasses.replace(made.metrics, loggers=loggers)

@@ -42,7 +42,7 @@ class Sink(Protocol):
         ...
 
 
-class Curve:
+class SharedLogger:
     """Replaces one of torchtitan's loggers. The sink runs on its own thread, so training never waits for it.
 
     Every group keeps its most recent rows, so that a new writer can add those that the previous writer did not

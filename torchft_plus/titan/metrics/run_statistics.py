@@ -26,7 +26,7 @@ _STALL_FACTOR = 1.5
 
 
 @dataclass(slots=True)
-class Ledger:
+class RunStatistics:
     """The run's counters. Joiners receive them and checkpoints store them, so they survive a process restart.
 
     Times are wall-clock seconds, because the values move between hosts.
