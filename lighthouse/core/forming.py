@@ -12,7 +12,7 @@ from typing import Protocol
 from lighthouse.common.messages import AWAY, FINISHED, Head, Position, Process, Quorum
 from lighthouse.core.base_choice import choose_base, choose_restart_base, holds, holds_after_reload
 from lighthouse.core.clock import NEVER_MS
-from lighthouse.core.finishers import Finishers
+from lighthouse.core.finishing_groups import FinishingGroups
 from lighthouse.core.ids import quorum_number
 from lighthouse.core.interface import CoreConfig
 from lighthouse.core.peer import Liveness, Peer
@@ -75,7 +75,7 @@ class View:
     """
     total_loss_since_ms: int
     highest_step: int
-    finishers: Finishers
+    finishing_groups: FinishingGroups
     starts_anew: bool = False
     """The last quorum belongs to an earlier run (rule L16)."""
     least_groups: int = 0
@@ -135,25 +135,25 @@ def _taking_over(roster: Roster) -> list[str]:
     ]
 
 
-def _first(view: View, roster: Roster, stayers: list[Peer]) -> Plan | Wait:
+def _first(view: View, roster: Roster, staying: list[Peer]) -> Plan | Wait:
     """Plan the first quorum, when none is stored or reported (rule R3)."""
     config = view.config
-    if (ready := count_groups(stayers)) < config.min_replicas:
+    if (ready := count_groups(staying)) < config.min_replicas:
         return Wait(f"for {_replicas(config.min_replicas)} (min_replicas), {ready} ready")
     silent = [p.replica_id for p in roster.peers.values() if p.connected and p.request is None]
     if config.expected_replicas is not None:
-        complete = len(stayers) >= config.expected_replicas
-        missing = f"for {_replicas(config.expected_replicas)} (expected_replicas), {len(stayers)} ready"
-    elif ready < (announced := _starting_groups(stayers)):
+        complete = len(staying) >= config.expected_replicas
+        missing = f"for {_replicas(config.expected_replicas)} (expected_replicas), {len(staying)} ready"
+    elif ready < (announced := _starting_groups(staying)):
         complete = False
         missing = f"for {_replicas(announced)} (group_size), {ready} ready"
     else:
         are_enough = announced > 0 or config.min_replicas >= 2 or config.alone_at_once
         complete = are_enough and not silent
-        missing = f"for {', '.join(silent) or 'more replicas'}, {len(stayers)} ready"
+        missing = f"for {', '.join(silent) or 'more replicas'}, {len(staying)} ready"
     if not complete and roster.timer.now_ms < view.join_by_ms:
         return Wait(f"{missing}; for at most join_timeout_ms ({config.join_timeout_ms})", view.join_by_ms)
-    plan = _restart(stayers, "first quorum")
+    plan = _restart(staying, "first quorum")
     if plan is None:
         return Wait("for a replica that has a model state", start_over=not roster.pending)
     if plan.base.step or view.highest_step:
@@ -178,19 +178,19 @@ def _next(
 ) -> Plan | Wait:
     evidence = [p for p in asking if roster.is_member(p)]
     admitted = [p for p in asking if admissible(p, exclusions, roster)]
-    stayers = [p for p in admitted if not p.leaving]
+    staying = [p for p in admitted if not p.leaving]
     if not evidence:
-        return _total_loss(view, q_last, roster, stayers, None)
+        return _total_loss(view, q_last, roster, staying, None)
     base = choose_base(q_last, [p.position for p in evidence])
-    holders = [p for p in stayers if holds(p.position, base.head)]
+    holders = [p for p in staying if holds(p.position, base.head)]
     if not holders:
         # All holders of the state want to leave. They stay until another member is in sync (F35).
         holders = [p for p in admitted if holds(p.position, base.head)]
-        stayers = [p for p in admitted if not p.leaving or holds(p.position, base.head)]
+        staying = [p for p in admitted if not p.leaving or holds(p.position, base.head)]
     if not holders:
-        return _total_loss(view, q_last, roster, stayers, base.head)
+        return _total_loss(view, q_last, roster, staying, base.head)
     least = max(view.config.min_replicas, view.least_groups)
-    if (ready := count_groups(stayers)) < least:
+    if (ready := count_groups(staying)) < least:
         held = any(not p.leaving for p in holders)
         setting = "min_replicas" if least == view.config.min_replicas else "min_replica_size or batch"
         return Wait(f"for {_replicas(least)} ({setting}), {ready} ready", release_leavers=held)
@@ -198,7 +198,7 @@ def _next(
     if not base.rolled_forward:
         what = f"continuing from step {base.head.step}"
     return Plan(
-        members=tuple(sorted(stayers, key=lambda p: not holds(p.position, base.head))),
+        members=tuple(sorted(staying, key=lambda p: not holds(p.position, base.head))),
         holders=frozenset(p.process for p in holders),
         base=base.head,
         reload=False,
@@ -208,7 +208,7 @@ def _next(
 
 
 def _total_loss(
-    view: View, q_last: Quorum, roster: Roster, stayers: list[Peer], base: Head | None
+    view: View, q_last: Quorum, roster: Roster, staying: list[Peer], base: Head | None
 ) -> Plan | Wait:
     """Plan a restart, or wait, when no admissible process holds the state (rule L5)."""
     missing = {peer: why for peer in roster.members() if (why := _why_it_may_hold(peer, roster, base))}
@@ -216,19 +216,19 @@ def _total_loss(
         names = ", ".join(f"{peer.process} ({why})" for peer, why in missing.items())
         until_ms = min(peer.heard_ms for peer in missing) + view.config.certainly_gone_ms
         text = f"for the state, which may be held by {names}"
-        if base is None and stayers and all(peer.lost or not peer.connected for peer in missing):
+        if base is None and staying and all(peer.lost or not peer.connected for peer in missing):
             text = f"{textwrap.shorten(text, _MOST_NAMES_CHARS)}. {_ways_out(list(missing))}"
         return Wait(text, until_ms)
-    steps = {p.replica_id: p.position.head.step if p.position.in_sync else 0 for p in stayers}
-    if finishers := view.finishers.awaited(steps, view.highest_step, roster.timer.now_ms):
-        text = f"for {', '.join(sorted(finishers)[:8])} to exit after training"
-        return Wait(text, min(finishers.values()), release_leavers=True)
+    steps = {p.replica_id: p.position.head.step if p.position.in_sync else 0 for p in staying}
+    if finishing_groups := view.finishing_groups.awaited(steps, view.highest_step, roster.timer.now_ms):
+        text = f"for {', '.join(sorted(finishing_groups)[:8])} to exit after training"
+        return Wait(text, min(finishing_groups.values()), release_leavers=True)
     if view.starts_anew:
-        return _after_the_end(replace(view, highest_step=0), roster, stayers)
+        return _after_the_end(replace(view, highest_step=0), roster, staying)
     if roster.run_has_ended():
-        return _after_the_end(view, roster, stayers)
+        return _after_the_end(view, roster, staying)
     known = {m.process.replica_id for m in q_last.members}
-    absent = sorted(known - {p.replica_id for p in stayers})
+    absent = sorted(known - {p.replica_id for p in staying})
     until_ms = view.total_loss_since_ms + view.config.restart_timeout_ms
     if absent and roster.timer.now_ms < until_ms:
         # Release leaving processes: they hold no needed state, and the round may be waiting for their next
@@ -236,10 +236,10 @@ def _total_loss(
         text = f"for {', '.join(absent)} to restart, at most restart_timeout_ms"
         text = f"{text} ({view.config.restart_timeout_ms})"
         return Wait(text, until_ms, total_loss=True, release_leavers=True)
-    if (ready := count_groups(stayers)) < view.config.min_replicas:
+    if (ready := count_groups(staying)) < view.config.min_replicas:
         text = f"for {_replicas(view.config.min_replicas)} (min_replicas), {ready} ready"
         return Wait(text, total_loss=True, release_leavers=True)
-    plan = _restart(stayers, "total loss")
+    plan = _restart(staying, "total loss")
     base_here = plan.base if plan is not None else None
     # A process that is reconnecting is not lost yet, so it counts as connected.
     others = [p for p in roster.peers.values() if not (p.lost or p.leaving)]
@@ -268,9 +268,9 @@ def _ways_out(lost: list[Peer]) -> str:
     )
 
 
-def _after_the_end(view: View, roster: Roster, stayers: list[Peer]) -> Plan | Wait:
+def _after_the_end(view: View, roster: Roster, staying: list[Peer]) -> Plan | Wait:
     """Plan a first quorum after the previous run ended gracefully, and announce any lost steps."""
-    plan = _first(view, roster, stayers)
+    plan = _first(view, roster, staying)
     if isinstance(plan, Wait):
         return plan
     text = f"the last run has ended; {_loss(view, plan)}"
@@ -313,15 +313,15 @@ def _why_it_may_hold(peer: Peer, roster: Roster, base: Head | None) -> str | Non
     return None if silent_for_good else "unreachable, but not confirmed dead"
 
 
-def _restart(stayers: list[Peer], reason: str) -> Plan | None:
+def _restart(staying: list[Peer], reason: str) -> Plan | None:
     """Plan a quorum from the newest head in any process's memory or checkpoint; None if there is no state."""
-    positions = [p.position for p in stayers]
+    positions = [p.position for p in staying]
     base = choose_restart_base(positions)
     if base is None:
         return None
-    holders = [p for p in stayers if holds_after_reload(p.position, base)]
+    holders = [p for p in staying if holds_after_reload(p.position, base)]
     from_disk = any(not holds(p.position, base) for p in holders)
-    ordered = sorted(stayers, key=lambda p: not holds_after_reload(p.position, base))
+    ordered = sorted(staying, key=lambda p: not holds_after_reload(p.position, base))
     return Plan(tuple(ordered), frozenset(p.process for p in holders), base, from_disk, False, reason)
 
 

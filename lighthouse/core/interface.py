@@ -46,7 +46,7 @@ class CoreConfig:
     """How long to wait for all known replicas after a total loss, before continuing without the missing ones."""
     reconnect_grace_ms: int = deadlines.RECONNECT.ms
     """A process that reconnects within this time after its stream broke is not lost."""
-    restart_grace_ms: int = deadlines.REUNION.ms
+    restart_grace_ms: int = deadlines.RESTART_GRACE.ms
     """The reconnect grace after the Lighthouse starts or was paused. Must exceed a client's longest backoff."""
     boundary_grace_ms: int = deadlines.BOUNDARY.ms
     """Time from the first quorum request at a step boundary until the remaining members are revoked immediately."""
@@ -150,15 +150,15 @@ class ExitSeen:
 
 
 @dataclass(frozen=True, slots=True)
-class FinisherHeard:
-    """A process has told the barrier service that it has finished training, and holds ``step``. See ``Finishers``."""
+class FinishingGroupHeard:
+    """A process has told the barrier service that it has finished training, and holds ``step``. See ``FinishingGroups``."""
 
     process: Process
     step: int
 
 
 @dataclass(frozen=True, slots=True)
-class FinisherDisconnected:
+class FinishingGroupDisconnected:
     """The stream of such a process to the barrier service has ended."""
 
     process: Process
@@ -170,7 +170,14 @@ class Resumed:
 
 
 Event = (
-    Connected | Received | Ponged | Disconnected | ExitSeen | FinisherHeard | FinisherDisconnected | Resumed
+    Connected
+    | Received
+    | Ponged
+    | Disconnected
+    | ExitSeen
+    | FinishingGroupHeard
+    | FinishingGroupDisconnected
+    | Resumed
 )
 
 

@@ -30,7 +30,7 @@ from lighthouse.core.blame import EVERYBODY, Blame, last_to_reconnect
 from lighthouse.core.clock import NEVER_MS, Timer
 from lighthouse.core.decision_log import DecisionLog
 from lighthouse.core.failure_detector import FailureDetector
-from lighthouse.core.finishers import Finishers
+from lighthouse.core.finishing_groups import FinishingGroups
 from lighthouse.core.forming import Plan, View, Wait
 from lighthouse.core.ids import QuorumIds, quorum_number
 from lighthouse.core.interface import (
@@ -40,8 +40,8 @@ from lighthouse.core.interface import (
     Effect,
     Event,
     ExitSeen,
-    FinisherDisconnected,
-    FinisherHeard,
+    FinishingGroupDisconnected,
+    FinishingGroupHeard,
     JobView,
     PeerView,
     Ponged,
@@ -52,9 +52,9 @@ from lighthouse.core.interface import (
 )
 from lighthouse.core.link_faults import LinkFaults, least_groups
 from lighthouse.core.link_tests import LinkTests
+from lighthouse.core.pause_grace import PauseGrace
 from lighthouse.core.peer import NOWHERE, Liveness, Peer, Pending
 from lighthouse.core.preparation import Preparation
-from lighthouse.core.reunion import Reunion
 from lighthouse.core.roster import LEFT, Roster
 from lighthouse.core.rounds import QuorumRound
 from lighthouse.core.runs import Runs
@@ -91,8 +91,8 @@ class QuorumCore:
         self._suspects = Suspects(self._roster, self._blame, self._link_tests, self._decisions)
         self._link_faults = LinkFaults(self._roster, self._link_tests, self._suspects, self._decisions)
         self._preparation = Preparation(self._roster, self._suspects)
-        self._reunion = Reunion(self._roster)
-        self._finishers = Finishers(config.timeouts)
+        self._pause_grace = PauseGrace(self._roster)
+        self._finishing_groups = FinishingGroups(config.timeouts)
         self._round: QuorumRound | None = None
         self._fault: str | None = None
         self._highest_step = 0
@@ -103,7 +103,7 @@ class QuorumCore:
         self._reported_ms = now_ms
         self._previous: dict[int, set[str]] = {}
         """The replica ids of the quorum before the last one, keyed by that quorum's id."""
-        self._seniority: dict[Process, int] = {}
+        self._member_since: dict[Process, int] = {}
         """For each member, the id of the quorum since which it has been a member continuously."""
         if record is not None and record.q_last is not None:
             self._set_last(record.q_last)
@@ -207,7 +207,7 @@ class QuorumCore:
                 is_forgotten = self._roster.peer(process) is None
                 if peer := self._admission.on_hello(Pending(process, session, hello)):
                     self._learn(peer, peer.adopted)
-                    if is_forgotten and peer.phase != SILENT and self._reunion.was_with_members(process):
+                    if is_forgotten and peer.phase != SILENT and self._pause_grace.was_with_members(process):
                         peer.overdue = False  # It has paused, and is not the hung group of F71.
             case Received():
                 return self._on_message(event)
@@ -224,11 +224,11 @@ class QuorumCore:
             case ExitSeen():
                 self._runs.exited(event.process, event.finish)
                 self._on_exit(event.process)
-            case FinisherHeard(process, step):
-                self._finishers.heard(process, step, self._timer.now_ms)
+            case FinishingGroupHeard(process, step):
+                self._finishing_groups.heard(process, step, self._timer.now_ms)
                 return False
-            case FinisherDisconnected(process):
-                self._finishers.disconnected(process, self._timer.now_ms)
+            case FinishingGroupDisconnected(process):
+                self._finishing_groups.disconnected(process, self._timer.now_ms)
             case Resumed():
                 self._detector.on_resume()
                 self._decisions.log("this Lighthouse was paused: giving the members time to reconnect")
@@ -307,7 +307,7 @@ class QuorumCore:
             self._blame.fault(fault.quorum_id, reporter, fault.peer, fault.reason)
 
     def _on_exit(self, process: Process) -> None:
-        self._finishers.exited(process)
+        self._finishing_groups.exited(process)
         exited = process if process.incarnation else self._find(process)
         if exited is not None and exited not in self._roster.gone:
             self._roster.retire(exited, "the process exited")
@@ -393,7 +393,7 @@ class QuorumCore:
                 if request is not None:
                     self._on_request(peer, request)
         self._detector.find_overdue()
-        self._reunion.watch()
+        self._pause_grace.watch()
         self._adopt_reported()
         self._runs.apply(self._highest_step)
         if self._runs.finished != self._stored_finished:
@@ -494,14 +494,14 @@ class QuorumCore:
             round_.first_request_ms,
             since_ms,
             self._highest_step,
-            self._finishers,
+            self._finishing_groups,
             self._runs.starts_anew,
             # A quorum that takes no steps would wait for its suspects without a limit.
             least_groups(self._roster, self._roster.peers.values()) if self._suspects else 0,
         )
         plan = self._plan(view)
         if isinstance(plan, Plan):
-            plan = self._reunion.hold_back(plan)
+            plan = self._pause_grace.hold_back(plan)
         if isinstance(plan, Plan):
             plan = self._link_faults.review(plan)
         round_.awaited = set(plan.awaited) if isinstance(plan, Wait) else set()
@@ -556,7 +556,7 @@ class QuorumCore:
         if (thinned := succession.without_successors(plan, self._roster)) is not None:
             return thinned
         # A holder that was not in the last quorum counts as the newest member.
-        candidates.sort(key=lambda process: self._seniority.get(process, math.inf))
+        candidates.sort(key=lambda process: self._member_since.get(process, math.inf))
         unsteady = last_to_reconnect(plan.members, self._timer.now_ms)
         blamed = self._blame.most_blamed(members, candidates, unsteady)
         name = blamed.replica_id
@@ -587,7 +587,9 @@ class QuorumCore:
 
     def _set_last(self, quorum: Quorum) -> None:
         self._roster.set_last(quorum)
-        self._seniority = {process: self._seniority.get(process, quorum.id) for process in self._roster.ranks}
+        self._member_since = {
+            process: self._member_since.get(process, quorum.id) for process in self._roster.ranks
+        }
         self._highest_step = quorum.base.step
         self._link_faults.on_quorum()
         self._reported, self._round, self._fault = None, None, None
@@ -601,7 +603,7 @@ class QuorumCore:
             reason = f"{round_.reason}; {reason}"
             self._previous = {before.id: {process.replica_id for process in self._roster.ranks}}
         quorum = Quorum(self._ids.take(), members, plan.base, plan.reload, reason)
-        self._reunion.quorum_ends(plan)
+        self._pause_grace.quorum_ends(plan)
         self._set_last(quorum)
         self._store()
         if plan.lost_steps is not None:

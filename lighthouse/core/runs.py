@@ -12,12 +12,12 @@ from enum import Enum, auto
 
 from lighthouse.common.deadlines import service, storage
 from lighthouse.common.messages import Finish, Hello, Identity, Process, Retired
-from lighthouse.core import kinship
+from lighthouse.core import run_traits
 from lighthouse.core.decision_log import DecisionLog
 from lighthouse.core.interface import FinishedRun, NewRun
-from lighthouse.core.kinship import Traits
 from lighthouse.core.peer import Peer
 from lighthouse.core.roster import MAX_REMEMBERED, Roster
+from lighthouse.core.run_traits import Traits
 
 MAX_STORED_LAUNCHES = 256
 _MAX_RIVALS = 64
@@ -61,7 +61,7 @@ class _Group:
     @property
     def is_unsupervised(self) -> bool:
         """Whether it reports the end of its script, and can be dismissed. Our launcher decides that for its own groups."""
-        return bool(self.traits) and kinship.LAUNCHER not in self.traits
+        return bool(self.traits) and run_traits.LAUNCHER not in self.traits
 
 
 class Runs:
@@ -109,7 +109,7 @@ class Runs:
         if self._is_over() or any(group.stage is _Stage.CLOSING for group in self._groups.values()):
             for name, group in self._groups.items():
                 if group.is_unsupervised and group.stage is _Stage.UNFINISHED:
-                    late += filter(None, (group.identity.launch, kinship.restart_key(name, group.traits)))
+                    late += filter(None, (group.identity.launch, run_traits.restart_key(name, group.traits)))
         return tuple(late)
 
     # --- events ---
@@ -166,7 +166,7 @@ class Runs:
         group = self._find(holder.process)
         if group is None or challenger.is_named:
             return
-        if not (signs := kinship.differences(challenger.traits, [group.traits])):
+        if not (signs := run_traits.differences(challenger.traits, [group.traits])):
             return
         older = next(traits for traits in self._traits() if traits in (group.traits, challenger.traits))
         rival = challenger.traits if older == group.traits else group.traits
@@ -248,7 +248,7 @@ class Runs:
                 self._dismiss_if_alone(group, stopped[0].step)
         elif closing := [group.process.replica_id for group in stopped if group.stage is _Stage.CLOSING]:
             is_wanted = any(peer.connected and not peer.leaving for peer in self._roster.peers.values())
-            if is_wanted and not timer.poll(self._stopped_ms + storage.FINISHERS.ms):
+            if is_wanted and not timer.poll(self._stopped_ms + storage.FINISHING_GROUPS.ms):
                 self.waiting = f"for {', '.join(sorted(closing)[:8])} to exit after training"
 
     def _finish(self, step: int) -> None:
@@ -314,18 +314,20 @@ class Runs:
             self._foreign[new.process] = signs
             return
         if self._is_second_guest(new):
-            signs = [kinship.COMMAND, kinship.SEED]
+            signs = [run_traits.COMMAND, run_traits.SEED]
             self._foreign[new.process] = signs
             self._expel(name, new.traits, signs)
             return
         signs = self._signs(new.identity)
         if self._is_restart(new.process, new.identity):
-            if changes := signs or kinship.surprises(new.traits, self._traits()):
+            if changes := signs or run_traits.unexpected_differences(new.traits, self._traits()):
                 self._decisions.announce(
                     f"{name} returns with other settings than the run began with ({_listed(changes)}), and gets"
                     f" the run's state. If it belongs to another run, {_OWN_JOB_ID}"
                 )
-        elif len(run := self._traits()) > 1 and (changes := signs or kinship.surprises(new.traits, run)):
+        elif len(run := self._traits()) > 1 and (
+            changes := signs or run_traits.unexpected_differences(new.traits, run)
+        ):
             new.is_guest = bool(signs) and name not in self._groups
             self._decisions.announce(
                 f"{name} joins although it differs from all other groups ({_listed(changes)})."
@@ -337,7 +339,7 @@ class Runs:
         """A member of the running quorum takes precedence over the groups that came while it was disconnected."""
         self._previous_run_id = None
         newcomers: list[_Group] = []
-        if kinship.surprises(member.traits, self._traits()):
+        if run_traits.unexpected_differences(member.traits, self._traits()):
             for name, group in list(self._groups.items()):
                 peer = self._roster.peer(group.process)
                 if not self._roster.is_training(group.process, peer.adopted if peer else None):
@@ -352,7 +354,7 @@ class Runs:
             return
         name = group.process.replica_id
         earlier = self._groups.get(name)
-        if kinship.signs_of_another_run(group.traits, self._standards()):
+        if run_traits.signs_of_another_run(group.traits, self._standards()):
             group.standard = {} if earlier is None else earlier.standard
         if earlier is not None and earlier.traits != group.traits:
             del self._groups[name]  # It must not pass for the older run in a contest.
@@ -388,20 +390,20 @@ class Runs:
     def _reasons_to_refuse(self, process: Process, identity: Identity) -> list[str]:
         """Return the differences that keep a group out of the present run."""
         if self._is_rival(process, identity):
-            return kinship.differences(identity.traits, self._traits()) or [kinship.COMMAND]
+            return run_traits.differences(identity.traits, self._traits()) or [run_traits.COMMAND]
         signs = self._signs(identity)
-        has_explanation = not signs or kinship.may_be_own(signs) or self._is_restart(process, identity)
+        has_explanation = not signs or run_traits.may_be_own(signs) or self._is_restart(process, identity)
         return [] if has_explanation else signs
 
     def _signs(self, identity: Identity) -> list[str]:
         """Return the differences that suggest another run, unless the user or a torchrun vouches for the group."""
         unseen = {
-            name: identity.traits[name] for name in kinship.differences(identity.traits, self._traits())
+            name: identity.traits[name] for name in run_traits.differences(identity.traits, self._traits())
         }
-        signs = kinship.signs_of_another_run(unseen, self._standards())
-        return signs if signs and not self._is_vouched_for(identity) else []
+        signs = run_traits.signs_of_another_run(unseen, self._standards())
+        return signs if signs and not self._has_job_id_or_known_launch(identity) else []
 
-    def _is_vouched_for(self, identity: Identity) -> bool:
+    def _has_job_id_or_known_launch(self, identity: Identity) -> bool:
         launches = (group.identity.launch for group in self._groups.values() if group.identity.launch)
         return identity.is_named or identity.launch in launches
 
@@ -411,7 +413,7 @@ class Runs:
         is_barred = any(
             traits == identity.traits and name != process.replica_id for name, traits in self._rivals
         )
-        return is_barred and not self._is_vouched_for(identity)
+        return is_barred and not self._has_job_id_or_known_launch(identity)
 
     def _is_restart(self, process: Process, identity: Identity) -> bool:
         """Whether it has the name, command and folders of a group of the run. ``name_contested`` follows if that is alive."""
@@ -430,7 +432,7 @@ class Runs:
         if new.process.replica_id in self._groups:
             return False
         guests = (group for group in self._groups.values() if group.is_guest and group.traits == new.traits)
-        return any(map(self._is_present, guests)) and not self._is_vouched_for(new.identity)
+        return any(map(self._is_present, guests)) and not self._has_job_id_or_known_launch(new.identity)
 
     def _earlier_attempt(self, process: Process, identity: Identity) -> _Group | None:
         """Return the group that torchrun has restarted as ``process``. A group without a fixed name has got a new one."""
@@ -451,9 +453,9 @@ class Runs:
         """Whether ``new`` replaces a run that has not finished, and of which no group is connected."""
         if not (run := self._traits()):
             return False
-        if kinship.LAUNCHER in kinship.surprises(new.traits, run):
+        if run_traits.LAUNCHER in run_traits.unexpected_differences(new.traits, run):
             return True
-        follows_launcher = new.is_unsupervised and all(kinship.LAUNCHER in traits for traits in run)
+        follows_launcher = new.is_unsupervised and all(run_traits.LAUNCHER in traits for traits in run)
         differs = bool(self._signs(new.identity)) or self._is_rival(new.process, new.identity)
         return differs or (follows_launcher and self._roster.run_has_ended())
 

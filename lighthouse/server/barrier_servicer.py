@@ -11,7 +11,7 @@ from lighthouse.common import wire
 from lighthouse.common.messages import Head, Process
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.barrier_service import LEAVING, BarrierReport, BarrierService
-from lighthouse.core.interface import FinisherDisconnected, FinisherHeard, JobView
+from lighthouse.core.interface import FinishingGroupDisconnected, FinishingGroupHeard, JobView
 from lighthouse.core.shared_work import Result, Work, result_fields
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.server.guard import Context
@@ -34,7 +34,7 @@ class BarrierServicer:
         now_ms: Callable[[], int],
         view: Callable[[str], JobView | None],
         may_answer: Callable[[], Awaitable[None]],
-        tell_core: Callable[[str, FinisherHeard | FinisherDisconnected], None],
+        tell_core: Callable[[str, FinishingGroupHeard | FinishingGroupDisconnected], None],
     ) -> None:
         self._timeouts, self._now_ms, self._view = timeouts, now_ms, view
         self._may_answer = may_answer
@@ -44,7 +44,7 @@ class BarrierServicer:
     async def call(self, _requests: object, context: Context) -> None:
         """Handle one stream."""
         stream, used = object(), set[BarrierService]()
-        finishers = set[tuple[str, Process]]()
+        finishing_groups = set[tuple[str, Process]]()
         try:
             while isinstance(data := await context.read(), bytes):
                 try:
@@ -57,8 +57,8 @@ class BarrierServicer:
                 used.add(barrier_service)
                 barrier_service.report(stream, report, self._now_ms())
                 if (step := report.finished_step) is not None:
-                    finishers.add((job_id, report.process))
-                    self._tell_core(job_id, FinisherHeard(report.process, step))
+                    finishing_groups.add((job_id, report.process))
+                    self._tell_core(job_id, FinishingGroupHeard(report.process, step))
                 answer = barrier_service.answer(
                     report, self._view(job_id) if report.waits_for else None, self._now_ms()
                 )
@@ -67,8 +67,8 @@ class BarrierServicer:
         finally:
             for barrier_service in used:
                 barrier_service.closed(stream)
-            for job_id, process in finishers:
-                self._tell_core(job_id, FinisherDisconnected(process))
+            for job_id, process in finishing_groups:
+                self._tell_core(job_id, FinishingGroupDisconnected(process))
         return None
 
     def exited(self, job_id: str, process: Process) -> None:

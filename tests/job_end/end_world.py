@@ -1,6 +1,7 @@
 """A job of a few groups around its end, in virtual time.
 
-Production code: each group's ``JobServices`` (role, saves and barriers), the Lighthouse's ``BarrierService`` and ``Finishers``, and
+Production code: each group's ``JobServices`` (role, saves and barriers), the Lighthouse's ``BarrierService`` and
+``FinishingGroups``, and
 the launcher's ``RunHistory``, ``JobEnd`` and ``RestartPolicy``. Models: the scripts, the disk, quorums and steps, and the
 supervisor's loop. A group has one rank, and a write is atomic. There is no watchdog and no operator.
 """
@@ -23,7 +24,7 @@ from lighthouse.common import messages
 from lighthouse.common.messages import Head, Member, Position, Progress, Quorum
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.barrier_service import Answer, BarrierAction, BarrierReport, BarrierService
-from lighthouse.core.finishers import Finishers
+from lighthouse.core.finishing_groups import FinishingGroups
 from lighthouse.core.interface import JobView, PeerView
 from lighthouse.history.event import Event
 from lighthouse.history.run import RunHistory
@@ -418,7 +419,7 @@ class Link:
             self.last_ms = world.now_ms
             self.last_service.report(self, self.current_report, world.now_ms)
             if (step := self.current_report.finished_step) is not None:
-                world.lighthouse.finishers.heard(self._process.id, step, world.now_ms)
+                world.lighthouse.finishing_groups.heard(self._process.id, step, world.now_ms)
 
     def ask(self, timeout_s: float, silence_s: float = 0.0, **changes: Any) -> Answer | None:
         self.update(**changes)
@@ -434,7 +435,9 @@ class Link:
     def close(self) -> None:
         self._is_closed = True
         self._process.world.lighthouse.barrier_service.closed(self)
-        self._process.world.lighthouse.finishers.disconnected(self._process.id, self._process.world.now_ms)
+        self._process.world.lighthouse.finishing_groups.disconnected(
+            self._process.id, self._process.world.now_ms
+        )
 
 
 class Lighthouse:
@@ -443,7 +446,7 @@ class Lighthouse:
     def __init__(self, world: World) -> None:
         self._world = world
         self.barrier_service = BarrierService(TIMEOUTS)
-        self.finishers = Finishers(TIMEOUTS)
+        self.finishing_groups = FinishingGroups(TIMEOUTS)
         self.head: Head | None = None
         self._quorum: Quorum | None = None
         self._members: list[Process] = []
@@ -458,7 +461,7 @@ class Lighthouse:
 
     def restart(self) -> None:
         """Its store keeps only the quorum. A total loss has to wait until the groups have reconnected."""
-        self.barrier_service, self.finishers = BarrierService(TIMEOUTS), Finishers(TIMEOUTS)
+        self.barrier_service, self.finishing_groups = BarrierService(TIMEOUTS), FinishingGroups(TIMEOUTS)
         self._waited_s = -1
 
     def view(self) -> JobView:
@@ -478,7 +481,7 @@ class Lighthouse:
         holders = self.holders
         if not asking:
             return
-        if not holders and self._awaits_finishers(asking):
+        if not holders and self._awaits_finishing_groups(asking):
             self._waited_s = 0
         elif not holders:
             self._waited_s += 1
@@ -490,10 +493,10 @@ class Lighthouse:
         elif all(one.wants_step and one.started and not one.core.catching_up for one in holders):
             self._commit(holders)
 
-    def _awaits_finishers(self, asking: list[Process]) -> bool:
+    def _awaits_finishing_groups(self, asking: list[Process]) -> bool:
         steps = {one.name: one.weights.step for one in asking}
         return self.head is not None and bool(
-            self.finishers.awaited(steps, self.head.step, self._world.now_ms)
+            self.finishing_groups.awaited(steps, self.head.step, self._world.now_ms)
         )
 
     def _position(self, process: Process) -> Position:

@@ -19,7 +19,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_sta
 from seeding import RANDOM_SEED
 
 from lighthouse.core import barrier_service
-from lighthouse.core.finishers import Finishers
+from lighthouse.core.finishing_groups import FinishingGroups
 from lighthouse.history.output import Output
 from torchft_plus.core.launch.job_end import JobEnd
 from torchft_plus.core.launch.policy.core import RestartPolicy
@@ -347,7 +347,7 @@ BUGS = {
         (lambda run: run.wait(5), EndOfJob.restart_lighthouse),
     ),
     "lets a late group train again while the writer saves": Bug(
-        Finishers,
+        FinishingGroups,
         "awaited",
         "if not asking:",
         "if True:",

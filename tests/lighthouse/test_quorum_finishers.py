@@ -7,19 +7,19 @@ from core_driver import START, Driver, process
 
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import FINISHED, Head, Position, Process, Progress
-from lighthouse.core.interface import ExitSeen, FinisherDisconnected, FinisherHeard
+from lighthouse.core.interface import ExitSeen, FinishingGroupDisconnected, FinishingGroupHeard
 
 LAST_STEP = 10
 WAITING = "for b to exit after training"
 
 
-def after_training(finisher_step: int = LAST_STEP) -> Driver:
+def after_training(finishing_group_step: int = LAST_STEP) -> Driver:
     """Group a has died after the last step. Group b has left the quorum, and writes the output."""
     driver = Driver(min_replicas=1, expected_replicas=2, restart_timeout_ms=0)
     driver.form("a b")
     head = Head(LAST_STEP, driver.quorum.id)
     driver.exit_seen("a")
-    driver.event(FinisherHeard(process("b"), finisher_step))
+    driver.event(FinishingGroupHeard(process("b"), finishing_group_step))
     finished = Position(driver.quorum.id, head, in_sync=True, progress=Progress(LAST_STEP, FINISHED))
     driver.ask("b", finished, leaving=True)
     assert driver.retired("b")
@@ -34,7 +34,7 @@ def restart(driver: Driver, name: str, head: Head = START) -> None:
 
 def wait_while_b_reports(driver: Driver, ms: int) -> None:
     for _ in range(ms // 10_000):
-        driver.event(FinisherHeard(process("b"), LAST_STEP))
+        driver.event(FinishingGroupHeard(process("b"), LAST_STEP))
         driver.wait(10_000, "a2")
 
 
@@ -52,18 +52,18 @@ def test_a_finisher_whose_stream_ends_has_time_to_reconnect() -> None:
     driver = after_training()
     restart(driver, "a2")
     absence_ms = driver.config.timeouts.heartbeat_timeout_ms
-    driver.event(FinisherDisconnected(process("b")))
+    driver.event(FinishingGroupDisconnected(process("b")))
     driver.wait(absence_ms - 1, "a2")
     wait_while_b_reports(driver, 10_000)
     assert WAITING in driver.waiting
-    driver.event(FinisherDisconnected(process("b")))
+    driver.event(FinishingGroupDisconnected(process("b")))
     driver.wait(absence_ms, "a2")
     assert driver.members == "a2"
 
 
 def test_the_restart_of_one_finisher_does_not_end_the_wait_for_another() -> None:
     driver = after_training()
-    driver.event(FinisherHeard(process("c"), LAST_STEP))
+    driver.event(FinishingGroupHeard(process("c"), LAST_STEP))
     restart(driver, "c2")
     assert WAITING in driver.waiting
 
@@ -80,7 +80,7 @@ def test_a_silent_finisher_is_not_awaited_for_long() -> None:
 def test_the_wait_for_a_live_finisher_has_a_deadline() -> None:
     driver = after_training()
     restart(driver, "a2")
-    wait_while_b_reports(driver, deadlines.FINISHERS.ms - 10_000)
+    wait_while_b_reports(driver, deadlines.FINISHING_GROUPS.ms - 10_000)
     assert WAITING in driver.waiting
     wait_while_b_reports(driver, 10_000)
     assert driver.members == "a2"

@@ -9,7 +9,15 @@ from core_driver import Driver, process
 
 from lighthouse.common.messages import FINISHED, Announce, Finish, Head, Identity, Position, Progress
 from lighthouse.core.interface import ExitSeen
-from lighthouse.core.kinship import COMMAND, GROUPS, INNER_OPTIMIZER, LAUNCHER, OPTIMIZER, SEED, restart_key
+from lighthouse.core.run_traits import (
+    COMMAND,
+    GROUPS,
+    INNER_OPTIMIZER,
+    LAUNCHER,
+    OPTIMIZER,
+    SEED,
+    restart_key,
+)
 from lighthouse.server.storage import SqliteStorage
 
 USUAL = dict.fromkeys((COMMAND, GROUPS, INNER_OPTIMIZER, OPTIMIZER, SEED), "usual")

@@ -56,7 +56,7 @@ RESTART = Configured(
     Cost.MEMBERSHIP,
 )
 RECONNECT = Deadline(0.1, "A group to reconnect to the Lighthouse", "It is evicted.", Cost.MEMBERSHIP)
-REUNION = Deadline(
+RESTART_GRACE = Deadline(
     3.0,
     "A group to return after the Lighthouse or all groups were away",
     "It is evicted. On Kubernetes it gets `timeout_ms` / 12 more.",

@@ -63,7 +63,7 @@ OTHER_GROUPS = Configured(
     "The group warns, and continues its script.",
     Cost.NOTHING,
 )
-FINISHERS = Deadline(
+FINISHING_GROUPS = Deadline(
     1800.0,
     "A framework's script to end after training, while a restarted group has only an older state",
     "That group trains the last steps again, and may write the output at the same time.",

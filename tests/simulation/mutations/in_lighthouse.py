@@ -44,13 +44,13 @@ def _evidence_from(m: pytest.MonkeyPatch, counts_as_evidence: Callable[..., bool
         if any(q_last.rank_of(p.process) is not None for p in asks):
             return original(view, q_last, roster, blame, asks)
         strangers = [p for p in asks if counts_as_evidence(p, q_last)]
-        stayers = [p for p in strangers if forming.admissible(p, blame, roster)]
-        levels = [p.position.head for p in stayers if p.position is not None and p.position.in_sync]
-        if len(stayers) < view.config.min_replicas or not levels:
+        staying = [p for p in strangers if forming.admissible(p, blame, roster)]
+        levels = [p.position.head for p in staying if p.position is not None and p.position.in_sync]
+        if len(staying) < view.config.min_replicas or not levels:
             return original(view, q_last, roster, blame, asks)
         head = max(levels, key=lambda h: h.step)
-        holders = frozenset(p.process for p in stayers if p.position.in_sync and p.position.head == head)
-        return Plan(tuple(stayers), holders, head, False, False, "mutated")
+        holders = frozenset(p.process for p in staying if p.position.in_sync and p.position.head == head)
+        return Plan(tuple(staying), holders, head, False, False, "mutated")
 
     m.setattr(forming, "_next", next_quorum)
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import schedules
 
-from lighthouse.core.reunion import Reunion
+from lighthouse.core.pause_grace import PauseGrace
 from mutations.registry import mutation
 from torchft_plus.core.launch.policy.hangs import HangClocks
 from torchft_plus.core.manager.control.control_thread import RankControlThread
@@ -46,7 +46,7 @@ def every_evicted_group_is_expendable(m):
     "L12: groups that pause together continue together", schedule=schedules.the_groups_wake_one_after_another
 )
 def first_to_wake_trains_alone(m):
-    m.setattr(Reunion, "hold_back", lambda self, plan: plan)
+    m.setattr(PauseGrace, "hold_back", lambda self, plan: plan)
 
 
 @mutation("M27: a paused leader blames nobody", schedule=schedules.all_pause_while_one_waits_for_another)

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from lighthouse.core.kinship import COMMAND, OPTIMIZER, RATE, SEED, differences, signs_of_another_run
+from lighthouse.core.run_traits import COMMAND, OPTIMIZER, RATE, SEED, differences, signs_of_another_run
 from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.manager.start.identity import describe
 from torchft_plus.core.process.launch_id import launch_id, new_incarnation

@@ -7,7 +7,7 @@ from functools import partial
 
 from lighthouse.common.messages import Identity, Process
 from lighthouse.common.security import Security
-from lighthouse.core import kinship
+from lighthouse.core import run_traits
 from torchft_plus.core.manager.control.leader import LeaderControlThread
 from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.manager.training.outcome import Ended, Left, ManagerError
@@ -124,8 +124,8 @@ class Group(Processes):
             system.exit(str(error), 1)
         if isinstance(runtime.control_thread, LeaderControlThread):
             # Each process has flags of its own, as after an update. Rule L14 must refuse none.
-            traits = dict.fromkeys((kinship.COMMAND, kinship.OPTIMIZER), str(self.process))
-            runtime.control_thread.identity = Identity({**traits, kinship.LAUNCHER: "simulator"})
+            traits = dict.fromkeys((run_traits.COMMAND, run_traits.OPTIMIZER), str(self.process))
+            runtime.control_thread.identity = Identity({**traits, run_traits.LAUNCHER: "simulator"})
             if self.world.settings.announces_groups:
                 runtime.control_thread.starting_groups = self.world.settings.groups
         view = self.view.ranks[rank] = RankView(life.name, self.view, runtime.loop.core, replica)

@@ -219,7 +219,7 @@ GUESSES = (
         "Without a `job_id`, the command, the seed and the optimizer's settings show whether a group belongs to the"
         " run of a standalone Lighthouse.",
         if_wrong="A group of the run is refused, or **two runs that differ too little train one model.** Set `job_id`.",
-        files="lighthouse/core/kinship.py core/manager/start/identity.py",
+        files="lighthouse/core/run_traits.py core/manager/start/identity.py",
         marks="COMMAND",
     ),
     Entry(

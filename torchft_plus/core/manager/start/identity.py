@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 
 from lighthouse.common.events import ENVIRONMENT_VARIABLE as EVENTS_VARIABLE
 from lighthouse.common.messages import Identity
-from lighthouse.core import kinship
+from lighthouse.core import run_traits
 from torchft_plus.core.config.options import Options
 from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.process.command import Command
@@ -42,13 +42,13 @@ def describe(
     """Return this group's identity. ``groups`` is the number of groups that share the data, if it is known."""
     given = _given()
     traits = _traits_of_command(given)
-    traits[kinship.INNER_OPTIMIZER if windowed else kinship.OPTIMIZER] = _digest(
-        (traits[kinship.RATE], [*map(_options, optimizers)])
+    traits[run_traits.INNER_OPTIMIZER if windowed else run_traits.OPTIMIZER] = _digest(
+        (traits[run_traits.RATE], [*map(_options, optimizers)])
     )
     if groups is not None:
-        traits[kinship.GROUPS] = _digest(groups)
+        traits[run_traits.GROUPS] = _digest(groups)
     if settings.has_watchdog:
-        traits[kinship.LAUNCHER] = _digest(launch_id())
+        traits[run_traits.LAUNCHER] = _digest(launch_id())
     launch, attempt = _torchrun()
     command = "" if settings.has_watchdog else _command()
     return Identity(traits, launch, attempt, is_named=settings.job_id != Options().job_id, command=command)
@@ -59,7 +59,7 @@ def is_among(late: Sequence[str], replica_id: str) -> bool:
     if not late:
         return False
     launch, attempt = _torchrun()
-    return (attempt > 0 and launch in late) or kinship.restart_key(
+    return (attempt > 0 and launch in late) or run_traits.restart_key(
         replica_id, _traits_of_command(_given())
     ) in late
 
@@ -94,9 +94,9 @@ def _with_folders(command: list[tuple[str, str]]) -> str:
 def _traits_of_command(given: Sequence[tuple[str, str]]) -> dict[str, str]:
     command = [(name, value) for name, value in given if not _is_named(name, _SEED, _RATE, _PLACE)]
     return {
-        kinship.RATE: _digest([value for name, value in given if _RATE.search(name)]),
-        kinship.SEED: _digest([value for name, value in given if _SEED.search(name)]),
-        kinship.COMMAND: _with_folders(command),
+        run_traits.RATE: _digest([value for name, value in given if _RATE.search(name)]),
+        run_traits.SEED: _digest([value for name, value in given if _SEED.search(name)]),
+        run_traits.COMMAND: _with_folders(command),
     }
 
 

@@ -12,7 +12,7 @@ from lighthouse.core.peer import Liveness, Peer
 from lighthouse.core.roster import Roster
 
 
-class Reunion:
+class PauseGrace:
     """Notices a *standstill*, in which every member is silent, and delays the first quorum after it."""
 
     def __init__(self, roster: Roster) -> None:

@@ -1,6 +1,6 @@
 """Keeps a restarted group from training again while another writes the job's output (rule L13). Pure.
 
-A *finisher* has left the quorum after its last step, but its script still runs. Its state is not lost, although it
+A *finishing group* has left the quorum after its last step, but its script still runs. Its state is not lost, although it
 serves it to nobody. A group that trained the last steps again would write the same files at the same time.
 """
 
@@ -16,7 +16,7 @@ from lighthouse.core.barrier_service import MIN_ABSENCE_MS
 
 
 @dataclass(frozen=True, slots=True)
-class _Finisher:
+class _FinishingGroup:
     process: Process
     step: int
     first_heard_ms: int
@@ -24,25 +24,25 @@ class _Finisher:
     """From then on it counts as gone, unless it reports again."""
 
 
-class Finishers:
-    """The finishers of one job. Nothing is stored: after a restart of the Lighthouse, their next reports restore it."""
+class FinishingGroups:
+    """The finishing groups of one job. Nothing is stored: after a restart of the Lighthouse, their next reports restore it."""
 
     def __init__(self, timeouts: Timeouts) -> None:
         self._silence_ms = deadlines.SILENCES * max(timeouts.timeout_ms, MIN_ABSENCE_MS)
         self._absence_ms = max(timeouts.heartbeat_timeout_ms, MIN_ABSENCE_MS)
-        self._groups: dict[str, _Finisher] = {}
+        self._groups: dict[str, _FinishingGroup] = {}
 
     def heard(self, process: Process, step: int, now_ms: int) -> None:
-        """Record the report of a finisher that holds ``step``."""
+        """Record the report of a finishing group that holds ``step``."""
         earlier = self._groups.get(process.replica_id)
         first_ms = earlier.first_heard_ms if earlier is not None and earlier.process == process else now_ms
-        self._groups[process.replica_id] = _Finisher(process, step, first_ms, now_ms + self._silence_ms)
+        self._groups[process.replica_id] = _FinishingGroup(process, step, first_ms, now_ms + self._silence_ms)
 
     def disconnected(self, process: Process, now_ms: int) -> None:
-        """Record that a finisher's stream has ended. It has a short time to reconnect."""
-        if (finisher := self._find(process)) is not None:
-            until_ms = min(finisher.alive_until_ms, now_ms + self._absence_ms)
-            self._groups[process.replica_id] = replace(finisher, alive_until_ms=until_ms)
+        """Record that a finishing group's stream has ended. It has a short time to reconnect."""
+        if (finishing_group := self._find(process)) is not None:
+            until_ms = min(finishing_group.alive_until_ms, now_ms + self._absence_ms)
+            self._groups[process.replica_id] = replace(finishing_group, alive_until_ms=until_ms)
 
     def exited(self, process: Process) -> None:
         """Forget a process that is dead. An empty incarnation matches any."""
@@ -52,7 +52,7 @@ class Finishers:
     def awaited(self, asking: Mapping[str, int], highest_step: int, now_ms: int) -> dict[str, int]:
         """Return the groups whose scripts must end before a total loss, each with the time at which that wait ends.
 
-        A finisher is not awaited if another process of its group asks, as in a job that has been launched again.
+        A finishing group is not awaited if another process of its group asks, as in a job that has been launched again.
 
         Args:
             asking: the groups that ask for a quorum, each with the step of the state that it has.
@@ -63,13 +63,18 @@ class Finishers:
             return {}
         least_step = max(highest_step, max(asking.values()) + 1)
         awaited: dict[str, int] = {}
-        for name, finisher in self._groups.items():
-            until_ms = min(finisher.alive_until_ms, finisher.first_heard_ms + deadlines.FINISHERS.ms)
-            if finisher.step >= least_step and name not in asking and now_ms < until_ms:
+        for name, finishing_group in self._groups.items():
+            until_ms = min(
+                finishing_group.alive_until_ms, finishing_group.first_heard_ms + deadlines.FINISHING_GROUPS.ms
+            )
+            if finishing_group.step >= least_step and name not in asking and now_ms < until_ms:
                 awaited[name] = until_ms
         return awaited
 
-    def _find(self, process: Process) -> _Finisher | None:
-        finisher = self._groups.get(process.replica_id)
-        matches = finisher is not None and process.incarnation in ("", finisher.process.incarnation)
-        return finisher if matches else None
+    def _find(self, process: Process) -> _FinishingGroup | None:
+        finishing_group = self._groups.get(process.replica_id)
+        matches = finishing_group is not None and process.incarnation in (
+            "",
+            finishing_group.process.incarnation,
+        )
+        return finishing_group if matches else None

@@ -42,14 +42,14 @@ def differences(new: Traits, run: Collection[Traits]) -> list[str]:
     return [name for name in sorted(new) if all(other.get(name, new[name]) != new[name] for other in run)]
 
 
-def surprises(new: Traits, run: Collection[Traits]) -> list[str]:
+def unexpected_differences(new: Traits, run: Collection[Traits]) -> list[str]:
     """Return those of ``differences`` on which the groups of ``run`` agree."""
     return [name for name in differences(new, run) if len({other[name] for other in run}) == 1]
 
 
 def signs_of_another_run(new: Traits, run: Collection[Traits]) -> list[str]:
     """Return the differences if they show that ``new`` does not belong to ``run``, and otherwise nothing."""
-    signs = [name for name in surprises(new, run) if name != RATE]
+    signs = [name for name in unexpected_differences(new, run) if name != RATE]
     if not any(len(run) >= _LEAST_GROUPS[name] for name in signs if name in _LEAST_GROUPS):
         return []
     if OPTIMIZER in signs:
