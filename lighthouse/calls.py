@@ -26,7 +26,7 @@ from lighthouse.rpc import (
     TELL,
     WEIGHTS,
     Login,
-    Unproved,
+    ServerNotAuthenticated,
     open_channel,
     target_of,
 )
@@ -234,7 +234,7 @@ def _call_one(
             )
             login.check(call)
             return reply
-        except (grpc.RpcError, Unproved) as error:
+        except (grpc.RpcError, ServerNotAuthenticated) as error:
             if isinstance(error, grpc.Call) and error.code() is grpc.StatusCode.INVALID_ARGUMENT:
                 raise ValueError(error.details()) from error
             message = refusal(address, error, security)
@@ -249,7 +249,7 @@ def refusal(address: str, error: Exception, security: Security) -> str | None:
     """Return a message if the token, TLS settings or version caused ``error``. May block to probe the port."""
     code = error.code() if isinstance(error, grpc.Call) else None
     reason = None
-    if code is grpc.StatusCode.UNAUTHENTICATED or isinstance(error, Unproved):
+    if code is grpc.StatusCode.UNAUTHENTICATED or isinstance(error, ServerNotAuthenticated):
         reason = why(error)
     elif code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED):
         reason = tls_mismatch(address, security)

@@ -22,8 +22,8 @@ from lighthouse.common.command_line import (
     GOOD,
     INTERRUPTED,
     STATUSES,
-    BadUse,
     Parser,
+    UsageError,
     called,
     complain,
     hint,
@@ -34,14 +34,14 @@ from lighthouse.common.deadlines import service
 from lighthouse.common.events import EventLog
 from lighthouse.common.queued_logging import say, vital_thread
 from lighthouse.common.security import Security
-from lighthouse.common.strangers import raise_descriptor_limit
 from lighthouse.common.timeouts import DEFAULT_TIMEOUT_MS, Timeouts
+from lighthouse.common.unauthenticated import raise_descriptor_limit
 from lighthouse.core.interface import CoreConfig
-from lighthouse.page.door import Door
+from lighthouse.page.listener import DashboardListener
 from lighthouse.rpc import DEFAULT_PORT
 from lighthouse.server.daemon import DEFAULT_TICK_MS, BindError, LighthouseDaemon, require_guard
 from lighthouse.server.election import Offer
-from lighthouse.server.registers import SCHEMES, open_registers
+from lighthouse.server.kv_store import SCHEMES, open_kv_store
 from lighthouse.server.relay import Relay
 from lighthouse.server.shared_storage import SharedStorage
 from lighthouse.server.storage import (
@@ -73,7 +73,7 @@ def dispatch(words: list[str]) -> int:
     name, *rest = words if words and not words[0].startswith("-") else ["lighthouse", *words]
     if name not in COMMANDS:
         near = hint(name, COMMANDS) or f"; see {called('lighthouse')} --help"
-        raise BadUse(f"{name!r} is not a command{near}")
+        raise UsageError(f"{name!r} is not a command{near}")
     return COMMANDS[name].run(COMMANDS[name].parser().read(rest))
 
 
@@ -171,9 +171,9 @@ def _add(parser: Parser, name: str, default: str | int | None, text: str, is_num
 def _serve(options: argparse.Namespace) -> int:
     level = str(options.log_level).upper()
     if level not in ("DEBUG", "INFO", "WARNING", "ERROR"):
-        raise BadUse(f"log_level is {options.log_level!r}: give DEBUG, INFO, WARNING or ERROR")
+        raise UsageError(f"log_level is {options.log_level!r}: give DEBUG, INFO, WARNING or ERROR")
     if options.quorum_tick_ms < 1:
-        raise BadUse("quorum_tick_ms is 0: give 1 or more")
+        raise UsageError("quorum_tick_ms is 0: give 1 or more")
     timeouts = Timeouts(options.timeout_ms, options.outage_limit_ms, options.heartbeat_timeout_ms)
     config = CoreConfig(
         min_replicas=options.min_replicas,
@@ -214,7 +214,7 @@ def _open_store(options: argparse.Namespace, security: Security) -> Storage:
     if store == MEMORY or (store is None and port == 0):
         return MemoryStorage()
     if store is not None and store.startswith(SCHEMES):
-        shared = SharedStorage(open_registers(store), store)
+        shared = SharedStorage(open_kv_store(store), store)
         # Claims in etcd name no address, so there a standby does not listen.
         with contextlib.closing(Relay(options.bind, _http_bind(options), security)) as relay:
             shared.await_turn(relay.follow)
@@ -231,7 +231,7 @@ async def _run(
     # Standbys connect over the cluster's network. In an IPv6 cluster, the default route of IPv4 is not on it.
     neighbor = os.environ["KUBERNETES_SERVICE_HOST"] if _has_lease_store(options) else ""
     server = await daemon.start(options.bind, insecure=options.insecure, neighbor=neighbor)
-    door = _open_door(daemon, options, security)
+    listener = _open_dashboard(daemon, options, security)
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, daemon.stop)
@@ -245,8 +245,8 @@ async def _run(
     try:
         await daemon.serve(server)
     finally:
-        if door is not None:
-            await door.close()
+        if listener is not None:
+            await listener.close()
 
 
 def _offer_of(daemon: LighthouseDaemon, http_bind: str) -> Offer:
@@ -264,17 +264,19 @@ def _http_bind(options: argparse.Namespace) -> str:
     return options.http_bind or join_address(host, port and (port + 1) % 65_536)
 
 
-def _open_door(daemon: LighthouseDaemon, options: argparse.Namespace, security: Security) -> Door | None:
+def _open_dashboard(
+    daemon: LighthouseDaemon, options: argparse.Namespace, security: Security
+) -> DashboardListener | None:
     """Start the dashboard. If its port is taken, warn and continue, so that a restart of the Lighthouse cannot fail."""
     if not (bind := _http_bind(options)):
         return None
     try:
-        door = Door(bind, daemon, security)
+        listener = DashboardListener(bind, daemon, security)
     except OSError as error:
         logger.warning("cannot serve the dashboard at %s (%s): pass another --http-bind", bind, error)
         return None
-    daemon.http_port = door.port
-    return door
+    daemon.http_port = listener.port
+    return listener
 
 
 COMMANDS = {

@@ -26,7 +26,7 @@ from lighthouse.common.spool import Spool
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.common.versions import PROTOCOL
 from lighthouse.compat.old_names import client_attribute
-from lighthouse.rpc import SESSION, Login, Unproved, channel_opener, target_of
+from lighthouse.rpc import SESSION, Login, ServerNotAuthenticated, channel_opener, target_of
 
 logger = logging.getLogger("lighthouse.client")
 __getattr__ = client_attribute
@@ -111,7 +111,7 @@ class _Stream:
         direct = self._connect(login.direct_address)
         try:
             direct_login = Login(direct, self._security, service.DIRECT_CALL.s, protocol=PROTOCOL)
-        except (grpc.RpcError, Unproved):
+        except (grpc.RpcError, ServerNotAuthenticated):
             direct.close()
             return forwarded, login
         self._use(direct)
@@ -284,7 +284,7 @@ class LighthouseClient:
             try:
                 await self._one_session()
             except (grpc.RpcError, TimeoutError, wire.WireError, OSError) as error:
-                if isinstance(error, grpc.RpcError | Unproved) and not self._was_connected:
+                if isinstance(error, grpc.RpcError | ServerNotAuthenticated) and not self._was_connected:
                     message = await asyncio.to_thread(refusal, self._dialer.dialled, error, self._security)
                     if message:
                         raise LighthouseRefused(message) from error

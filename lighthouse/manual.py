@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from lighthouse.common.command_line import GOOD, BadUse, Parser, called, hint
+from lighthouse.common.command_line import GOOD, Parser, UsageError, called, hint
 from lighthouse.tools import Command
 
 _PARTS = {
@@ -72,7 +72,7 @@ def _docs(options: argparse.Namespace) -> int:
     name = options.page.partition("#")[0].removeprefix("docs/").removesuffix(".md")
     if name not in pages and name not in _FORMER_PAGES:
         advice = hint(name, pages) or f"; {called('docs')} lists the pages"
-        raise BadUse(f"{options.page!r} is not a page of the manual{advice}")
+        raise UsageError(f"{options.page!r} is not a page of the manual{advice}")
     names = _FORMER_PAGES[name].split() if name in _FORMER_PAGES else [name]
     print("\n".join(pages[one].read_text(encoding="utf-8") for one in names), end="")
     return GOOD

@@ -82,11 +82,11 @@ def server_credentials(tls: Tls) -> grpc.ServerCredentials:
     )
 
 
-class Unproved(ConnectionError):
+class ServerNotAuthenticated(ConnectionError):
     """The server at the Lighthouse's address did not prove that it has the run's token."""
 
 
-class TooOld(Unproved):
+class TooOld(ServerNotAuthenticated):
     """The Lighthouse's protocol is too old for this call. The message names both versions."""
 
 
@@ -103,7 +103,7 @@ class Login:
 
     Raises:
         grpc.RpcError: If no challenge arrived.
-        Unproved: If the reply is not a challenge, or (``TooOld``) comes from an older Lighthouse.
+        ServerNotAuthenticated: If the reply is not a challenge, or (``TooOld``) comes from an older Lighthouse.
     """
 
     def __init__(
@@ -127,7 +127,7 @@ class Login:
             data, call = ask.with_call(b"", timeout=timeout_s, wait_for_ready=wait)
             reply = pb.ChallengeReply.FromString(data)
         except DecodeError as error:
-            raise Unproved("the server at this address is not a torchft-plus server") from error
+            raise ServerNotAuthenticated("the server at this address is not a torchft-plus server") from error
         except grpc.RpcError as error:
             # Protocol 1 has no such method, and with a token it refuses every method.
             absent = (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.UNAUTHENTICATED)
@@ -143,10 +143,10 @@ class Login:
             self.metadata = (("authorization", self._response.text),)
 
     def check(self, call: Any) -> None:
-        """Verify the server's proof of the token. Call this before using any reply. Raises Unproved."""
+        """Verify the server's proof of the token. Call this before using any reply. Raises ServerNotAuthenticated."""
         if self._response is not None:
             if not self._response.is_proved_by(dict(call.initial_metadata() or ()).get("proof", "")):
-                raise Unproved(WRONG_TOKEN)
+                raise ServerNotAuthenticated(WRONG_TOKEN)
             self._response = None
 
 

@@ -15,7 +15,7 @@ from google.protobuf.json_format import MessageToDict
 
 from lighthouse.calls import fetch_stacks, fetch_status, give_order, report_exit, scale
 from lighthouse.common.addresses import IN_FILE, candidates, join_address, parse_address
-from lighthouse.common.command_line import GOOD, STATUSES, BadUse, Parser, identifier, seconds, whole
+from lighthouse.common.command_line import GOOD, STATUSES, Parser, UsageError, identifier, seconds, whole
 from lighthouse.common.messages import Process
 from lighthouse.common.security import TOKEN_VARIABLE, VARIABLES, Security
 from lighthouse.compat.deprecation import warn
@@ -49,10 +49,10 @@ def locate(where: str) -> tuple[str, Security]:
     folder = Path(where)
     if not folder.is_dir():
         if ":" not in where:
-            raise BadUse(f"{where!r} is neither a run folder nor an address: give a folder, or host:port")
+            raise UsageError(f"{where!r} is neither a run folder nor an address: give a folder, or host:port")
         return where, Security.resolve()
     if not (folder / ADDRESS_FILE).exists():
-        raise BadUse(
+        raise UsageError(
             f"the run in {folder} has no Lighthouse any more: torchft-plus report {folder} shows what happened"
         )
     has_own = (folder / TOKEN_FILE).exists()
@@ -146,7 +146,7 @@ def _page(options: argparse.Namespace) -> int:
         print(token)
         return GOOD
     if not (port := fetch_status(address, options.job_id, security=security, wait=False).http_port):
-        raise BadUse(
+        raise UsageError(
             "this Lighthouse serves no dashboard: check its log, or start it with another --http-bind"
         )
     place = join_address(parse_address(candidates(address)[0])[0], port)
@@ -181,7 +181,9 @@ def _scale_parser() -> Parser:
 
 def _scale(options: argparse.Namespace) -> int:
     if not 1 <= options.replicas <= MOST_REPLICAS:
-        raise BadUse(f"N is {options.replicas}, expected 1 to launch.max_replicas; use stop to end the run")
+        raise UsageError(
+            f"N is {options.replicas}, expected 1 to launch.max_replicas; use stop to end the run"
+        )
     address, security = locate(options.where)
     _confirm(options, f"Change the number of groups to {options.replicas}?")
     print(scale(address, options.job_id, options.replicas, security=security))
@@ -194,7 +196,7 @@ def _confirm(options: argparse.Namespace, question: str) -> None:
         and sys.stdin.isatty()
         and input(f"{question} [y/N] ").strip().lower() not in ("y", "yes")
     ):
-        raise BadUse("nothing was done")
+        raise UsageError("nothing was done")
 
 
 def _order(options: argparse.Namespace, order: str, question: str) -> int:
@@ -212,9 +214,9 @@ def _gone(options: argparse.Namespace) -> int:
         warn("gone JOB REPLICA", "use mark-dead --job-id JOB REPLICA")
         job_id = words.pop(0)  # This form never asked for confirmation.
     elif options.third_word:
-        raise BadUse("there are too many arguments: give --job-id JOB REPLICA [INCARNATION]")
+        raise UsageError("there are too many arguments: give --job-id JOB REPLICA [INCARNATION]")
     elif not job_id and len(jobs) != 1:
-        raise BadUse(f"the Lighthouse has {len(jobs)} open jobs: select one with --job-id")
+        raise UsageError(f"the Lighthouse has {len(jobs)} open jobs: select one with --job-id")
     else:
         _confirm(
             options,

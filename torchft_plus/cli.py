@@ -7,7 +7,7 @@ import sys
 from collections.abc import Sequence
 
 from lighthouse import cli as lighthouse_cli
-from lighthouse.common.command_line import GOOD, PROGRAM, STATUSES, BadUse, hint, version
+from lighthouse.common.command_line import GOOD, PROGRAM, STATUSES, UsageError, hint, version
 from lighthouse.manual import how_to_read
 from lighthouse.tools import Command
 
@@ -82,7 +82,7 @@ def _dispatch(words: list[str]) -> int:
             if name.endswith(".toml")
             else hint(name, [*commands, "--version", "--help"])
         )
-        raise BadUse(f"{name!r} is not a command{near or f'; see {PROGRAM} --help'}")
+        raise UsageError(f"{name!r} is not a command{near or f'; see {PROGRAM} --help'}")
     return GOOD
 
 

@@ -20,12 +20,12 @@ _ALONE = f"{PROGRAM}-lighthouse"
 STATUSES = "exit status: 0 success, 1 failed or unreachable, 2 usage error (nothing was done), 130 Ctrl-C"
 
 
-class BadUse(ValueError):
+class UsageError(ValueError):
     """A command-line usage error."""
 
 
 class Parser(argparse.ArgumentParser):
-    """An argument parser that raises BadUse, accepts ``--job_id`` for ``--job-id``, and rejects abbreviations.
+    """An argument parser that raises UsageError, accepts ``--job_id`` for ``--job-id``, and rejects abbreviations.
 
     Args:
         command: The subcommand's name.
@@ -58,7 +58,7 @@ class Parser(argparse.ArgumentParser):
         for word in words:
             flag = word.partition("=")[0]
             if flag.startswith("--") and flag not in self.flags and " " not in word:
-                raise BadUse(
+                raise UsageError(
                     f"{flag!r} is not understood{hint(flag, self.flags) or f'; see {self.prog} --help'}"
                 )
         if not any(action.dest == "command" and action.nargs == "*" for action in self._actions):
@@ -69,7 +69,7 @@ class Parser(argparse.ArgumentParser):
         return options
 
     def error(self, message: str) -> NoReturn:
-        raise BadUse(f"{message}; see {self.prog} --help")
+        raise UsageError(f"{message}; see {self.prog} --help")
 
     def _with_dashes(self, word: str) -> str:
         flag, sign, value = word.partition("=")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-from lighthouse.common.command_line import BadUse
+from lighthouse.common.command_line import UsageError
 from lighthouse.pb import lighthouse_pb2 as pb
 
 
@@ -17,7 +17,7 @@ def begins_with_job(words: Sequence[str], jobs: Sequence[pb.JobStatus]) -> bool:
         jobs: the Lighthouse's open jobs.
 
     Raises:
-        BadUse: two words fit both forms or neither, so that either reading could declare the wrong process dead.
+        UsageError: two words fit both forms or neither, so that either reading could declare the wrong process dead.
     """
     if len(words) != 2:
         return len(words) == 3
@@ -37,7 +37,7 @@ def begins_with_job(words: Sequence[str], jobs: Sequence[pb.JobStatus]) -> bool:
             (process.replica_id, process.incarnation) == (first, second) for process in processes
         )
     if is_job == is_replica:
-        raise BadUse(
+        raise UsageError(
             f"cannot tell whether {first!r} is a job or a replica: "
             "name the job with --job-id, as in mark-dead --job-id JOB REPLICA [INCARNATION]"
         )

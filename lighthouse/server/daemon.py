@@ -33,7 +33,7 @@ from lighthouse.common.messages import (
 )
 from lighthouse.common.security import TOKEN_VARIABLE, Security
 from lighthouse.common.spool import Spool
-from lighthouse.common.strangers import descriptor_limit
+from lighthouse.common.unauthenticated import descriptor_limit
 from lighthouse.common.versions import UNVERSIONED
 from lighthouse.core.clock import RunningClock, tick_and_gap_ms
 from lighthouse.core.interface import (
@@ -59,11 +59,11 @@ from lighthouse.server.histories import fold_forever
 from lighthouse.server.job import Job, Session
 from lighthouse.server.legacy import LegacyTrainers
 from lighthouse.server.orders import give_order
+from lighthouse.server.sequencer import Operation, Sequencer, call_here, call_on
 from lighthouse.server.shared_storage import SharedStorage
 from lighthouse.server.status import job_status, silent_groups, suspect_statuses
 from lighthouse.server.storage import MemoryStorage, Storage, StorageError
 from lighthouse.server.traces import Traces
-from lighthouse.server.turns import Step, Turns, call_here, call_on
 from lighthouse.server.weights import WeightsService
 from lighthouse.torchft.core import TorchftCore
 from lighthouse.torchft.interface import JOB_ID as TORCHFT_JOB
@@ -141,13 +141,13 @@ class LighthouseDaemon:
         self._core_ms = 0
         """The cores' time. Like a pause of this process, a wait for the store advances it by at most one gap."""
         self._batch_ms = 0
-        """The running time at which the current batch of steps began."""
+        """The running time at which the current batch of operations began."""
         self._checked: set[Job] = set()
         """The jobs whose owner has been checked in this batch."""
         self._reassured_ms = 0
         self._is_elected = isinstance(storage, SharedStorage)
         self._store_thread = Spool("store")
-        self._turns = Turns(self._start_store_call, self._begin_batch, self.stop)
+        self._sequencer = Sequencer(self._start_store_call, self._begin_batch, self.stop)
         self._instance = uuid.uuid4().hex
         holder = storage.candidate_name if isinstance(storage, SharedStorage) else ""
         self._health = Health((SERVICE, TORCHFT_SERVICE), holder)
@@ -229,7 +229,7 @@ class LighthouseDaemon:
 
     def stop(self, error: Exception | None = None) -> None:
         """End :meth:`serve`, which raises ``error`` if there is one; members keep training (P7)."""
-        self._turns.close()
+        self._sequencer.close()
         if self._stopping.done():
             return
         if error is None:
@@ -321,7 +321,7 @@ class LighthouseDaemon:
         self._was_paused |= paused
         return now_ms
 
-    def _begin_batch(self) -> list[Step]:
+    def _begin_batch(self) -> list[Operation]:
         """Advance the cores' time. After a pause or a slow call, another Lighthouse may have taken over the store."""
         now_ms, gap_ms = self._now_ms(), self._clock.max_gap_ms
         passed_ms, self._batch_ms = now_ms - self._batch_ms, now_ms
@@ -332,13 +332,13 @@ class LighthouseDaemon:
         resumes = self._was_paused or (self._is_elected and passed_ms > silence_ms)
         self._was_paused = False
         self._checked.clear()
-        steps: list[Step] = []
+        operations: list[Operation] = []
         if resumes or passed_ms > gap_ms:
             for job in self._jobs.values():
-                steps.append(partial(self._check_owner, job))
+                operations.append(partial(self._check_owner, job))
                 if resumes:
-                    steps.append(partial(job.handle, Resumed(), self._core_ms))
-        return steps
+                    operations.append(partial(job.handle, Resumed(), self._core_ms))
+        return operations
 
     async def _tick_forever(self) -> None:
         # A superseded Lighthouse has to stop answering within the margin of rule L5.
@@ -353,9 +353,9 @@ class LighthouseDaemon:
             checked_ms = now_ms if check else checked_ms
             for job in list(self._jobs.values()):
                 if check:
-                    self._turns.add(partial(self._check_owner, job))
-                self._turns.add_last(lambda job=job: job.tick(self._core_ms))
-            await self._watch_store(self._turn())
+                    self._sequencer.add(partial(self._check_owner, job))
+                self._sequencer.add_last(lambda job=job: job.tick(self._core_ms))
+            await self._watch_store(self._all_done())
             self._wake.clear()
             deadlines = [d for job in self._jobs.values() if (d := job.core.deadline_ms()) is not None]
             wait_ms = min([self._tick_ms, *(max(1, d - self._core_ms) for d in deadlines)])
@@ -368,14 +368,14 @@ class LighthouseDaemon:
 
     # --- the store ----------------------------------------------------------------------------------------------
 
-    def _start_store_call(self, call: Step) -> asyncio.Future[None] | None:
+    def _start_store_call(self, call: Operation) -> asyncio.Future[None] | None:
         """See ``StartCall``."""
         return call_here(call) if type(self._storage) is MemoryStorage else call_on(self._store_thread, call)
 
     def _check_owner(self, job: Job) -> None:
         if job not in self._checked:
             self._checked.add(job)
-            self._turns.use_store(job.check_owner)
+            self._sequencer.use_store(job.check_owner)
 
     def _note_use(self) -> None:
         """Call this before answering a group. An idle Lighthouse may have been replaced without noticing (rule L5)."""
@@ -383,17 +383,17 @@ class LighthouseDaemon:
         if self.is_idle:
             self.is_idle = False
             for job in list(self._jobs.values()):
-                self._turns.add(partial(self._check_owner, job))
+                self._sequencer.add(partial(self._check_owner, job))
 
-    def _turn(self) -> asyncio.Future[None]:
-        """Return a future that is done when all steps so far are. It must not be cancelled."""
+    def _all_done(self) -> asyncio.Future[None]:
+        """Return a future that is done when all operations so far are. It must not be cancelled."""
         reached: asyncio.Future[None] = self._loop.create_future()
-        self._turns.add_last(partial(reached.set_result, None))
+        self._sequencer.add_last(partial(reached.set_result, None))
         return reached
 
-    async def _await_turn(self) -> None:
-        """Wait until all steps so far are done, or this Lighthouse stops."""
-        if not (reached := self._turn()).done():
+    async def _await_all_done(self) -> None:
+        """Wait until all operations so far are done, or this Lighthouse stops."""
+        if not (reached := self._all_done()).done():
             await asyncio.wait({reached, self._stopping}, return_when=asyncio.FIRST_COMPLETED)
 
     async def _await_election(self) -> None:
@@ -401,12 +401,12 @@ class LighthouseDaemon:
         was_idle = self.is_idle
         self._note_use()
         if was_idle or (self._is_elected and self._is_stalled(self._now_ms())):
-            await self._await_turn()
+            await self._await_all_done()
             if self._stopping.done():
                 raise ValueError("the Lighthouse is shutting down")
 
     def _is_stalled(self, now_ms: int) -> bool:
-        return self._turns.is_waiting and now_ms - self._batch_ms > self._clock.max_gap_ms
+        return self._sequencer.is_waiting and now_ms - self._batch_ms > self._clock.max_gap_ms
 
     async def _watch_store(self, reached: asyncio.Future[None]) -> None:
         """Keep the members connected until ``reached``, unless they should look for a successor."""
@@ -437,7 +437,7 @@ class LighthouseDaemon:
 
     def _handle(self, job: Job, event: Event) -> None:
         """Pass an event to a job's core. The decision is deferred, so that events that arrive together are batched."""
-        self._turns.add(partial(self._note_and_schedule, job, partial(job.note, event)))
+        self._sequencer.add(partial(self._note_and_schedule, job, partial(job.note, event)))
 
     def _handle_if_open(self, job_id: str, event: Event) -> None:
         if (job := self._jobs.get(job_id)) is not None:
@@ -445,14 +445,14 @@ class LighthouseDaemon:
 
     def _handle_torchft(self, job: TorchftJob, event: TorchftEvent) -> None:
         self._note_use()
-        self._turns.add(partial(self._note_and_schedule, job, partial(job.note_torchft, event)))
+        self._sequencer.add(partial(self._note_and_schedule, job, partial(job.note_torchft, event)))
 
     def _note_and_schedule(self, job: Job, note: Callable[[int], None]) -> None:
         settling = job.unsettled
         note(self._core_ms)
         if job.unsettled and not settling:
             pause_s = job.settled_s + SETTLE_PAUSE * job.settle_cpu_s - self._loop.time()
-            self._loop.call_later(max(0.0, pause_s), self._turns.add_last, partial(self._settle, job))
+            self._loop.call_later(max(0.0, pause_s), self._sequencer.add_last, partial(self._settle, job))
 
     def _settle(self, job: Job) -> None:
         """Run a job's deferred decisions."""
@@ -465,7 +465,7 @@ class LighthouseDaemon:
             self._wake.set()
 
     def _open_job(self, job_id: str, only_stored: bool = False) -> None:
-        """A step that loads a job and claims its epoch, unless it is open."""
+        """An operation that loads a job and claims its epoch, unless it is open."""
         records: list[Record | None] = []
 
         def claim() -> None:
@@ -480,8 +480,8 @@ class LighthouseDaemon:
                 self._open_job(job_id, only_stored)
 
         if job_id not in self._jobs:
-            self._turns.use_store(lambda: records.append(self._storage.load(job_id)))
-            self._turns.then(claim)
+            self._sequencer.use_store(lambda: records.append(self._storage.load(job_id)))
+            self._sequencer.then(claim)
 
     def _add_job(self, job: Job) -> None:
         self._jobs[job.job_id] = job
@@ -490,13 +490,13 @@ class LighthouseDaemon:
     def _make_job(self, job_id: str, record: Record | None, unix_s: float) -> Job:
         if job_id == TORCHFT_JOB:
             core = QuorumCore(core_config(self._config), record, unix_s, self._core_ms)
-            return TorchftJob(TorchftCore(core), self._storage, self._events, self._turns)
+            return TorchftJob(TorchftCore(core), self._storage, self._events, self._sequencer)
         return Job(
             job_id,
             QuorumCore(self._config, record, unix_s, self._core_ms),
             self._storage,
             self._events,
-            self._turns,
+            self._sequencer,
         )
 
     async def _torchft_job(self, context: Context) -> TorchftJob:
@@ -506,12 +506,12 @@ class LighthouseDaemon:
 
     async def _job_or_abort(self, job_id: str, context: Context) -> Job:
         if job_id not in self._jobs:
-            await self._step_or_abort(partial(self._open_job, job_id), context)
+            await self._run_or_abort(partial(self._open_job, job_id), context)
         return self._jobs[job_id]
 
-    async def _step_or_abort(self, step: Step, context: Context) -> None:
-        self._turns.add(step)
-        await self._await_turn()
+    async def _run_or_abort(self, operation: Operation, context: Context) -> None:
+        self._sequencer.add(operation)
+        await self._await_all_done()
         if self._stopping.done():
             reason = self._stopping.exception() or "the Lighthouse is shutting down"
             await context.abort(grpc.StatusCode.UNAVAILABLE, str(reason))
@@ -554,7 +554,7 @@ class LighthouseDaemon:
         try:
             self._note_use()
             self._handle(job, Connected(*key, opening.hello))
-            self._turns.add(partial(job.answer, session))
+            self._sequencer.add(partial(job.answer, session))
             await asyncio.wait({reader, writer, self._stopping}, return_when=asyncio.FIRST_COMPLETED)
         finally:
             reader.cancel()
@@ -626,7 +626,7 @@ class LighthouseDaemon:
                 case Heartbeat() as heartbeat:
                     self._handle(job, Received(process, number, heartbeat))
                     if not heartbeat.quiet:
-                        self._turns.add(partial(job.answer, session))
+                        self._sequencer.add(partial(job.answer, session))
                 case (QuorumRequest() | Fault() | Probed() | Prepared() | LinkTested()) as message:
                     self._handle(job, Received(process, number, message))
                 case wire.Pong():
@@ -668,7 +668,7 @@ class LighthouseDaemon:
         self._barrier_servicer.exited(job_id, process)
         self._note_use()
         # No receipt while the store does not answer: the launcher repeats the report, perhaps to a successor.
-        await self._step_or_abort(partial(self._open_job, job_id, only_stored=True), context)
+        await self._run_or_abort(partial(self._open_job, job_id, only_stored=True), context)
         if (job := self._jobs.get(job_id)) is None:
             return pb.ReportExitReply(known=False).SerializeToString()
         known = job.core.knows(process)

@@ -17,7 +17,7 @@ from dataclasses import asdict, dataclass, replace
 
 from lighthouse.common.addresses import is_address
 from lighthouse.common.deadlines import service
-from lighthouse.server.registers import EXPIRES, Etcd, Registers
+from lighthouse.server.kv_store import EXPIRES, Etcd, KeyValueStore
 
 KEY = "holder"
 RENEW_EVERY_S = 0.25
@@ -85,28 +85,28 @@ def read_claim(text: str) -> Claim:
     return Claim(name, offer if is_usable else Offer(term_s=service.IDLE_LEASE_TERM.s))
 
 
-def _write_claim(registers: Registers, name: str, offer: Offer, current: tuple[str, str]) -> bool:
-    if isinstance(registers, Etcd):
-        return registers.claim(KEY, name, current)
-    return registers.put(KEY, lease_text(name, offer), current[1])
+def _write_claim(kv_store: KeyValueStore, name: str, offer: Offer, current: tuple[str, str]) -> bool:
+    if isinstance(kv_store, Etcd):
+        return kv_store.claim(KEY, name, current)
+    return kv_store.put(KEY, lease_text(name, offer), current[1])
 
 
 class Candidate:
     """A Lighthouse that waits for its turn.
 
     Args:
-        registers: The store.
+        kv_store: The store.
         name: This process's name in claims.
         first: The key's current value and version.
         clock: Returns a monotonic time in seconds.
     """
 
     def __init__(
-        self, registers: Registers, name: str, first: tuple[str, str], clock: Callable[[], float]
+        self, kv_store: KeyValueStore, name: str, first: tuple[str, str], clock: Callable[[], float]
     ) -> None:
         self.claim = read_claim(first[0])
         """The claim that it has last read."""
-        self._registers = registers
+        self._kv_store = kv_store
         self._name = name
         self._clock = clock
         self._seen = first
@@ -134,11 +134,11 @@ class Candidate:
         self._read()
         # This Lighthouse's own name is left by an earlier attempt whose reply was lost.
         if self.claim.name in ("", self._name) or self._has_lapsed():
-            return _write_claim(self._registers, self._name, Offer(), self._seen)
+            return _write_claim(self._kv_store, self._name, Offer(), self._seen)
         offer = self.claim.offer
         if offer is not None and not offer.is_contested and self._silent_s() >= offer.term_s / 3:
             contested = lease_text(self.claim.name, replace(offer, is_contested=True))
-            self._registers.put(KEY, contested, self._seen[1])
+            self._kv_store.put(KEY, contested, self._seen[1])
             self._read()
         return False
 
@@ -154,7 +154,7 @@ class Candidate:
         return self._clock() - self._read_s >= every_s
 
     def _read(self) -> None:
-        current = self._registers.get(KEY)
+        current = self._kv_store.get(KEY)
         self._read_s = self._clock()
         if current == self._seen:
             return
@@ -183,8 +183,8 @@ class Candidate:
 class Holder:
     """The active Lighthouse. The arguments are those of ``Candidate``."""
 
-    def __init__(self, registers: Registers, name: str, clock: Callable[[], float]) -> None:
-        self._registers = registers
+    def __init__(self, kv_store: KeyValueStore, name: str, clock: Callable[[], float]) -> None:
+        self._kv_store = kv_store
         self._name = name
         self._clock = clock
         self._stored: Offer | None = None
@@ -192,16 +192,16 @@ class Holder:
 
     def step(self, offer: Offer) -> str:
         """Keep the claim, with this offer. Return the name of a successor, if there is one. Raises ApiError."""
-        must_renew = isinstance(self._registers, Etcd)
+        must_renew = isinstance(self._kv_store, Etcd)
         began_s = self._clock()
         if not must_renew and offer == self._stored and began_s < self._due_s:
             return ""
         self._stored = None
-        current = self._registers.get(KEY)
+        current = self._kv_store.get(KEY)
         if successor := self._successor_in(current):
             return successor
         is_current = not must_renew and current[0] == lease_text(self._name, offer)
-        if is_current or _write_claim(self._registers, self._name, offer, current):
+        if is_current or _write_claim(self._kv_store, self._name, offer, current):
             self._stored = offer
             # A standby waits for two thirds of the term after it has contested the claim.
             self._due_s = began_s + offer.term_s / 4
@@ -211,8 +211,8 @@ class Holder:
         """Give up the claim, so that a standby takes over at once. Raises ApiError."""
         # A standby contests the claim of a Lighthouse that has stopped listening, which makes one write fail.
         for _ in range(2):
-            current = self._registers.get(KEY)
-            if self._successor_in(current) or self._registers.put(KEY, "", current[1]):
+            current = self._kv_store.get(KEY)
+            if self._successor_in(current) or self._kv_store.put(KEY, "", current[1]):
                 return
 
     def _successor_in(self, current: tuple[str, str]) -> str:

@@ -11,7 +11,7 @@ from functools import partial
 
 from lighthouse.common.addresses import open_listener, parse_address
 from lighthouse.common.deadlines import service
-from lighthouse.common.strangers import descriptor_limit
+from lighthouse.common.unauthenticated import descriptor_limit
 
 _CHUNK_BYTES = 1 << 16
 

@@ -11,7 +11,7 @@ import grpc.aio
 
 from lighthouse.common.challenge import Challenger
 from lighthouse.common.security import WRONG_TOKEN, Security
-from lighthouse.common.strangers import Refusals
+from lighthouse.common.unauthenticated import RejectedCallers
 from lighthouse.common.versions import PROTOCOL, describe_protocol
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import SERVICE
@@ -41,7 +41,7 @@ class TokenGuard:
         self._open = not security.token
         self._read_only_token = security.read_only().token
         self._challenger = Challenger(security.token, service)
-        self._refusals = Refusals(logger, "a caller")
+        self._refusals = RejectedCallers(logger, "a caller")
 
     async def challenge(self, _request: bytes, _context: Context) -> bytes:
         """The handler of ``Challenge``."""

@@ -26,9 +26,9 @@ from lighthouse.core.interface import (
     Store,
 )
 from lighthouse.server.histories import JobHistory
+from lighthouse.server.sequencer import Sequencer
 from lighthouse.server.storage import Storage
 from lighthouse.server.storage import Superseded as Superseded
-from lighthouse.server.turns import Turns
 from lighthouse.torchft.interface import Reply
 
 logger = logging.getLogger("lighthouse.server.job")
@@ -117,13 +117,13 @@ class Session:
 class Job:
     """Passes events to the core of one job, and executes the core's effects in order.
 
-    With ``turns``, each call belongs in a step of its own, and the store's errors go there.
+    With ``sequencer``, each call belongs in an operation of its own, and the store's errors go there.
     """
 
     def __init__(
-        self, job_id: str, core: Core, storage: Storage, events: EventLog, turns: Turns | None = None
+        self, job_id: str, core: Core, storage: Storage, events: EventLog, sequencer: Sequencer | None = None
     ) -> None:
-        self._turns = turns or Turns()
+        self._sequencer = sequencer or Sequencer()
         self.job_id = job_id
         self.core = core
         self.sessions: dict[tuple[Process, int], Session] = {}
@@ -151,9 +151,11 @@ class Job:
         claim = next(effect for effect in effects if isinstance(effect, Store))
         effects.remove(claim)
         results: list[bool] = []
-        self._turns.use_store(lambda: results.append(self._storage.claim(self.job_id, loaded, claim.record)))
-        self._turns.then(lambda: self._apply(effects if results[0] else []))
-        self._turns.then(lambda: then(results[0]))
+        self._sequencer.use_store(
+            lambda: results.append(self._storage.claim(self.job_id, loaded, claim.record))
+        )
+        self._sequencer.then(lambda: self._apply(effects if results[0] else []))
+        self._sequencer.then(lambda: then(results[0]))
 
     def handle(self, event: Event, now_ms: int) -> None:
         """Process an event and execute its effects. Raises Superseded or StorageError."""
@@ -179,7 +181,7 @@ class Job:
         """Decide on the events passed to ``note``. Raises Superseded or StorageError."""
         self.unsettled = False
         self._apply(self.core.tick(now_ms))
-        self._turns.then(self._answer_all)
+        self._sequencer.then(self._answer_all)
 
     def _answer_all(self) -> None:
         for session in self._unanswered:
@@ -208,7 +210,9 @@ class Job:
             self.carry_out(ordered)
             return
         for is_write, run in itertools.groupby(ordered, lambda effect: isinstance(effect, Store)):
-            (self._turns.use_store if is_write else self._turns.then)(partial(self.carry_out, list(run)))
+            (self._sequencer.use_store if is_write else self._sequencer.then)(
+                partial(self.carry_out, list(run))
+            )
 
     def carry_out(self, effects: Sequence[Effect | Reply]) -> None:
         """Execute the core's effects in order. Raises Superseded or StorageError."""

@@ -26,7 +26,7 @@ from lighthouse.common.web_api import ApiError
 from lighthouse.core.interface import Record
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.server.election import KEY, RENEW_EVERY_S, WATCH_EVERY_S, Candidate, Claim, Holder, Offer
-from lighthouse.server.registers import AccessDenied, Registers
+from lighthouse.server.kv_store import AccessDenied, KeyValueStore
 from lighthouse.server.storage import StorageError, finished_in, finished_out
 
 logger = logging.getLogger("lighthouse.server.shared_storage")
@@ -40,14 +40,14 @@ class SharedStorage:
     """A ``Storage`` in etcd or Kubernetes. Call ``await_turn`` before anything else.
 
     Args:
-        registers: The underlying store.
+        kv_store: The underlying store.
         name: The store's name in messages.
     """
 
-    def __init__(self, registers: Registers, name: str) -> None:
+    def __init__(self, kv_store: KeyValueStore, name: str) -> None:
         self.candidate_name = f"{socket.gethostname()}/{uuid.uuid4().hex[:8]}"
         """This process's name in the election."""
-        self._registers = registers
+        self._kv_store = kv_store
         self._name = name
         self._closing = threading.Event()
         self._renewer: threading.Thread | None = None
@@ -63,8 +63,8 @@ class SharedStorage:
         Raises:
             StorageError: The store rejects the credentials, or does not answer the first read.
         """
-        first = self._retrying(lambda: self._registers.get(KEY))
-        candidate = Candidate(self._registers, self.candidate_name, first, time.monotonic)
+        first = self._retrying(lambda: self._kv_store.get(KEY))
+        candidate = Candidate(self._kv_store, self.candidate_name, first, time.monotonic)
         logged = ""
         while True:
             if has_answered(candidate.claim):
@@ -93,7 +93,7 @@ class SharedStorage:
 
     def load(self, job_id: str) -> Record | None:
         """See Storage."""
-        return self._decode(self._retrying(lambda: self._registers.get(f"job/{job_id}"))[0])
+        return self._decode(self._retrying(lambda: self._kv_store.get(f"job/{job_id}"))[0])
 
     def epoch(self, job_id: str) -> int | None:
         """See Storage."""
@@ -112,12 +112,12 @@ class SharedStorage:
         key, value = f"job/{job_id}", self._encode(record)
 
         def attempt() -> bool:
-            stored, version = self._registers.get(key)
+            stored, version = self._kv_store.get(key)
             if stored == value:  # An earlier attempt succeeded, but its reply was lost.
                 return True
             if not may_replace(self._decode(stored)):
                 return False
-            if not self._registers.put(key, value, version):
+            if not self._kv_store.put(key, value, version):
                 # The write may come from an earlier attempt of this Lighthouse.
                 raise ApiError("another write changed the record")
             return True
@@ -131,7 +131,7 @@ class SharedStorage:
             self._renewer.join(2 * service.LEASE_TERM.s)
 
     def _renew(self, on_lost: Callable[[str], object], offer: Callable[[], Offer]) -> None:
-        holder = Holder(self._registers, self.candidate_name, time.monotonic)
+        holder = Holder(self._kv_store, self.candidate_name, time.monotonic)
         while not self._closing.is_set():
             try:
                 if successor := holder.step(offer()):

@@ -15,8 +15,8 @@ from lighthouse.common.events import EventLog
 from lighthouse.core.interface import Effect
 from lighthouse.server.guard import TORCHFT_HAS_NO_TOKEN, Context, TokenGuard
 from lighthouse.server.job import Job
+from lighthouse.server.sequencer import Sequencer
 from lighthouse.server.storage import Storage
-from lighthouse.server.turns import Turns
 from lighthouse.torchft.core import TorchftCore
 from lighthouse.torchft.interface import (
     JOB_ID,
@@ -40,9 +40,9 @@ class TorchftJob(Job):
     """The job of torchft's managers, which also completes their pending calls."""
 
     def __init__(
-        self, core: TorchftCore, storage: Storage, events: EventLog, turns: Turns | None = None
+        self, core: TorchftCore, storage: Storage, events: EventLog, sequencer: Sequencer | None = None
     ) -> None:
-        super().__init__(JOB_ID, core, storage, events, turns)
+        super().__init__(JOB_ID, core, storage, events, sequencer)
         self._torchft = core
         self._calls: dict[int, asyncio.Future[bytes]] = {}
         self._created: tuple[int, float] = (0, 0.0)

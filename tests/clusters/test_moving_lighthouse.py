@@ -22,7 +22,7 @@ from forked_run import ForkedRun
 from lighthouse.common.addresses import candidates, publish
 from lighthouse.common.web_api import ApiError, call_json
 from lighthouse.core.interface import Record
-from lighthouse.server.registers import open_registers
+from lighthouse.server.kv_store import open_kv_store
 from lighthouse.server.shared_storage import SharedStorage
 from lighthouse.server.storage import StorageError
 
@@ -69,16 +69,16 @@ def test_training_continues_when_the_etcd_leader_and_the_lighthouse_are_killed(
 def test_a_write_checks_the_epoch_even_if_its_response_is_lost(tmp_path: Path) -> None:
     with contextlib.closing(Etcd(tmp_path, 1)) as etcd, socket.socket() as dead:
         dead.bind(("127.0.0.1", 0))
-        registers = open_registers(f"etcd://127.0.0.1:{dead.getsockname()[1]},{etcd.addresses[0]}/test")
-        old, new = SharedStorage(registers, "old"), SharedStorage(registers, "new")
+        kv_store = open_kv_store(f"etcd://127.0.0.1:{dead.getsockname()[1]},{etcd.addresses[0]}/test")
+        old, new = SharedStorage(kv_store, "old"), SharedStorage(kv_store, "new")
         assert old.store("job", None, Record(1, None)) and not new.store("job", None, Record(1, None))
-        put, lost = registers.put, []
+        put, lost = kv_store.put, []
 
         def put_and_lose_the_answer(*arguments: str) -> bool:
             lost.append(put(*arguments))
             raise ApiError("timed out")
 
-        registers.put = put_and_lose_the_answer
+        kv_store.put = put_and_lose_the_answer
         assert new.store("job", 1, Record(2, None, ended=True)) and lost == [True]
         assert not old.store("job", 1, Record(1, None)) and old.load("job") == Record(2, None, ended=True)
 
@@ -92,12 +92,12 @@ def test_renewals_add_no_revisions_and_a_full_etcd_is_reported(tmp_path: Path, c
     with contextlib.closing(Etcd(tmp_path, 1)) as etcd:
         etcd.leader()
         url = f"etcd://{etcd.addresses[0]}/test"
-        registers, renewals, lost = open_registers(url), [], []
-        assert registers.put("holder", "host/dead 1234abcd", "")  # As bf1a26e leaves it, without a lease.
-        active, claim = SharedStorage(registers, url), registers.claim
+        kv_store, renewals, lost = open_kv_store(url), [], []
+        assert kv_store.put("holder", "host/dead 1234abcd", "")  # As bf1a26e leaves it, without a lease.
+        active, claim = SharedStorage(kv_store, url), kv_store.claim
         active.await_turn()
         revision = ask(etcd, "maintenance/status")["header"]["revision"]
-        registers.claim = lambda *arguments: renewals.append(claim(*arguments))
+        kv_store.claim = lambda *arguments: renewals.append(claim(*arguments))
         active.hold(lost.append)
         eventually(lambda: len(renewals) > 12)  # This outlasts the lease.
         # A lease that expires on a stalled machine costs two revisions.
@@ -105,8 +105,8 @@ def test_renewals_add_no_revisions_and_a_full_etcd_is_reported(tmp_path: Path, c
 
         alarm = {"memberID": ask(etcd, "maintenance/status")["header"]["member_id"], "alarm": "NOSPACE"}
         ask(etcd, "maintenance/alarm", action="ACTIVATE", **alarm)
-        registers.claim = lambda *_: True  # The active Lighthouse freezes.
-        standby = SharedStorage(open_registers(url), url)
+        kv_store.claim = lambda *_: True  # The active Lighthouse freezes.
+        standby = SharedStorage(open_kv_store(url), url)
         threading.Thread(target=lambda: (standby.await_turn(), standby.hold(print)), daemon=True).start()
         eventually(lambda: "database space exceeded" in caplog.text)
         ask(etcd, "maintenance/alarm", action="DEACTIVATE", **alarm)
@@ -122,7 +122,7 @@ def test_the_store_works_with_etcd_authentication(tmp_path: Path, monkeypatch: p
 
         def opened(user: str) -> SharedStorage:
             monkeypatch.setenv("ETCDCTL_USER", user)
-            return SharedStorage(open_registers(url), url)
+            return SharedStorage(open_kv_store(url), url)
 
         store = opened("me:a:b")
         assert store.store("job", None, Record(1, None)), "before it is enabled"
@@ -146,7 +146,7 @@ def test_the_store_works_with_etcd_authentication(tmp_path: Path, monkeypatch: p
         store.await_turn()
         store.hold(print)
         assert store.store("job", 1, Record(2, None))
-        store._registers._token = "expired.1"
+        store._kv_store._token = "expired.1"
         assert store.load("job") == Record(2, None)
         store.close()
         monkeypatch.setenv("ETCDCTL_PASSWORD", "a:b")
@@ -159,7 +159,7 @@ def test_a_standby_that_is_pid_1_exits_on_sigterm(make_run: MakeRun, tmp_path: P
     with contextlib.closing(Etcd(tmp_path, 1)) as etcd:
         run, url = make_run(0), f"etcd://{etcd.addresses[0]}/test"
         etcd.leader()
-        assert open_registers(url).put("holder", "another leased", "")
+        assert open_kv_store(url).put("holder", "another leased", "")
         command = [*PROGRAM, "lighthouse", "--bind", f"127.0.0.1:{PORTS.pick()}", "--store", url]
         standby = run.start("standby", ["unshare", "--pid", "--fork", *command])
         run.until(lambda: "standing by" in (tmp_path / "standby.out").read_text(), "the standby")
@@ -215,4 +215,4 @@ def test_every_form_of_lighthouse_address_is_parsed(tmp_path: Path) -> None:
         with pytest.raises(ValueError, match="is not a valid address"):
             candidates(wrong)
     with pytest.raises(ValueError, match="does not end in a name"):
-        open_registers("etcd://a:1")
+        open_kv_store("etcd://a:1")

@@ -17,7 +17,7 @@ from torch import nn
 
 from lighthouse import cli
 from lighthouse.calls import fetch_status
-from lighthouse.common.command_line import BadUse
+from lighthouse.common.command_line import UsageError
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from lighthouse.compat import deprecation
@@ -309,7 +309,7 @@ def test_gone_never_guesses_between_a_job_and_a_replica(words, is_old):
     ]
     jobs = [pb.JobStatus(job_id="a", peers=peers)]
     if is_old is None:
-        with pytest.raises(BadUse, match="--job-id"):
+        with pytest.raises(UsageError, match="--job-id"):
             begins_with_job(words.split(), jobs)
     else:
         assert begins_with_job(words.split(), jobs) is is_old

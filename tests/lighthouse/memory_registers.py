@@ -7,7 +7,7 @@ import threading
 from lighthouse.common.web_api import ApiError
 
 
-class MemoryRegisters:
+class MemoryKeyValueStore:
     def __init__(self) -> None:
         self.values: dict[str, tuple[str, str]] = {}
         self.reads = 0

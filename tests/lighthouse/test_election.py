@@ -7,7 +7,7 @@ import itertools
 from dataclasses import replace
 
 import pytest
-from memory_registers import MemoryRegisters
+from memory_registers import MemoryKeyValueStore
 
 from lighthouse.common.deadlines import service
 from lighthouse.common.web_api import ApiError
@@ -22,7 +22,7 @@ class Election:
     """The Lighthouse "first" is active, and has been for a while."""
 
     def __init__(self, offer: Offer, standbys: int) -> None:
-        self.registers = MemoryRegisters()
+        self.kv_store = MemoryKeyValueStore()
         self.offer = offer
         self.now_s = 0.0
         self.is_alive = True
@@ -30,20 +30,20 @@ class Election:
         self.winners: list[str] = []
         self.standbys: dict[str, Candidate] = {}
         self._ticks = itertools.count()
-        self.holder = Holder(self.registers, "first", lambda: self.now_s)
+        self.holder = Holder(self.kv_store, "first", lambda: self.now_s)
         self.holder.step(offer)
         for number in range(standbys):
             self.start(f"standby{number}")
         self.play(20)
 
     def start(self, name: str) -> None:
-        self.standbys[name] = Candidate(self.registers, name, self.registers.get(KEY), lambda: self.now_s)
+        self.standbys[name] = Candidate(self.kv_store, name, self.kv_store.get(KEY), lambda: self.now_s)
 
     def play(self, seconds: float) -> float:
         """Return after this time, or at a takeover, with the time that has passed."""
         began_s = self.now_s
-        self.registers.reads = 0
-        self.registers.writes = 0
+        self.kv_store.reads = 0
+        self.kv_store.writes = 0
         while self.now_s < began_s + seconds and not self.winners:
             self.now_s += WATCH_EVERY_S
             if self.is_alive and next(self._ticks) % 2:
@@ -68,8 +68,8 @@ class Election:
 def test_healthy_lighthouses_write_nothing(offer: Offer, reads: int, standbys: int) -> None:
     election = Election(offer, standbys)
     election.play(60)
-    assert not election.winners and election.registers.writes == 0
-    assert election.registers.reads == reads + 5 * standbys
+    assert not election.winners and election.kv_store.writes == 0
+    assert election.kv_store.reads == reads + 5 * standbys
 
 
 @PACES
@@ -78,7 +78,7 @@ def test_a_standby_that_cannot_reach_the_holder_leaves_it_alone(offer: Offer) ->
     election.is_reachable = False
     election.play(600)
     assert not election.winners
-    assert election.registers.writes / 10 <= (20 if offer is IDLE else 240)
+    assert election.kv_store.writes / 10 <= (20 if offer is IDLE else 240)
 
 
 @PACES
@@ -95,7 +95,7 @@ def test_the_short_term_applies_as_soon_as_a_group_connects() -> None:
     election = Election(IDLE, 1)
     election.offer = TRAINING
     election.play(0.25)
-    assert election.registers.writes == 1
+    assert election.kv_store.writes == 1
     election.is_alive = False
     assert election.play(60) <= 1.75
 
@@ -119,16 +119,16 @@ def test_a_released_claim_is_taken_at_once(offer: Offer) -> None:
 def test_a_release_succeeds_although_a_standby_contests_the_claim_meanwhile() -> None:
     election = Election(TRAINING, 1)
     election.is_alive = False
-    registers = election.registers
+    kv_store = election.kv_store
 
     def put_after_a_contest(*arguments: str) -> bool:
-        del registers.put
+        del kv_store.put
         election.play(0.5)
-        return registers.put(*arguments)
+        return kv_store.put(*arguments)
 
-    registers.put = put_after_a_contest
+    kv_store.put = put_after_a_contest
     election.holder.release()
-    assert registers.get(KEY)[0] == ""
+    assert kv_store.get(KEY)[0] == ""
 
 
 @PACES
@@ -136,9 +136,9 @@ def test_an_outage_of_the_api_server_replaces_nobody(offer: Offer) -> None:
     election = Election(offer, 1)
     election.is_reachable = False  # A Lighthouse without its store reports that it does not serve.
     for seconds in (0.5, 1, 5, 60):
-        election.registers.is_down = True
+        election.kv_store.is_down = True
         election.play(seconds)
-        election.registers.is_down = False
+        election.kv_store.is_down = False
         election.play(30.125)
     assert not election.winners
 
@@ -146,12 +146,12 @@ def test_an_outage_of_the_api_server_replaces_nobody(offer: Offer) -> None:
 def test_a_holder_of_0_6_0_is_replaced_only_when_its_renewals_stop() -> None:
     election = Election(TRAINING, 0)
     election.is_alive = False
-    registers = election.registers
+    kv_store = election.kv_store
     election.start("new")
     for number in range(40):
-        assert registers.put(KEY, f"old {number:08x}", registers.get(KEY)[1])
+        assert kv_store.put(KEY, f"old {number:08x}", kv_store.get(KEY)[1])
         election.play(0.25)
-        assert not election.winners and registers.writes == 0
+        assert not election.winners and kv_store.writes == 0
     assert election.play(60) <= 1.5
 
 
@@ -163,7 +163,7 @@ def test_a_standby_of_0_6_0_expects_no_renewals(offer: Offer) -> None:
     texts = set()
     for _ in range(100):
         election.play(WATCH_EVERY_S)
-        texts.add(election.registers.get(KEY)[0])
+        texts.add(election.kv_store.get(KEY)[0])
     assert {read_claim(text).offer.is_contested for text in texts} == {False, True}
     assert all(text.startswith("first ") and text.endswith(" leased") for text in texts)
 
@@ -182,9 +182,9 @@ def test_a_standby_of_0_6_0_expects_no_renewals(offer: Offer) -> None:
 def test_a_damaged_claim_is_repaired_or_taken_over(fields: str, is_alive: bool) -> None:
     election = Election(TRAINING, 1)
     election.is_alive = is_alive
-    registers = election.registers
-    registers.put(KEY, f"first {fields} leased", registers.get(KEY)[1])
-    assert not read_claim(registers.get(KEY)[0]).offer.address
+    kv_store = election.kv_store
+    kv_store.put(KEY, f"first {fields} leased", kv_store.get(KEY)[1])
+    assert not read_claim(kv_store.get(KEY)[0]).offer.address
     election.play(30)
     assert election.winners == ([] if is_alive else ["standby0"])
-    assert read_claim(registers.get(KEY)[0]).offer == (TRAINING if is_alive else Offer())
+    assert read_claim(kv_store.get(KEY)[0]).offer == (TRAINING if is_alive else Offer())

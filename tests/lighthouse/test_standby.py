@@ -15,7 +15,7 @@ import pytest
 from fake_member import QUIET_HOST, FakeMember, start
 from file_calls import until
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from memory_registers import MemoryRegisters
+from memory_registers import MemoryKeyValueStore
 from run_security import OTHER_TOKEN, make_security
 
 from lighthouse.calls import LighthouseRefused, fetch_status
@@ -70,7 +70,7 @@ class Pair:
         assert self._started.wait(30)
 
     async def _serve(self) -> None:
-        storage = SharedStorage(MemoryRegisters(), "test")
+        storage = SharedStorage(MemoryKeyValueStore(), "test")
         self.loop = asyncio.get_running_loop()
         config = CoreConfig(expected_replicas=2)
         self.daemon = LighthouseDaemon(config, storage, EventLog(None, ""), security=self.security)

@@ -53,7 +53,7 @@ class Stage:
         self.now_ms = now_ms
         self.clock_read.clear()
         await self.clock_read.wait()
-        await self.daemon._await_turn()
+        await self.daemon._await_all_done()
 
     async def job(self, job_id: str) -> Job:
         return await self.daemon._job_or_abort(job_id, None)
@@ -71,7 +71,7 @@ class Stage:
         assert await self.report_exit("a")
         while not self.storage.load("job").gone:
             await self.tick(0)
-        await self.daemon._await_turn()
+        await self.daemon._await_all_done()
         await scene(self)
         with pytest.raises(grpc.RpcError):
             await self.report_exit("c")
@@ -123,7 +123,7 @@ async def test_the_pause_between_decisions_starts_at_the_end_of_the_last_one(sta
         stage.daemon._handle(job, ExitSeen(process(name)))
         assert job.unsettled
         await asyncio.sleep(0.01)
-        await stage.daemon._await_turn()
+        await stage.daemon._await_all_done()
         assert job.unsettled == is_delayed
     stage.daemon.stop()
     await stage.serving

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from lighthouse.common.command_line import BadUse
+from lighthouse.common.command_line import UsageError
 from torchft_plus.cli import _commands, main
 from torchft_plus.core.config import ConfigError
 from torchft_plus.core.launch.run_paths import for_host
@@ -148,7 +148,7 @@ def test_an_update_reads_its_command_as_run_does(line):
 
 
 def test_an_update_cannot_change_the_size_of_a_group():
-    with pytest.raises(BadUse, match="cannot take '--nproc-per-node'"):
+    with pytest.raises(UsageError, match="cannot take '--nproc-per-node'"):
         read_command(["torchrun", "--nproc-per-node", "2", "a.py"])
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from lighthouse.common.command_line import BadUse, Parser
+from lighthouse.common.command_line import Parser, UsageError
 from torchft_plus.tools.commands.updating import COMMANDS
 
 
@@ -14,7 +14,7 @@ def test_the_new_command_is_passed_on_unchanged(own, command):
 
 
 def test_an_unknown_flag_before_the_command_is_refused():
-    with pytest.raises(BadUse, match="did you mean --results-change"):
+    with pytest.raises(UsageError, match="did you mean --results-change"):
         COMMANDS["update"].parser().read(["run", "--result-change", "--", "train.py"])
 
 

@@ -11,7 +11,7 @@ from torch import Tensor
 from lighthouse.common.addresses import join_address
 from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.events import EventLog
-from lighthouse.common.strangers import raise_descriptor_limit
+from lighthouse.common.unauthenticated import raise_descriptor_limit
 from torchft_plus.compat.old_names import limit_steps
 from torchft_plus.core.communicators.base import Backend, carries_state
 from torchft_plus.core.device.threads import note_training_thread

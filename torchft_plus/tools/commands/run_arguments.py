@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, fields
 from pathlib import Path
 
-from lighthouse.common.command_line import PROGRAM, BadUse, Parser, whole
+from lighthouse.common.command_line import PROGRAM, Parser, UsageError, whole
 from torchft_plus.core.config.run_file import NO_FILE, Launch
 from torchft_plus.core.config.strict_table import as_toml, parse_overrides
 from torchft_plus.core.launch.updates.program import entry_point
@@ -129,7 +129,7 @@ class _Words:
 
 
 def read_run_arguments(parser: Parser, words: Sequence[str]) -> argparse.Namespace:
-    """Parse ``words``. In the result, ``file`` and ``overrides`` describe the whole run. Raises BadUse."""
+    """Parse ``words``. In the result, ``file`` and ``overrides`` describe the whole run. Raises UsageError."""
     takes_flags = "--replicas" in parser.flags
     found = _sort(parser, list(words), takes_flags)
     options = parser.read(found.own)
@@ -138,7 +138,7 @@ def read_run_arguments(parser: Parser, words: Sequence[str]) -> argparse.Namespa
         given = {key for section, key, _ in parse_overrides(found.overrides) if section == "launch"}
         settings = _settings(options, found.command)
         if twice := sorted(given & settings.keys()):
-            raise BadUse(f"--launch.{twice[0]} is also set by another argument: remove one of the two")
+            raise UsageError(f"--launch.{twice[0]} is also set by another argument: remove one of the two")
         options.overrides += [f"--launch.{key}={value}" for key, value in settings.items()]
         if options.autosave is not None:
             options.overrides.append(f"--fault_tolerance.autosave={options.autosave}")
@@ -153,11 +153,11 @@ def read_run_arguments(parser: Parser, words: Sequence[str]) -> argparse.Namespa
 
 
 def read_command(words: Sequence[str]) -> list[str]:
-    """Return the program that ``run`` would start for the ``words`` after ``--``. Raises BadUse if they hold flags."""
+    """Return the program that ``run`` would start for the ``words`` after ``--``. Raises UsageError if they hold flags."""
     rest = list(words)[_torchrun_words(list(words)) :]
     options = argparse.Namespace(module=False, no_python=False, patch_trainers=True)
     if rest and rest[0].startswith("-") and rest[0] != "-m":
-        raise BadUse(
+        raise UsageError(
             f"the command cannot take {rest[0]!r} here, because the groups keep their size: remove it"
         )
     return _program(options, rest)
@@ -182,11 +182,11 @@ def _sort(parser: Parser, rest: list[str], takes_flags: bool) -> _Words:
                 break
             rest, has_file = command[skipped:], True
         elif flag in _REFUSED:
-            raise BadUse(f"torchrun's {flag} is not supported: {_REFUSED[flag]}")
+            raise UsageError(f"torchrun's {flag} is not supported: {_REFUSED[flag]}")
         elif flag in _IGNORED:
             value = value if equals or not rest else rest.pop(0)
             if flag == "--node-rank" and value != "0":
-                raise BadUse(
+                raise UsageError(
                     f"--node-rank is {value!r}, but one launcher starts all nodes: run it once, with"
                     f" --launch.backend or through {PROGRAM} slurm"
                 )
@@ -196,7 +196,7 @@ def _sort(parser: Parser, rest: list[str], takes_flags: bool) -> _Words:
             has_value = (action is None or action.nargs != 0) and not equals and bool(rest)
             found.own += [word, rest.pop(0)] if has_value else [word]
         elif has_file:
-            raise BadUse(f"{word!r} is not understood: give one run file, or put -- before the command")
+            raise UsageError(f"{word!r} is not understood: give one run file, or put -- before the command")
         else:
             has_file = True
             found.own.append(word)
@@ -250,7 +250,7 @@ def _layout(options: argparse.Namespace) -> dict[str, int | None]:
         return {"ranks_per_replica": hosts if ranks is None else ranks, "hosts_per_replica": hosts}
     hosts = hosts or max(1, (ranks or 0) // per_host)
     if ranks not in (None, hosts * per_host):
-        raise BadUse(
+        raise UsageError(
             f"--ranks-per-replica is {ranks}, but --nnodes x --nproc-per-node, which describe one group, is"
             f" {hosts * per_host}: remove one of them"
         )
@@ -259,11 +259,11 @@ def _layout(options: argparse.Namespace) -> dict[str, int | None]:
 
 def _program(options: argparse.Namespace, command: list[str]) -> list[str]:
     if not command or not command[0]:
-        raise BadUse("the command is missing: end the line with it, as in -- python train.py")
+        raise UsageError("the command is missing: end the line with it, as in -- python train.py")
     if command[0] == "-m":
         return ["python", *command]
     if command[0].startswith("-"):
-        raise BadUse(f"the command begins with {command[0]!r}: put the launcher's flags before --")
+        raise UsageError(f"the command begins with {command[0]!r}: put the launcher's flags before --")
     if options.module:
         return ["python", "-m", *command]
     if command[0].endswith(".py") and not options.no_python:
@@ -271,7 +271,7 @@ def _program(options: argparse.Namespace, command: list[str]) -> list[str]:
     program = Path(command[0]).name
     is_accelerate = [program, *command[1:2]] == ["accelerate", "launch"]
     if program == "deepspeed" or (is_accelerate and not options.patch_trainers):
-        raise BadUse(
+        raise UsageError(
             f"{program} would start ranks of its own in each rank: give the script itself as the command, and the"
             " number of processes with --ranks-per-replica"
         )

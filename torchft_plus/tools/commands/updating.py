@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from lighthouse.common import ownership
-from lighthouse.common.command_line import FAILED, GOOD, BadUse, Parser, seconds
+from lighthouse.common.command_line import FAILED, GOOD, Parser, UsageError, seconds
 from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.tools import ADDRESS_FILE, Command
 from torchft_plus.core.config import RunFile
@@ -45,9 +45,9 @@ def _parser() -> Parser:
 def _update(options: argparse.Namespace) -> int:
     folder = options.folder.resolve() / versions.FOLDER
     if not (folder.parent / ADDRESS_FILE).exists():
-        raise BadUse(f"{options.folder} is not the folder of a run that is in progress")
+        raise UsageError(f"{options.folder} is not the folder of a run that is in progress")
     if (state := versions.read(folder / versions.STATE)) is None:
-        raise BadUse("the run was started without launch.copy_code, so there is no old code to revert to")
+        raise UsageError("the run was started without launch.copy_code, so there is no old code to revert to")
     number = _add_version(folder, state["stable"], options.command)
     request = {"version": number, "audits": not options.results_change, "timeout_s": options.timeout_s}
     versions.write(folder / versions.REQUEST, request)
@@ -63,11 +63,11 @@ def _add_version(folder: Path, stable: int, command: list[str]) -> int:
     with contextlib.chdir(origin["directory"]):
         run = RunFile.load(Path(origin["file"]), arguments)
         if changed := refused_keys(versions.described_by(folder, stable), run):
-            raise BadUse(
+            raise UsageError(
                 f"an update cannot change {', '.join(changed)}: restore that, or stop the run and resume it"
             )
         if run.fault_tolerance.digest_every == 0 or run.fault_tolerance.on_divergence == "warn":
-            raise BadUse(
+            raise UsageError(
                 'with digest_every = 0 or on_divergence = "warn", the state of a canary cannot be checked'
             )
         number = 1 + max(int(entry.name) for entry in folder.iterdir() if entry.name.isdecimal())
@@ -105,7 +105,7 @@ def _follow(folder: Path, number: int, timeout_s: float) -> int:
         is_running = (folder.parent / ADDRESS_FILE).exists()
         status = versions.read(folder / str(number) / versions.STATUS) or {"state": "", "lines": shown}
         if status["state"] == "refused":
-            raise BadUse(status["lines"][0])
+            raise UsageError(status["lines"][0])
         if status["lines"] != shown:
             print("\n".join(line for line in status["lines"] if line not in shown), flush=True)
             shown, until_s = status["lines"], time.monotonic() + timeout_s + _ANSWER_S
@@ -115,7 +115,7 @@ def _follow(folder: Path, number: int, timeout_s: float) -> int:
             break
         time.sleep(_POLL_S)
     if ownership.remove_own(folder / versions.REQUEST, within=folder):
-        raise BadUse("no launcher has taken the request, so nothing was changed")
+        raise UsageError("no launcher has taken the request, so nothing was changed")
     print("The launcher does not answer. If another one adopts the run, it completes or reverts the update.")
     return FAILED
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from lighthouse.common.command_line import BadUse, Parser, whole
+from lighthouse.common.command_line import Parser, UsageError, whole
 from lighthouse.tools import Command
 from torchft_plus.tools.commands.running import file_parser, start
 from torchft_plus.tools.runs.run import load_for_launch
@@ -89,7 +89,7 @@ def _verify(options: argparse.Namespace) -> int:
             or options.tolerance
             or options.in_place
         ):
-            raise BadUse(
+            raise UsageError(
                 "--rehearse compares no files: remove --steps, --output, --ignore, --tolerance and --in-place"
             )
         return start(options)

@@ -15,7 +15,7 @@ from rich.table import Table
 from rich.text import Text
 
 from lighthouse.calls import LighthouseUnreachable, fetch_report
-from lighthouse.common.command_line import GOOD, STATUSES, BadUse, Parser, seconds
+from lighthouse.common.command_line import GOOD, STATUSES, Parser, UsageError, seconds
 from lighthouse.common.formats import FormatError, check_format
 from lighthouse.common.reservations import Concern
 from lighthouse.common.security import Security
@@ -62,9 +62,9 @@ def _read(folder: Path) -> Report:
     try:
         report = report_of(read_history(folder, with_hosts=True))
     except ConfigError as error:
-        raise BadUse(str(error).removesuffix(".")) from error
+        raise UsageError(str(error).removesuffix(".")) from error
     if report["began"] is None:
-        raise BadUse(f"{folder} has no event logs: name a run folder, or that of TORCHFT_PLUS_EVENTS")
+        raise UsageError(f"{folder} has no event logs: name a run folder, or that of TORCHFT_PLUS_EVENTS")
     return report
 
 
@@ -73,7 +73,7 @@ def _fetch(address: str, job_id: str, security: Security) -> Report:
     try:
         check_format(f"the report of the Lighthouse at {address}", report.get("schema"), SCHEMA)
     except FormatError as error:
-        raise BadUse(str(error)) from error
+        raise UsageError(str(error)) from error
     return with_training_steps(report)  # An earlier release's Lighthouse has none.
 
 
@@ -87,8 +87,8 @@ def _report(options: argparse.Namespace) -> int:
     if options.baseline is not None:
         try:
             report = with_baseline(report, _read(options.baseline), str(options.baseline))
-        except BadUse as error:
-            raise BadUse(f"--baseline: {error}") from error
+        except UsageError as error:
+            raise UsageError(f"--baseline: {error}") from error
     if options.json:
         print(json.dumps(report))
         return GOOD
@@ -96,7 +96,9 @@ def _report(options: argparse.Namespace) -> int:
     try:
         out.write_text(document(report), encoding="utf-8")
     except OSError as error:
-        raise BadUse(f"{out} cannot be written ({error.strerror}): choose another file with --out") from error
+        raise UsageError(
+            f"{out} cannot be written ({error.strerror}): choose another file with --out"
+        ) from error
     lost = [f"{cause} {duration(s)}" for cause, s in report["account_s"].items() if cause != "useful"]
     goodput = f"Goodput: {percent(report['goodput'])}." + (f" The rest: {', '.join(lost)}." if lost else "")
     comparison = [report["baseline"]["comparison"]] if "baseline" in report else []

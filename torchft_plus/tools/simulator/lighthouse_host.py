@@ -17,8 +17,8 @@ from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.server.daemon import LighthouseDaemon
 from lighthouse.server.job import Job, Superseded
 from lighthouse.server.orders import give_order
+from lighthouse.server.sequencer import Operation, Sequencer, call_here
 from lighthouse.server.storage import MemoryStorage, StorageError
-from lighthouse.server.turns import Step, Turns, call_here
 from torchft_plus.tools.simulator.cluster import Cluster
 from torchft_plus.tools.simulator.event_loop import EventLoop
 from torchft_plus.tools.simulator.network import LIGHTHOUSE_ADDRESS, End, Killed, Life
@@ -195,7 +195,7 @@ class _Daemon(LighthouseDaemon):
         request.process.replica_id, request.process.incarnation = process.replica_id, process.incarnation
         await self._report_exit(request.SerializeToString(), cast(Any, Call(None)))
 
-    def _start_store_call(self, call: Step) -> asyncio.Future[None] | None:
+    def _start_store_call(self, call: Operation) -> asyncio.Future[None] | None:
         life, store_ms = self._host.life, self._world.settings.pace.store_ms
         delay_ms = max(0, life.storage_back_ms - self._world.now_ms)
         delay_ms += self._world.between(store_ms) if store_ms else 0
@@ -221,15 +221,15 @@ class _Daemon(LighthouseDaemon):
     def _make_job(self, job_id: str, record: Record | None, unix_s: float) -> Job:
         job = super()._make_job(job_id, record, self._host.clock.read(record is None))
         if isinstance(job.core, QuorumCore):
-            job = _WatchedJob(self._host, job_id, job.core, self._events, self._turns)
+            job = _WatchedJob(self._host, job_id, job.core, self._events, self._sequencer)
         return job
 
 
 class _WatchedJob(Job):
     def __init__(
-        self, host: Lighthouse, job_id: str, core: QuorumCore, events: EventLog, turns: Turns
+        self, host: Lighthouse, job_id: str, core: QuorumCore, events: EventLog, sequencer: Sequencer
     ) -> None:
-        super().__init__(job_id, core, host, events, turns)
+        super().__init__(job_id, core, host, events, sequencer)
         self._host = host
         self._view = host.view = LighthouseView(self, core, host.life.world.now_ms)
 

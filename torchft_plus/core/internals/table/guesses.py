@@ -211,7 +211,7 @@ GUESSES = (
         "The class or the text of another package's error shows its cause.",
         if_wrong="A passing failure ends the process, a lasting one is retried, or a message names the wrong cause.",
         files="core/process/nested_store.py core/launch/cluster/exit_cause.py core/launch/host/preloading.py"
-        " lighthouse/server/registers.py core/manager/job/saves/storage_errors.py titan/setup_errors.py"
+        " lighthouse/server/kv_store.py core/manager/job/saves/storage_errors.py titan/setup_errors.py"
         " titan/training/checkpoint.py tools/verify/readers.py",
         marks="error reason",
     ),

@@ -12,7 +12,7 @@ from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.security import Security
 from lighthouse.history.report import report_of
 from lighthouse.history.run import RunHistory
-from lighthouse.page.door import Door
+from lighthouse.page.listener import DashboardListener
 from lighthouse.server.daemon import require_guard
 from torchft_plus.core.config import ConfigError
 
@@ -74,10 +74,10 @@ class LauncherPage:
 
     async def _serve(self, bind: str, security: Security, opened: concurrent.futures.Future[None]) -> None:
         try:
-            door = Door(bind, self, security)
+            listener = DashboardListener(bind, self, security)
         except OSError as error:
             opened.set_exception(error)
             return
         opened.set_result(None)
         await asyncio.wrap_future(self._stop)
-        await door.close()
+        await listener.close()

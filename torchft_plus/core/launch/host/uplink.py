@@ -12,7 +12,7 @@ from google.protobuf.message import DecodeError
 from lighthouse.common.addresses import candidates, parse_address, route_to
 from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S, Security
-from lighthouse.rpc import Login, Unproved, open_channel, target_of
+from lighthouse.rpc import Login, ServerNotAuthenticated, open_channel, target_of
 from torchft_plus.pb import host_pb2 as pb
 
 SERVICE = "torchft_plus.v1.Launcher"
@@ -72,7 +72,7 @@ class Uplink:
             self.error = "the launcher ended the stream"
         except (grpc.RpcError, OSError, ValueError, DecodeError) as error:
             is_call = isinstance(error, grpc.Call)
-            self.refused = isinstance(error, Unproved) or (
+            self.refused = isinstance(error, ServerNotAuthenticated) or (
                 is_call and error.code() is grpc.StatusCode.UNAUTHENTICATED
             )
             self.error = (error.details() if is_call else str(error)) or repr(error)

@@ -20,7 +20,7 @@ from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import FINISHED, Progress
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S
-from lighthouse.common.strangers import Refusals
+from lighthouse.common.unauthenticated import RejectedCallers
 from lighthouse.common.wire import MAX_NUMBER
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.control.dispatcher import Dispatcher
@@ -299,7 +299,7 @@ class RankControlThread(ControlThread):
     async def _open(self) -> None:
         """Connect to the leader. The store may hold the previous incarnation's address, or one an outsider wrote."""
         loop, limit_s = asyncio.get_running_loop(), deadlines.RANKS_MEET.s
-        end_s, refusals = loop.time() + limit_s, Refusals(logger, "a leader")
+        end_s, refusals = loop.time() + limit_s, RejectedCallers(logger, "a leader")
         problem = "it has not created its Manager"
         while loop.time() < end_s:
             if address := await loop.run_in_executor(None, self._stored_address):

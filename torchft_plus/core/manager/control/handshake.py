@@ -22,7 +22,7 @@ from lighthouse.common.security import (
     describe_tls_error,
     is_mismatch,
 )
-from lighthouse.common.strangers import Refusals, max_unauthenticated
+from lighthouse.common.unauthenticated import RejectedCallers, max_unauthenticated
 from lighthouse.common.versions import PROTOCOL, describe_protocol
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.control.frame_connection import FrameConnection, PeerRefused
@@ -54,7 +54,7 @@ class FrameServer:
         self.address = join_address(host, self._socket.getsockname()[1])
         self._factory = factory
         self._challenger = Challenger(security.token, self.address)
-        self._refusals = Refusals(logger, "a caller")
+        self._refusals = RejectedCallers(logger, "a caller")
         self._tls: ssl.SSLContext | None = None
         self._unproved: dict[asyncio.Task[None], None] = {}
         """The handshakes in progress, oldest first."""

@@ -6,12 +6,12 @@ import ssl
 from typing import Any
 
 from lighthouse.common.security import NO_TLS_ALERT, Tls, describe_tls_error, fill_context
-from lighthouse.common.strangers import Refusals
+from lighthouse.common.unauthenticated import RejectedCallers
 
 
 class _Handshake(ssl.SSLObject):
     outgoing: ssl.MemoryBIO
-    refusals: Refusals
+    refusals: RejectedCallers
     failure: ssl.SSLError | None = None
 
     def do_handshake(self) -> None:
@@ -32,7 +32,7 @@ class _Handshake(ssl.SSLObject):
 
 
 class _ServerContext(ssl.SSLContext):
-    refusals: Refusals
+    refusals: RejectedCallers
 
     def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *rest: Any, **more: Any) -> Any:
         handshake: Any = super().wrap_bio(incoming, outgoing, *rest, **more)
@@ -40,7 +40,7 @@ class _ServerContext(ssl.SSLContext):
         return handshake
 
 
-def reporting_server_context(tls: Tls, refusals: Refusals) -> ssl.SSLContext:
+def reporting_server_context(tls: Tls, refusals: RejectedCallers) -> ssl.SSLContext:
     """As ``lighthouse.common.security.server_context``, for asyncio; failed handshakes go to ``refusals``."""
     context = _ServerContext(ssl.PROTOCOL_TLS_SERVER)
     context.sslobject_class = _Handshake

@@ -21,7 +21,7 @@ from lighthouse.common.security import (
     describe_tls_error,
     server_context,
 )
-from lighthouse.common.strangers import Refusals, max_unauthenticated
+from lighthouse.common.unauthenticated import RejectedCallers, max_unauthenticated
 from torchft_plus.core.device.threads import become_helper
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.state.donor.session import send_body, send_error
@@ -76,7 +76,7 @@ class Acceptor:
         self._readers: set[Stream] = set()
         self._unauthenticated: dict[Stream, None] = {}
         """Connections that have not authenticated yet, oldest first."""
-        self._refusals = Refusals(_log, "a reader of state")
+        self._refusals = RejectedCallers(_log, "a reader of state")
         self._closed = threading.Event()
         self._accept_threads = [
             threading.Thread(target=self._accept, args=(address,), name="state-server", daemon=True)
@@ -205,7 +205,7 @@ class Acceptor:
         return True
 
 
-def _handshake(stream: Stream, tls: Tls, refusals: Refusals) -> bool:
+def _handshake(stream: Stream, tls: Tls, refusals: RejectedCallers) -> bool:
     try:
         stream.start_tls(server_context(tls))
     except ssl.SSLError as error:

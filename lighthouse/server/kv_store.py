@@ -36,7 +36,7 @@ class AccessDenied(ApiError):
     """The store rejected this Lighthouse's credentials."""
 
 
-class Registers(Protocol):
+class KeyValueStore(Protocol):
     """A linearizable, thread-safe store. Its methods raise ApiError; a write that raised may still have been applied."""
 
     def get(self, key: str) -> tuple[str, str]:
@@ -48,7 +48,7 @@ class Registers(Protocol):
         ...
 
 
-def open_registers(store: str) -> Registers:
+def open_kv_store(store: str) -> KeyValueStore:
     """Open "etcd://HOST:PORT,HOST:PORT/NAME" (or etcds) or "kubernetes://NAME". Raises ValueError and ApiError."""
     scheme, _, rest = store.partition("://")
     members, _, name = ("", "", rest) if scheme == "kubernetes" else rest.partition("/")

@@ -19,7 +19,7 @@ logger = logging.getLogger("lighthouse.page.door")
 importlib.import_module("concurrent.futures.thread")  # asyncio.to_thread would import it on the event loop.
 
 
-class Door:
+class DashboardListener:
     """Listens in the running event loop until ``close`` is called.
 
     Args:

@@ -29,7 +29,7 @@ def max_unauthenticated() -> int:
     return max(4, min(1024, descriptor_limit() // 16))
 
 
-class Refusals:
+class RejectedCallers:
     """Counts rejected callers by reason, and logs the 1st, 10th, 100th and so on of each. Thread-safe.
 
     Args:

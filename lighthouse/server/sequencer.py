@@ -15,17 +15,17 @@ from collections.abc import Callable, Iterable
 from lighthouse.common.spool import Spool
 from lighthouse.server.storage import StorageError, Superseded
 
-Step = Callable[[], object]
-StartCall = Callable[[Step], "asyncio.Future[None] | None"]
+Operation = Callable[[], object]
+StartCall = Callable[[Operation], "asyncio.Future[None] | None"]
 """Starts a call of the store. Returns a future for its end, or None if it has already ended."""
 
 
-def call_here(call: Step) -> None:
+def call_here(call: Operation) -> None:
     """A ``StartCall`` for a store that cannot block."""
     call()
 
 
-def call_on(spool: Spool, call: Step) -> asyncio.Future[None]:
+def call_on(spool: Spool, call: Operation) -> asyncio.Future[None]:
     """With a spool, a ``StartCall`` that uses its thread."""
     loop = asyncio.get_running_loop()
     ended: asyncio.Future[None] = loop.create_future()
@@ -43,30 +43,31 @@ def call_on(spool: Spool, call: Step) -> asyncio.Future[None]:
     return ended
 
 
-class Turns:
-    """Runs steps one after the other. While a step waits for the store, the rest of it and all later steps wait too.
+class Sequencer:
+    """Runs operations one after the other.
+    While an operation waits for the store, the rest of it and all later operations wait too.
 
-    To the cores, a slow store is therefore a pause of the Lighthouse, but the event loop keeps running. The steps that have
-    queued up meanwhile form one batch.
+    To the cores, a slow store is therefore a pause of the Lighthouse, but the event loop keeps running. The operations
+    that have queued up meanwhile form one batch.
 
     Args:
         start_call: starts a call of the store.
-        begin_batch: returns the steps that must precede a batch.
-        fail: receives the error that ends all steps.
+        begin_batch: returns the operations that must precede a batch.
+        fail: receives the error that ends all operations.
     """
 
     def __init__(
         self,
         start_call: StartCall = call_here,
-        begin_batch: Callable[[], Iterable[Step]] = tuple,
+        begin_batch: Callable[[], Iterable[Operation]] = tuple,
         fail: Callable[[Exception], None] = lambda error: None,
     ) -> None:
         self._start_call, self._begin_batch, self._fail = start_call, begin_batch, fail
-        self._rest: deque[Step] = deque()
-        """The remaining parts of the current step."""
-        self._batch: deque[Step] = deque()
-        self._later: list[Step] = []
-        self._last: list[Step] = []
+        self._rest: deque[Operation] = deque()
+        """The remaining parts of the current operation."""
+        self._batch: deque[Operation] = deque()
+        self._later: list[Operation] = []
+        self._last: list[Operation] = []
         """The next batch consists of ``_later`` and then these."""
         self._call: asyncio.Future[None] | None = None
         self._is_running = self._is_closed = False
@@ -76,18 +77,18 @@ class Turns:
         """Whether a call of the store is under way."""
         return self._call is not None
 
-    def add(self, step: Step) -> None:
-        """Run a step after the earlier ones, which is usually at once."""
-        self._later.append(step)
+    def add(self, operation: Operation) -> None:
+        """Run an operation after the earlier ones, which is usually at once."""
+        self._later.append(operation)
         self._run()
 
-    def add_last(self, step: Step) -> None:
+    def add_last(self, operation: Operation) -> None:
         """Like ``add``, but at the end of its batch. A decision thus follows the messages that have queued up behind it."""
-        self._last.append(step)
+        self._last.append(operation)
         self._run()
 
-    def use_store(self, call: Step) -> None:
-        """Within a step, call the store."""
+    def use_store(self, call: Operation) -> None:
+        """Within an operation, call the store."""
 
         def start() -> None:
             self._call = self._start_call(call)
@@ -96,15 +97,15 @@ class Turns:
 
         self.then(start)
 
-    def then(self, part: Step) -> None:
-        """Within a step, run ``part`` once the step's calls of the store have succeeded."""
+    def then(self, part: Operation) -> None:
+        """Within an operation, run ``part`` once the operation's calls of the store have succeeded."""
         if self.is_waiting:
             self._rest.append(part)
         else:
             part()
 
     def close(self) -> None:
-        """Run no further step."""
+        """Run no further operation."""
         self._is_closed = True
 
     def _ended(self, call: asyncio.Future[None]) -> None:
