@@ -20,9 +20,9 @@ from lighthouse.common import wire
 from lighthouse.common.addresses import IN_FILE, candidates, is_address, parse_address
 from lighthouse.common.deadlines import service
 from lighthouse.common.forks import drop_in_children
+from lighthouse.common.io_queue import IoQueue
 from lighthouse.common.messages import Down, Heartbeat, Hello, Process, Progress, Retired, Up
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S, Security
-from lighthouse.common.spool import Spool
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.common.versions import PROTOCOL
 from lighthouse.compat.old_names import client_attribute
@@ -139,7 +139,7 @@ class Dialer:
                 target_of(candidate)
         self._address, self._security = address, security
         self._attempts = itertools.count()
-        self._reader = Spool("address reader")
+        self._reader = IoQueue("address reader")
         self._route: _Route | OSError = OSError("its address file or a TLS file is still being read")
         self.dialled = ""
         """The address of the last stream."""

@@ -10,7 +10,7 @@ from hypothesis import HealthCheck, settings
 from seeding import RANDOM_SEED
 
 import torchft_plus.core.process.heap  # noqa: F401 - For hide_heap().
-from lighthouse.common import spool
+from lighthouse.common import io_queue
 
 pytest_plugins = [
     "costs",
@@ -38,7 +38,7 @@ settings.load_profile("ours")
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 # Tests read logs right after the fact, and log far more in a second than a run does.
-spool.WAIT_SHARE = 100.0
+io_queue.WAIT_SHARE = 100.0
 
 
 @pytest.fixture(autouse=True)

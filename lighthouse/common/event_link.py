@@ -17,7 +17,7 @@ import threading
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from lighthouse.common.spool import Spool
+from lighthouse.common.io_queue import IoQueue
 
 VARIABLE = "TORCHFT_PLUS_EVENT_LINK"
 """Set by the launcher: the socket's name in the abstract namespace, a colon, and the folder whose logs it takes."""
@@ -30,21 +30,21 @@ class EventLink:
     def __init__(self, connection: socket.socket) -> None:
         self._connection = connection
         self._lock = threading.RLock()
-        self._spool = Spool("event sender")
+        self._io_queue = IoQueue("event sender")
 
     def send(self, log: str, line: bytes, otherwise: Callable[[bytes], object], always: bool) -> bool:
-        """Send a line, or pass it to ``otherwise`` if the reader has gone. The rest is as for ``Spool.submit``."""
+        """Send a line, or pass it to ``otherwise`` if the reader has gone. The rest is as for ``IoQueue.submit``."""
         data = os.fsencode(log) + b"\0" + line
         with self._lock:
-            if self._spool.is_idle:
+            if self._io_queue.is_idle:
                 with contextlib.suppress(OSError):
                     data = data[self._connection.send(data, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL) :]
             if not data:
                 return True
-            is_queued = self._spool.submit(
+            is_queued = self._io_queue.submit(
                 lambda: self._send_rest(data, line, otherwise), 2 * len(line), always=always
             )
-        self._spool.wait_briefly()
+        self._io_queue.wait_briefly()
         return is_queued
 
     def _send_rest(self, data: bytes, line: bytes, otherwise: Callable[[bytes], object]) -> None:

@@ -27,15 +27,15 @@ from typing import Any
 from lighthouse.common.deadlines.service import LOG_CLOSE
 from lighthouse.common.event_link import link_to, route_of
 from lighthouse.common.event_schema import FORMAT, FORMAT_FIELD
+from lighthouse.common.io_queue import IoQueue
 from lighthouse.common.log_file import Gap, QueuedLog, limit_of
 from lighthouse.common.queued_logging import is_vital
-from lighthouse.common.spool import Spool
 
 logger = logging.getLogger("lighthouse.common.events")
 
 ENVIRONMENT_VARIABLE = "TORCHFT_PLUS_EVENTS"
 _encode = json.JSONEncoder(default=str).encode
-_spool = Spool("event writer")
+_io_queue = IoQueue("event writer")
 _logs: weakref.WeakSet[EventLog] = weakref.WeakSet()
 
 
@@ -51,7 +51,7 @@ class EventLog:
     def __init__(self, path: Path | None, process: str, environment: Mapping[str, str] = os.environ) -> None:
         self._process = process
         self._lock = threading.RLock()
-        self._outlet = None if path is None else _Outlet(path, process, environment)
+        self._sink = None if path is None else _Sink(path, process, environment)
         self.share: Callable[[bytes], None] | None = None
         """Also receives each line, on the emitting thread. Must not block."""
         _logs.add(self)
@@ -66,38 +66,38 @@ class EventLog:
     def open_from_environment(self, name: str) -> None:
         """Start writing to the file that ``from_environment`` would use."""
         if folder := os.environ.get(ENVIRONMENT_VARIABLE):
-            self._outlet = _Outlet(Path(folder) / f"{name}.jsonl", self._process, os.environ)
+            self._sink = _Sink(Path(folder) / f"{name}.jsonl", self._process, os.environ)
 
     def divert(self, name: str, share: Callable[[bytes], None] | None = None) -> None:
         """Continue in the file for another name and with another ``share``. No event of another thread is lost."""
         with self._lock:
-            if self._outlet is not None:
-                self._outlet.close()
+            if self._sink is not None:
+                self._sink.close()
             self.open_from_environment(name)
             self.share = share
 
     def emit(self, kind: str, **fields: Any) -> None:
         """Write one event. ``fields`` are plain JSON values."""
-        if self._outlet is None and self.share is None:
+        if self._sink is None and self.share is None:
             return
         with self._lock:
             line = event_line(self._process, kind, **fields)
-            if self._outlet is not None:
-                self._outlet.put(line)
+            if self._sink is not None:
+                self._sink.put(line)
             if self.share is not None:
                 self.share(line)
-        _spool.wait_briefly()
+        _io_queue.wait_briefly()
 
     def close(self) -> None:
         """Close the file; later events are dropped. Waits a few seconds for queued ones, except on a vital thread."""
         with self._lock:
-            outlet, self._outlet, self.share = self._outlet, None, None
-        if outlet is not None:
-            outlet.close()
-            _spool.flush(0.0 if is_vital() else LOG_CLOSE.s)
+            sink, self._sink, self.share = self._sink, None, None
+        if sink is not None:
+            sink.close()
+            _io_queue.flush(0.0 if is_vital() else LOG_CLOSE.s)
 
 
-class _Outlet:
+class _Sink:
     """Takes the lines of one log to the launcher if there is one, and otherwise to the file."""
 
     def __init__(self, path: Path, process: str, environment: Mapping[str, str]) -> None:
@@ -107,7 +107,7 @@ class _Outlet:
         self._unsent = 0
         if self._route is None:
             self._file.append(b"")
-            _spool.wait_briefly()
+            _io_queue.wait_briefly()
 
     def put(self, line: bytes) -> None:
         self._report_unsent()
@@ -133,7 +133,7 @@ class _Outlet:
 
 class _OwnFile(QueuedLog):
     def __init__(self, path: Path, limit_bytes: int, process: str) -> None:
-        super().__init__(path, limit_bytes, _spool)
+        super().__init__(path, limit_bytes, _io_queue)
         self._process = process
 
     def _describe(self, gap: Gap) -> bytes:

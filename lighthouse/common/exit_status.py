@@ -6,8 +6,8 @@ import os
 from typing import NoReturn
 
 from lighthouse.common.deadlines.service import LOG_CLOSE
+from lighthouse.common.io_queue import flush_all
 from lighthouse.common.queued_logging import say
-from lighthouse.common.spool import flush_all
 
 REFUSED = 2
 """The configuration, token or certificate is wrong, so a restart would fail the same way."""

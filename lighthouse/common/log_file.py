@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from lighthouse.common import ownership
-from lighthouse.common.spool import Spool
+from lighthouse.common.io_queue import IoQueue
 
 LIMIT_VARIABLE = "TORCHFT_PLUS_LOG_FILE_BYTES"
 DEFAULT_LIMIT_BYTES = 64 << 20
@@ -93,24 +93,24 @@ class Gap:
 
 
 class QueuedLog:
-    """A ``LogFile`` that only the thread of ``spool`` touches, from the first ``append`` on. Not thread-safe.
+    """A ``LogFile`` that only the thread of ``io_queue`` touches, from the first ``append`` on. Not thread-safe.
 
     Data that finds no room in the queue or on the disk is counted, and a line in its place says so.
     """
 
-    def __init__(self, path: Path, limit_bytes: int, spool: Spool) -> None:
+    def __init__(self, path: Path, limit_bytes: int, io_queue: IoQueue) -> None:
         self.path = path
-        self._limit_bytes, self._spool = limit_bytes, spool
+        self._limit_bytes, self._io_queue = limit_bytes, io_queue
         self._is_used = False
         self._unqueued = Gap()
-        # These two belong to the spool's thread.
+        # These two belong to the I/O queue's thread.
         self._file: LogFile | None = None
         self._unwritten = Gap()
 
     def append(self, data: bytes) -> None:
         """Queue ``data``."""
         self._is_used = True
-        if self._spool.submit(partial(self._write, self._unqueued, data), len(data)):
+        if self._io_queue.submit(partial(self._write, self._unqueued, data), len(data)):
             self._unqueued = Gap()
         else:
             self._unqueued += Gap.of(data, "the disk did not keep up")
@@ -118,14 +118,14 @@ class QueuedLog:
     def close(self) -> None:
         """Close the file after what is queued. A later ``append`` opens it again."""
         if self._is_used:
-            self._spool.submit(partial(self._close, self._unqueued), always=True)
+            self._io_queue.submit(partial(self._close, self._unqueued), always=True)
             self._is_used, self._unqueued = False, Gap()
 
     def _describe(self, gap: Gap) -> bytes:
         return f"--- {gap.size_bytes} bytes were dropped: {gap.reason}\n".encode()
 
     def _on_gap(self, gap: Gap) -> None:
-        """Called when a gap begins. Like the next two methods, it runs on the spool's thread."""
+        """Called when a gap begins. Like the next two methods, it runs on the I/O queue's thread."""
 
     def _on_gap_closed(self, description: bytes) -> None:
         """Called when the line about a gap has been written."""

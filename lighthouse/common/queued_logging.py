@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable, Generator
 from typing import TextIO
 
-from lighthouse.common.spool import Spool
+from lighthouse.common.io_queue import IoQueue
 
 logger = logging.getLogger("lighthouse.common.queued_logging")
 
@@ -31,12 +31,12 @@ class _Messages:
     """Queues messages, and reports those that found no room."""
 
     def __init__(self) -> None:
-        self._spool = Spool(_WRITER)
+        self._io_queue = IoQueue(_WRITER)
         self._dropped = self._reported = 0
 
     def put(self, write: Callable[[], None], size_bytes: int) -> None:
-        if self._spool.submit(functools.partial(self._write, write), size_bytes):
-            self._spool.wait_briefly()
+        if self._io_queue.submit(functools.partial(self._write, write), size_bytes):
+            self._io_queue.wait_briefly()
         else:
             self._dropped += 1
 

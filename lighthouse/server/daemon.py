@@ -21,6 +21,7 @@ from lighthouse.common import wire
 from lighthouse.common.addresses import is_name, join_address, parse_address, route_to
 from lighthouse.common.deadlines import service
 from lighthouse.common.events import EventLog
+from lighthouse.common.io_queue import IoQueue
 from lighthouse.common.messages import (
     Fault,
     Heartbeat,
@@ -32,7 +33,6 @@ from lighthouse.common.messages import (
     Retired,
 )
 from lighthouse.common.security import TOKEN_VARIABLE, Security
-from lighthouse.common.spool import Spool
 from lighthouse.common.unauthenticated import descriptor_limit
 from lighthouse.common.versions import UNVERSIONED
 from lighthouse.core.clock import RunningClock, tick_and_gap_ms
@@ -146,7 +146,7 @@ class LighthouseDaemon:
         """The jobs whose owner has been checked in this batch."""
         self._reassured_ms = 0
         self._is_elected = isinstance(storage, SharedStorage)
-        self._store_thread = Spool("store")
+        self._store_thread = IoQueue("store")
         self._sequencer = Sequencer(self._start_store_call, self._begin_batch, self.stop)
         self._instance = uuid.uuid4().hex
         holder = storage.candidate_name if isinstance(storage, SharedStorage) else ""

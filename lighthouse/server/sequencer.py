@@ -12,7 +12,7 @@ import contextlib
 from collections import deque
 from collections.abc import Callable, Iterable
 
-from lighthouse.common.spool import Spool
+from lighthouse.common.io_queue import IoQueue
 from lighthouse.server.storage import StorageError, Superseded
 
 Operation = Callable[[], object]
@@ -25,8 +25,8 @@ def call_here(call: Operation) -> None:
     call()
 
 
-def call_on(spool: Spool, call: Operation) -> asyncio.Future[None]:
-    """With a spool, a ``StartCall`` that uses its thread."""
+def call_on(io_queue: IoQueue, call: Operation) -> asyncio.Future[None]:
+    """With an I/O queue, a ``StartCall`` that uses its thread."""
     loop = asyncio.get_running_loop()
     ended: asyncio.Future[None] = loop.create_future()
 
@@ -39,7 +39,7 @@ def call_on(spool: Spool, call: Operation) -> asyncio.Future[None]:
             else:
                 loop.call_soon_threadsafe(ended.set_result, None)
 
-    spool.submit(run, always=True)
+    io_queue.submit(run, always=True)
     return ended
 
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from lighthouse.common.io_queue import flush_all
 from lighthouse.common.queued_logging import vital_thread
-from lighthouse.common.spool import flush_all
 from torchft_plus.core.loggers import get_logger
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -10,21 +10,21 @@ from pathlib import Path
 
 import pytest
 
+from lighthouse.common.io_queue import IoQueue, flush_all
 from lighthouse.common.log_file import QueuedLog
 from lighthouse.common.queued_logging import vital_thread
-from lighthouse.common.spool import Spool, flush_all
 
 
 def test_a_full_queue_drops_data_and_the_log_says_how_much(tmp_path: Path) -> None:
-    spool, disk = Spool("small", 3_000), threading.Event()
-    log = QueuedLog(tmp_path / "log", 1 << 20, spool)
-    spool.submit(lambda: disk.wait(60))
+    io_queue, disk = IoQueue("small", 3_000), threading.Event()
+    log = QueuedLog(tmp_path / "log", 1 << 20, io_queue)
+    io_queue.submit(lambda: disk.wait(60))
     for letter in "abcde":
         log.append(f"{letter * 999}\n".encode())
     log.close()
-    assert not spool.flush(0.01) and not log.path.exists()
+    assert not io_queue.flush(0.01) and not log.path.exists()
     disk.set()
-    assert spool.flush(30)
+    assert io_queue.flush(30)
     gap = "--- 3000 bytes were dropped: the disk did not keep up"
     assert log.path.read_text().splitlines() == ["a" * 999, "b" * 999, gap]
     assert "small" not in [thread.name for thread in threading.enumerate()]
@@ -35,15 +35,15 @@ def test_a_fork_repeats_nothing_and_the_exit_waits_for_the_queue() -> None:
 import atexit, os, time
 atexit.register(lambda: pid and say("late"))
 from lighthouse.common.queued_logging import say
-from lighthouse.common.spool import Spool
-spool, (reading, writing) = Spool("slow"), os.pipe()
-spool.submit(lambda: (os.read(reading, 1), time.sleep(0.2), 1 / 0))
-spool.submit(lambda: print("parent"))
+from lighthouse.common.io_queue import IoQueue
+io_queue, (reading, writing) = IoQueue("slow"), os.pipe()
+io_queue.submit(lambda: (os.read(reading, 1), time.sleep(0.2), 1 / 0))
+io_queue.submit(lambda: print("parent"))
 if pid := os.fork():
     os.wait()
     os.write(writing, b"x")
 else:
-    spool.submit(lambda: print("child"))
+    io_queue.submit(lambda: print("child"))
 """
     result = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True
@@ -71,10 +71,10 @@ def test_a_vital_thread_does_not_wait_for_a_handler_that_another_thread_holds(tm
 
 
 def test_silent_storage_costs_the_limit_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    spools, limits_s = [Spool(name) for name in "abc"], list[float]()
-    monkeypatch.setattr("lighthouse.common.spool._spools", spools)
-    monkeypatch.setattr("lighthouse.common.spool._expired_s", set[float]())
-    for spool in spools:
-        monkeypatch.setattr(spool, "flush", limits_s.append)
+    io_queues, limits_s = [IoQueue(name) for name in "abc"], list[float]()
+    monkeypatch.setattr("lighthouse.common.io_queue._io_queues", io_queues)
+    monkeypatch.setattr("lighthouse.common.io_queue._expired_s", set[float]())
+    for io_queue in io_queues:
+        monkeypatch.setattr(io_queue, "flush", limits_s.append)
     assert not any(flush_all(limit_s) for limit_s in (5, 1800, 1800))
     assert [limit_s for limit_s in limits_s if limit_s > 1] == [5, 1800]

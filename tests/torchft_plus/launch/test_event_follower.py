@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from lighthouse.common.events import EventLog
+from lighthouse.common.io_queue import flush_all
 from lighthouse.common.log_file import LIMIT_VARIABLE
-from lighthouse.common.spool import flush_all
 from lighthouse.history.event import Event
 from lighthouse.history.progress import Activity, ReplicaProgress, RunProgress
 from torchft_plus.core.launch.events import event_follower
@@ -85,7 +85,7 @@ def test_a_process_that_outlives_its_follower_writes_the_file(tmp_path: Path) ->
 def test_ranks_with_and_without_the_socket_take_turns_in_one_log(tmp_path: Path) -> None:
     follower, steps = EventFollower(tmp_path), list[int]()
     for step in range(4):
-        without = "log = EventLog(log._outlet._file.path, 'a', {})\n" * (step % 2)
+        without = "log = EventLog(log._sink._file.path, 'a', {})\n" * (step % 2)
         start_rank(follower, tmp_path, f"{without}log.emit('commit', step={step})").communicate(timeout=60)
         steps += [event.integer("step") for event in read_files(follower)]
     follower.close()

@@ -40,9 +40,9 @@ class Rig:
             self.now_s += 1
             if missing:
                 self.backend.start_agent(missing, self.command)
-                assert self.backend._spool.flush(60)
+                assert self.backend._io_queue.flush(60)
             reasons += [loss.reason for loss in self.backend.poll()]
-            assert self.backend._spool.flush(60)
+            assert self.backend._io_queue.flush(60)
             for step in self.steps:
                 step.turn()
         return reasons

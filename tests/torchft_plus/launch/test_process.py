@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from lighthouse.common.spool import flush_all
+from lighthouse.common.io_queue import flush_all
 from torchft_plus.core.launch.host.ports import PortPicker, ephemeral_start
 from torchft_plus.core.launch.host.process import ChildProcess, parse_exiting
 

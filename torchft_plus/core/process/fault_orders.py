@@ -6,11 +6,11 @@ import contextlib
 import os
 from pathlib import Path
 
-from lighthouse.common.spool import Spool
+from lighthouse.common.io_queue import IoQueue
 
 VARIABLE = "TORCHFT_PLUS_CHAOS"
 """Set by the launcher if the run injects faults other than signals. Without it, a rank opens no pipe."""
-_spool = Spool("fault sender")
+_io_queue = IoQueue("fault sender")
 
 
 def pipe_of(folder: Path, pid: int) -> Path:
@@ -25,7 +25,7 @@ def rank_pid() -> int:
 
 def send_fault(folder: Path, pid: int, action: str, for_s: float, factor: float = 0.0) -> None:
     """Send a fault to a rank without blocking. A rank that has no Manager yet misses it."""
-    _spool.submit(lambda: _write(pipe_of(folder, pid), f"{action} {for_s} {factor}\n"))
+    _io_queue.submit(lambda: _write(pipe_of(folder, pid), f"{action} {for_s} {factor}\n"))
 
 
 def _write(pipe: Path, order: str) -> None:

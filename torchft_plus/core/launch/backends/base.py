@@ -16,12 +16,12 @@ from pathlib import Path
 
 from lighthouse.common.addresses import BIND_VARIABLE, is_interface, numeric
 from lighthouse.common.deadlines import launcher as deadlines
-from lighthouse.common.spool import Spool
+from lighthouse.common.io_queue import IoQueue
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.config.paths import escape
 from torchft_plus.core.config.urls import without_password
+from torchft_plus.core.launch.background_io import submit_io
 from torchft_plus.core.launch.cluster.fleet import Loss
-from torchft_plus.core.launch.errands import errand
 from torchft_plus.core.launch.policy.host_status import Allocation, HostStatus, Offer, Protection
 
 
@@ -167,7 +167,7 @@ class CommandBackend(Backend, ABC):
 
     def __init__(self, hosts: Sequence[str], offer: Offer | None = None) -> None:
         super().__init__(hosts, offer)
-        self._spool = Spool("agent commands")
+        self._io_queue = IoQueue("agent commands")
         self._running: dict[str, tuple[Future[subprocess.Popen[bytes]], Path]] = {}
         self._ended: dict[str, Future[Loss]] = {}
         """The commands whose logs are being read. No other agent starts there, which the loss could be taken for."""
@@ -187,7 +187,10 @@ class CommandBackend(Backend, ABC):
     def start_agent(self, host: str, command: AgentCommand) -> bool:
         if host in self._running or host in self._ended:
             return False
-        self._running[host] = errand(self._spool, partial(self._start, host, command)), command.log_of(host)
+        self._running[host] = (
+            submit_io(self._io_queue, partial(self._start, host, command)),
+            command.log_of(host),
+        )
         return True
 
     def _start(self, host: str, command: AgentCommand) -> subprocess.Popen[bytes]:
@@ -198,7 +201,9 @@ class CommandBackend(Backend, ABC):
         for host, (started, log) in list(self._running.items()):
             if started.done() and started.result().poll() is not None:
                 del self._running[host]
-                self._ended[host] = errand(self._spool, partial(self._loss, host, started.result(), log))
+                self._ended[host] = submit_io(
+                    self._io_queue, partial(self._loss, host, started.result(), log)
+                )
         return [self._ended.pop(host).result() for host, loss in list(self._ended.items()) if loss.done()]
 
     def _loss(self, host: str, process: subprocess.Popen[bytes], log: Path) -> Loss:
@@ -207,7 +212,7 @@ class CommandBackend(Backend, ABC):
         return Loss(host, reason, self.proves_death(process.returncode))
 
     def close(self, keep_agents: bool) -> None:
-        self._spool.flush(deadlines.RELEASE_HOSTS.s)
+        self._io_queue.flush(deadlines.RELEASE_HOSTS.s)
         started = [] if keep_agents else [future for future, _ in self._running.values()]
         processes = [future.result() for future in started if future.done() and not future.exception()]
         self._running.clear()

@@ -14,8 +14,8 @@ from torchft_plus.core.launch.backends.monarch_agents import FaultFilter, MeshAg
 from torchft_plus.core.launch.backends.monarch_steps import REMEDY, WorkerStep, dies_with_one_host
 from torchft_plus.core.launch.backends.slurm_commands import query, without_job
 from torchft_plus.core.launch.backends.slurm_status import ListedJob, list_jobs, node_statuses
+from torchft_plus.core.launch.background_io import BackgroundPoller
 from torchft_plus.core.launch.cluster.fleet import Loss
-from torchft_plus.core.launch.errands import Lookout
 from torchft_plus.core.launch.policy.host_status import HostPhase, HostStatus
 
 _LIST_EVERY_S = 5.0
@@ -43,11 +43,11 @@ class MeshBackend(Backend):
         self._faults = FaultFilter()
         self._agents = MeshAgents(mesh, self.hosts, self._faults)
         self._watch = SlurmWatch(context.environment, cluster.hosts_per_replica)
-        self._lookout = Lookout("monarch hosts", self._look, _LIST_EVERY_S)
+        self._poller = BackgroundPoller("monarch hosts", self._look, _LIST_EVERY_S)
         self._statuses: Mapping[str, HostStatus] = {}
 
     def observe(self) -> Mapping[str, HostStatus]:
-        if self._agents.machines and (statuses := self._lookout.poll(time.monotonic())) is not None:
+        if self._agents.machines and (statuses := self._poller.poll(time.monotonic())) is not None:
             self._statuses = statuses
         return self._statuses
 

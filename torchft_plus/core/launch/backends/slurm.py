@@ -96,7 +96,7 @@ class SlurmBackend(CommandBackend):
     def admit(self, host: str) -> None:
         if self._adoptable is not None and host in self.observe():
             self._detached.add(host)
-            self._spool.submit(
+            self._io_queue.submit(
                 partial(detach_step, _output_option(agent_log(self._adoptable, host))), always=True
             )
 

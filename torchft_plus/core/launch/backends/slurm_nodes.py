@@ -30,7 +30,7 @@ from pathlib import Path
 
 from lighthouse.common import ownership
 from lighthouse.common.deadlines import launcher as deadlines
-from lighthouse.common.spool import Spool
+from lighthouse.common.io_queue import IoQueue
 from torchft_plus.core.launch.backends.base import AgentCommand, Backend
 from torchft_plus.core.launch.backends.slurm_commands import without_job
 from torchft_plus.core.launch.cluster.fleet import Loss
@@ -108,7 +108,7 @@ def why_step_ended(log: str) -> str:
 class SlurmNodesBackend(Backend):
     """Uses the nodes that ``folder`` lists. Those that the groups do not need are spares.
 
-    Once it is built, only the spool's thread touches the folder and the state that follows from it.
+    Once it is built, only the I/O queue's thread touches the folder and the state that follows from it.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -123,7 +123,7 @@ class SlurmNodesBackend(Backend):
             socket.getaddrinfo(neighbour, None)
             self.neighbour = neighbour
         self._folder = folder
-        self._spool = Spool("agent orders")
+        self._io_queue = IoQueue("agent orders")
         self._patience_s = 2 * order_pause_s(len(self.hosts)) + deadlines.NODE_STEP.s
         self._look_at_s = 0.0
         self._repeats: dict[str, _Repeat] = {}
@@ -147,17 +147,17 @@ class SlurmNodesBackend(Backend):
         if earlier is None or now_s >= earlier.at_s:
             pause_s = min(2 * earlier.pause_s, _LONGEST_ORDER_BACKOFF_S) if earlier else _POLL_S
             self._repeats[host] = _Repeat(now_s + pause_s, pause_s)
-            self._spool.submit(partial(self._order, host, command))
+            self._io_queue.submit(partial(self._order, host, command))
         return earlier is None
 
     def admit(self, host: str) -> None:
         self._repeats.pop(host, None)
-        self._spool.submit(partial(self._forget, host))
+        self._io_queue.submit(partial(self._forget, host))
 
     def poll(self) -> list[Loss]:
-        if self._spool.is_idle and time.monotonic() >= self._look_at_s:
+        if self._io_queue.is_idle and time.monotonic() >= self._look_at_s:
             self._look_at_s = time.monotonic() + _POLL_S
-            self._spool.submit(self._look)
+            self._io_queue.submit(self._look)
         return [self._losses.popleft() for _ in range(len(self._losses))]
 
     def _order(self, host: str, command: AgentCommand) -> None:

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.events import EventLog
-from lighthouse.common.spool import Spool
-from torchft_plus.core.launch.errands import errand
+from lighthouse.common.io_queue import IoQueue
+from torchft_plus.core.launch.background_io import submit_io
 from torchft_plus.core.process.checkpoint_backup import FOLDER, CheckpointBackup
 
 _EVERY_S = 2.0
@@ -32,7 +32,7 @@ class BackupSweeper:
         self._backup = CheckpointBackup(run_folder.absolute() / FOLDER)
         self._may_run = may_run
         self._log = log
-        self._spool = Spool("shelter sweeper")
+        self._io_queue = IoQueue("shelter sweeper")
         self._listing: Future[set[str]] | None = None
         self._due_s = 0.0
         self._ended: set[str] = set()
@@ -47,7 +47,7 @@ class BackupSweeper:
         self._due_s = now_s + _EVERY_S
         listed = () if self._listing is None else self._listing.result()
         ended = {name for name in listed if not self._may_run(name)}
-        self._listing = errand(self._spool, partial(self._sweep, ended & self._ended))
+        self._listing = submit_io(self._io_queue, partial(self._sweep, ended & self._ended))
         self._ended = ended
 
     def finish(self) -> None:
@@ -57,8 +57,8 @@ class BackupSweeper:
             self._sweep(self._list())
             self._backup.remove_if_empty()
 
-        listing = errand(self._spool, self._list)
-        sweeping = errand(self._spool, sweep_all)
+        listing = submit_io(self._io_queue, self._list)
+        sweeping = submit_io(self._io_queue, sweep_all)
         # Storage that hangs gets the long limit only if it is known to hold links.
         if wait([listing], deadlines.CHECKPOINT_BACKUP.s).done or self._ended:
             wait([sweeping], deadlines.LAST_SWEEP.s)

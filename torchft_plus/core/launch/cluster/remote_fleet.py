@@ -17,9 +17,9 @@ from lighthouse.history.clocks import ClockOffset
 from lighthouse.history.event import Event, line_of, parse_event, source_of
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.launch.backends.base import AgentCommand, Backend
+from torchft_plus.core.launch.background_io import BackgroundPoller
 from torchft_plus.core.launch.cluster.agent_server import AgentServer, Stream
 from torchft_plus.core.launch.cluster.fleet import Arrival, Runs, Updates
-from torchft_plus.core.launch.errands import Lookout
 from torchft_plus.core.launch.events.event_follower import EventFollower
 from torchft_plus.core.launch.host.main import BEING_DELETED, REPLACED, REPORT_EVERY_S
 from torchft_plus.core.launch.host.ports import PortPicker
@@ -153,7 +153,7 @@ class RemoteFleet:
         self._agents_overlap = traits.restarts_agents
         """A Job starts the next pod while an evicted one still uses its grace period to save."""
         self._id = uuid.uuid4().hex
-        self._successors = Lookout("run owner", self._read_successor, _OWNER_POLL_S)
+        self._successors = BackgroundPoller("run owner", self._read_successor, _OWNER_POLL_S)
         self._leave_by_s: float | None = None
 
     @property

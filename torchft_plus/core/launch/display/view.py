@@ -15,7 +15,7 @@ from rich.live import Live
 from rich.text import Text
 
 from lighthouse.common.deadlines.service import LOGS_AT_EXIT
-from lighthouse.common.spool import Spool
+from lighthouse.common.io_queue import IoQueue
 from lighthouse.common.state_ways import COMMUNICATOR, describe_way
 from lighthouse.core.ids import quorum_number
 from lighthouse.history.event import Event
@@ -250,7 +250,7 @@ class View:
         self._new_groups: set[str] = set()
         """The groups that have been started, and have not yet done their part in a step."""
         self._console = console
-        self._printer = Spool("view")
+        self._printer = IoQueue("view")
         self._dropped = 0
         """The messages for which the printer had no room since the last one that it took."""
         self._steps = steps

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
-from lighthouse.common.spool import Spool
+from lighthouse.common.io_queue import IoQueue
 from lighthouse.history.event import Event
 from lighthouse.history.run import RunHistory
 from torchft_plus.core.launch.events.event_folder import events_so_far, read_history
@@ -37,7 +37,7 @@ class Backlog:
         self.history = read_history(folder, skim=True)
         self._full: RunHistory | None = RunHistory()
         self._new: deque[Event] = deque()
-        self._reader = Spool("backlog reader")
+        self._reader = IoQueue("backlog reader")
 
     def add(self, event: Event) -> None:
         """Receive an event that the caller has added to ``history``."""

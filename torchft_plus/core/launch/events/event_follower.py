@@ -17,8 +17,8 @@ from pathlib import Path
 from lighthouse.common import event_link
 from lighthouse.common.deadlines.service import LOGS_AT_EXIT
 from lighthouse.common.events import EventLog, event_line
+from lighthouse.common.io_queue import IoQueue, flush_all
 from lighthouse.common.log_file import Gap, QueuedLog, limit_of
-from lighthouse.common.spool import Spool, flush_all
 from lighthouse.history.event import Event, parse_event, source_of
 from torchft_plus.core.launch.events.foreign_logs import ForeignLogs
 from torchft_plus.core.launch.events.line_buffer import LineBuffer
@@ -60,7 +60,7 @@ class EventFollower:
         self._senders: list[_Sender] = []
         self._own_logs: set[str] = set()
         self._own_lines: deque[tuple[str, bytes]] = deque()
-        self._spool = Spool("event writer", _QUEUE_BYTES)
+        self._io_queue = IoQueue("event writer", _QUEUE_BYTES)
         self._files: dict[str, _File] = {}
         self._foreign = ForeignLogs(folder)
         self._search_at_s = 0.0 if has_ranks else float("inf")
@@ -72,7 +72,7 @@ class EventFollower:
         def take(line: bytes) -> None:
             self._own_lines.append((log, line.rstrip()))
             file.append(line)
-            self._spool.wait_briefly()
+            self._io_queue.wait_briefly()
 
         self._own_logs.add(log)
         events.share = take
@@ -89,9 +89,9 @@ class EventFollower:
         received = [line for sender in self._readable() for line in self._receive(sender)]
         linked = self._own_logs.union((log for log, _ in received), *(one.logs for one in self._senders))
         lines = self._foreign.read_lines(linked)
-        if time.monotonic() >= self._search_at_s and self._spool.is_idle:
+        if time.monotonic() >= self._search_at_s and self._io_queue.is_idle:
             self._search_at_s = time.monotonic() + SEARCH_EVERY_S
-            self._spool.submit(partial(self._foreign.search, linked))
+            self._io_queue.submit(partial(self._foreign.search, linked))
         for log, line in received:
             self.write(log, line + b"\n")
         own = [self._own_lines.popleft() for _ in range(len(self._own_lines))]
@@ -103,7 +103,7 @@ class EventFollower:
 
     def after_writes(self, callback: Callable[[], None]) -> None:
         """Call back on another thread when the lines so far have been written, unless the queue is full."""
-        self._spool.submit(callback)
+        self._io_queue.submit(callback)
 
     def close(self) -> None:
         """Take the last lines, and wait until all of this process's logs are written."""
@@ -121,7 +121,7 @@ class EventFollower:
             self._files[log] = _File(
                 self._folder / f"{log}.jsonl",
                 self._limit_bytes,
-                self._spool,
+                self._io_queue,
                 lambda line: self._own_lines.append((log, line.rstrip())),
                 partial(self._foreign.note_own_write, log),
             )
@@ -172,11 +172,11 @@ class _File(QueuedLog):
         self,
         path: Path,
         limit_bytes: int,
-        spool: Spool,
+        io_queue: IoQueue,
         report: Callable[[bytes], None],
         note_size: Callable[[int], None],
     ) -> None:
-        super().__init__(path, limit_bytes, spool)
+        super().__init__(path, limit_bytes, io_queue)
         self._report, self._note_size = report, note_size
 
     def _describe(self, gap: Gap) -> bytes:

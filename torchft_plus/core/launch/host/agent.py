@@ -15,12 +15,12 @@ from pathlib import Path
 
 from lighthouse.common import ownership
 from lighthouse.common.events import EventLog
+from lighthouse.common.io_queue import IoQueue
 from lighthouse.common.log_file import limit_of
-from lighthouse.common.spool import Spool
 from lighthouse.history.stacks import RankName
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.options import DEFAULT_AUTOSAVE_VARIABLE
-from torchft_plus.core.launch.errands import errand
+from torchft_plus.core.launch.background_io import submit_io
 from torchft_plus.core.launch.host import prctl
 from torchft_plus.core.launch.host.checker import Checker
 from torchft_plus.core.launch.host.incarnation import HostIncarnation, Rank
@@ -86,7 +86,7 @@ class HostAgent:
         self._stacks = StackReader(events)
         self._held: list[pb.HostOrder] = []
         """Orders that wait for a file or for their ranks' stacks, and all later ones about the same incarnations."""
-        self._reader = Spool("program reader")
+        self._reader = IoQueue("program reader")
         self._loading: dict[int, Future[Program]] = {}
         self._worker_processes: dict[str, Future[tuple[list[str], dict[str, str]]]] = {}
         self._versions = (run_folder or folder) / versions.FOLDER
@@ -197,7 +197,7 @@ class HostAgent:
                 return False
             case "start" if (number := order.start.version) not in self._programs:
                 if number not in self._loading:
-                    self._loading[number] = errand(self._reader, partial(self._load, number))
+                    self._loading[number] = submit_io(self._reader, partial(self._load, number))
                 return self._loading[number].done()
             case "start_worker" if (name := order.start_worker.incarnation) not in self._incarnations:
                 if name not in self._worker_processes:  # This reads the token.
@@ -208,7 +208,7 @@ class HostAgent:
                         order.start_worker,
                         self.lighthouse_address,
                     )
-                    self._worker_processes[name] = errand(self._reader, read)
+                    self._worker_processes[name] = submit_io(self._reader, read)
                 return self._worker_processes[name].done()
             case _:
                 target = self._incarnations.get(order.signal.incarnation or order.discard)

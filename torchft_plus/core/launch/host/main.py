@@ -31,10 +31,10 @@ from lighthouse.common.addresses import (
     publish,
 )
 from lighthouse.common.deadlines import launcher as deadlines
+from lighthouse.common.io_queue import IoQueue
 from lighthouse.common.kubernetes import ADMITTED_FILE, POD_UID_VARIABLE
 from lighthouse.common.queued_logging import vital_thread
 from lighthouse.common.security import Security
-from lighthouse.common.spool import Spool
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.clock import LoopClock
 from torchft_plus.core.launch.events.event_follower import EventFollower
@@ -139,7 +139,7 @@ class _Service:
         self._events = self._follower.open_log("agent", f"agent {host}")
         self._agent = HostAgent(run, folder, self._follower.environment, self._events, folder.parents[1])
         self._address_file = folder / "lighthouse.address"
-        self._publisher = Spool("address writer")
+        self._publisher = IoQueue("address writer")
         self._lighthouse = ""
         """The address in that file."""
         self._silence_s = SILENCE_S

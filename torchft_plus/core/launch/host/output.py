@@ -12,14 +12,14 @@ from collections.abc import Generator
 from pathlib import Path
 
 from lighthouse.common.deadlines import launcher as deadlines
+from lighthouse.common.io_queue import IoQueue
 from lighthouse.common.log_file import QueuedLog
-from lighthouse.common.spool import Spool
 from torchft_plus.core.launch.host.output_copy import CopyHandler, Lines, OutputCopy
 
 _TAIL_BYTES = 1 << 15
 _PIPE_BYTES = 1 << 16
 _LOOK_MS = 1_000
-_spool = Spool("output writer", 64 << 20)
+_io_queue = IoQueue("output writer", 64 << 20)
 """One for all children, since a process and its successor write to the same log."""
 _copies: list[OutputCopy] = []
 """The copy to this process's standard output, within ``copying_to_stdout``."""
@@ -57,7 +57,7 @@ class _Log:
     """A log file and its copy. Not thread-safe."""
 
     def __init__(self, path: Path, limit_bytes: int) -> None:
-        self._file = QueuedLog(path, limit_bytes, _spool)
+        self._file = QueuedLog(path, limit_bytes, _io_queue)
         self._lines = Lines(path.stem)
 
     def append(self, data: bytes) -> None:

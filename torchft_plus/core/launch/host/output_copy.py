@@ -46,7 +46,7 @@ class Lines:
 class OutputCopy:
     """Writes to a descriptor on its own thread. Thread-safe, and only ``close`` blocks.
 
-    If the reader does not keep up, the oldest lines are dropped, because the newest explain an exit. A ``Spool`` would
+    If the reader does not keep up, the oldest lines are dropped, because the newest explain an exit. An ``IoQueue`` would
     drop the newest, and the process would wait for it at its exit.
     """
 

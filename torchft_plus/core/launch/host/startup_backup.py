@@ -12,8 +12,8 @@ from pathlib import Path
 
 from lighthouse.common.deadlines.storage import CHECKPOINT_BACKUP
 from lighthouse.common.events import EventLog
-from lighthouse.common.spool import Spool
-from torchft_plus.core.launch.errands import errand
+from lighthouse.common.io_queue import IoQueue
+from torchft_plus.core.launch.background_io import submit_io
 from torchft_plus.core.process.checkpoint_backup import FOLDER, CheckpointBackup
 
 
@@ -34,7 +34,7 @@ class StartupBackup:
     def __init__(self, backup: CheckpointBackup, events: EventLog) -> None:
         self._backup = backup
         self._events = events
-        self._spool = Spool("shelter")
+        self._io_queue = IoQueue("shelter")
         self._openings: dict[str, _Task] = {}
         self._last: _Task | None = None
         self._is_closed = False
@@ -93,7 +93,7 @@ class StartupBackup:
             self._submit(self._backup.remove_if_empty)
 
     def _submit(self, work: Callable[[], None]) -> _Task:
-        self._last = _Task(errand(self._spool, work), time.monotonic() + CHECKPOINT_BACKUP.s)
+        self._last = _Task(submit_io(self._io_queue, work), time.monotonic() + CHECKPOINT_BACKUP.s)
         return self._last
 
     def _close(self, incarnation: str) -> None:

@@ -13,8 +13,8 @@ from lighthouse.common import exit_status, ownership
 from lighthouse.history.event import Event
 from lighthouse.history.run import RunHistory
 from torchft_plus.core.config import ConfigError
+from torchft_plus.core.launch.background_io import BackgroundPoller
 from torchft_plus.core.launch.cluster.incarnations import Incarnation, Incarnations
-from torchft_plus.core.launch.errands import Lookout
 from torchft_plus.core.launch.policy.budgets import HostState
 from torchft_plus.core.launch.policy.core import RestartPolicy
 from torchft_plus.core.launch.policy.crashes import Crash, Crashes, is_crash
@@ -61,7 +61,7 @@ class Updater:
         self._crashes = Crashes(window_s)
         self._lines: list[str] = []
         self._after_events = after_events
-        self._requests = Lookout("update requests", self._take_request, _LOOK_S)
+        self._requests = BackgroundPoller("update requests", self._take_request, _LOOK_S)
         self._has_warned = False
         self._apply([])
 
@@ -180,7 +180,7 @@ class Updater:
         return found
 
     def _take_request(self) -> dict[str, Any] | None:
-        """Read and remove the request, if there is one. Runs on the lookout's thread."""
+        """Read and remove the request, if there is one. Runs on the poller's thread."""
         try:
             request = versions.read(self._folder / versions.REQUEST)
         except ConfigError as error:  # The run continues, and the command withdraws its request.

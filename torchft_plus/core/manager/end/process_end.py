@@ -31,7 +31,7 @@ from lighthouse.common import exit_status
 from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.deadlines.service import LOG_CLOSE
 from lighthouse.common.formats import FormatError
-from lighthouse.common.spool import flush_all
+from lighthouse.common.io_queue import flush_all
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.resuming.loading import CheckpointMismatch
 from torchft_plus.core.manager.settings import SettingsError

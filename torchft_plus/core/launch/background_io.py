@@ -6,12 +6,12 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Generic, TypeVar
 
-from lighthouse.common.spool import Spool
+from lighthouse.common.io_queue import IoQueue
 
 _T = TypeVar("_T")
 
 
-def errand(spool: Spool, work: Callable[[], _T]) -> Future[_T]:
+def submit_io(io_queue: IoQueue, work: Callable[[], _T]) -> Future[_T]:
     """Queue ``work``. The future gets its result or its exception."""
     future = Future[_T]()
 
@@ -21,22 +21,22 @@ def errand(spool: Spool, work: Callable[[], _T]) -> Future[_T]:
         except Exception as error:  # noqa: BLE001 - ``result`` raises it in the loop.
             future.set_exception(error)
 
-    spool.submit(run, always=True)
+    io_queue.submit(run, always=True)
     return future
 
 
-class Lookout(Generic[_T]):
+class BackgroundPoller(Generic[_T]):
     """Calls ``look`` on a thread named ``name``, at most every ``every_s``, and never while the last call hangs."""
 
     def __init__(self, name: str, look: Callable[[], _T | None], every_s: float) -> None:
-        self._spool, self._look, self._every_s = Spool(name), look, every_s
+        self._io_queue, self._look, self._every_s = IoQueue(name), look, every_s
         self._looking: Future[_T | None] | None = None
         self._due_s = 0.0
 
     def poll(self, now_s: float) -> _T | None:
         """Return each call's result once, and otherwise None. Never blocks."""
         if self._looking is None and now_s >= self._due_s:
-            self._looking, self._due_s = errand(self._spool, self._look), now_s + self._every_s
+            self._looking, self._due_s = submit_io(self._io_queue, self._look), now_s + self._every_s
         if self._looking is None or not self._looking.done():
             return None
         looked, self._looking = self._looking, None

@@ -23,13 +23,13 @@ _JOB_BYTES = 256
 _IDLE_PAUSE_S = 1.0
 _SLICE_S = 0.5
 
-_spools: weakref.WeakSet[Spool] = weakref.WeakSet()
+_io_queues: weakref.WeakSet[IoQueue] = weakref.WeakSet()
 _exiting = threading.Event()
 _expired_s: set[float] = set()
 """The limits of ``flush_all`` that have expired since it last succeeded."""
 
 
-class Spool:
+class IoQueue:
     """Runs jobs in order, on a thread that exists only while there is work.
 
     A forked child begins with an empty queue. A normal exit waits for the queue.
@@ -42,7 +42,7 @@ class Spool:
     def __init__(self, name: str, limit_bytes: int = 16 << 20) -> None:
         self._name, self._limit_bytes = name, limit_bytes
         self.reset()
-        _spools.add(self)
+        _io_queues.add(self)
 
     def reset(self) -> None:
         """Forget the jobs, the thread and the lock. Only for a forked child, where they are the parent's."""
@@ -150,7 +150,7 @@ def flush_all(timeout_s: float) -> bool:
     """
     for _ in range(2):  # A job may submit to another queue.
         is_flushed = True
-        for one in list(_spools):
+        for one in list(_io_queues):
             if not one.flush(min(timeout_s, _SLICE_S) if timeout_s in _expired_s else timeout_s):
                 is_flushed = False
                 _expired_s.add(timeout_s)
@@ -167,7 +167,7 @@ def _at_exit() -> None:
 
 def _forked() -> None:
     _expired_s.clear()
-    for one in _spools:
+    for one in _io_queues:
         one.reset()
 
 
