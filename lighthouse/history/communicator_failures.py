@@ -11,7 +11,7 @@ from collections import deque
 from lighthouse.history.event import Event
 from lighthouse.history.faults import FAULTS, DeadLinks
 from lighthouse.history.marks import KEPT
-from lighthouse.history.timeline import Failure, Moment
+from lighthouse.history.timeline import Failure, TimelineEntry
 
 _INJECTED = "fail_communicator"
 _DEPARTURES = ("start", "exit", "killing", "lost", "away", "left", "end", "fatal", "divergence")
@@ -79,4 +79,4 @@ class CommunicatorFailures:
 
 def _mark(failure: Failure, name: str, event: Event) -> None:
     if failure.after(name) is None:
-        failure.moments.append(Moment(name, event.time - failure.time))
+        failure.moments.append(TimelineEntry(name, event.time - failure.time))

@@ -10,8 +10,8 @@ from enum import Enum
 from lighthouse.history.event import Event
 from lighthouse.history.exits import is_end_of_data
 from lighthouse.history.faults import injected_kind
+from lighthouse.history.incarnation_health import IncarnationHealth
 from lighthouse.history.nodes import WAITING_PHASES
-from lighthouse.history.pulse import Pulse
 from lighthouse.history.suspects import LINK_TESTS
 
 
@@ -80,7 +80,7 @@ class ReplicaProgress:
     """The run has been scaled down, and no longer includes this group."""
     hosts: tuple[str, ...] = ()
     """Where the launcher has last started it, or has moved it since."""
-    pulse: Pulse = field(default_factory=Pulse)
+    health: IncarnationHealth = field(default_factory=IncarnationHealth)
     """Of ``logged_incarnation``."""
     is_unproven: bool = False
     """With a constant batch, it has returned and has yet to pass its proof."""
@@ -140,7 +140,7 @@ class RunProgress:
             name
             for name, replica in self.replicas.items()
             if replica.state not in in_touch
-            or replica.pulse.is_stuck
+            or replica.health.is_stuck
             or (self.members and name not in self.members)
         )
 
@@ -156,7 +156,7 @@ class RunProgress:
             self.members = {name.partition("/")[0] for name in event.texts("members")}
         elif event.kind == "lost":
             self._lost(event)
-        self._take_pulse(event)
+        self._update_health(event)
         replica = self.replicas.get(event.replica_id)
         if replica is None:
             return
@@ -177,7 +177,7 @@ class RunProgress:
                 replica.is_away = False
                 replica.quorum_id = event.integer("quorum_id")
                 if event.fields.get("in_sync"):
-                    replica.state = Activity.BUSY if replica.pulse.is_busy else Activity.TRAINING
+                    replica.state = Activity.BUSY if replica.health.is_busy else Activity.TRAINING
             case "catching_up":
                 replica.state = Activity.CATCHING_UP
             case "in_sync":
@@ -211,15 +211,15 @@ class RunProgress:
         is_member = replica.replica_id in self.members and not replica.is_away
         return Activity.TRAINING if is_member else Activity.JOINING
 
-    def _take_pulse(self, event: Event) -> None:
+    def _update_health(self, event: Event) -> None:
         if (replica := self.replicas.get(event.replica_id)) is not None:
             if event.kind == "start" and event.group_rank == 0:
-                replica.pulse = Pulse()
-            replica.pulse.of_group(event)
+                replica.health = IncarnationHealth()
+            replica.health.of_group(event)
         elif event.replica_id == "lighthouse":
             replica = self.replicas.get(event.subject)
             if replica is not None and event.text("incarnation") == replica.logged_incarnation:
-                replica.pulse.of_lighthouse(event)
+                replica.health.of_lighthouse(event)
 
     def _adopt(self, quorum: Event) -> None:
         """A group that trained and is missing from a new quorum is down, whether or not the Lighthouse's log is at hand."""

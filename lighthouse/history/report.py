@@ -148,7 +148,7 @@ def _marks(charts: Charts, communicator_failures: Sequence[Failure]) -> list[dic
 
 
 def _state(replica: ReplicaProgress, is_silent: bool) -> Activity:
-    if replica.state in CONNECTED and (is_silent or replica.pulse.is_stuck):
+    if replica.state in CONNECTED and (is_silent or replica.health.is_stuck):
         return Activity.SILENT if is_silent else Activity.STUCK
     return replica.shown_state
 

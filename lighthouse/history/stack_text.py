@@ -10,7 +10,7 @@ from typing import Any
 
 from lighthouse.history.event import Event
 from lighthouse.history.nodes import Nodes
-from lighthouse.history.stacks import HOLDS_GIL, STOPPED, Doing, Frame, Stack, printable, stacks_in
+from lighthouse.history.stacks import HOLDS_GIL, STOPPED, Frame, Stack, StackActivity, printable, stacks_in
 from lighthouse.history.units import first_few
 
 REQUESTED = "requested"
@@ -19,9 +19,9 @@ _MOST_BYTES = 200_000
 """An event must fit into one message to the Lighthouse."""
 _MOST_HOSTS, _BRIEF_STACKS, _LAST_FRAMES = 2, 4, 3
 _VERBS = {
-    Doing.COLLECTIVE: "in a collective",
-    Doing.BACKWARD: "in the backward pass",
-    Doing.WAITING: "waiting for other ranks",
+    StackActivity.COLLECTIVE: "in a collective",
+    StackActivity.BACKWARD: "in the backward pass",
+    StackActivity.WAITING: "waiting for other ranks",
 }
 _STATES = {HOLDS_GIL: "holding the GIL", STOPPED: "stopped"}
 
@@ -90,8 +90,8 @@ def describe(stack: Stack, nodes: Nodes | None = None) -> str:
         f"{first_few(stack.ranks)} on {where} {'is' if len(stack.ranks) == 1 else 'are'}",
         _STATES.get(stack.state) or _VERBS.get(stack.doing),
         stack.place and f"at {stack.place}",
-        f"(inside {stack.inside})" if stack.inside and stack.doing is not Doing.WAITING else "",
-        "at an unknown place" if stack.doing is Doing.UNKNOWN else "",
+        f"(inside {stack.inside})" if stack.inside and stack.doing is not StackActivity.WAITING else "",
+        "at an unknown place" if stack.doing is StackActivity.UNKNOWN else "",
         stack.note and f"({stack.note})",
     ]
     return " ".join(part for part in parts if part)

@@ -50,7 +50,7 @@ class RankName(NamedTuple):
         return f"{self.replica_id}.{self.rank}"
 
 
-class Doing(IntEnum):
+class StackActivity(IntEnum):
     """What a stack shows. The lower the value, the more likely it is the cause of a hang, and not its effect."""
 
     FROZEN = 0
@@ -95,19 +95,19 @@ class Stack:
         return self.frames[: max((n + 1 for n, frame in enumerate(self.frames) if frame == place), default=0)]
 
     @property
-    def doing(self) -> Doing:
+    def doing(self) -> StackActivity:
         """What the training thread is doing."""
         if self.state in (HOLDS_GIL, STOPPED):
-            return Doing.FROZEN
+            return StackActivity.FROZEN
         if not self.frames:
-            return Doing.UNKNOWN
+            return StackActivity.UNKNOWN
         files = (frame.file for frame in reversed(self.frames) if frame.library != PYTHON)
         file = next((file for file in files if not file.startswith(_DISPATCH)), "")
         if file.startswith(_WAITS) and file not in _INJECTED:
-            return Doing.WAITING
+            return StackActivity.WAITING
         if file.startswith("torch/distributed/") and not file.startswith("torch/distributed/checkpoint/"):
-            return Doing.COLLECTIVE
-        return Doing.BACKWARD if file == "torch/autograd/graph.py" else Doing.WORKING
+            return StackActivity.COLLECTIVE
+        return StackActivity.BACKWARD if file == "torch/autograd/graph.py" else StackActivity.WORKING
 
     def as_json(self) -> dict[str, Any]:
         """Return the form in which events carry it."""

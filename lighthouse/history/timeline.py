@@ -39,7 +39,7 @@ _STARTS = {
 
 
 @dataclass(frozen=True, slots=True)
-class Moment:
+class TimelineEntry:
     """One entry of a failure's timeline. Programs match ``name``; users see ``label`` and ``detail``."""
 
     name: str
@@ -74,7 +74,7 @@ class Failure:
     injected: bool
     failed_again: bool = False
     """The same group failed again later: the timeline ends there."""
-    moments: list[Moment] = field(default_factory=list[Moment])
+    moments: list[TimelineEntry] = field(default_factory=list[TimelineEntry])
     gap_s: float | None = None
     """Longest time between two commits of a survivor, from the failure until the group has contributed again."""
     normal_step_s: float | None = None
@@ -186,7 +186,7 @@ class Timeline:
         if event.kind == "killing":
             self._exited, evicted_s = event.text("incarnation"), self.failure.after("revoked")
             if evicted_s is not None and not self.has("detected"):
-                self.failure.moments.insert(0, Moment("detected", evicted_s))
+                self.failure.moments.insert(0, TimelineEntry("detected", evicted_s))
             self._mark("detected", event)
             self._mark("killed", event)
         elif event.kind == "exit" and event.fields.get("first"):
@@ -249,4 +249,4 @@ class Timeline:
 
     def _mark(self, name: str, event: Event, note: str = "") -> None:
         if not self.has(name):
-            self.failure.moments.append(Moment(name, event.time - self.failure.time, note))
+            self.failure.moments.append(TimelineEntry(name, event.time - self.failure.time, note))

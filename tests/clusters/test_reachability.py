@@ -9,13 +9,13 @@ import pytest
 
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Process
+from lighthouse.history.incarnation_health import IncarnationHealth
 from lighthouse.history.progress import Activity, ReplicaProgress, RunProgress
-from lighthouse.history.pulse import Pulse
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.cluster.fleet import Arrival
 from torchft_plus.core.launch.cluster.host_watch import HostWatch
 from torchft_plus.core.launch.cluster.incarnations import Incarnation, Incarnations
-from torchft_plus.core.launch.cluster.reachability import Patience, Silence, lost_hosts
+from torchft_plus.core.launch.cluster.reachability import Silence, SilenceLimits, lost_hosts
 from torchft_plus.core.launch.policy.interface import HostLost, HostUp
 from torchft_plus.pb import host_pb2 as pb
 
@@ -28,7 +28,7 @@ def lost(
     step: int = 5,
     has_ended: bool = True,
     writes: bool = False,
-    other: Pulse | None = None,
+    other: IncarnationHealth | None = None,
     is_withdrawn: bool = False,
 ) -> str:
     """Groups a and b run on hosts 1 and 2; host 3 is a spare, and host 4 has never connected."""
@@ -37,11 +37,13 @@ def lost(
     for replica in progress.replicas.values():
         replica.state, replica.committed = Activity.TRAINING, True
     incarnations = [Incarnation("a", "x", ("1",), ending=ending), Incarnation("b", "y", ("2",))]
-    progress.replicas["a"].pulse = Pulse(held_step=step)
-    progress.replicas["b"].pulse = other or Pulse(held_step=step)
+    progress.replicas["a"].health = IncarnationHealth(held_step=step)
+    progress.replicas["b"].health = other or IncarnationHealth(held_step=step)
     silences = dict.fromkeys(silent, Silence(silence_s, has_ended, is_withdrawn))
     return "".join(
-        lost_hosts(silences, incarnations, incarnations * writes, "123", progress, Patience(300, 60, 3_636))
+        lost_hosts(
+            silences, incarnations, incarnations * writes, "123", progress, SilenceLimits(300, 60, 3_636)
+        )
     )
 
 
@@ -71,8 +73,8 @@ PAUSED = {"silent": "1", "members": "b", "has_ended": False, "silence_s": 150}
         (PAUSED, "1"),
         (PAUSED | {"silence_s": 45}, ""),
         (PAUSED | {"writes": True}, ""),
-        (PAUSED | {"other": Pulse(held_step=4)}, ""),
-        (PAUSED | {"other": Pulse(held_step=5, is_unheard=True)}, ""),
+        (PAUSED | {"other": IncarnationHealth(held_step=4)}, ""),
+        (PAUSED | {"other": IncarnationHealth(held_step=5, is_unheard=True)}, ""),
         (PAUSED | {"members": "", "step": 0}, ""),
         (PAUSED | {"members": "", "step": 0, "silence_s": 1_801}, "1"),
     ],

@@ -118,8 +118,8 @@ def test_without_a_launcher_the_rank_names_its_host():
 
 def test_a_suspect_gives_the_watchdog_no_reason_to_kill_it():
     evicted = event("lighthouse", 5.4, "lost", replica_id="d", incarnation="1")
-    pulse = history_of(beginning(), [evicted, suspect(5.5)]).progress.replicas["d"].pulse
-    assert not (pulse.is_out or pulse.is_stuck)
+    health = history_of(beginning(), [evicted, suspect(5.5)]).progress.replicas["d"].health
+    assert not (health.is_out or health.is_stuck)
 
 
 def test_the_console_reports_each_finding_and_repair_once():

@@ -38,7 +38,9 @@ def last_holder_gets_the_short_limit(m):
 def every_evicted_group_is_expendable(m):
     original = HangClocks.advance
     m.setattr(
-        HangClocks, "advance", lambda self, vitals, is_over, now_ms: original(self, vitals, True, now_ms)
+        HangClocks,
+        "advance",
+        lambda self, observation, is_over, now_ms: original(self, observation, True, now_ms),
     )
 
 

@@ -7,14 +7,14 @@ from dataclasses import replace
 import pytest
 from policy_driver import A, B, Policy, gone
 
-from lighthouse.history.pulse import Pulse
+from lighthouse.history.incarnation_health import IncarnationHealth
 from torchft_plus.core.launch.policy.faults import StartFault, StepFault, fault_of_exit
 from torchft_plus.core.launch.policy.groups import Phase
-from torchft_plus.core.launch.policy.hangs import HangClocks, HangLimits, Vitals
+from torchft_plus.core.launch.policy.hangs import HangClocks, HangLimits, HangObservation
 from torchft_plus.core.launch.policy.interface import HostLost, HostUp, Hung, Notice, Progressed, RankExited
 
 BUG = StepFault(12, "KeyError")
-TRAINS = Pulse(held_step=12, reached_step=12)
+TRAINS = IncarnationHealth(held_step=12, reached_step=12)
 
 
 class Run(Policy):
@@ -133,7 +133,7 @@ def test_a_refused_output_folder_is_not_blamed_on_the_host():
 
 
 @pytest.mark.parametrize(
-    ("statuses", "pulse", "counts"),
+    ("statuses", "health", "counts"),
     [
         ([1], TRAINS, True),
         ([75, -11], TRAINS, True),
@@ -145,8 +145,8 @@ def test_a_refused_output_folder_is_not_blamed_on_the_host():
         ([1], replace(TRAINS, held_step=None), False),
     ],
 )
-def test_only_the_programs_own_failures_count(statuses, pulse, counts):
-    assert fault_of_exit(statuses, pulse, 12, "KeyError", []) == (BUG if counts else None)
+def test_only_the_programs_own_failures_count(statuses, health, counts):
+    assert fault_of_exit(statuses, health, 12, "KeyError", []) == (BUG if counts else None)
 
 
 @pytest.mark.parametrize(
@@ -159,8 +159,8 @@ def test_only_the_programs_own_failures_count(statuses, pulse, counts):
     ],
 )
 def test_a_refusal_of_existing_output_is_recognised(line, refuses):
-    assert fault_of_exit([1], Pulse(), 12, "", [line]) == StartFault("", refuses)
-    assert fault_of_exit([1], Pulse(), 0, "", [line]) is None
+    assert fault_of_exit([1], IncarnationHealth(), 12, "", [line]) == StartFault("", refuses)
+    assert fault_of_exit([1], IncarnationHealth(), 0, "", [line]) is None
 
 
 @pytest.mark.parametrize(
@@ -177,5 +177,5 @@ def test_a_refusal_of_existing_output_is_recognised(line, refuses):
 )
 def test_the_long_limit(facts, seconds):
     clocks = HangClocks(HangLimits(5_000, 100_000, 50_000))
-    stuck = {A: Vitals(0, is_suspect=True, holds_state=True, **facts)}
+    stuck = {A: HangObservation(0, is_suspect=True, holds_state=True, **facts)}
     assert next(second for second in range(400) if clocks.advance(stuck, False, 1000 * second)) == seconds

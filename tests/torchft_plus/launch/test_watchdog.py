@@ -18,35 +18,35 @@ from lighthouse.calls import LighthouseRefused, LighthouseUnreachable
 from lighthouse.common.security import Security
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.history.event import Event
-from lighthouse.history.pulse import Pulse
+from lighthouse.history.incarnation_health import IncarnationHealth
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.clock import LoopClock
 from torchft_plus.core.launch.host import activity
 from torchft_plus.core.launch.own_lighthouse import lighthouse_probe
-from torchft_plus.core.launch.policy.hangs import HangClocks, HangLimits, Vitals
+from torchft_plus.core.launch.policy.hangs import HangClocks, HangLimits, HangObservation
 from torchft_plus.core.launch.policy.interface import Emit, Hung, Kill
 from torchft_plus.core.launch.watch.watchdog import MOVED_BYTES, hang_limits
 
 LIMITS = HangLimits(evicted_ms=60_000, hang_ms=3_600_000, busy_ms=1_800_000)
-HEALTHY = Vitals(0, holds_state=True)
+HEALTHY = HangObservation(0, holds_state=True)
 STUCK = replace(HEALTHY, is_suspect=True)
 EVICTED = replace(STUCK, is_out=True)
-JOINER = Vitals(0)
+JOINER = HangObservation(0)
 
 
 def killed_after_s(
-    vitals: Vitals, other: Vitals, limits: HangLimits = LIMITS, moves_until_s: int = 0
+    observation: HangObservation, other: HangObservation, limits: HangLimits = LIMITS, moves_until_s: int = 0
 ) -> int | None:
     clocks = HangClocks(limits)
     for second in range(8_000):
-        both = {"a": replace(vitals, progress_count=min(second, moves_until_s)), "b": other}
+        both = {"a": replace(observation, progress_count=min(second, moves_until_s)), "b": other}
         if any(one.incarnation == "a" for one in clocks.advance(both, False, 1000 * second)):
             return second
     return None
 
 
 @pytest.mark.parametrize(
-    ("vitals", "other", "seconds"),
+    ("observation", "other", "seconds"),
     [
         (EVICTED, HEALTHY, 60),
         (replace(EVICTED, failures=2), HEALTHY, 240),
@@ -77,9 +77,9 @@ def killed_after_s(
     ],
 )
 def test_a_group_is_killed_at_the_limit_that_applies_to_it(
-    vitals: Vitals, other: Vitals, seconds: int | None
+    observation: HangObservation, other: HangObservation, seconds: int | None
 ) -> None:
-    assert killed_after_s(vitals, other) == seconds
+    assert killed_after_s(observation, other) == seconds
 
 
 def test_progress_restarts_the_time_and_0_turns_a_limit_off() -> None:
@@ -109,10 +109,10 @@ def test_the_clock_stands_still_with_its_loop_for_all_threads() -> None:
 
 
 def test_a_group_holds_no_state_while_it_catches_up() -> None:
-    pulse, held = Pulse(), []
+    health, held = IncarnationHealth(), []
     for step, kind in enumerate(["commit", "catching_up", "commit", "in_sync", "commit"], 1):
-        pulse.of_group(Event("a", 0, 0.0, kind, fields={"step": step, "contributed": step == 1}))
-        held.append(pulse.held_step)
+        health.of_group(Event("a", 0, 0.0, kind, fields={"step": step, "contributed": step == 1}))
+        held.append(health.held_step)
     assert held == [1, None, None, 4, 5]
 
 
@@ -147,12 +147,12 @@ for _ in sys.stdin: {work}; print(flush=True)"""
 
 @pytest.mark.parametrize("has_left", [False, True])
 def test_moving_again_ends_an_eviction_but_not_a_departure(has_left: bool) -> None:
-    pulse = Pulse()
-    pulse.of_lighthouse(Event("lighthouse", 0, 0.0, "lost"))
-    pulse.of_group(Event("a", 0, 0.0, "left" if has_left else "revoked"))
-    assert pulse.is_out
-    pulse.of_lighthouse(Event("lighthouse", 0, 0.0, "resumed"))
-    assert pulse.is_out == has_left
+    health = IncarnationHealth()
+    health.of_lighthouse(Event("lighthouse", 0, 0.0, "lost"))
+    health.of_group(Event("a", 0, 0.0, "left" if has_left else "revoked"))
+    assert health.is_out
+    health.of_lighthouse(Event("lighthouse", 0, 0.0, "resumed"))
+    assert health.is_out == has_left
 
 
 def test_the_hang_limits_have_the_expected_defaults(tmp_path: Path) -> None:

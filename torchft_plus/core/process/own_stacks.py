@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from lighthouse.common.deadlines import service
 from lighthouse.common.events import EventLog
 from lighthouse.history.stack_text import describe, event_fields
-from lighthouse.history.stacks import PYTHON, RUNNING, Doing, RankName, Stack, frame_of, stack_of
+from lighthouse.history.stacks import PYTHON, RUNNING, RankName, Stack, StackActivity, frame_of, stack_of
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.process import flight_recorder
 
@@ -82,7 +82,7 @@ def report_overdue(events: EventLog, step: int) -> None:
         "%s: %s\n%s%s", reason, describe(stack), traceback_text(training, _own.training_thread), others
     )
     folder = flight_recorder.dump(_own.replica_id, _own.rank)
-    if stack.doing is not Doing.WAITING:
+    if stack.doing is not StackActivity.WAITING:
         events.emit("stacks", **event_fields([stack], "overdue", step, reason), flight_recorder=folder)
 
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from lighthouse.common.messages import Process
 from lighthouse.history.event import Event
-from lighthouse.history.pulse import Pulse
-from torchft_plus.core.launch.policy.hangs import LONGEST_TICK_MS, HangClocks, HangLimits, Vitals
+from lighthouse.history.incarnation_health import IncarnationHealth
+from torchft_plus.core.launch.policy.hangs import LONGEST_TICK_MS, HangClocks, HangLimits, HangObservation
 from torchft_plus.tools.simulator.group import Processes
 from torchft_plus.tools.simulator.world import World
 
@@ -21,7 +21,7 @@ class Watchdog:
 
     def __init__(self, world: World, groups: Callable[[], Iterable[Processes]]) -> None:
         self._world, self._groups = world, groups
-        self._pulses: defaultdict[Process, Pulse] = defaultdict(Pulse)
+        self._health: defaultdict[Process, IncarnationHealth] = defaultdict(IncarnationHealth)
         settings = world.settings
         timeout_ms = settings.timeouts.timeout_ms
         long_ms = settings.hang_timeout_ms or settings.timeouts.long_limit_ms(settings.busy_timeout_ms)
@@ -34,9 +34,9 @@ class Watchdog:
 
     def read(self, writer: str, process: Process, kind: str, fields: Mapping[str, Any]) -> None:
         """Handle an event about ``process`` in the log of ``writer``: "lighthouse" or "group"."""
-        pulse = self._pulses[process]
+        health = self._health[process]
         event = Event(process.replica_id, 0, self._world.now_ms / 1000, kind, fields=dict(fields))
-        (pulse.of_lighthouse if writer == "lighthouse" else pulse.of_group)(event)
+        (health.of_lighthouse if writer == "lighthouse" else health.of_group)(event)
 
     def _check_groups(self) -> None:
         self._world.scheduler.after(self._every_ms, self._check_groups)
@@ -46,18 +46,18 @@ class Watchdog:
         living = {
             str(group.process): group for group in self._groups() if any(life.alive for life in group.lives)
         }
-        vitals = {name: self._vitals(group) for name, group in living.items()}
-        for overrun in self._clocks.advance(vitals, False, self._running_ms):
+        observation = {name: self._observation_of(group) for name, group in living.items()}
+        for overrun in self._clocks.advance(observation, False, self._running_ms):
             self._world.hit(f"the watchdog kills at its {'short' if overrun.is_evicted else 'long'} limit")
             living[overrun.incarnation].end(f"killed by the watchdog after {overrun.limit_ms} ms")
 
-    def _vitals(self, group: Processes) -> Vitals:
-        pulse = self._pulses[group.process]
-        return Vitals(
-            pulse.signs,
-            is_suspect=pulse.is_out or pulse.is_stuck or group.view.leader.paused,
-            is_out=pulse.is_out,
-            is_working=pulse.is_busy or pulse.is_in_phase,
-            holds_state=pulse.held_step is not None,
-            step=pulse.held_step or 0,
+    def _observation_of(self, group: Processes) -> HangObservation:
+        health = self._health[group.process]
+        return HangObservation(
+            health.signs,
+            is_suspect=health.is_out or health.is_stuck or group.view.leader.paused,
+            is_out=health.is_out,
+            is_working=health.is_busy or health.is_in_phase,
+            holds_state=health.held_step is not None,
+            step=health.held_step or 0,
         )

@@ -11,7 +11,7 @@ from lighthouse.history.progress import RunProgress
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.cluster.fleet import Arrival, Fleet, Loss
 from torchft_plus.core.launch.cluster.incarnations import Incarnation, Incarnations
-from torchft_plus.core.launch.cluster.reachability import Patience, Silence, lost_hosts
+from torchft_plus.core.launch.cluster.reachability import Silence, SilenceLimits, lost_hosts
 from torchft_plus.core.launch.policy.host_status import HostPhase
 from torchft_plus.core.launch.policy.interface import HostLost, HostUp
 from torchft_plus.core.launch.watch.watchdog import hang_limits
@@ -40,7 +40,7 @@ class HostWatch:
         self._incarnations, self._log, self._decide = incarnations, log, decide
         self._fleet, self._is_local = fleet, run.launch.is_local
         # Rule L5 allows one percent for clocks that drift.
-        self._patience = Patience(
+        self._silence_limits = SilenceLimits(
             run.launch.cluster.host_start_s,
             hang_limits(run).evicted_ms / 1000 or math.inf,
             1.01 * run.fault_tolerance.outage_limit_ms / 1000,
@@ -121,7 +121,7 @@ class HostWatch:
             for host, for_s in self._fleet.silences(now_s).items()
         }
         for host in self._replaceable.intersection(silences):
-            if self._is_up.get(host) is False and silences[host].for_s > self._patience.paused_s:
+            if self._is_up.get(host) is False and silences[host].for_s > self._silence_limits.paused_s:
                 self._replace(host)
         in_doubt = [host for host in silences if self._is_up.get(host) is not False]
         if not in_doubt:
@@ -135,7 +135,7 @@ class HostWatch:
             return  # They have yet to leave the queue.
         needed = set(filter(is_needed, incarnations))
         for host, reason in lost_hosts(
-            silences, incarnations, needed, heard_of, progress, self._patience
+            silences, incarnations, needed, heard_of, progress, self._silence_limits
         ).items():
             has_ranks = any(host in one.hosts and not one.is_gone for one in incarnations)
             if has_ranks and self._is_up.get(host) is not False and not silences[host].has_ended:

@@ -24,7 +24,7 @@ from torchft_plus.core.launch.cluster.incarnations import Incarnation
 
 
 @dataclass(frozen=True, slots=True)
-class Patience:
+class SilenceLimits:
     """How long a host may be silent, in seconds."""
 
     at_start_s: float
@@ -53,7 +53,7 @@ def lost_hosts(
     needed: Collection[Incarnation],
     heard_of: Collection[str],
     progress: RunProgress,
-    patience: Patience,
+    silence_limits: SilenceLimits,
 ) -> dict[str, str]:
     """Return the silent hosts that count as lost, each with the reason.
 
@@ -63,7 +63,7 @@ def lost_hosts(
         needed: those on which the job's output may depend.
         heard_of: the hosts that have been up, or whose agent could not be started.
         progress: the run's progress.
-        patience: the time limits.
+        silence_limits: the time limits.
     """
     running = {
         host: incarnation
@@ -74,32 +74,36 @@ def lost_hosts(
     cut_off = {running[host].replica_id for host in silences if host in running}
     # Only a reachable group that is not stuck can show that the run continues without the silent hosts.
     others = [
-        progress.replicas[name].pulse for name in progress.members.intersection(progress.training) - cut_off
+        progress.replicas[name].health for name in progress.members.intersection(progress.training) - cut_off
     ]
-    newest_step = max((pulse.held_step or 0 for pulse in others if not pulse.is_stuck), default=-1)
+    newest_step = max((health.held_step or 0 for health in others if not health.is_stuck), default=-1)
     lost: dict[str, str] = {}
     for host, silence in silences.items():
         incarnation = running.get(host)
         if incarnation is None:
             if host in heard_of:
                 lost[host] = "its agent is unreachable"
-            elif silence.for_s > patience.at_start_s and not silence.is_withdrawn:
-                lost[host] = f"its agent did not connect within launch.host_start_s = {patience.at_start_s:g}"
+            elif silence.for_s > silence_limits.at_start_s and not silence.is_withdrawn:
+                lost[host] = (
+                    f"its agent did not connect within launch.host_start_s = {silence_limits.at_start_s:g}"
+                )
             continue
         is_out = incarnation.replica_id not in progress.members
-        others_train = newest_step >= (progress.replicas[incarnation.replica_id].pulse.held_step or 0)
-        is_given_up = silence.has_ended or (silence.for_s > patience.paused_s and incarnation not in needed)
+        others_train = newest_step >= (progress.replicas[incarnation.replica_id].health.held_step or 0)
+        is_given_up = silence.has_ended or (
+            silence.for_s > silence_limits.paused_s and incarnation not in needed
+        )
         # Ranks that are being ended anyway, or have committed nothing, are not worth waiting for.
         if incarnation.ending == "SIGKILL" or (
             silence.has_ended and (incarnation.ending or not progress.step)
         ):
             lost[host] = "its agent is unreachable"
-        elif silence.is_withdrawn and (silence.has_ended or silence.for_s > patience.paused_s):
+        elif silence.is_withdrawn and (silence.has_ended or silence.for_s > silence_limits.paused_s):
             lost[host] = "the scheduler has taken it away"
         elif not progress.step and silence.for_s > deadlines.LOADING_HOST.s:
             lost[host] = f"its agent has been silent for {deadlines.LOADING_HOST.s:g} s"
-        elif is_out and ((others_train and is_given_up) or silence.for_s > patience.at_most_s):
+        elif is_out and ((others_train and is_given_up) or silence.for_s > silence_limits.at_most_s):
             lost[host] = f"its agent is unreachable, and {incarnation.replica_id} is out of the quorum"
-        elif silence.for_s > patience.at_most_s and not others_train:
+        elif silence.for_s > silence_limits.at_most_s and not others_train:
             lost[host] = "its agent has been unreachable for outage_limit_ms"
     return lost

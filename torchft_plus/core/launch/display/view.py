@@ -400,10 +400,10 @@ class View:
 
     def _difference(self, replica: ReplicaProgress, progress: RunProgress) -> str:
         """Describe a group's state, or return an empty string if it is training with the others."""
-        if replica.pulse.is_stuck and replica.state in (*CONNECTED, Activity.LOST):
+        if replica.health.is_stuck and replica.state in (*CONNECTED, Activity.LOST):
             return "stuck"
         if replica.shown_state is Activity.TRAINING:
-            return "waiting for other groups" if replica.pulse.waits else ""
+            return "waiting for other groups" if replica.health.waits else ""
         if replica.state is Activity.LEFT:
             how = "out of data" if replica.is_out_of_data else "finished" if replica.done else "left"
             return f"{how} at step {self._unit.steps(replica.step)}"

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from lighthouse.common import exit_status
 from lighthouse.common.deadlines import launcher as deadlines
-from lighthouse.history.pulse import Pulse
+from lighthouse.history.incarnation_health import IncarnationHealth
 from torchft_plus.core.config.restarts import RestartOptions
 from torchft_plus.core.launch.policy.budgets import doubled
 from torchft_plus.core.launch.policy.crashes import is_crash
@@ -73,23 +73,23 @@ def outage_delay_ms(options: RestartOptions, restarts: int) -> int:
 
 
 def fault_of_exit(
-    statuses: Collection[int], pulse: Pulse, run_step: int, cause: str, lines: Sequence[str]
+    statuses: Collection[int], health: IncarnationHealth, run_step: int, cause: str, lines: Sequence[str]
 ) -> Fault | None:
     """Return the program's fault that has ended an incarnation, if there is one.
 
     Args:
         statuses: those with which its ranks have exited or are exiting. The others may crash because one was killed.
-        pulse: the incarnation's.
+        health: the incarnation's.
         run_step: the furthest step of the run.
         cause, lines: the reason for the first exit, and that rank's last lines.
     """
     if _KILLS.intersection(statuses):
         return None
     has_crashed = any(map(is_crash, statuses))
-    if pulse.reached_step is None:
+    if health.reached_step is None:
         refuses_output = any(_OUTPUT_EXISTS.search(text) for text in (cause, *lines[-3:]))
         return StartFault(cause, refuses_output) if has_crashed and run_step else None
-    has_ended_hang = exit_status.TRY_AGAIN in statuses and pulse.is_stuck_in_program
-    if pulse.held_step is not None and (has_crashed or has_ended_hang):
-        return StepFault(pulse.reached_step, cause)
+    has_ended_hang = exit_status.TRY_AGAIN in statuses and health.is_stuck_in_program
+    if health.held_step is not None and (has_crashed or has_ended_hang):
+        return StepFault(health.reached_step, cause)
     return None

@@ -45,7 +45,7 @@ class HangLimits:
 
 
 @dataclass(frozen=True, slots=True)
-class Vitals:
+class HangObservation:
     """What is known about one running incarnation."""
 
     progress_count: int
@@ -103,7 +103,7 @@ class HangClocks:
         self.standstill_ms = 0
         """How long all groups that hold the state have made no progress."""
 
-    def advance(self, watched: Mapping[str, Vitals], is_over: bool, now_ms: int) -> list[Overrun]:
+    def advance(self, watched: Mapping[str, HangObservation], is_over: bool, now_ms: int) -> list[Overrun]:
         """Advance the clocks, and return the suspects that have reached their limit.
 
         Args:
@@ -115,51 +115,51 @@ class HangClocks:
         self._looked_ms = now_ms
         before = self._clocks
         self._clocks = {}
-        for name, vitals in watched.items():
-            if vitals.is_suspect or vitals.is_working:
-                clock = self._clocks[name] = _Clock(vitals.progress_count)
-                if (old := before.get(name)) is not None and old.progress_count == vitals.progress_count:
+        for name, observation in watched.items():
+            if observation.is_suspect or observation.is_working:
+                clock = self._clocks[name] = _Clock(observation.progress_count)
+                if (old := before.get(name)) is not None and old.progress_count == observation.progress_count:
                     clock.still_ms = old.still_ms + passed_ms
                     clock.out_ms = old.out_ms + passed_ms
         holders = {
-            (vitals.step, self.still_ms(name))
-            for name, vitals in watched.items()
-            if vitals.holds_state and not (vitals.is_suspect or vitals.is_unconfirmed)
+            (observation.step, self.still_ms(name))
+            for name, observation in watched.items()
+            if observation.holds_state and not (observation.is_suspect or observation.is_unconfirmed)
         }
         overruns: list[Overrun] = []
         for name, clock in self._clocks.items():
-            vitals = watched[name]
+            observation = watched[name]
             # A busy holder that has stood still for about as long may be waiting for the same storage.
             is_safe = is_over or any(
-                step >= vitals.step and 2 * still_ms <= clock.still_ms for step, still_ms in holders
+                step >= observation.step and 2 * still_ms <= clock.still_ms for step, still_ms in holders
             )
-            if not (is_safe and vitals.is_suspect and vitals.is_out):
+            if not (is_safe and observation.is_suspect and observation.is_out):
                 clock.out_ms = 0
-            extra_ms = vitals.is_working * self._limits.busy_ms
+            extra_ms = observation.is_working * self._limits.busy_ms
             for spent_ms, limit_ms, is_evicted in (
-                (clock.out_ms, doubled(self._limits.evicted_ms, vitals.failures), True),
-                (clock.still_ms, self.long_limit_ms(vitals, is_needed=not clock.out_ms), False),
+                (clock.out_ms, doubled(self._limits.evicted_ms, observation.failures), True),
+                (clock.still_ms, self.long_limit_ms(observation, is_needed=not clock.out_ms), False),
             ):
                 if limit_ms and spent_ms >= limit_ms + extra_ms:
-                    is_own = not is_evicted and limit_ms == vitals.own_timeout_ms
+                    is_own = not is_evicted and limit_ms == observation.own_timeout_ms
                     overruns.append(Overrun(name, limit_ms + extra_ms, is_evicted, bool(extra_ms), is_own))
                     break
         still_ms = (
-            self._clocks[name].still_ms - vitals.is_working * self._limits.busy_ms
+            self._clocks[name].still_ms - observation.is_working * self._limits.busy_ms
             if name in self._clocks
             else 0
-            for name, vitals in watched.items()
-            if vitals.holds_state
+            for name, observation in watched.items()
+            if observation.holds_state
         )
         self.standstill_ms = 0 if is_over else max(0, min(still_ms, default=0))
         return overruns
 
-    def long_limit_ms(self, vitals: Vitals, is_needed: bool = True) -> int:
+    def long_limit_ms(self, observation: HangObservation, is_needed: bool = True) -> int:
         """Return a suspect's long limit, without the time of a ``busy`` block."""
-        if vitals.own_timeout_ms and vitals.is_awaited and is_needed and not vitals.is_working:
-            return vitals.own_timeout_ms
-        doublings = 0 if vitals.is_computing else vitals.failures
-        return max(doubled(self._limits.hang_ms, doublings), vitals.own_timeout_ms)
+        if observation.own_timeout_ms and observation.is_awaited and is_needed and not observation.is_working:
+            return observation.own_timeout_ms
+        doublings = 0 if observation.is_computing else observation.failures
+        return max(doubled(self._limits.hang_ms, doublings), observation.own_timeout_ms)
 
     def runs(self, incarnation: str) -> bool:
         """Return whether an incarnation's clock was running in the last call of ``advance``."""

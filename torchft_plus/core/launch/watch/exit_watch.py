@@ -6,7 +6,7 @@ import socket
 
 from lighthouse.common import exit_status
 from lighthouse.history.faults import is_crash_while_leaving
-from lighthouse.history.pulse import Pulse
+from lighthouse.history.incarnation_health import IncarnationHealth
 from torchft_plus.core.launch.cluster.exit_cause import cause_of, is_own_error
 from torchft_plus.core.launch.cluster.incarnations import Incarnation, describe_exit, signal_name
 from torchft_plus.core.launch.cluster.successors import SuccessorWatch
@@ -179,5 +179,5 @@ class ExitWatch:
             return StartFault("it exited with status 0 before training", refuses_output=True)
         statuses = [other.status for part in incarnation.parts.values() for other in part.exits]
         statuses += [error.integer("status", 1) for error in incarnation.errors if is_own_error(error)]
-        pulse = replica.pulse if has_manager else Pulse()
-        return fault_of_exit(statuses, pulse, progress.step, description, exit_.last_lines)
+        health = replica.health if has_manager else IncarnationHealth()
+        return fault_of_exit(statuses, health, progress.step, description, exit_.last_lines)

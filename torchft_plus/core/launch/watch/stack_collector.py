@@ -12,7 +12,7 @@ from lighthouse.common.events import EventLog
 from lighthouse.history.event import Event
 from lighthouse.history.progress import RunProgress
 from lighthouse.history.stack_text import REQUESTED, event_fields, stack_lines
-from lighthouse.history.stacks import UNREAD, Doing, RankName, Stack, by_suspicion, stacks_in
+from lighthouse.history.stacks import UNREAD, RankName, Stack, StackActivity, by_suspicion, stacks_in
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.cluster.fleet import Fleet
 from torchft_plus.core.launch.cluster.incarnations import Incarnations
@@ -144,7 +144,9 @@ class StackCollector:
             for ranks in collection.awaited.values()
         ]
         stacks = [*collection.stacks, *unread]
-        frozen = {rank.replica_id for stack in stacks if stack.doing is Doing.FROZEN for rank in stack.ranks}
+        frozen = {
+            rank.replica_id for stack in stacks if stack.doing is StackActivity.FROZEN for rank in stack.ranks
+        }
         triggers: list[Trigger] = []
         for trigger in collection.triggers:
             if trigger.only_if_frozen and trigger.replica_id not in frozen:

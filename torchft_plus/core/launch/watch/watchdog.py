@@ -13,8 +13,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
 from lighthouse.common.deadlines import launcher as deadlines
+from lighthouse.history.incarnation_health import IncarnationHealth
 from lighthouse.history.progress import ReplicaProgress
-from lighthouse.history.pulse import Pulse
 from lighthouse.history.run import RunHistory
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.cluster.fleet import Fleet
@@ -24,7 +24,7 @@ from torchft_plus.core.launch.own_lighthouse.lighthouse_probe import LighthouseP
 from torchft_plus.core.launch.policy.core import RestartPolicy
 from torchft_plus.core.launch.policy.faults import StepFault
 from torchft_plus.core.launch.policy.groups import ACTIVE, Phase, SupervisedGroup
-from torchft_plus.core.launch.policy.hangs import HangClocks, HangLimits, Overrun, Vitals
+from torchft_plus.core.launch.policy.hangs import HangClocks, HangLimits, HangObservation, Overrun
 from torchft_plus.core.launch.policy.interface import Hung
 from torchft_plus.core.launch.policy.scaling import names_of
 from torchft_plus.pb import host_pb2 as pb
@@ -119,24 +119,24 @@ class Watchdog:
         self._looked_s, before, self._watched = now_s, self._watched, {}
         # Nothing is known about a group on an unreachable host. ``HostWatch`` decides its fate.
         silent, running = self._fleet.silences(now_s), dict[str, Incarnation]()
-        vitals: dict[str, Vitals] = {}
+        observation: dict[str, HangObservation] = {}
         for name, incarnation in self._incarnations.current.items():
             group, replica = self._policy.groups[name], self._history.progress.replicas.get(name)
             if group.phase in ACTIVE and replica and not any(host in silent for host in incarnation.hosts):
                 running[incarnation.id] = incarnation
                 self._watched[incarnation.id] = before.get(incarnation.id) or _Watched(
-                    replica.pulse.signs, now_s
+                    replica.health.signs, now_s
                 )
-                vitals[incarnation.id] = self._vitals(incarnation, group, replica, now_s)
+                observation[incarnation.id] = self._observation_of(incarnation, group, replica, now_s)
         self._probe.asks = any(
             now_s - watched.signed_s >= self._quiet_s for watched in self._watched.values()
         )
-        is_over = self._final_step(running) >= max((signs.step for signs in vitals.values()), default=0)
-        overruns = self._clocks.advance(vitals, is_over, int(1000 * now_s))
+        is_over = self._final_step(running) >= max((signs.step for signs in observation.values()), default=0)
+        overruns = self._clocks.advance(observation, is_over, int(1000 * now_s))
         if self._policy.is_stopping:  # A stop has its own limits in place of ours.
             overruns = [overrun for overrun in overruns if overrun.is_own]
         else:
-            self._watch_standstill(vitals, now_s)
+            self._watch_standstill(observation, now_s)
             self._watch_starts(running, now_s)
         return [self._condemn(running[overrun.incarnation], overrun) for overrun in overruns]
 
@@ -150,56 +150,60 @@ class Watchdog:
         names += [one.replica_id for one in running.values() if self._job_end.is_at_end(one)]
         return max((self._history.progress.replicas[name].step for name in names), default=-1)
 
-    def _vitals(
+    def _observation_of(
         self, incarnation: Incarnation, group: SupervisedGroup, replica: ReplicaProgress, now_s: float
-    ) -> Vitals:
-        pulse, watched, progress = replica.pulse, self._watched[incarnation.id], self._history.progress
-        if pulse.signs != watched.signs:
-            watched.signs, watched.signed_s = pulse.signs, now_s
+    ) -> HangObservation:
+        health, watched, progress = replica.health, self._watched[incarnation.id], self._history.progress
+        if health.signs != watched.signs:
+            watched.signs, watched.signed_s = health.signs, now_s
             watched.measured_s, watched.moved_bytes = 0.0, None
         is_at_end = self._job_end.is_at_end(incarnation)
         moves, was_starting = watched.moves, watched.is_starting
         if now_s - watched.signed_s >= MEASURE_EVERY_S and (is_at_end or self._clocks.runs(incarnation.id)):
             self._measure(incarnation, watched, now_s)
-        vitals = Vitals(pulse.signs + watched.moves, holds_state=group.trains, failures=group.failures)
+        observation = HangObservation(
+            health.signs + watched.moves, holds_state=group.trains, failures=group.failures
+        )
         watched.is_starting = replica.logged_incarnation != incarnation.id
         if was_starting and not group.has_trained:
             self._start_signs += watched.moves - moves + (not watched.is_starting)
         if watched.is_starting and group.has_trained:
-            return replace(vitals, is_suspect=True)
+            return replace(observation, is_suspect=True)
         if watched.is_starting:  # The first time, the program may have data to prepare.
             return replace(
-                vitals,
+                observation,
                 progress_count=self._start_signs,
                 is_working=self._has_no_manager(incarnation.replica_id),
             )
-        pulse.is_unheard = not replica.exited and self._probe.has_missed(
+        health.is_unheard = not replica.exited and self._probe.has_missed(
             incarnation.id, watched.signed_s + self._quiet_s
         )
         is_stopped = self._is_stopped(incarnation)
-        hangs = pulse.is_stuck_in_program and pulse.held_step is not None and not (is_stopped or is_at_end)
-        vitals = replace(
-            vitals,
-            holds_state=group.trains and pulse.held_step is not None,
-            step=pulse.held_step or 0,
-            is_computing=hangs and pulse.stuck_phase in ("compute", "post"),
-            is_awaited=hangs and (pulse.is_awaited or pulse.is_evicted),
-            own_timeout_ms=round(1000 * pulse.own_timeout_s) if self._follows_script else 0,
+        hangs = health.is_stuck_in_program and health.held_step is not None and not (is_stopped or is_at_end)
+        observation = replace(
+            observation,
+            holds_state=group.trains and health.held_step is not None,
+            step=health.held_step or 0,
+            is_computing=hangs and health.stuck_phase in ("compute", "post"),
+            is_awaited=hangs and (health.is_awaited or health.is_evicted),
+            own_timeout_ms=round(1000 * health.own_timeout_s) if self._follows_script else 0,
             is_unconfirmed=self._probe.is_unanswered and now_s - watched.signed_s >= self._quiet_s,
         )
         is_needed = self._job_end.may_hold_output(incarnation)
         if is_at_end and (replica.done or incarnation.replica_id == self._job_end.writer):
             # Unless it is stopped, it has launch.finish_timeout_s.
-            return replace(vitals, is_suspect=is_stopped, is_out=not is_needed)
+            return replace(observation, is_suspect=is_stopped, is_out=not is_needed)
         # The other groups continue without a busy one, although the Lighthouse does not evict it.
-        stands_still = pulse.is_stuck or (pulse.is_busy and not is_at_end)
+        stands_still = health.is_stuck or (health.is_busy and not is_at_end)
         is_left_out = bool(progress.members) and incarnation.replica_id not in progress.members
-        is_out = pulse.is_out or (stands_still and is_left_out)
+        is_out = health.is_out or (stands_still and is_left_out)
         return replace(
-            vitals,
-            is_suspect=is_out or (pulse.is_stuck and not is_at_end),
+            observation,
+            is_suspect=is_out or (health.is_stuck and not is_at_end),
             is_out=is_out and not is_needed,
-            is_working=(pulse.is_busy or pulse.is_in_phase) and not is_stopped and (is_out or not is_at_end),
+            is_working=(health.is_busy or health.is_in_phase)
+            and not is_stopped
+            and (is_out or not is_at_end),
         )
 
     def _is_stopped(self, incarnation: Incarnation) -> bool:
@@ -225,12 +229,12 @@ class Watchdog:
         for host in incarnation.hosts:
             self._fleet.send(host, pb.HostOrder(measure=incarnation.id))
 
-    def _watch_standstill(self, vitals: Mapping[str, Vitals], now_s: float) -> None:
+    def _watch_standstill(self, observation: Mapping[str, HangObservation], now_s: float) -> None:
         still_s, limit_s = self._clocks.standstill_ms / 1000, self._limits.hang_ms / 1000
         is_due = still_s >= min(self._quiet_s, limit_s / 2 or self._quiet_s)
         if is_due and not self._has_warned:
             limit = f"launch.hang_timeout_s = {limit_s:g}"
-            for signs in vitals.values():
+            for signs in observation.values():
                 if signs.own_timeout_ms == self._clocks.long_limit_ms(signs):
                     limit = f"{signs.own_timeout_ms / 1000:g} s ({_OWN_TIMEOUT})"
             plan = (
@@ -278,11 +282,15 @@ class Watchdog:
             if overrun.is_evicted
             else f"it {what} made no progress for {seconds} ({key}{busy})"
         )
-        pulse = Pulse() if is_starting else self._history.progress.replicas[incarnation.replica_id].pulse
-        may_be_cut_off = overrun.is_evicted and not pulse.is_stuck_in_program
+        health = (
+            IncarnationHealth()
+            if is_starting
+            else self._history.progress.replicas[incarnation.replica_id].health
+        )
+        may_be_cut_off = overrun.is_evicted and not health.is_stuck_in_program
         fault = None
         if not (self._is_stopped(incarnation) or may_be_cut_off):
-            fault = StepFault(pulse.reached_step or 0, reason)
+            fault = StepFault(health.reached_step or 0, reason)
         return Hung(
-            incarnation.replica_id, reason, min(pulse.stuck_ranks, default=0), incarnation.injected, fault
+            incarnation.replica_id, reason, min(health.stuck_ranks, default=0), incarnation.injected, fault
         )

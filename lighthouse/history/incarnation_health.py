@@ -27,7 +27,7 @@ _SIGNS = frozenset(
 
 
 @dataclass(slots=True)
-class Pulse:
+class IncarnationHealth:
     """The signs of progress of one incarnation, and the reasons to believe that it hangs."""
 
     signs: int = 0
