@@ -8,9 +8,9 @@ from functools import partial
 import fork_server
 
 from torchft_plus import cli
-from torchft_plus.core.launch.host import zygote_keeper
+from torchft_plus.core.launch.host import zygote_process
 from torchft_plus.core.launch.host.process import ChildProcess
-from torchft_plus.core.launch.own_lighthouse import lighthouse_keeper
+from torchft_plus.core.launch.own_lighthouse import lighthouse_process
 from torchft_plus.core.process import heap
 
 
@@ -43,7 +43,7 @@ if __name__ == "__main__":
     ours, theirs = fork_server.new_channel()
     if os.fork():  # Now, because the launcher will have threads.
         theirs.close()
-        zygote_keeper.ChildProcess = lighthouse_keeper.ChildProcess = partial(forked_child, ours)
+        zygote_process.ChildProcess = lighthouse_process.ChildProcess = partial(forked_child, ours)
         with ours:
             sys.exit(cli.main(sys.argv[1:]))
     ours.close()

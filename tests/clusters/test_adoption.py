@@ -14,7 +14,6 @@ from torchft_plus.core.config import ConfigError
 from torchft_plus.core.config.restarts import RestartOptions
 from torchft_plus.core.launch.handover import FILE, HandoverWriter, read_handover, write_handover
 from torchft_plus.core.launch.policy.budgets import HostState
-from torchft_plus.core.launch.policy.core import RestartPolicy
 from torchft_plus.core.launch.policy.interface import (
     Drained,
     GroupGone,
@@ -25,6 +24,7 @@ from torchft_plus.core.launch.policy.interface import (
     RankExited,
     StopRequested,
 )
+from torchft_plus.core.launch.policy.restart_policy import RestartPolicy
 
 GROUPS, HOSTS = "abc", "123456"
 OPTIONS = RestartOptions(
@@ -43,7 +43,7 @@ def test_restored_policies_decide_as_a_single_launcher_would(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "torchft_plus.core.launch.policy.core.KILL_DEADLINE_MS", 10**9
+        "torchft_plus.core.launch.policy.restart_policy.KILL_DEADLINE_MS", 10**9
     )  # A successor extends deadlines.
     draw, now_ms, boot_ms = random.Random(seed), 10**7, 0
     only, latest = (RestartPolicy(GROUPS, 2, HOSTS, LIMITS) for _ in range(2))

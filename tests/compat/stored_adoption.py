@@ -39,9 +39,9 @@ def next_launcher():
     """Return a launcher that has adopted the run in the current folder. It has no hosts and no Lighthouse."""
     run, backlog = RunFile.load(Path("run.toml")), Backlog(FOLDER)
     check_adoptable(run, backlog.history, FOLDER)
-    doubles = dict.fromkeys(
-        ("LighthouseKeeper", "LighthouseProbe", "LighthouseReporter", "EventFollower"), mock.DEFAULT
-    )
+    # Releases up to 0.6.0 have the second name.
+    process = "LighthouseProcess" if hasattr(supervisor, "LighthouseProcess") else "LighthouseKeeper"
+    doubles = dict.fromkeys((process, "LighthouseProbe", "LighthouseReporter", "EventFollower"), mock.DEFAULT)
     offer = SimpleNamespace(allocations=(), can_release=False, can_replace=False)
     fleet = mock.Mock(hosts=HOSTS, can_grow=False, offer=offer)  # Releases up to 0.6.0 read can_grow.
     with mock.patch.multiple(supervisor, make_fleet=lambda *_: fleet, **doubles) as made:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from torchft_plus.core.config import RunFile
-from torchft_plus.core.launch.own_lighthouse.lighthouse_keeper import LighthouseKeeper
+from torchft_plus.core.launch.own_lighthouse.lighthouse_process import LighthouseProcess
 
 ROOT = Path(__file__).parents[2]
 ENVIRONMENT = os.environ | {"PYTHONPATH": str(ROOT)}
@@ -39,5 +39,5 @@ def test_the_launcher_does_not_run_the_users_module_as_its_lighthouse(tmp_path, 
     monkeypatch.chdir(tmp_path)
     Path("lighthouse.py").write_text("raise SystemExit('a script of the user')")
     Path("run.toml").write_text("[launch]\ncommand = ['true']")
-    command = LighthouseKeeper(RunFile.load(Path("run.toml")), tmp_path, {}).command()
+    command = LighthouseProcess(RunFile.load(Path("run.toml")), tmp_path, {}).command()
     assert "--store" in python(*command[1:], "--help", folder=tmp_path).stdout

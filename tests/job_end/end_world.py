@@ -33,8 +33,8 @@ from torchft_plus.core.config.restarts import RestartOptions
 from torchft_plus.core.launch.cluster.incarnations import Incarnation
 from torchft_plus.core.launch.job_end import JobEnd
 from torchft_plus.core.launch.policy import interface as policy
-from torchft_plus.core.launch.policy.core import RestartPolicy
 from torchft_plus.core.launch.policy.groups import Phase
+from torchft_plus.core.launch.policy.restart_policy import RestartPolicy
 from torchft_plus.core.manager.end import exit_report, process_end
 from torchft_plus.core.manager.job import checkpoints
 from torchft_plus.core.manager.job.peers import barriers

@@ -22,7 +22,7 @@ from lighthouse.core import barrier_service
 from lighthouse.core.finishing_groups import FinishingGroups
 from lighthouse.history.output import Output
 from torchft_plus.core.launch.job_end import JobEnd
-from torchft_plus.core.launch.policy.core import RestartPolicy
+from torchft_plus.core.launch.policy.restart_policy import RestartPolicy
 from torchft_plus.core.manager.job.peers.barriers import Barriers
 
 JOBS = [

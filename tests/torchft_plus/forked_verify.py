@@ -12,8 +12,8 @@ import fork_server
 from forked_launcher import detach, forked_child
 
 from torchft_plus import cli
-from torchft_plus.core.launch.host import zygote_keeper
-from torchft_plus.core.launch.own_lighthouse import lighthouse_keeper
+from torchft_plus.core.launch.host import zygote_process
+from torchft_plus.core.launch.own_lighthouse import lighthouse_process
 from torchft_plus.core.process import heap
 from torchft_plus.tools.runs.run import supervise
 from torchft_plus.tools.verify import trial
@@ -38,7 +38,7 @@ def supervise_forks(*arguments):
         ours.close()
         serve(theirs)
     theirs.close()
-    zygote_keeper.ChildProcess = lighthouse_keeper.ChildProcess = partial(forked_child, ours)
+    zygote_process.ChildProcess = lighthouse_process.ChildProcess = partial(forked_child, ours)
     with ours:
         return supervise(*arguments)
 

@@ -95,6 +95,7 @@ MOVED = MovedModules(
         "LaneError": "CommunicatorError",
         "LaneSpec": "CommunicatorSpec",
         "LaneTimeout": "CommunicatorTimeout",
+        "LighthouseKeeper": "LighthouseProcess",
     },
 )
 

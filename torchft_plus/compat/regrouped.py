@@ -48,6 +48,8 @@ _HOMES = {
     "launch.autosaves": "scripting.autosave.launcher",
     "launch.check": "tools.runs.check",
     "launch.display.titan": "titan.display",
+    "launch.own_lighthouse.lighthouse_keeper": "core.launch.own_lighthouse.lighthouse_process",
+    "launch.policy.core": "core.launch.policy.restart_policy",
     "launch.run": "tools.runs.run",
     "manager.job.autosaves": "scripting.autosave",
     "manager.job.autosaves.unrequested_saves": "scripting.checkpoints.unrequested_saves",

@@ -14,7 +14,7 @@ from cluster import until
 from fake_cuda.build import environment
 from fake_cuda.control import PRIMUS
 
-from torchft_plus.core.launch.host.zygote_keeper import ZygoteKeeper
+from torchft_plus.core.launch.host.zygote_process import ZygoteProcess
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -47,11 +47,11 @@ def test_a_rehearsal_reports_state_on_the_wrong_device(tmp_path: Path) -> None:
 def test_a_zygote_whose_imports_wake_the_driver_forks_nothing(tmp_path: Path) -> None:
     (tmp_path / "careless.py").write_text("import torch; torch.cuda.init()")
     told = []
-    keeper = ZygoteKeeper(
+    zygote_owner = ZygoteProcess(
         [str(tmp_path / "x.py")], ["careless"], os.environ, tmp_path / "log", lambda *news: told.append(news)
     )
-    until(lambda: keeper.poll(time.monotonic(), may_start=True) or bool(told), 120, "it said nothing")
-    assert told[0][1] == "unusable" and "GPU driver" in told[0][2] and keeper.close()
+    until(lambda: zygote_owner.poll(time.monotonic(), may_start=True) or bool(told), 120, "it said nothing")
+    assert told[0][1] == "unusable" and "GPU driver" in told[0][2] and zygote_owner.close()
 
 
 def test_a_zygote_counts_gpus_on_rocm_without_amdsmi(tmp_path: Path) -> None:
@@ -59,15 +59,15 @@ def test_a_zygote_counts_gpus_on_rocm_without_amdsmi(tmp_path: Path) -> None:
         "import torch; assert torch.version.hip and torch.cuda.device_count() == 2"
     )
     variables, told = environment(tmp_path, rocm=True) | {"CUDA_VISIBLE_DEVICES": "0,1"}, []
-    keeper = ZygoteKeeper(
+    zygote_owner = ZygoteProcess(
         [str(tmp_path / "x.py")],
         ["torchft_plus.preload", "counts"],
         variables,
         tmp_path / "log",
         lambda *news: told.append(news),
     )
-    until(lambda: keeper.poll(time.monotonic(), may_start=True) or bool(told), 240, "it said nothing")
-    until(keeper.close, 30, "it did not end")
+    until(lambda: zygote_owner.poll(time.monotonic(), may_start=True) or bool(told), 240, "it said nothing")
+    until(zygote_owner.close, 30, "it did not end")
     assert told[0][1] == "ready", told
 
 

@@ -6,7 +6,6 @@ from dataclasses import replace
 from typing import Any
 
 from torchft_plus.core.config.restarts import RestartOptions
-from torchft_plus.core.launch.policy.core import RestartPolicy
 from torchft_plus.core.launch.policy.interface import (
     Emit,
     GroupGone,
@@ -21,6 +20,7 @@ from torchft_plus.core.launch.policy.interface import (
     StopRequested,
     Terminate,
 )
+from torchft_plus.core.launch.policy.restart_policy import RestartPolicy
 
 A, B, C = IDS = ("a", "b", "c")
 GRACE_MS = 15_000

@@ -12,7 +12,6 @@ import pytest
 from launching import ROOT, eventually, launch
 from policy_driver import IDS, LIMITS, STOP, A, B, C, Policy, exited, gone, hosts_of, start
 
-from torchft_plus.core.launch.policy.core import RestartPolicy
 from torchft_plus.core.launch.policy.interface import (
     DrainWanted,
     Emit,
@@ -32,6 +31,7 @@ from torchft_plus.core.launch.policy.interface import (
     Terminate,
     TookOver,
 )
+from torchft_plus.core.launch.policy.restart_policy import RestartPolicy
 
 DRAIN = DrainWanted("1", A)
 

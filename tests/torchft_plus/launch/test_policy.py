@@ -26,7 +26,6 @@ from policy_driver import (
 )
 
 from torchft_plus.core.config.restarts import RestartOptions
-from torchft_plus.core.launch.policy.core import RestartPolicy
 from torchft_plus.core.launch.policy.groups import ENDED, Phase
 from torchft_plus.core.launch.policy.interface import (
     BlockHosts,
@@ -49,6 +48,7 @@ from torchft_plus.core.launch.policy.interface import (
     StartStandby,
     Terminate,
 )
+from torchft_plus.core.launch.policy.restart_policy import RestartPolicy
 
 
 def test_a_dead_rank_restarts_only_its_own_group() -> None:

@@ -7,7 +7,6 @@ from dataclasses import replace
 from policy_driver import LIMITS, STOP, A, B, C, Policy, exited, gone, start
 
 from torchft_plus.core.config.restarts import RestartOptions
-from torchft_plus.core.launch.policy.core import RestartPolicy
 from torchft_plus.core.launch.policy.interface import (
     Drained,
     Emit,
@@ -20,6 +19,7 @@ from torchft_plus.core.launch.policy.interface import (
     Say,
     Start,
 )
+from torchft_plus.core.launch.policy.restart_policy import RestartPolicy
 
 
 def moves(who: str, left: str, host: str) -> list[PolicyEffect]:

@@ -23,7 +23,6 @@ from policy_driver import (
     terminated,
 )
 
-from torchft_plus.core.launch.policy.core import RestartPolicy
 from torchft_plus.core.launch.policy.interface import (
     Cleared,
     Emit,
@@ -39,6 +38,7 @@ from torchft_plus.core.launch.policy.interface import (
     Start,
     Suspected,
 )
+from torchft_plus.core.launch.policy.restart_policy import RestartPolicy
 
 WINDOW_MS = round(1000 * LIMITS.restarts.failure_window_s)
 

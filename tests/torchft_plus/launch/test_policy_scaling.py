@@ -13,7 +13,6 @@ from lighthouse.history.event import Event
 from lighthouse.history.run import RunHistory
 from torchft_plus.core.config.restarts import RestartOptions
 from torchft_plus.core.launch.policy.budgets import HostState
-from torchft_plus.core.launch.policy.core import RestartPolicy
 from torchft_plus.core.launch.policy.groups import ACTIVE, ENDED, Phase
 from torchft_plus.core.launch.policy.host_status import Offer
 from torchft_plus.core.launch.policy.interface import (
@@ -35,6 +34,7 @@ from torchft_plus.core.launch.policy.interface import (
     Terminate,
 )
 from torchft_plus.core.launch.policy.placement import HostDemand
+from torchft_plus.core.launch.policy.restart_policy import RestartPolicy
 from torchft_plus.core.launch.watch.slow_watch import find_slow
 
 
@@ -285,7 +285,7 @@ def test_find_slow_names_slow_groups_and_whether_the_others_are_faster_without_t
 
 @pytest.mark.parametrize("seed", range(40))
 def test_a_successor_scales_as_its_predecessor_would(seed, monkeypatch):
-    monkeypatch.setattr("torchft_plus.core.launch.policy.core.KILL_DEADLINE_MS", 1)
+    monkeypatch.setattr("torchft_plus.core.launch.policy.restart_policy.KILL_DEADLINE_MS", 1)
     draw = random.Random(seed)
     run = Run("12345", on_slow="evict", failure_window_s=5, host_wait_s=1e6, max_restarts=50, grows=seed % 2)
     for _ in range(80):

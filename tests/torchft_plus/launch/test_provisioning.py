@@ -9,7 +9,6 @@ from policy_driver import LIMITS, exited, gone
 
 from torchft_plus.core.config.restarts import RestartOptions
 from torchft_plus.core.launch.policy.budgets import HostState
-from torchft_plus.core.launch.policy.core import RestartPolicy
 from torchft_plus.core.launch.policy.groups import Phase
 from torchft_plus.core.launch.policy.host_status import Cause, HostPhase, HostStatus, Offer, Outlook
 from torchft_plus.core.launch.policy.interface import (
@@ -39,6 +38,7 @@ from torchft_plus.core.launch.policy.provisioning import (
     Replace,
     Request,
 )
+from torchft_plus.core.launch.policy.restart_policy import RestartPolicy
 
 HOUR_MS = 3_600_000
 GROUPS = "abcd"

@@ -13,7 +13,7 @@ from launching import ROOT, eventually
 from torchft_plus.core.launch.host import prctl
 from torchft_plus.core.launch.host.process import ChildProcess
 from torchft_plus.core.launch.host.warm_starts import WarmStarts
-from torchft_plus.core.launch.host.zygote_keeper import ZygoteKeeper
+from torchft_plus.core.launch.host.zygote_process import ZygoteProcess
 
 PROGRAM = """
 import json, os, sys
@@ -44,7 +44,7 @@ class Host:
         self._later_s, self.states = 0.0, []
         told = lambda pid, state, reason: self.states.append(state)  # noqa: E731
         self.starts = WarmStarts(
-            partial(ZygoteKeeper, ["program.py"], [], self._environment, Path("log"), told)
+            partial(ZygoteProcess, ["program.py"], [], self._environment, Path("log"), told)
         )
         self.await_zygote()
 

@@ -14,11 +14,11 @@ import pytest
 from launching import ROOT, eventually, launch
 
 from torchft_plus.core.config import RunFile
-from torchft_plus.core.launch.host import prctl, zygote_keeper
+from torchft_plus.core.launch.host import prctl, zygote_process
 from torchft_plus.core.launch.host.process import ChildProcess
 from torchft_plus.core.launch.host.rank_environment import Place, common_environment, rank_environment
 from torchft_plus.core.launch.host.zygote import python_arguments
-from torchft_plus.core.launch.host.zygote_keeper import ZygoteKeeper
+from torchft_plus.core.launch.host.zygote_process import ZygoteProcess
 
 LOOK = """
 import atexit, json, multiprocessing, os, signal, sys
@@ -44,7 +44,7 @@ class Host:
         Path("early.py").write_text(preload)
         self.command, self.told = [sys.executable, *arguments], []
         self.environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1"} | variables
-        self.keeper = ZygoteKeeper(
+        self.zygote_owner = ZygoteProcess(
             arguments, ["early"], self.environment, Path("log"), lambda *news: self.told.append(news)
         )
         self.await_news()
@@ -52,12 +52,14 @@ class Host:
     def await_news(self, later_s: float = 0.0) -> tuple[int, str, str]:
         before = len(self.told)
         eventually(
-            lambda: self.keeper.poll(time.monotonic() + later_s, may_start=True) or len(self.told) > before
+            lambda: (
+                self.zygote_owner.poll(time.monotonic() + later_s, may_start=True) or len(self.told) > before
+            )
         )
         return self.told[-1]
 
     def start(self, cold: bool = False) -> ChildProcess:
-        fork = None if cold else self.keeper.fork
+        fork = None if cold else self.zygote_owner.fork
         return ChildProcess(self.command, self.environment | {"RANK": "7"}, Path("rank.log"), fork=fork)
 
     def run(self, cold: bool = False) -> tuple[bool, int | None, str]:
@@ -81,7 +83,7 @@ def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Make]:
     yield one
     prctl.adopt_orphans(False)
     for host in hosts:
-        eventually(host.keeper.close)
+        eventually(host.zygote_owner.close)
 
 
 @pytest.mark.parametrize("arguments", ["program.py --a b", "-m program --a b"])
@@ -127,13 +129,17 @@ def test_imports_that_cannot_be_forked_only_disable_warm_starts(
     make: Make, preload: str, why: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if "within" in why:
-        monkeypatch.setattr(zygote_keeper, "IMPORT_DEADLINE_S", 0.5)
+        monkeypatch.setattr(zygote_process, "IMPORT_DEADLINE_S", 0.5)
     host = make("print('ran')", preload=preload)
     assert host.run() == (False, 0, "ran")
-    eventually(lambda: host.keeper.poll(time.monotonic() + 1e6, may_start=True) or host.keeper._child is None)
-    host.keeper.poll(time.monotonic() + 1e7, may_start=True)
+    eventually(
+        lambda: (
+            host.zygote_owner.poll(time.monotonic() + 1e6, may_start=True) or host.zygote_owner._child is None
+        )
+    )
+    host.zygote_owner.poll(time.monotonic() + 1e7, may_start=True)
     ((_, state, said),) = host.told
-    assert state == "unusable" and why in said and not host.keeper.importing
+    assert state == "unusable" and why in said and not host.zygote_owner.importing
 
 
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
@@ -144,11 +150,11 @@ def test_a_lost_zygote_costs_one_cold_start_and_no_rank(
     earlier = host.start()
     os.kill(host.told[0][0], fault)
     with monkeypatch.context() as patch:
-        patch.setattr(zygote_keeper, "FORK_DEADLINE_S", 0.3)
+        patch.setattr(zygote_process, "FORK_DEADLINE_S", 0.3)
         later = host.start()
     assert host.await_news()[1] == "lost" and earlier.forked and not later.forked
-    host.keeper.poll(time.monotonic() + 60, may_start=False)
-    assert not host.keeper.importing
+    host.zygote_owner.poll(time.monotonic() + 60, may_start=False)
+    assert not host.zygote_owner.importing
     Path("end").touch()
     eventually(lambda: earlier.reap() and later.reap())
     assert earlier.exit_status() == later.exit_status() == 0

@@ -13,9 +13,9 @@ from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.clock import LoopClock
 from torchft_plus.core.launch.cluster.fleet import Fleet
 from torchft_plus.core.launch.cluster.incarnations import Incarnations
-from torchft_plus.core.launch.policy.core import RestartPolicy
 from torchft_plus.core.launch.policy.host_status import Offer
 from torchft_plus.core.launch.policy.interface import Limits, PolicyEvent
+from torchft_plus.core.launch.policy.restart_policy import RestartPolicy
 from torchft_plus.core.launch.policy.snapshot import Snapshot
 from torchft_plus.core.launch.workers import Workers
 

@@ -45,8 +45,8 @@ from torchft_plus.core.launch.faults.injector import FaultInjector
 from torchft_plus.core.launch.gone_checkpoints import gone_checkpoints
 from torchft_plus.core.launch.handover import HandoverWriter, read_handover
 from torchft_plus.core.launch.job_end import JobEnd
-from torchft_plus.core.launch.own_lighthouse.lighthouse_keeper import LighthouseKeeper
 from torchft_plus.core.launch.own_lighthouse.lighthouse_probe import LighthouseProbe
+from torchft_plus.core.launch.own_lighthouse.lighthouse_process import LighthouseProcess
 from torchft_plus.core.launch.own_lighthouse.lighthouse_reporter import LighthouseReporter
 from torchft_plus.core.launch.policy.incarnation import Departure
 from torchft_plus.core.launch.policy.interface import (
@@ -181,7 +181,9 @@ class Supervisor:
         clock = self._clock = LoopClock()
         table = run.fault_tolerance
         self._address_file = folder / ADDRESS_FILE
-        self._keeper = None if table.lighthouse else LighthouseKeeper(run, folder, self._follower.environment)
+        self._lighthouse_process = (
+            None if table.lighthouse else LighthouseProcess(run, folder, self._follower.environment)
+        )
         self._reporter = LighthouseReporter(self._lighthouse_address, table.job_id, security)
         self._probe = LighthouseProbe(
             self._lighthouse_address, table.job_id, security, table.timeouts, clock.now_s
@@ -233,7 +235,7 @@ class Supervisor:
             self._is_stock_job,
         )
         self._scaler = Scaler(state, self._decide, follows_plan=plan is not None)
-        self._faults = FaultInjector(state, plan, self._keeper, self._observer.say)
+        self._faults = FaultInjector(state, plan, self._lighthouse_process, self._observer.say)
         self._sweeper = BackupSweeper(folder, state.incarnations.may_run, state.log)
         self._notice: ComparisonNotice | None = None
         if plan is None and run.launch.front_end.remembers_comparison:
@@ -437,14 +439,20 @@ class Supervisor:
     def _wait(self) -> None:
         """Block until a host or the Lighthouse has input, or the next poll of /proc and the logs is due."""
         poller = select.poll()
-        for descriptor in self._fleet.descriptors + (self._keeper.descriptors if self._keeper else []):
+        for descriptor in self._fleet.descriptors + (
+            self._lighthouse_process.descriptors if self._lighthouse_process else []
+        ):
             poller.register(descriptor, select.POLLIN)
         poller.poll(POLL_MS)
         paused_s, now_s = self._clock.paused_s, self._clock.tick()
         self._hosts.excuse_agents(self._clock.paused_s - paused_s, now_s)
 
     def _poll(self, now_s: float) -> None:
-        lighthouse = self._keeper.listens_at if self._keeper else self._run.fault_tolerance.lighthouse
+        lighthouse = (
+            self._lighthouse_process.listens_at
+            if self._lighthouse_process
+            else self._run.fault_tolerance.lighthouse
+        )
         updates = self._fleet.poll(now_s, lighthouse, self._state.policy.is_calm(), self._incarnations.runs)
         for event in updates.events:
             self._take_event(event, now_s)
@@ -485,8 +493,8 @@ class Supervisor:
             self._take_link_test(event, now_s)
         elif event.replica_id == "launcher":
             self._reporter.forward(event)
-        elif event.replica_id == "lighthouse" and self._keeper is not None:
-            self._keeper.feed(event)
+        elif event.replica_id == "lighthouse" and self._lighthouse_process is not None:
+            self._lighthouse_process.feed(event)
             if event.kind == "listening":
                 self._probe.excused_until_s = now_s
         elif replica and incarnation and replica.logged_incarnation == incarnation.id and self._end is None:
@@ -626,27 +634,27 @@ class Supervisor:
     # --- the Lighthouse, and shutdown -----------------------------------------------------------------------
 
     def _start_lighthouse(self) -> None:
-        if self._keeper is None:
+        if self._lighthouse_process is None:
             return
-        self._log.emit("spawn", replica_id="lighthouse", pids=[self._keeper.start()])
+        self._log.emit("spawn", replica_id="lighthouse", pids=[self._lighthouse_process.start()])
         began_s = self._clock.now_s()
-        while not self._keeper.address and not self._signals.first:
+        while not self._lighthouse_process.address and not self._signals.first:
             self._wait()
             self._poll(self._clock.now_s())
             if text := self._start_watch.waiting(["the Lighthouse"], self._clock.now_s()):
                 self._observer.say(text)
-            if self._keeper.reap() or self._clock.now_s() >= began_s + deadlines.LISTEN.s:
-                output = " ".join(self._keeper.last_lines(3)) or "its log is empty"
+            if self._lighthouse_process.reap() or self._clock.now_s() >= began_s + deadlines.LISTEN.s:
+                output = " ".join(self._lighthouse_process.last_lines(3)) or "its log is empty"
                 raise LighthouseFailed(f"The Lighthouse did not start: {output}")
         self._hosts.excuse_agents(self._clock.now_s() - began_s, self._clock.now_s())
 
     def _publish_address(self) -> None:
         """Write the Lighthouse's address to the run folder, for commands such as ``torchft-plus top FOLDER``."""
         address = self._run.fault_tolerance.lighthouse
-        if self._keeper is not None:
-            host, port = parse_address(self._keeper.address or "127.0.0.1:0")
+        if self._lighthouse_process is not None:
+            host, port = parse_address(self._lighthouse_process.address or "127.0.0.1:0")
             address = join_address(
-                self._fleet.own_host if is_wildcard(self._keeper.listens_at) else host, port
+                self._fleet.own_host if is_wildcard(self._lighthouse_process.listens_at) else host, port
             )
         with contextlib.suppress(OSError):
             publish(self._address_file, ",".join(candidates(address)))
@@ -656,21 +664,25 @@ class Supervisor:
             ownership.remove_own(self._address_file, within=self._address_file.parent)
 
     def _lighthouse_address(self) -> str:
-        return self._keeper.address if self._keeper else self._run.fault_tolerance.lighthouse
+        return (
+            self._lighthouse_process.address
+            if self._lighthouse_process
+            else self._run.fault_tolerance.lighthouse
+        )
 
     def _watch_lighthouse(self, now_s: float) -> None:
-        if self._keeper is None:
+        if self._lighthouse_process is None:
             for event in self._probe.take_failed_tests():  # The log of a separate Lighthouse is out of reach.
                 self._log.emit("suspect", **event.fields)
             return
-        if (status := self._keeper.poll(now_s)) is not None:
+        if (status := self._lighthouse_process.poll(now_s)) is not None:
             self._log.emit("exit", replica_id="lighthouse", status=max(status, 0), signal=signal_name(status))
             self._observer.say("The Lighthouse died and is being restarted; training continues without it.")
         elif self._probe.is_frozen:
             self._observer.say(
                 f"The Lighthouse has not answered for {self._probe.patience_s:g} s, and is killed."
             )
-            self._keeper.signal(signal.SIGKILL)
+            self._lighthouse_process.signal(signal.SIGKILL)
         else:
             return
         self._probe.excused_until_s = now_s + deadlines.LISTEN.s
@@ -700,12 +712,12 @@ class Supervisor:
             ("SIGTERM", self._run.launch.stop_grace_s),
             ("SIGKILL", 2 * deadlines.CLEAN_UP.s),
         ):
-            if self._keeper is not None:
-                self._keeper.signal(signal.Signals[name])
-                self._keeper.signal(signal.SIGCONT)
+            if self._lighthouse_process is not None:
+                self._lighthouse_process.signal(signal.Signals[name])
+                self._lighthouse_process.signal(signal.SIGCONT)
             deadline = self._clock.now_s() + seconds
             while self._clock.now_s() < deadline:
                 is_closed = is_closed or self._fleet.close(self._clock.now_s(), self._keeps_ranks)
-                if (self._keeper is None or self._keeper.reap()) and is_closed:
+                if (self._lighthouse_process is None or self._lighthouse_process.reap()) and is_closed:
                     return
                 self._wait()

@@ -24,7 +24,7 @@ from torchft_plus.core.config import ConfigError, RunFile, read_document, toml_f
 from torchft_plus.core.config.front_ends import TORCHTITAN
 from torchft_plus.core.config.run_file import NO_FILE
 from torchft_plus.core.launch.host.main import longest_shutdown_s
-from torchft_plus.core.launch.own_lighthouse.lighthouse_keeper import quorum_arguments
+from torchft_plus.core.launch.own_lighthouse.lighthouse_process import quorum_arguments
 from torchft_plus.core.launch.run_paths import for_launcher
 from torchft_plus.core.launch.run_state import groups_to_admit
 from torchft_plus.tools.commands.running import file_parser

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from torchft_plus.core.config.chaos import SIGNALS
 from torchft_plus.core.launch.cluster.incarnations import Incarnation
 from torchft_plus.core.launch.faults.chaos import ChaosSchedule, Injection, Schedule, is_past
-from torchft_plus.core.launch.own_lighthouse.lighthouse_keeper import LighthouseKeeper
+from torchft_plus.core.launch.own_lighthouse.lighthouse_process import LighthouseProcess
 from torchft_plus.core.launch.run_state import RunState
 from torchft_plus.pb import host_pb2 as pb
 
@@ -19,7 +19,7 @@ class FaultInjector:
     Args:
         state: the run.
         plan: replaces the run file's ``[[chaos]]`` entries.
-        keeper: owns the Lighthouse, unless that is an external one.
+        lighthouse_process: owns the Lighthouse, unless that is an external one.
         say: shows a message.
     """
 
@@ -27,11 +27,11 @@ class FaultInjector:
         self,
         state: RunState,
         plan: Schedule | None,
-        keeper: LighthouseKeeper | None,
+        lighthouse_process: LighthouseProcess | None,
         say: Callable[[str], None],
     ) -> None:
         self._state = state
-        self._keeper = keeper
+        self._lighthouse_process = lighthouse_process
         self._say = say
         self.entries = state.run.chaos if plan is None else ()
         self.schedule = plan or ChaosSchedule(
@@ -68,8 +68,8 @@ class FaultInjector:
                 state.workers.inject(injection.replica_id, injection.action)
             elif incarnation is not None:
                 self._hit_group(injection, incarnation)
-            elif self._keeper is not None:
-                self._keeper.signal(signal.Signals[SIGNALS[injection.action]])
+            elif self._lighthouse_process is not None:
+                self._lighthouse_process.signal(signal.Signals[SIGNALS[injection.action]])
 
     def excuse_past_faults(self) -> None:
         """Keep the entries that were for an earlier launch out of the verdict."""

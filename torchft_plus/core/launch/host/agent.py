@@ -37,7 +37,7 @@ from torchft_plus.core.launch.host.stack_reader import StackReader
 from torchft_plus.core.launch.host.startup_backup import StartupBackup
 from torchft_plus.core.launch.host.warm_starts import WarmStarts
 from torchft_plus.core.launch.host.worker_environment import worker_process
-from torchft_plus.core.launch.host.zygote_keeper import ZygoteKeeper
+from torchft_plus.core.launch.host.zygote_process import ZygoteProcess
 from torchft_plus.core.launch.updates import versions
 from torchft_plus.core.process import checkpoint_backup, own_stacks, standby
 from torchft_plus.core.process.fault_orders import send_fault
@@ -114,7 +114,7 @@ class HostAgent:
         return self._programs[number]
 
     @property
-    def _zygotes(self) -> list[ZygoteKeeper | WarmStarts]:
+    def _zygotes(self) -> list[ZygoteProcess | WarmStarts]:
         return [program.zygote for program in self._programs.values() if program.zygote is not None]
 
     @property

@@ -27,7 +27,7 @@ _KILLED = (-signal.SIGKILL, 128 + signal.SIGKILL)
 """The exit statuses after SIGKILL: a process's own, and that of a shell around it."""
 
 Fork = Callable[[Mapping[str, str], int, int], int | None]
-"""See ``ZygoteKeeper.fork``."""
+"""See ``ZygoteProcess.fork``."""
 _RELAY = ["/usr/bin/env"] if os.access("/usr/bin/env", os.X_OK) and "=" not in sys.executable else []
 """``Popen`` waits for the first exec. Unlike the interpreter, this program is not on shared storage."""
 _owned: set[int] = set()

@@ -11,11 +11,11 @@ from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.host.rank_environment import common_environment, preload_of, rank_command
 from torchft_plus.core.launch.host.warm_starts import WarmStarts
 from torchft_plus.core.launch.host.zygote import python_arguments, script_arguments
-from torchft_plus.core.launch.host.zygote_keeper import ZygoteKeeper
+from torchft_plus.core.launch.host.zygote_process import ZygoteProcess
 
 
 class Program:
-    """The command of a rank, and the zygote that can fork it. See ``ZygoteKeeper`` for ``log`` and ``on_change``."""
+    """The command of a rank, and the zygote that can fork it. See ``ZygoteProcess`` for ``log`` and ``on_change``."""
 
     def __init__(
         self,
@@ -25,12 +25,12 @@ class Program:
         on_change: Callable[[int, str, str], None],
     ) -> None:
         self.run, self.command = run, rank_command(run)
-        self.zygote: ZygoteKeeper | WarmStarts | None = None
+        self.zygote: ZygoteProcess | WarmStarts | None = None
         common, arguments = common_environment(environment, run), python_arguments(self.command)
         if run.launch.patch_trainers:
             arguments = arguments or script_arguments(self.command, common.get("PATH"))
         if run.launch.zygote and arguments:
-            make = partial(ZygoteKeeper, arguments, preload_of(run), common, log, on_change)
+            make = partial(ZygoteProcess, arguments, preload_of(run), common, log, on_change)
             # A version's stored program always names its modules, even if they are the default.
             has_default = preload_of(run) == preload_of(
                 replace(run, launch=replace(run.launch, preload=None))

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from lighthouse.common.deadlines import launcher as deadlines
-from torchft_plus.core.launch.host.zygote_keeper import ZygoteKeeper
+from torchft_plus.core.launch.host.zygote_process import ZygoteProcess
 from torchft_plus.core.process import imported
 
 _ATTEMPTS = 2
@@ -24,31 +24,31 @@ class _Rank:
     """A forked rank that has yet to report its imports."""
 
     link: socket.socket
-    zygote: ZygoteKeeper
+    zygote: ZygoteProcess
 
 
 class WarmStarts:
-    """Has the methods of a ``ZygoteKeeper``, and two zygotes.
+    """Has the methods of a ``ZygoteProcess``, and two zygotes.
 
     The first holds only torch and this package. Once one of its ranks has trained, a second one repeats that rank's imports.
     If a rank of the second one ends before it has trained, that zygote is dropped, in case the early imports were the cause.
 
     Args:
-        make: returns a keeper, whose zygote also has the given ``imported.Imports``, if any.
+        make: returns a ``ZygoteProcess``, whose zygote also has the given ``imported.Imports``, if any.
     """
 
-    def __init__(self, make: Callable[[bytes | None], ZygoteKeeper]) -> None:
+    def __init__(self, make: Callable[[bytes | None], ZygoteProcess]) -> None:
         self._make, self._first = make, make(None)
-        self._second: ZygoteKeeper | None = None
+        self._second: ZygoteProcess | None = None
         self._second_due_s = 0.0
         """When the second zygote may start. A very short run is spared its imports."""
         self._attempts_left = _ATTEMPTS
-        self._dropped: list[ZygoteKeeper] = []
+        self._dropped: list[ZygoteProcess] = []
         self._ranks: list[_Rank] = []
 
     @property
     def importing(self) -> bool:
-        """See ``ZygoteKeeper``. No rank waits for the second zygote."""
+        """See ``ZygoteProcess``. No rank waits for the second zygote."""
         return self._first.importing
 
     @property
@@ -57,33 +57,33 @@ class WarmStarts:
         return self._second is not None and self._second.is_warm
 
     def poll(self, now_s: float, *, may_start: bool) -> None:
-        """See ``ZygoteKeeper``."""
+        """See ``ZygoteProcess``."""
         self._ranks = [rank for rank in self._ranks if not self._has_answered(rank, now_s)]
-        self._dropped = [keeper for keeper in self._dropped if not keeper.close()]
+        self._dropped = [zygote for zygote in self._dropped if not zygote.close()]
         self._first.poll(now_s, may_start=may_start)
         if self._second is not None:
             self._second.poll(now_s, may_start=may_start and now_s >= self._second_due_s)
 
     def fork(self, environment: Mapping[str, str], stdin: int, output: int) -> int | None:
-        """See ``ZygoteKeeper``."""
-        keeper = self._second if self._second is not None and self._second.is_warm else self._first
+        """See ``ZygoteProcess``."""
+        zygote = self._second if self._second is not None and self._second.is_warm else self._first
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
-            pid = keeper.fork(environment, stdin, output, theirs.fileno())
+            pid = zygote.fork(environment, stdin, output, theirs.fileno())
         if pid is None:
             ours.close()
         else:
             ours.setblocking(False)
-            self._ranks.append(_Rank(ours, keeper))
+            self._ranks.append(_Rank(ours, zygote))
         return pid
 
     def close(self) -> bool:
-        """See ``ZygoteKeeper``."""
+        """See ``ZygoteProcess``."""
         for rank in self._ranks:
             rank.link.close()
         self._ranks = []
-        keepers = [self._first, *self._dropped, *([self._second] if self._second else [])]
-        return False not in [keeper.close() for keeper in keepers]
+        zygotes = [self._first, *self._dropped, *([self._second] if self._second else [])]
+        return False not in [zygote.close() for zygote in zygotes]
 
     def _has_answered(self, rank: _Rank, now_s: float) -> bool:
         """Read the rank's report or its end, and return whether there was one."""

@@ -1,11 +1,11 @@
 """The zygote: a process that has imported what ranks need, and forks one on request.
 
 ``python -m torchft_plus.core.launch.host.zygote LAUNCHER_PID PRELOAD,... ARGUMENT...``, where the arguments are those that
-``python`` gets in a cold start. Its standard input is a socket to ``ZygoteKeeper``. It only imports: it creates no tensor,
+``python`` gets in a cold start. Its standard input is a socket to ``ZygoteProcess``. It only imports: it creates no tensor,
 channel or thread, and does not initialise the GPU driver, because none of these would work in a fork.
 
 Its first message is a rank's ``imported.Imports``, or ``NO_IMPORTS``. If it can repeat only some of them, it answers with
-those and exits, and the keeper starts another zygote.
+those and exits, and ``ZygoteProcess`` starts another zygote.
 
 A rank is forked twice, so that the launcher, which adopts orphans, becomes its parent. Like a rank that was started cold, it
 then outlives the zygote, dies with the launcher, and gives the launcher its exit status.

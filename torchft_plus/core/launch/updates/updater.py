@@ -16,11 +16,11 @@ from torchft_plus.core.config import ConfigError
 from torchft_plus.core.launch.background_io import BackgroundPoller
 from torchft_plus.core.launch.cluster.incarnations import Incarnation, Incarnations
 from torchft_plus.core.launch.policy.budgets import HostState
-from torchft_plus.core.launch.policy.core import RestartPolicy
 from torchft_plus.core.launch.policy.crashes import Crash, Crashes, is_crash
 from torchft_plus.core.launch.policy.groups import ACTIVE, ENDED, Phase
 from torchft_plus.core.launch.policy.incarnation import Departure
 from torchft_plus.core.launch.policy.interface import PolicyEvent, Prepare, RankExited, SuccessorExited
+from torchft_plus.core.launch.policy.restart_policy import RestartPolicy
 from torchft_plus.core.launch.policy.rollout import Action, GroupState, Report, Rollout
 from torchft_plus.core.launch.updates import versions
 from torchft_plus.core.loggers import get_logger

@@ -21,11 +21,11 @@ from torchft_plus.core.launch.cluster.fleet import Fleet
 from torchft_plus.core.launch.cluster.incarnations import Incarnation, Incarnations
 from torchft_plus.core.launch.job_end import JobEnd
 from torchft_plus.core.launch.own_lighthouse.lighthouse_probe import LighthouseProbe
-from torchft_plus.core.launch.policy.core import RestartPolicy
 from torchft_plus.core.launch.policy.faults import StepFault
 from torchft_plus.core.launch.policy.groups import ACTIVE, Phase, SupervisedGroup
 from torchft_plus.core.launch.policy.hangs import HangClocks, HangLimits, HangObservation, Overrun
 from torchft_plus.core.launch.policy.interface import Hung
+from torchft_plus.core.launch.policy.restart_policy import RestartPolicy
 from torchft_plus.core.launch.policy.scaling import names_of
 from torchft_plus.pb import host_pb2 as pb
 

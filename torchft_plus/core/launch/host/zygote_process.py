@@ -27,7 +27,7 @@ _FORK_SAFE = {
 }
 
 
-class ZygoteKeeper:
+class ZygoteProcess:
     """Owns the zygote of one host. The process that creates it must adopt orphans (``prctl.adopt_orphans``).
 
     Args:

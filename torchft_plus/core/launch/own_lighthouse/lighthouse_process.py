@@ -31,7 +31,7 @@ def quorum_arguments(run: RunFile) -> list[str]:
     ]
 
 
-class LighthouseKeeper:
+class LighthouseProcess:
     """Owns the Lighthouse process.
 
     Training continues without a Lighthouse, so a dead one is restarted for as long as the run lasts. The delay doubles
