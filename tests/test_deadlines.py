@@ -27,7 +27,7 @@ NOT_DEADLINES = {
     "torchft_plus/core/config/chaos.py": "DEFAULT_FOR_S",
     "torchft_plus/core/config/strict_table.py": "_MOST_SECONDS",
     "torchft_plus/core/device/environment.py": "_WATCHDOG_MARGIN_S",
-    "torchft_plus/core/launch/display/scheduler_news.py": "_PERIOD_S",
+    "torchft_plus/core/launch/display/scheduler_messages.py": "_PERIOD_S",
     "torchft_plus/core/launch/host/oom_kills.py": "_FRESH_S",
     "torchft_plus/core/manager/protocol/relay.py": "WATCHED_MS",
     "torchft_plus/core/manager/injected/faults.py": "CLOCK_JUMP_S",

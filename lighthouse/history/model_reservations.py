@@ -122,7 +122,7 @@ class Announcer:
     def __init__(self) -> None:
         self._told: set[Reservation | Code] = set()
 
-    def news(self, record: RunRecord) -> list[str]:
+    def new_messages(self, record: RunRecord) -> list[str]:
         """Return the messages that no earlier call has returned."""
         messages: list[str] = []
         for reservation in known_so_far(record):

@@ -142,7 +142,7 @@ def test_a_suspicion_and_a_known_difference_read_differently(suspicion, tmp_path
     alone = verdict_of(history.summary(FINISHED), tmp_path)
     assert f"0: the run finished, but a difference is suspected, not proven: {listed} Time" in alone.message
     assert HEADING not in alone.message and alone.model_codes == (suspicion.code,)
-    assert Announcer().news(history.record)[0].startswith(f"{SUSPICION_HEADING}: {listed}")
+    assert Announcer().new_messages(history.record)[0].startswith(f"{SUSPICION_HEADING}: {listed}")
     history.add(event("a", 31, "warning", **DOUBT))
     both = verdict_of(history.summary(FINISHED), tmp_path)
     assert f"but {HEADING}: a doubt [same_data]. {SUSPICION_HEADING}: {listed} Time" in both.message

@@ -213,9 +213,9 @@ def test_events_explain_what_is_stuck_at_a_rate_that_the_run_does_not_raise():
     asked = []
     for now_s in range(60):
         run.core.plan(now_s, True)
-        if subject := run.core.inquiries.take_due(now_s):
+        if subject := run.core.event_queries.take_due(now_s):
             asked.append(subject)
-            run.core.inquiries.answer(subject, f"warning of {subject.name}")
+            run.core.event_queries.answer(subject, f"warning of {subject.name}")
     assert asked[:2] == [Subject("Job", "demo-g0-hosts-0"), Subject("Pod", "p1")] and len(asked) <= 20
     assert run.status("host-0-0", 60).reason == "warning of demo-g0-hosts-0"
     assert run.status("host-0-1", 60) == HostStatus(HostPhase.STARTING, "warning of p1", "a", "p1")

@@ -10,7 +10,7 @@ from policy_driver import LIMITS, exited, gone
 from torchft_plus.core.config.restarts import RestartOptions
 from torchft_plus.core.launch.policy.budgets import HostState
 from torchft_plus.core.launch.policy.groups import Phase
-from torchft_plus.core.launch.policy.host_status import Cause, HostPhase, HostStatus, Offer, Outlook
+from torchft_plus.core.launch.policy.host_status import Cause, HostAvailability, HostPhase, HostStatus, Offer
 from torchft_plus.core.launch.policy.interface import (
     Drained,
     Emit,
@@ -435,7 +435,7 @@ def test_the_schedulers_word_on_one_host_concerns_only_its_group(monkeypatch):
     asked = []
     for method in ("awaits", "replace_lost"):
         monkeypatch.setattr(Placement, method, lambda _, group, __: asked.append(group.replica_id) or [])
-    run.policy.handle(HostObserved("h10", Outlook.ARRIVING), run.now_ms)
+    run.policy.handle(HostObserved("h10", HostAvailability.ARRIVING), run.now_ms)
     assert asked == ["b"]
 
 

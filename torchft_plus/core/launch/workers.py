@@ -100,7 +100,7 @@ class Workers:
         """The workers that need a new process, or a host."""
         known = {_LOCAL, *fleet.hosts}  # An earlier launcher may have released a waiting worker's host.
         self._is_up = {worker.host: False for worker in self._all.values() if worker.host not in known}
-        self._has_news = self._is_ending = False
+        self._has_changed = self._is_ending = False
 
     @property
     def group_hosts(self) -> list[str]:
@@ -144,7 +144,7 @@ class Workers:
     def arrived(self, host: str, ids: Collection[str]) -> None:
         """Handle a host whose agent has connected, and runs exactly the incarnations ``ids``."""
         host = _LOCAL if self._is_local else host
-        self._is_up[host] = self._has_news = True
+        self._is_up[host] = self._has_changed = True
         for worker in list(self._by_id.values()):
             if worker.host != host:
                 continue
@@ -160,7 +160,7 @@ class Workers:
         """Handle a lost host. Its workers move to free slots, or wait. One that has survived and not moved continues."""
         if self._is_local:
             return
-        self._is_up[host], self._has_news = False, True
+        self._is_up[host], self._has_changed = False, True
         for worker in self._all.values():
             if worker.host == host and worker.state not in (*_FINAL, "waiting"):
                 self._enter(worker, "waiting", failure="lost its host" * bool(worker.incarnation))
@@ -211,8 +211,8 @@ class Workers:
 
     def tick(self, now_s: float) -> None:
         """Move the workers of lost hosts, and start the workers that are due."""
-        if self._has_news:
-            self._has_news = False
+        if self._has_changed:
+            self._has_changed = False
             for pool in self._layout.pools:
                 self._move(pool)
         for worker in [

@@ -36,6 +36,6 @@ class RankEvents(EventLog):
         if event := parse_event(*source_of(self._process), event_line(self._process, kind, **fields)):
             with self._lock:
                 self._record.add(event)
-                messages = self._announcer.news(self._record)
+                messages = self._announcer.new_messages(self._record)
             for message in messages:
                 logger.warning("%s", message)

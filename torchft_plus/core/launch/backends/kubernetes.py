@@ -263,13 +263,13 @@ class KubernetesBackend(Backend):
 
     def _read_events(self, now_s: float) -> None:
         with self._lock:
-            subject = self._core.inquiries.take_due(now_s)
+            subject = self._core.event_queries.take_due(now_s)
         if subject is None or self._closing.is_set():
             return
         with contextlib.suppress(ApiError):  # The Role of release 0.6.0 does not allow this.
             events = self._run.api.call("GET", self._run.paths.events(*subject))[1]["items"]
             with self._lock:
-                self._core.inquiries.answer(subject, newest_warning(events))
+                self._core.event_queries.answer(subject, newest_warning(events))
             self._wake.set()
 
     def _complain(self, purpose: str, error: ApiError) -> None:

@@ -20,7 +20,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
 from lighthouse.common.deadlines import launcher as deadlines
-from torchft_plus.core.launch.backends.kubernetes_events import Inquiries, Subject
+from torchft_plus.core.launch.backends.kubernetes_events import EventQueries, Subject
 from torchft_plus.core.launch.backends.kubernetes_objects import (
     HELD_ANNOTATION,
     JobSet,
@@ -68,7 +68,7 @@ class Plan:
 
 
 class Reconciler:
-    """The objects of one run, and the launcher's wishes for them.
+    """The objects of one run, and their desired state.
 
     Args:
         hosts: All hosts that the run can have.
@@ -85,7 +85,7 @@ class Reconciler:
         for host in hosts:
             self._hosts_of.setdefault(group_of(host), []).append(host)
         self.pods = HostPods(paths)
-        self.inquiries = Inquiries()
+        self.event_queries = EventQueries()
         self._job_sets: dict[str, JobSet] = {}
         """By group. One that has been removed stays here as deleted, until another takes its place."""
         self._workloads: dict[str, Workload] | None = None
@@ -140,7 +140,7 @@ class Reconciler:
         """Whether Kueue admits the run's JobSets."""
         return any(job_set.has_queue for job_set in self._job_sets.values())
 
-    # --- the wishes -----------------------------------------------------------------------------------------
+    # --- the desired state ----------------------------------------------------------------------------------
 
     def choose_allocations(self) -> tuple[Allocation, ...]:
         """Return the groups of hosts that the launcher can request and release. Call it once, after the first listings."""
@@ -183,7 +183,7 @@ class Reconciler:
     # --- the comparison -------------------------------------------------------------------------------------
 
     def plan(self, now_s: float, has_full_role: bool | None) -> Plan:
-        """Compare the objects with the wishes.
+        """Compare the objects with the desired state.
 
         Args:
             now_s: The time.
@@ -203,7 +203,7 @@ class Reconciler:
             else:
                 plan.job_of.update(dict.fromkeys(hosts, job_set.job_name(group)))
                 self._add_hosts(plan, stuck, job_set, hosts, workloads.get(job_set.uid), blocker, now_s)
-        self.inquiries.keep(stuck, now_s)
+        self.event_queries.keep(stuck, now_s)
         job_sets = {one.uid: one for one in self._job_sets.values() if not one.is_deleted}.values()
         for job_set in job_sets:
             plan.writes.extend(self._switch(job_set, workloads.get(job_set.uid), blocker))
@@ -246,7 +246,7 @@ class Reconciler:
             if status.phase is HostPhase.STARTING and not status.reason:
                 subject = Subject("Job", plan.job_of[host]) if pod is None else Subject("Pod", pod.name)
                 stuck.append(subject)
-                if warning := self.inquiries.warning_of(subject):
+                if warning := self.event_queries.warning_of(subject):
                     status = replace(status, reason=warning)
             plan.statuses[host] = status
             if pod is not None and pod.is_ready:

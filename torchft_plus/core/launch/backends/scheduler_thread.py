@@ -36,7 +36,7 @@ class Scheduler(Protocol):
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class _Wish:
+class _DesiredState:
     """What the launcher last wanted for an allocation."""
 
     is_wanted: bool
@@ -46,7 +46,7 @@ class _Wish:
 class SchedulerThread:
     """Calls ``scheduler`` on a thread of its own, and only as far as a fresh listing shows that a call is needed.
 
-    So a wish may be repeated, and a submission that has timed out but succeeded is not made twice.
+    So a request may be repeated, and a submission that has timed out but succeeded is not made twice.
 
     Args:
         scheduler: Makes the calls.
@@ -62,17 +62,17 @@ class SchedulerThread:
         self._allocations = allocations
         self._every_s = every_s
         self._lock = threading.Lock()
-        self._wishes: dict[Allocation, _Wish] = {}
-        """The wishes whose effect ``_listed`` does not show yet."""
+        self._desired: dict[Allocation, _DesiredState] = {}
+        """The desired states that ``_listed`` does not show yet."""
         self._listed = self._look()
         self._statuses = self._listed
-        self._has_news = threading.Event()
+        self._has_changed = threading.Event()
         self._is_closing = threading.Event()
         self._thread = threading.Thread(target=self._serve, name="scheduler", daemon=True)
         self._thread.start()
 
     def observe(self) -> Mapping[str, HostStatus]:
-        """Return the last listing, in which the open wishes count as carried out."""
+        """Return the last listing, in which the desired states count as reached."""
         return self._statuses
 
     def request(self, allocation: Allocation) -> None:
@@ -80,12 +80,12 @@ class SchedulerThread:
         if self._is_held(allocation, self._statuses):
             return
         # A release that is still open must not be undone, because its node may be drained or faulty.
-        released = self._listed[allocation[0]].instance if allocation in self._wishes else None
-        self._wish(allocation, _Wish(is_wanted=True, unwanted_instance=released))
+        released = self._listed[allocation[0]].instance if allocation in self._desired else None
+        self._set_desired(allocation, _DesiredState(is_wanted=True, unwanted_instance=released))
 
     def release(self, allocation: Allocation) -> None:
         """Cancel the allocation."""
-        self._wish(allocation, _Wish(is_wanted=False))
+        self._set_desired(allocation, _DesiredState(is_wanted=False))
 
     def replace(self, host: str, instance: str) -> None:
         """Cancel the host's allocation and submit it again, if the host still has this instance."""
@@ -93,31 +93,31 @@ class SchedulerThread:
         if status.has_node and status.instance == instance:
             for allocation in self._allocations:
                 if host in allocation:
-                    self._wish(allocation, _Wish(is_wanted=True, unwanted_instance=instance))
+                    self._set_desired(allocation, _DesiredState(is_wanted=True, unwanted_instance=instance))
 
     def close(self) -> None:
         """Stop the thread. The caller cancels what is left."""
         self._is_closing.set()
-        self._has_news.set()
+        self._has_changed.set()
         self._thread.join(deadlines.RELEASE_HOSTS.s)
 
-    def _wish(self, allocation: Allocation, wish: _Wish) -> None:
+    def _set_desired(self, allocation: Allocation, desired: _DesiredState) -> None:
         with self._lock:
-            self._wishes[allocation] = wish
+            self._desired[allocation] = desired
             self._publish()
-        self._has_news.set()
+        self._has_changed.set()
 
     def _publish(self) -> None:
         statuses = dict(self._listed)
-        for allocation, wish in self._wishes.items():
-            statuses |= dict.fromkeys(allocation, _SUBMITTING if wish.is_wanted else _RELEASED)
+        for allocation, desired in self._desired.items():
+            statuses |= dict.fromkeys(allocation, _SUBMITTING if desired.is_wanted else _RELEASED)
         self._statuses = statuses
 
     def _serve(self) -> None:
         has_warned = False
         while True:
-            self._has_news.wait(self._every_s)
-            self._has_news.clear()
+            self._has_changed.wait(self._every_s)
+            self._has_changed.clear()
             if self._is_closing.is_set():
                 return
             try:
@@ -134,36 +134,38 @@ class SchedulerThread:
 
     def _turn(self) -> None:
         with self._lock:
-            wishes = dict(self._wishes)
+            pending = dict(self._desired)
         listed = self._look()
         errors: dict[Allocation, ConfigError] = {}
-        for allocation, wish in wishes.items():
+        for allocation, desired in pending.items():
             if self._is_closing.is_set():
                 return
             try:
-                self._carry_out(allocation, wish, listed)
+                self._carry_out(allocation, desired, listed)
             except ConfigError as error:  # The other allocations must not wait for this one.
                 errors[allocation] = error
-        if wishes:
+        if pending:
             listed = self._look()
         with self._lock:
             self._listed = listed
-            for allocation, wish in wishes.items():
+            for allocation, desired in pending.items():
                 # The launcher may have changed its mind meanwhile.
-                if self._wishes[allocation] is wish and allocation not in errors:
-                    del self._wishes[allocation]
+                if self._desired[allocation] is desired and allocation not in errors:
+                    del self._desired[allocation]
             self._publish()
         if errors:
             raise next(iter(errors.values()))
 
-    def _carry_out(self, allocation: Allocation, wish: _Wish, listed: Mapping[str, HostStatus]) -> None:
+    def _carry_out(
+        self, allocation: Allocation, desired: _DesiredState, listed: Mapping[str, HostStatus]
+    ) -> None:
         statuses = [listed[host] for host in allocation]
-        is_unwanted_instance = any(status.instance == wish.unwanted_instance for status in statuses)
-        if wish.is_wanted and self._is_held(allocation, listed) and not is_unwanted_instance:
+        is_unwanted_instance = any(status.instance == desired.unwanted_instance for status in statuses)
+        if desired.is_wanted and self._is_held(allocation, listed) and not is_unwanted_instance:
             return
         if any(status.phase is not HostPhase.RELEASED for status in statuses):
             self._scheduler.cancel(allocation)
-        if wish.is_wanted:
+        if desired.is_wanted:
             self._scheduler.submit(allocation)
 
     def _look(self) -> dict[str, HostStatus]:

@@ -8,8 +8,8 @@ from dataclasses import asdict
 from lighthouse.history.run import RunHistory
 from lighthouse.history.stock_comparison import StockComparison
 from torchft_plus.core.config import RunFile
+from torchft_plus.core.launch.compared.comparison_status import State, comparison_status
 from torchft_plus.core.launch.compared.results import Results
-from torchft_plus.core.launch.compared.standing import State, standing
 
 
 class ComparisonNotice:
@@ -43,7 +43,7 @@ class ComparisonNotice:
         """Log what is known now, if that is new, and return it. A group may have restarted with edited code."""
         results = self._results
         programs = self._history.record.programs
-        now = standing(self._run, results.folder, results.launcher_parts, self._last, programs)
+        now = comparison_status(self._run, results.folder, results.launcher_parts, self._last, programs)
         if now != self._logged:
             self._logged = now
             self._emit("stock_comparison", **asdict(now))

@@ -6,7 +6,7 @@ from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.history.event import Event
 from lighthouse.history.nodes import Nodes
 from lighthouse.history.units import first_few
-from torchft_plus.core.launch.display.scheduler_news import with_reasons
+from torchft_plus.core.launch.display.scheduler_messages import with_reasons
 
 PATIENCE_S = deadlines.SLOW_START.s
 _REMIND_EVERY_S = 300.0

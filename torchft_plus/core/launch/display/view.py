@@ -36,7 +36,7 @@ from lighthouse.history.units import count_of, duration, first_few, percent, tra
 from torchft_plus.core.launch.display.echo import Echo
 from torchft_plus.core.launch.display.launcher_page import LauncherPage
 from torchft_plus.core.launch.display.refusals import Refusals
-from torchft_plus.core.launch.display.scheduler_news import SchedulerNews
+from torchft_plus.core.launch.display.scheduler_messages import SchedulerMessages
 
 _REFRESH_EVERY_S = 0.5
 _PLAIN_LINE_EVERY_S = 5.0
@@ -263,7 +263,7 @@ class View:
         self._skipped_step = 0
         self._slowdown, self._programs = Slowdown(), Programs()
         self._nodes = Nodes()
-        self._scheduler_news = SchedulerNews(self._nodes)
+        self._scheduler_messages = SchedulerMessages(self._nodes)
         self._suspects = Suspects(self._nodes)
         self._done_step: int | None = None
         """The step at which a script has finished, until a later step is committed."""
@@ -279,7 +279,7 @@ class View:
     def __exit__(self, *_: object) -> None:
         if self._echo is not None:
             self._echo.close()
-        for message in self._scheduler_news.due(math.inf):
+        for message in self._scheduler_messages.due(math.inf):
             self.say(message)
         self._printer.flush(LOGS_AT_EXIT.s)
         if self._live is not None:
@@ -310,7 +310,7 @@ class View:
             self._echo.feed(event)
         self._unit = self._unit.after(event)
         self._nodes.add(event)
-        for message in self._scheduler_news.add(event):
+        for message in self._scheduler_messages.add(event):
             self._print(event.time, message)
         for source in self._message_sources:
             if added := source(event):
@@ -350,9 +350,9 @@ class View:
             self.page.refresh(history, now)
         if now - self._announced_at >= _REFRESH_EVERY_S:
             self._announced_at = now
-            for message in self._scheduler_news.due(time.time()):
+            for message in self._scheduler_messages.due(time.time()):
                 self.say(message)
-            for message in self._announcer.news(history.record):
+            for message in self._announcer.new_messages(history.record):
                 self._print(time.time(), message, _MODEL_STYLE)
         if now - self._shown_at < (_REFRESH_EVERY_S if self._live is not None else _PLAIN_LINE_EVERY_S):
             return

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from enum import Enum
 
 from lighthouse.history.nodes import host_label
-from torchft_plus.core.launch.policy.host_status import Outlook
+from torchft_plus.core.launch.policy.host_status import HostAvailability
 
 _MOST_DOUBLINGS = 40
 
@@ -70,7 +70,7 @@ class Host:
     name: str
     budget: Budget
     state: HostState = HostState.EXPECTED
-    outlook: Outlook = Outlook.PRESENT
+    availability: HostAvailability = HostAvailability.PRESENT
     node: str = ""
     """The scheduler's name of its last machine, to which its failures belong."""
     failed_audits: int = 0

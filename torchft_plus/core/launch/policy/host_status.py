@@ -38,7 +38,7 @@ class Cause(Enum):
     """Somebody has cancelled it on purpose."""
 
 
-class Outlook(Enum):
+class HostAvailability(Enum):
     """What a group that needs a host may expect."""
 
     PRESENT = "present"

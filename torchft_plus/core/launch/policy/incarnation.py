@@ -8,7 +8,7 @@ from enum import Enum, Flag, auto
 from torchft_plus.core.launch.policy.snapshot import Snapshot
 
 
-class Arrival(Enum):
+class StartStage(Enum):
     """How far an incarnation has come. ``TRAINING`` is final."""
 
     UNWINDING = auto()
@@ -95,8 +95,8 @@ _STORED_SUCCESSIONS = {"had_successor": Succession.USED, "drain_wanted": Success
 class SupervisedIncarnation:
     """The states of one incarnation. Only its own methods change them."""
 
-    def __init__(self, arrival: Arrival = Arrival.STARTING) -> None:
-        self._arrival = arrival
+    def __init__(self, start_stage: StartStage = StartStage.STARTING) -> None:
+        self._start_stage = start_stage
         self._work = Work.STEPS
         self._completion = Completion.OPEN
         self._departure = Departure(0)
@@ -111,31 +111,31 @@ class SupervisedIncarnation:
         self.ended_ranks: dict[int, bool] = {}
         """The ranks that ended with status 0, and whether each had done all the work of the run."""
 
-    # --- arrival ---
+    # --- start ---
 
     @property
-    def arrival(self) -> Arrival:
+    def start_stage(self) -> StartStage:
         """How far it has come."""
-        return self._arrival
+        return self._start_stage
 
     @property
     def progressed(self) -> bool:
         """Whether it has contributed to a new step."""
-        return self._arrival is Arrival.TRAINING
+        return self._start_stage is StartStage.TRAINING
 
     @property
     def unwinding(self) -> bool:
-        """See ``Arrival.UNWINDING``."""
-        return self._arrival is Arrival.UNWINDING
+        """See ``StartStage.UNWINDING``."""
+        return self._start_stage is StartStage.UNWINDING
 
     def unwound(self) -> None:
         """The ranks of the previous incarnation have all unwound."""
         if self.unwinding:
-            self._arrival = Arrival.STARTING
+            self._start_stage = StartStage.STARTING
 
     def contributed(self) -> None:
         """It has contributed to a new step."""
-        self._arrival = Arrival.TRAINING
+        self._start_stage = StartStage.TRAINING
         self.clear()
 
     # --- link tests ---
@@ -241,7 +241,7 @@ class SupervisedIncarnation:
         return {
             "progressed": self.progressed,
             "unwinding": self.unwinding,
-            "took_over": self._arrival is Arrival.TOOK_OVER,
+            "took_over": self._start_stage is StartStage.TOOK_OVER,
             "outlasts": self._work is Work.OUTLASTING,
             "finishing": self.finishing,
             "overran": self._work is Work.OVERRAN,
@@ -259,14 +259,14 @@ class SupervisedIncarnation:
     def restored(cls, saved: Snapshot, ended_ranks: dict[int, bool], offset_ms: int) -> SupervisedIncarnation:
         """Return what ``save`` has stored. A field that an earlier release lacks counts as false."""
         holds = {name for name, value in saved.items() if value is True}
-        arrivals = {
-            "progressed": Arrival.TRAINING,
-            "unwinding": Arrival.UNWINDING,
-            "took_over": Arrival.TOOK_OVER,
+        stages = {
+            "progressed": StartStage.TRAINING,
+            "unwinding": StartStage.UNWINDING,
+            "took_over": StartStage.TOOK_OVER,
         }
         works = {"overran": Work.OVERRAN, "finishing": Work.FINISHING, "outlasts": Work.OUTLASTING}
         incarnation = cls(
-            next((state for name, state in arrivals.items() if name in holds), Arrival.STARTING)
+            next((state for name, state in stages.items() if name in holds), StartStage.STARTING)
         )
         incarnation._work = next((state for name, state in works.items() if name in holds), Work.STEPS)
         if "completed" in holds:

@@ -8,7 +8,7 @@ from typing import Any
 from lighthouse.history.summary import End as End
 from torchft_plus.core.config.restarts import RestartOptions
 from torchft_plus.core.launch.policy.faults import Fault
-from torchft_plus.core.launch.policy.host_status import Offer, Outlook
+from torchft_plus.core.launch.policy.host_status import HostAvailability, Offer
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,7 +164,7 @@ class HostObserved:
     """The scheduler's word on a host has changed."""
 
     host: str
-    outlook: Outlook = Outlook.PRESENT
+    availability: HostAvailability = HostAvailability.PRESENT
     node: str = ""
 
 

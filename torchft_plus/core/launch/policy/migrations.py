@@ -14,7 +14,7 @@ from collections.abc import Callable
 from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.core.launch.policy.budgets import HostState, labels_of
 from torchft_plus.core.launch.policy.groups import ACTIVE, Phase, SupervisedGroup
-from torchft_plus.core.launch.policy.incarnation import Arrival, Departure, Succession
+from torchft_plus.core.launch.policy.incarnation import Departure, StartStage, Succession
 from torchft_plus.core.launch.policy.interface import (
     DrainWanted,
     Emit,
@@ -183,7 +183,7 @@ class Migrations:
         if not any(member.trains for member in noticed) or self.is_saving:
             return []
         staying = (member for member in groups if member.phase is Phase.RUNNING and not member.has_notice)
-        if any(member.trains or member.incarnation.arrival is Arrival.TOOK_OVER for member in staying):
+        if any(member.trains or member.incarnation.start_stage is StartStage.TOOK_OVER for member in staying):
             return []
         save_ms = min(
             host.half_time_ms for member in noticed for host in member.hosts if host.half_time_ms is not None

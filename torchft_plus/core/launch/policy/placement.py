@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from torchft_plus.core.launch.policy.budgets import Budget, Host, HostState, SpareHosts, labels_of
 from torchft_plus.core.launch.policy.groups import ENDED, Phase, SupervisedGroup
-from torchft_plus.core.launch.policy.host_status import Outlook
+from torchft_plus.core.launch.policy.host_status import HostAvailability
 from torchft_plus.core.launch.policy.incarnation import Departure
 from torchft_plus.core.launch.policy.interface import (
     Emit,
@@ -135,7 +135,7 @@ class Placement:
     def observe(self, event: HostObserved, now_ms: int) -> None:
         """Record the scheduler's word. A host that is now another machine is not blamed for the last one's faults."""
         host = self.hosts[event.host]
-        host.outlook = event.outlook
+        host.availability = event.availability
         has_moved = bool(host.node and event.node) and event.node != host.node
         host.node = event.node or host.node
         if not has_moved:
@@ -166,13 +166,13 @@ class Placement:
             stranded_on=self._stranded_on(least_groups),
         )
 
-    def awaits(self, group: SupervisedGroup, outlook: Outlook) -> bool:
+    def awaits(self, group: SupervisedGroup, availability: HostAvailability) -> bool:
         """Return whether a host that would help the group to start has this outlook."""
         absent = [host for host in group.hosts if host.state is not HostState.UP]
-        if any(host.outlook is outlook for host in absent):
+        if any(host.availability is availability for host in absent):
             return True
         takes_spare = not group.hosts or any(host.state is HostState.LOST for host in absent)
-        return takes_spare and any(spare.outlook is outlook for spare in self._spares)
+        return takes_spare and any(spare.availability is availability for spare in self._spares)
 
     def can_start(self, group: SupervisedGroup, now_ms: int) -> bool:
         """Return whether the group's hosts are up, or free spares can take the place of the others."""
@@ -328,7 +328,10 @@ class Placement:
         effects: list[PolicyEffect] = []
         for old in list(group.hosts):
             is_lost = old.state is HostState.LOST
-            is_queued = old.state is HostState.EXPECTED and old.outlook in (Outlook.QUEUED, Outlook.HOPELESS)
+            is_queued = old.state is HostState.EXPECTED and old.availability in (
+                HostAvailability.QUEUED,
+                HostAvailability.HOPELESS,
+            )
             if is_queued and self.has_spare(now_ms):
                 self._exchange(group, old, "")  # Nothing has run there, so this is no move.
                 self._spares.add(old, now_ms)
@@ -367,7 +370,9 @@ class Placement:
             return True
         # Nothing else can be done about a host that the scheduler takes to be there, and the request can be withdrawn.
         is_only_remedy = self._offer.can_release and not self._offer.can_replace
-        return is_only_remedy and host.state is HostState.LOST and host.outlook is Outlook.PRESENT
+        return (
+            is_only_remedy and host.state is HostState.LOST and host.availability is HostAvailability.PRESENT
+        )
 
     def _usable(self, now_ms: int) -> list[Host]:
         """Return the spares that are free, or will be once they have left the queue and their agents have connected."""
@@ -376,7 +381,10 @@ class Placement:
             for spare in self._spares
             if spare.free_from_ms <= now_ms
             and not _is_hopeless(spare)
-            and (spare.state is not HostState.LOST or spare.outlook in (Outlook.QUEUED, Outlook.ARRIVING))
+            and (
+                spare.state is not HostState.LOST
+                or spare.availability in (HostAvailability.QUEUED, HostAvailability.ARRIVING)
+            )
         ]
 
     def _held_by(self, groups: Iterable[SupervisedGroup]) -> set[Host]:
@@ -423,4 +431,4 @@ class Placement:
 
 def _is_hopeless(host: Host) -> bool:
     """A host that the scheduler has given up is used for as long as its agent answers."""
-    return host.outlook is Outlook.HOPELESS and host.state is not HostState.UP
+    return host.availability is HostAvailability.HOPELESS and host.state is not HostState.UP

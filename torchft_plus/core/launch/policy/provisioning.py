@@ -24,10 +24,10 @@ from torchft_plus.core.launch.policy.budgets import doubled
 from torchft_plus.core.launch.policy.host_status import (
     Allocation,
     Cause,
+    HostAvailability,
     HostPhase,
     HostStatus,
     Offer,
-    Outlook,
 )
 from torchft_plus.core.launch.policy.interface import HostAdded, HostObserved
 from torchft_plus.core.launch.policy.placement import HostDemand
@@ -147,7 +147,7 @@ class Provisioner:
                 self._arriving_until_ms[host] = now_ms + self._start_ms
             elif now_ms >= self._arriving_until_ms.get(host, now_ms):
                 self._arriving_until_ms.pop(host, None)
-            observed = HostObserved(host, self._outlook(host), self._status(host).node)
+            observed = HostObserved(host, self._availability(host), self._status(host).node)
             if observed != told:
                 self._hosts[host] = observed
                 events.append(observed)
@@ -209,14 +209,14 @@ class Provisioner:
                     attempts.failures = 0
                     attempts.is_hopeless = False
 
-    def _outlook(self, host: str) -> Outlook:
+    def _availability(self, host: str) -> HostAvailability:
         status = self._status(host)
         if status.has_node:
-            return Outlook.ARRIVING if host in self._arriving_until_ms else Outlook.PRESENT
+            return HostAvailability.ARRIVING if host in self._arriving_until_ms else HostAvailability.PRESENT
         can_return = status.is_held or host in self._allocation_of
         if can_return and not self._attempts_of(self._unit_of(host)).is_hopeless:
-            return Outlook.QUEUED
-        return Outlook.HOPELESS
+            return HostAvailability.QUEUED
+        return HostAvailability.HOPELESS
 
     def _reason_to_end(self, demand: HostDemand, reserve: list[Allocation]) -> str:
         statuses = [self._status(host) for host in self._hosts]
@@ -252,7 +252,7 @@ class Provisioner:
         )
         releases: list[Release] = []
         for allocation in candidates:
-            if self._outlook(allocation[0]) is Outlook.HOPELESS:
+            if self._availability(allocation[0]) is HostAvailability.HOPELESS:
                 continue  # It holds no node, and from the reserve it would be requested again at once.
             leaves_enough = all(
                 hosts.isdisjoint(allocation) or len(hosts.difference(allocation)) >= demand.wanted

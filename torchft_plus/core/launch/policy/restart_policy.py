@@ -56,8 +56,8 @@ from torchft_plus.core.launch.policy.groups import (
     Phase,
     SupervisedGroup,
 )
-from torchft_plus.core.launch.policy.host_status import Outlook
-from torchft_plus.core.launch.policy.incarnation import Arrival, Departure, SupervisedIncarnation, Work
+from torchft_plus.core.launch.policy.host_status import HostAvailability
+from torchft_plus.core.launch.policy.incarnation import Departure, StartStage, SupervisedIncarnation, Work
 from torchft_plus.core.launch.policy.interface import (
     BlockHosts,
     Busy,
@@ -208,7 +208,7 @@ class RestartPolicy:
                 if group := self._migrations.notice(event, now_ms):
                     self._kill_standby(group)
             case TookOver(replica_id):
-                self._take_over(self.groups[replica_id], Arrival.TOOK_OVER)
+                self._take_over(self.groups[replica_id], StartStage.TOOK_OVER)
             case SuccessorExited(replica_id, reason):
                 self._migrations.fail(self.groups[replica_id], reason, now_ms)
             case PredecessorGone(replica_id):
@@ -396,7 +396,7 @@ class RestartPolicy:
             return
         if self._may_replace_rank(group, event):
             self._effects.append(ReplaceRank(group.replica_id, event.rank))
-            group.incarnation = SupervisedIncarnation(Arrival.UNWINDING)
+            group.incarnation = SupervisedIncarnation(StartStage.UNWINDING)
             self._enter(group, Phase.RUNNING, self._limits.stop_grace_ms)
             return
         self._kill(group)
@@ -665,8 +665,8 @@ class RestartPolicy:
 
     def _remedy(self, group: SupervisedGroup, event: Slow) -> tuple[str, str]:
         """Return what to do about a slow group, and the reason if it is only reported."""
-        wish = self._options.on_slow
-        if wish == "report":
+        on_slow = self._options.on_slow
+        if on_slow == "report":
             return "reported", 'launch.on_slow is "report"'
         training = sum(keeps_training(other, event.out_of_sync) for other in self.groups.values())
         if training <= max(event.least, self._limits.min_replicas):
@@ -674,7 +674,7 @@ class RestartPolicy:
         if not group.moved_for_speed and self._placement.has_room(self._now_ms):
             return "replaced", ""
         why = "it has been moved before" if group.moved_for_speed else "no spare is free"
-        if wish == "replace":
+        if on_slow == "replace":
             return "reported", why
         if not event.is_dispensable:
             return "reported", f"{why}, and the others would not be faster without it"
@@ -752,7 +752,9 @@ class RestartPolicy:
 
     def _end_host_wait(self, group: SupervisedGroup) -> None:
         # ``launch.host_start_s`` limits the wait for a host that has just left the queue.
-        if self._placement.awaits(group, Outlook.QUEUED) or self._placement.awaits(group, Outlook.ARRIVING):
+        if self._placement.awaits(group, HostAvailability.QUEUED) or self._placement.awaits(
+            group, HostAvailability.ARRIVING
+        ):
             self._enter(group, Phase.WAITING_FOR_HOST, self._host_wait_ms)
         else:
             self._give_up(group, f"found no host within {self._options.host_wait_s:g} s", lacks_hosts=True)
@@ -760,7 +762,7 @@ class RestartPolicy:
     def _host_observed(self, event: HostObserved) -> None:
         """A group that has waited in the queue gets the full time for its agents to connect."""
         host = self._placement.hosts[event.host]
-        if host.outlook is Outlook.QUEUED:
+        if host.availability is HostAvailability.QUEUED:
             owner = self._placement.group_on(host)
             for group in self._queued_groups(self.groups.values() if owner is None else [owner]):
                 group.until_ms = self._now_ms + self._host_wait_ms
@@ -772,11 +774,11 @@ class RestartPolicy:
     @staticmethod
     def _is_back_in_queue(hosts: Iterable[Host]) -> bool:
         """Return whether the scheduler is taking one of these hosts away, to grant it again later."""
-        return any(host.outlook is Outlook.QUEUED for host in hosts)
+        return any(host.availability is HostAvailability.QUEUED for host in hosts)
 
     def _queued_groups(self, groups: Iterable[SupervisedGroup]) -> list[SupervisedGroup]:
         waiting = (group for group in groups if group.phase is Phase.WAITING_FOR_HOST)
-        return [group for group in waiting if self._placement.awaits(group, Outlook.QUEUED)]
+        return [group for group in waiting if self._placement.awaits(group, HostAvailability.QUEUED)]
 
     def _drain(self, group: SupervisedGroup) -> None:
         self._kill_standby(group)
@@ -789,10 +791,10 @@ class RestartPolicy:
                 Say(f"{group.replica_id} is drained, and no spare is free: the run continues without it.")
             )
 
-    def _take_over(self, group: SupervisedGroup, arrival: Arrival) -> None:
+    def _take_over(self, group: SupervisedGroup, start_stage: StartStage) -> None:
         self._kill_standby(group)
         self._migrations.take_over(group, self._now_ms)
-        group.incarnation = SupervisedIncarnation(arrival)
+        group.incarnation = SupervisedIncarnation(start_stage)
         self._enter(group, Phase.RUNNING)
 
     def _review_migrations(self) -> None:
@@ -910,7 +912,7 @@ class RestartPolicy:
             self._effects.append(Emit("kept_out", {"replica_id": group.replica_id, "reason": reason}))
             self._give_up(group, f"seems to refuse the output of this run ({group.fault_cause})")
         elif group.successor_hosts:
-            self._take_over(group, Arrival.STARTING)
+            self._take_over(group, StartStage.STARTING)
         elif group.incarnation.departs(Departure.DRAINED):
             self._drain(group)
         elif group.incarnation.departs(Departure.SLOW):

@@ -26,7 +26,7 @@ class State(StrEnum):
     PASSED = "passed"
 
 
-def standing(
+def comparison_status(
     run: RunFile, folder: str, launcher_parts: Mapping[str, str], last: Result | None, programs: Programs
 ) -> StockComparison:
     """Return what is known about ``run``, which was launched in ``folder`` and whose ranks have reported ``programs``."""

@@ -26,7 +26,7 @@ class _Change(NamedTuple):
     reason: str
 
 
-class SchedulerNews:
+class SchedulerMessages:
     """Gives the messages for the events ``scheduler``."""
 
     def __init__(self, nodes: Nodes) -> None:
