@@ -49,7 +49,7 @@ def test_a_compiled_loop_with_two_models_is_noted(tmp_path):
     }
     environment = os.environ | variables | patching_path(os.environ)
     lines = subprocess.check_output([sys.executable, "-c", SCRIPT], env=environment, timeout=560).splitlines()
-    noted = stock_job.testimony_in(verify_orders.Marks(tmp_path))
+    noted = stock_job.trace_in(verify_orders.Marks(tmp_path))
     assert list(noted.steps) == [1, 2, 3] and noted.is_stopped and noted.data_draws and noted.is_coarse
     for step, (batch, loss, norm) in zip(noted.steps.values(), map(json.loads, lines), strict=True):
         assert step.batches == [print_of(torch.tensor(batch))] and step.rates == [0.1, 0.2]

@@ -16,7 +16,7 @@ from torchft_plus.core.process.verify_orders import Kill
 from torchft_plus.scripting.integrations.common.staging import Staging
 from torchft_plus.tools.verify.names import Mask, is_output, is_timing, matches
 from torchft_plus.tools.verify.outputs import Output, compare_outputs
-from torchft_plus.tools.verify.record import Landed, Record, Save
+from torchft_plus.tools.verify.record import InjectedKill, Record, Save
 
 WEIGHTS = torch.linspace(-1, 1, 64)
 
@@ -145,7 +145,8 @@ def test_tensors_from_before_the_last_groups_kill_prove_nothing(compare, written
         os.utime(folder / "a.pt", (written_s, written_s))
 
     kills = [
-        Landed(Kill(step, name), name, step, step, True) for step, name in ((10, "a"), (20, "b"), (30, "a"))
+        InjectedKill(Kill(step, name), name, step, step, True)
+        for step, name in ((10, "a"), (20, "b"), (30, "a"))
     ]
     assert compare(write, [Record(), Record(landed=kills)]).has_late_tensors == is_late
 
@@ -206,7 +207,7 @@ def write_log(folder, kind, points):
     ids=["repeated", "lost-with-the-writer", "no-later-writer", "other-value", "own-counter"],
 )
 def test_curves_are_compared_by_step(compare, kind, points, kinds):
-    killed = Record(landed=[Landed(Kill(2, "a"), "a", 2, 0.0, True)])
+    killed = Record(landed=[InjectedKill(Kill(2, "a"), "a", 2, 0.0, True)])
     whole = [(1, 4), (2, 3), (3, 2), (4, 1)]
     comparison = compare(
         lambda folder, second: write_log(folder, kind, points if second else whole), [Record(), killed]
@@ -224,7 +225,7 @@ def test_only_the_files_of_a_killed_save_may_differ(compare):
             os.utime(folder / name, (time_s, time_s))
 
     saves = [Save(step, False, step - 1, step + 1) for step in (10, 20, 30)]
-    killed = Record(saves=saves, landed=[Landed(Kill(20), "a", 20, 20.5, True)])
+    killed = Record(saves=saves, landed=[InjectedKill(Kill(20), "a", 20, 20.5, True)])
     comparison = compare(write, [Record(saves=saves), killed])
     assert (sorted(comparison.lost), found(comparison)) == (
         ["10.pt", "20.pt", "20.tmp"],
@@ -243,7 +244,7 @@ def test_a_killed_final_save_may_leave_remains_but_must_be_repeated(compare):
             os.utime(folder / name, (time_s, time_s))
 
     saves = [Save(step, step == 20, step - 1, step + 1) for step in (10, 20)]
-    killed = Record(saves=saves, landed=[Landed(Kill(20, last=True), "a", 20, 20.5, False)])
+    killed = Record(saves=saves, landed=[InjectedKill(Kill(20, last=True), "a", 20, 20.5, False)])
     comparison = compare(write, [Record(saves=saves), killed])
     assert sorted(comparison.lost) == [f"{staged}/linked.pt", "20.tmp"]
     assert found(comparison) == [("10.pt", "", "extra"), ("20.pt", "", "missing"), ("7.pt", "", "extra")]

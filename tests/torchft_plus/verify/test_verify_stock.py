@@ -6,14 +6,14 @@ from dataclasses import asdict, replace
 import pytest
 
 from torchft_plus.core.process.recorder_notes import TOTAL_STEPS, BatchFingerprint, StepNote
-from torchft_plus.tools.verify import stock, testimony
+from torchft_plus.tools.verify import stock, training_trace
 from torchft_plus.tools.verify.compare import Difference
 from torchft_plus.tools.verify.record import Record
 from torchft_plus.tools.verify.verdict import Comparison, Evidence, Outcome, VerifyVerdict, with_stock
 
 A, B = BatchFingerprint("a", 1.0, 2.0), BatchFingerprint("b")
-STEP = testimony.JobStep([A, B], 2.0, None, 0.5, [0.1], parameters=8, weight_sum=1.0, weight_norm=3.0)
-STOCK = testimony.Testimony({"accumulation": 4, TOTAL_STEPS: 4}, dict.fromkeys(range(1, 5), STEP))
+STEP = training_trace.JobStep([A, B], 2.0, None, 0.5, [0.1], parameters=8, weight_sum=1.0, weight_norm=3.0)
+STOCK = training_trace.TrainingTrace({"accumulation": 4, TOTAL_STEPS: 4}, dict.fromkeys(range(1, 5), STEP))
 FILES = ["v0/model.pt", "v0/optimizer_0.pt", "v0/optimizer_1.pt"]
 SAME = "the same settings, batches, losses, gradient norms, learning rates, file names, and weights within"
 
@@ -80,7 +80,7 @@ def test_a_difference_is_named(case, text):
 @pytest.mark.parametrize(
     ("case", "reason", "unclaimed"),
     [
-        ({"theirs": testimony.Testimony()}, "no forward, backward and optimizer step", "the same"),
+        ({"theirs": training_trace.TrainingTrace()}, "no forward, backward and optimizer step", "the same"),
         (
             {"ours": changed(3, batches=[A, A]), "theirs": replace(STOCK, data_draws=True)},
             "from step 3",
@@ -113,5 +113,5 @@ def test_a_step_needs_the_last_note_of_every_rank():
     first = StepNote(1, "first", ranks=2, batches=[B], loss=1.0, gradient_squares=1.0)
     parts = [first, replace(first, gradient_squares=7.0), replace(first, identity="second", batches=[A])]
     notes = [{"step": asdict(part)} for part in parts]
-    assert not testimony.testimony_of(notes[:2]).steps[1].is_whole
-    assert testimony.testimony_of(notes).steps[1] == testimony.JobStep([A, B], 2.0, None, 2.0, [])
+    assert not training_trace.trace_of(notes[:2]).steps[1].is_whole
+    assert training_trace.trace_of(notes).steps[1] == training_trace.JobStep([A, B], 2.0, None, 2.0, [])

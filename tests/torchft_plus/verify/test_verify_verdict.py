@@ -8,7 +8,7 @@ from lighthouse.history.event import Event
 from torchft_plus.core.process.verify_orders import ALL, Kill
 from torchft_plus.tools.verify.compare import Difference
 from torchft_plus.tools.verify.plan import plan_kills
-from torchft_plus.tools.verify.record import Landed, Record, Save, record_of
+from torchft_plus.tools.verify.record import InjectedKill, Record, Save, record_of
 from torchft_plus.tools.verify.verdict import (
     Comparison,
     Evidence,
@@ -31,7 +31,8 @@ def run(steps=100, weights=1.0, **facts):
 
 def killed(returned=(True, True), **facts):
     landed = [
-        Landed(kill, kill.group, kill.step, 0.0, back) for kill, back in zip(KILLS, returned, strict=False)
+        InjectedKill(kill, kill.group, kill.step, 0.0, back)
+        for kill, back in zip(KILLS, returned, strict=False)
     ]
     return run(planned=KILLS, landed=landed, **facts)
 
@@ -95,7 +96,7 @@ def test_all_groups_are_killed_first_if_the_run_has_an_autosave_or_one_group():
 def test_what_a_kill_of_all_groups_shows(groups, autosaves, resumed_step, outcome):
     kill = Kill(88, ALL)
     second = run(
-        planned=(kill,), landed=[Landed(kill, ALL, 90, 0.0, True, resumed_step)], autosaves=autosaves
+        planned=(kill,), landed=[InjectedKill(kill, ALL, 90, 0.0, True, resumed_step)], autosaves=autosaves
     )
     result = judge(Evidence(groups, run(), second, Comparison([], 1, 1, has_late_tensors=True)))
     assert result.outcome is outcome

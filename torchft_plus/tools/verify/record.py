@@ -10,7 +10,7 @@ from lighthouse.common.reservations import Reservation
 from lighthouse.history.event import Event
 from lighthouse.history.model_reservations import reservations_in
 from torchft_plus.core.process.verify_orders import Kill
-from torchft_plus.tools.verify.testimony import Testimony
+from torchft_plus.tools.verify.training_trace import TrainingTrace
 
 _CLOCK_SLACK_S = 0.02
 """File times come from a coarser clock than those of events."""
@@ -34,7 +34,7 @@ class Save:
 
 
 @dataclass(frozen=True, slots=True)
-class Landed:
+class InjectedKill:
     """A kill that happened."""
 
     kill: Kill
@@ -61,7 +61,7 @@ class Record:
     """Steps that lacked the batches of a group."""
     saves: list[Save] = field(default_factory=list[Save])
     planned: tuple[Kill, ...] = ()
-    landed: list[Landed] = field(default_factory=list[Landed])
+    landed: list[InjectedKill] = field(default_factory=list[InjectedKill])
     cut_off: bool = False
     """Training was ended early."""
     stopped: bool = False
@@ -76,7 +76,7 @@ class Record:
     first_weights: list[float] = field(default_factory=list[float])
     last_weights: list[float] = field(default_factory=list[float])
     """Samples of the trained weights."""
-    testimony: Testimony = field(default_factory=Testimony)
+    trace: TrainingTrace = field(default_factory=TrainingTrace)
     """Empty except in the stock job, and in the run that is compared with it."""
 
     @property

@@ -139,9 +139,9 @@ def _run_and_judge(trials: Trials, options: Options, programs: Programs) -> Veri
     recorded = trials.recorded(RecorderSettings(0, len(groups), int(launch.patch_trainers), orders.last_step))
     _say("The stock job, under plain torchrun:")
     stock = Output.of(*recorded.start_stock(orders, limit_s), options.ignored)
-    testimony = stock.record.testimony
-    _say(f"  steps: {len(testimony.steps)}, files: {len(stock.files)}")
-    if stock.record.failure and not testimony.is_stopped:
+    trace = stock.record.trace
+    _say(f"  steps: {len(trace.steps)}, files: {len(stock.files)}")
+    if stock.record.failure and not trace.is_stopped:
         return without_stock(verdict, [f"the stock job: {stock.record.failure}"], is_ported)
     twin = start("seeded", "This job, seeded like the stock job:", orders, recorded)
     if twin.record.failure:
@@ -149,7 +149,7 @@ def _run_and_judge(trials: Trials, options: Options, programs: Programs) -> Veri
             verdict, [f"the run with the stock job's seeds: {twin.record.failure}"], is_ported
         )
     findings = compare_with_stock(
-        testimony, twin.record.testimony, stock.files, twin.files, options.tolerance, is_ported
+        trace, twin.record.trace, stock.files, twin.files, options.tolerance, is_ported
     )
     against_stock = compare_outputs(stock, twin, options.ignored)
     needs_noise = findings.weights_are_comparable and suspect_weights(against_stock, options.tolerance)

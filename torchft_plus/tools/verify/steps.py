@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from torchft_plus.core.process.recorder_notes import COMPARED_STEPS, TOTAL_STEPS, BatchFingerprint
-from torchft_plus.tools.verify.testimony import JobStep, Testimony
+from torchft_plus.tools.verify.training_trace import JobStep, TrainingTrace
 
 BATCHES, LOSSES, NORMS, RATES = QUANTITIES = "batches", "losses", "gradient norms", "learning rates"
 PLANNED = "planned steps"
@@ -48,7 +48,7 @@ class Agreement:
     """No step differs, and none was left out."""
 
 
-def compare_steps(stock: Testimony, ours: Testimony, tolerance: float = 0.0) -> Agreement:
+def compare_steps(stock: TrainingTrace, ours: TrainingTrace, tolerance: float = 0.0) -> Agreement:
     """Compare the steps that both jobs have reached. ``tolerance`` is the user's."""
     result = Agreement()
     if blocker := stock.blocker or ours.blocker or _blocker(stock, ours):
@@ -56,11 +56,11 @@ def compare_steps(stock: Testimony, ours: Testimony, tolerance: float = 0.0) -> 
     if not ours.blocker:
         _compare_settings(stock, ours, result)
     if not blocker:
-        _Walk(stock, ours, tolerance, result).run()
+        _StepComparer(stock, ours, tolerance, result).run()
     return result
 
 
-def _blocker(stock: Testimony, ours: Testimony) -> str:
+def _blocker(stock: TrainingTrace, ours: TrainingTrace) -> str:
     if not stock.steps:
         return "no forward, backward and optimizer step of it were seen"
     if not ours.steps:
@@ -72,7 +72,7 @@ def _blocker(stock: Testimony, ours: Testimony) -> str:
     return ""
 
 
-def _compare_settings(stock: Testimony, ours: Testimony, result: Agreement) -> None:
+def _compare_settings(stock: TrainingTrace, ours: TrainingTrace, result: Agreement) -> None:
     if not (stock.settings and ours.settings):
         result.not_compared.append(f"{PLANNED}: no trainer has declared them")
         return
@@ -90,10 +90,12 @@ def _compare_settings(stock: Testimony, ours: Testimony, result: Agreement) -> N
         )
 
 
-class _Walk:
+class _StepComparer:
     """Goes through the steps until one differs or cannot be compared, and writes to ``result``."""
 
-    def __init__(self, stock: Testimony, ours: Testimony, tolerance: float, result: Agreement) -> None:
+    def __init__(
+        self, stock: TrainingTrace, ours: TrainingTrace, tolerance: float, result: Agreement
+    ) -> None:
         self._stock = stock
         self._ours = ours
         self._result = result

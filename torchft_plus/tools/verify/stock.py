@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from torchft_plus.tools.verify.compare import Difference
 from torchft_plus.tools.verify.steps import PLANNED, compare_steps
-from torchft_plus.tools.verify.testimony import Testimony
+from torchft_plus.tools.verify.training_trace import TrainingTrace
 
 
 @dataclass(slots=True)
@@ -27,8 +27,8 @@ class Findings:
 
 
 def compare_with_stock(
-    stock: Testimony,
-    ours: Testimony,
+    stock: TrainingTrace,
+    ours: TrainingTrace,
     stock_files: Collection[str],
     our_files: Collection[str],
     tolerance: float = 0.0,

@@ -19,7 +19,7 @@ from torchft_plus.core.launch.host.rank_environment import patching_path, rank_c
 from torchft_plus.core.launch.run_paths import for_host
 from torchft_plus.core.process.recorder_notes import NOTES
 from torchft_plus.core.process.verify_orders import STOCK_VARIABLE, Marks
-from torchft_plus.tools.verify.testimony import Testimony, read_notes, testimony_of
+from torchft_plus.tools.verify.training_trace import TrainingTrace, read_notes, trace_of
 
 NO_STOCK_JOB = 'name a ported script\'s original command with --stock "COMMAND"'
 
@@ -81,7 +81,7 @@ def run_torchrun(run: RunFile, variables: Mapping[str, str], log: Path, limit_s:
         raise OSError(f"it has failed: see {log}")
 
 
-def testimony_in(marks: Marks) -> Testimony:
+def trace_in(marks: Marks) -> TrainingTrace:
     """Return what ``core.recording`` has noted in one run."""
     texts = [(marks.folder / name).read_text() for name in sorted(marks.names(NOTES))]
-    return testimony_of([note for text in texts for note in read_notes(text)])
+    return trace_of([note for text in texts for note in read_notes(text)])

@@ -24,9 +24,9 @@ from torchft_plus.core.process import recorder_notes
 from torchft_plus.core.process.verify_orders import AUTOSAVE, VARIABLE, Marks, Orders
 from torchft_plus.tools.runs.run import supervise
 from torchft_plus.tools.verify import isolation
-from torchft_plus.tools.verify.record import Landed, Record, record_of
-from torchft_plus.tools.verify.stock_job import run_torchrun, testimony_in
-from torchft_plus.tools.verify.watch import Watch
+from torchft_plus.tools.verify.record import InjectedKill, Record, record_of
+from torchft_plus.tools.verify.stock_job import run_torchrun, trace_in
+from torchft_plus.tools.verify.trial_observer import TrialObserver
 
 _CACHES = {
     "HF_HOME": ("hub", "datasets", "modules", "metrics", "xet"),
@@ -87,14 +87,14 @@ class Trials:
         return _record(place / "run", marks, orders), files
 
     def start_stock(self, orders: Orders, limit_s: float) -> tuple[Record, dict[str, Path]]:
-        """Like ``start``, under plain torchrun. The record has only a testimony, and why the job has failed, if it has."""
+        """Like ``start``, under plain torchrun. The record has only a trace, and why the job has failed, if it has."""
         place, marks = self._prepare("stock", orders)
         log = place / "run" / "console.log"
         try:
             failure = _in_child(lambda: run_torchrun(self.run, self._enter(place, marks), log, limit_s))
         finally:
             files = self._collect(place)
-        return Record(failure, testimony=testimony_in(marks)), files
+        return Record(failure, trace=trace_in(marks)), files
 
     def _prepare(self, name: str, orders: Orders) -> tuple[Path, Marks]:
         place = self.folder / name
@@ -135,7 +135,7 @@ class Trials:
         variables = self._enter(place, marks)
         launch = replace(self.run.launch, folder=escape(str(place / "run")))
         run = replace(self.run, launch=launch)
-        watch = Watch(marks, run.replica_ids, lambda text: print(f"  {text}", flush=True))
+        watch = TrialObserver(marks, run.replica_ids, lambda text: print(f"  {text}", flush=True))
         with (place / "run" / "console.log").open("w", errors="replace") as log:
             supervise(run, {**os.environ, **variables}, Console(file=log), watch)
 
@@ -217,13 +217,13 @@ def _record(folder: Path, marks: Marks, orders: Orders) -> Record:
     record = record_of(sorted(events, key=lambda event: event.time))
     record.autosaves = autosaves
     record.planned = orders.kills
-    record.testimony = testimony_in(marks)
+    record.trace = trace_in(marks)
     for number, kill in enumerate(orders.kills):
         if mark := marks.get(f"killed-{number}"):
             returned = marks.has(f"returned-{number}")
             resumed_step = marks.get(f"resumed-{number}")
             record.landed.append(
-                Landed(kill, mark["group"], mark["step"], mark["time"], returned, resumed_step)
+                InjectedKill(kill, mark["group"], mark["step"], mark["time"], returned, resumed_step)
             )
     record.stopped = any(marks.folder.glob("stopped-*"))
     record.cut_off = 0 < (orders.last_step or marks.get("last-step") or 0) <= record.last_step

@@ -30,7 +30,7 @@ from torchft_plus.tools.verify.rehearsal.report import StockTiming, conclude
 from torchft_plus.tools.verify.rehearsal.stages import Stages, StockWatch
 from torchft_plus.tools.verify.steps import Agreement, compare_steps
 from torchft_plus.tools.verify.stock_job import NO_STOCK_JOB, has_stock_job, stock_groups, with_stock_command
-from torchft_plus.tools.verify.testimony import Testimony, read_notes, testimony_of
+from torchft_plus.tools.verify.training_trace import TrainingTrace, read_notes, trace_of
 
 REPORT_FILE = "rehearsal.txt"
 
@@ -94,7 +94,7 @@ class _StockJob:
         self._recorder_settings = RecorderSettings(
             secrets.randbits(31), run.launch.replicas, int(run.launch.patch_trainers)
         )
-        self._testimony = Testimony()
+        self._trace = TrainingTrace()
         self._has_all_steps = False
 
     def start(self, environment: Mapping[str, str], limit_s: float) -> None:
@@ -118,11 +118,11 @@ class _StockJob:
         notes = self._take_notes()
         starts = [note for note in notes if "began_s" in note]
         self.timing = _timing_of(starts, log)
-        self._testimony = testimony_of(notes)
+        self._trace = trace_of(notes)
         self._has_all_steps = len(starts) > COMPARED_STEPS
-        if starts and self._testimony.steps:
+        if starts and self._trace.steps:
             self._recorder_settings = replace(
-                self._recorder_settings, host=starts[0]["host"], last_step=max(self._testimony.steps)
+                self._recorder_settings, host=starts[0]["host"], last_step=max(self._trace.steps)
             )
 
     def our_run(self) -> RunFile:
@@ -138,8 +138,8 @@ class _StockJob:
         """Call when ``our_run`` has ended."""
         if blocker := self._blocker():
             return Agreement(not_compared=[f"steps: {blocker}"])
-        ours = testimony_of(self._take_notes())
-        result = compare_steps(self._testimony, ours)
+        ours = trace_of(self._take_notes())
+        result = compare_steps(self._trace, ours)
         if result.is_complete and not (
             self._has_all_steps and self._recorder_settings.last_step in ours.steps
         ):
@@ -154,7 +154,7 @@ class _StockJob:
 
     def _blocker(self) -> str:
         if not self._recorder_settings.host:
-            return self._testimony.blocker or self.timing.blocker or "none of its updates was seen"
+            return self._trace.blocker or self.timing.blocker or "none of its updates was seen"
         if (groups := stock_groups(self._run)) != self._run.launch.replicas:
             return f"it has run on the ranks of {self._run.launch.replicas} groups, but the data is split for {groups}"
         return ""

@@ -29,7 +29,7 @@ class JobStep:
 
 
 @dataclass(frozen=True, slots=True)
-class Testimony:
+class TrainingTrace:
     """What a job was set to, and what it read and computed."""
 
     settings: Mapping[str, object] = field(default_factory=dict[str, object])
@@ -52,14 +52,14 @@ def read_notes(text: str) -> list[dict[str, Any]]:
     return [json.loads(line) for line in text.split("\n")[:-1]]
 
 
-def testimony_of(notes: Sequence[Mapping[str, Any]]) -> Testimony:
+def trace_of(notes: Sequence[Mapping[str, Any]]) -> TrainingTrace:
     """Join ``notes``, in which those of each process are in order."""
     facts = {name: value for note in reversed(notes) for name, value in note.items()}
     parts = [StepNote.of(note["step"]) for note in notes if "step" in note]
     by_step: dict[int, dict[str, StepNote]] = {}
     for part in parts:
         by_step.setdefault(part.step, {})[part.identity] = part
-    return Testimony(
+    return TrainingTrace(
         facts.get("settings", {}),
         {step: _join(list(by_step[step].values())) for step in sorted(by_step)},
         facts.get("obstacle", ""),

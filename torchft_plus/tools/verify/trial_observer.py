@@ -13,7 +13,7 @@ from torchft_plus.core.process.verify_orders import ALL, Marks
 _LOOK_EVERY_S, _PROGRESS_EVERY_S = 0.1, 30.0
 
 
-class Watch:
+class TrialObserver:
     """A ``Schedule`` that injects nothing, because the ranks kill themselves.
 
     Args:
