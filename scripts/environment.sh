@@ -4,9 +4,9 @@ export PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_INPUT=1 PIP_ROOT_USER_ACTION=ignor
 # Modules are compiled when they are first imported: compiling all of torch would take minutes.
 unset PYTHONDONTWRITEBYTECODE
 # The torch that each torchtitan is tested with. 0.3.0 needs 2.14 for pipeline parallelism.
-TITAN=$(sed -n 's/^torchtitan==//p' tests/requirements.txt)
-declare -A TORCH_FOR=([$TITAN]=$(grep '^torch==' tests/requirements.txt) [0.3.0]=torch==2.14.1 [0.2.2]=torch==2.13.0)
-CONSTRAINTS=${CONSTRAINTS:-$PWD/tests/constraints.txt}
+TITAN=$(sed -n 's/^torchtitan==//p' tests/constraints/requirements.txt)
+declare -A TORCH_FOR=([$TITAN]=$(grep '^torch==' tests/constraints/requirements.txt) [0.3.0]=torch==2.14.1 [0.2.2]=torch==2.13.0)
+CONSTRAINTS=${CONSTRAINTS:-$PWD/tests/constraints/default.txt}
 UV_VERSION=0.14.0
 
 find_python() {
@@ -77,7 +77,7 @@ make_environment() {
 
 # torchtitan needs other versions of datasets and huggingface_hub than the training frameworks do.
 make_frameworks() {
-    local folder=.venv-frameworks stamp pins=tests/constraints-frameworks.txt torch=${TORCH_FOR[0.2.2]}
+    local folder=.venv-frameworks stamp pins=tests/constraints/frameworks.txt torch=${TORCH_FOR[0.2.2]}
     stamp=$(stamp_of pyproject.toml $pins)-$torch
     grep -qsxF "$stamp" $folder/.made && return
     echo "installing the training frameworks into $folder"

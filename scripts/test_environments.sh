@@ -23,7 +23,7 @@ make_other_titans() {
     # Their Float8 layers are torchao's.
     install_into .venv-022 -c "$CONSTRAINTS" torchao
     install_into .venv-030 -c "$CONSTRAINTS" torchao
-    make_layer .venv-050 .venv tests/constraints-titan05.txt
+    make_layer .venv-050 .venv tests/constraints/titan05.txt
     # 0.5 runs without attn-gym, but not with the older one in .venv.
     echo 'raise ModuleNotFoundError("No module named attn_gym", name="attn_gym")' >"$(site_packages .venv-050)/attn_gym.py"
 }
@@ -37,16 +37,16 @@ require_python_3_13() {
 
 # Monarch is kept apart, because it also installs packages named tests and examples.
 make_monarch() {
-    make_layer .venv-monarch .venv tests/constraints-monarch.txt
+    make_layer .venv-monarch .venv tests/constraints/monarch.txt
     # The SLURM cluster's user cannot store bytecode here, and would compile Monarch in each process.
     .venv-monarch/bin/python -m compileall -qq "$(site_packages .venv-monarch)/monarch"
 }
 
-make_oldest_frameworks() { make_layer .venv-frameworks-oldest .venv-frameworks tests/constraints-frameworks-oldest.txt; }
+make_oldest_frameworks() { make_layer .venv-frameworks-oldest .venv-frameworks tests/constraints/frameworks-oldest.txt; }
 
 # SkyPilot needs older versions of some of our dependencies. It installs itself on its nodes with uv.
 make_skypilot() {
-    local folder=.venv-skypilot stamp pins=tests/constraints-skypilot.txt
+    local folder=.venv-skypilot stamp pins=tests/constraints/skypilot.txt
     stamp=$(stamp_of $pins)
     grep -qsxF "$stamp" $folder/.made && return
     echo "installing SkyPilot into $folder"
