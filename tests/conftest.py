@@ -5,21 +5,21 @@ import os
 import sys
 
 import pytest
-from fork_server import FINALIZE, hide_heap
 from hypothesis import HealthCheck, settings
-from seeding import RANDOM_SEED
+from support.fork_server import FINALIZE, hide_heap
+from support.seeding import RANDOM_SEED
 
 import torchft_plus.core.process.heap  # noqa: F401 - For hide_heap().
 from lighthouse.common import io_queue
 
 pytest_plugins = [
-    "costs",
-    "covering",
-    "forbid_network",
-    "forbid_skips",
-    "object_store",
+    "support.costs",
+    "support.covering",
+    "support.forbid_network",
+    "support.forbid_skips",
+    "support.object_store",
     "pytester",
-    "shared_runs",
+    "support.shared_runs",
 ]
 
 # No deadline: on a busy machine an example of a millisecond sometimes takes a second.

@@ -1,4 +1,4 @@
-"""The only code that removes or replaces files. ``tests/test_house.py`` forbids other ways.
+"""The only code that removes or replaces files. ``tests/house/test_house.py`` forbids other ways.
 
 Each function stands for one right to do so, and checks it as far as the paths can show:
 

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from xml.etree import ElementTree
 
-import offline
+from support import offline
 
 from torchft_conformance.not_applicable import FILES
 from torchft_conformance.shims import SHIMS

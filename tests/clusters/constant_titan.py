@@ -7,8 +7,8 @@ import os
 from pathlib import Path
 from typing import Any
 
-import forks
 from cluster_run import ROOT, ClusterRun
+from support import forks
 
 from torchft_plus.titan import assets
 

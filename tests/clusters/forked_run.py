@@ -6,8 +6,8 @@ import contextlib
 import subprocess
 from pathlib import Path
 
-import forks
 from cluster_run import TOKEN, ClusterRun
+from support import forks
 
 from torchft_plus.core.launch.host.ports import PortPicker
 

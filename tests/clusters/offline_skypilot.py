@@ -12,10 +12,10 @@ import subprocess
 import time
 from pathlib import Path
 
-import offline
 from cluster_run import ROOT, TOKEN
 from slurm_cluster import CONTROLLER, NODES, SlurmCluster
 from ssh_server import Ssh
+from support import offline
 
 ENVIRONMENT = ROOT / ".venv-skypilot"
 CLUSTER = "demo"

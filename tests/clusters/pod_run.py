@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import constant_titan
-import forks
 from cluster_run import ROOT
 from forked_run import ForkedRun
 from kube.cluster import Cluster
+from support import forks
 
 PATCHES = ROOT / "configs/kubernetes"
 LOOP_FILE = Path(__file__).with_name("constant_loop.py")

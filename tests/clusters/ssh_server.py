@@ -7,7 +7,7 @@ import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 
-import offline
+from support import offline
 
 
 class Ssh:

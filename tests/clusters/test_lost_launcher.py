@@ -6,10 +6,10 @@ import json
 from collections.abc import Callable
 
 import constant_titan
-import forks
 import pytest
 from cluster_run import kill, read_events
 from forked_run import ForkedRun
+from support import forks
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 MakeRun = Callable[..., ForkedRun]

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from cluster_run import kill
 from forked_run import ForkedRun
-from summaries import codes_of, texts_of
+from support.summaries import codes_of, texts_of
 
 from lighthouse.calls import fetch_report, scale
 from lighthouse.tools import locate

@@ -8,11 +8,11 @@ from collections import Counter, defaultdict
 from collections.abc import Callable
 from pathlib import Path
 
-import forks
 import pytest
 from cluster_run import ROOT, kill
 from forked_run import ForkedRun
-from summaries import codes_of
+from support import forks
+from support.summaries import codes_of
 
 from torchft_plus.titan import assets
 

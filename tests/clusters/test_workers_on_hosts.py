@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 from cluster_run import TOKEN, kill
 from forked_run import ForkedRun
-from summaries import texts_of
+from support.summaries import texts_of
 
 from lighthouse.calls import LighthouseUnreachable, fetch_report
 from lighthouse.common.security import Security

@@ -16,9 +16,9 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
-from ports import free_port
 from stored_runs import anonymous
 from stored_state import pack
+from support.ports import free_port
 from torchft_plus.config import RunFile
 from torchft_plus.launch import supervisor
 from torchft_plus.launch.events.backlog import Backlog

@@ -6,7 +6,7 @@ import sys
 import tarfile
 
 import pytest
-from releases import ROOT, stored_since
+from support.releases import ROOT, stored_since
 
 LOCAL = ("/tmp/", "/home/", "/root/", "/Users/", "site-packages", f"{ROOT}/", f"{sys.prefix}/")
 

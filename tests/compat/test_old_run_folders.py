@@ -5,7 +5,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from releases import RELEASES, STORED_RELEASES
+from support.releases import RELEASES, STORED_RELEASES
 
 from lighthouse.common.event_schema import FORMAT
 from lighthouse.history.report import report_of

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from public_surface import breaks, find, form_breaks, snapshot, undocumented
-from releases import STORED_RELEASES
+from support.releases import STORED_RELEASES
 
 import torchft_plus
 from lighthouse import tools

@@ -1,10 +1,10 @@
 """The plain example of every release still trains the model that torch alone computes for it."""
 
-import forks
 import pytest
 import torch
-from released_examples import run_example
-from releases import ALL_COMMITS, IN_CI, long_except, stored_since
+from support import forks
+from support.released_examples import run_example
+from support.releases import ALL_COMMITS, IN_CI, long_except, stored_since
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from releases import stored_since
 from stored_adoption import FOLDER, VERSIONS, adopt, next_launcher
 from stored_state import unpack
+from support.releases import stored_since
 from test_stored_launcher import leaves
 
 from lighthouse.common.events import ENVIRONMENT_VARIABLE

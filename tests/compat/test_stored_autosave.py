@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 import stored_autosave
-from releases import IN_CI, long_except, stored_since
 from stored_autosave import SAVED_STEP, STEPS, job, run_job
 from stored_state import unpack
+from support.releases import IN_CI, long_except, stored_since
 
 
 def run_in_this_process(folder, monkeypatch, variant):

@@ -3,10 +3,10 @@
 from pathlib import Path
 
 import pytest
-from forks import Forked
-from releases import IN_CI, long_except, stored_since
 from stored_checkpoints import SAVED_STEP, run_job
 from stored_state import unpack
+from support.forks import Forked
+from support.releases import IN_CI, long_except, stored_since
 
 FIXTURES = Path(__file__).with_name("fixtures")
 

@@ -4,9 +4,9 @@ import json
 from pathlib import Path
 
 import pytest
-from releases import stored_since
 from stored_jobs import JOBS, SAVED_STEP, SINCE_0_5, train
 from stored_state import lone_manager, unpack
+from support.releases import stored_since
 
 from lighthouse.common.formats import FormatError
 

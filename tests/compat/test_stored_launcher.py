@@ -5,7 +5,7 @@ import os
 import subprocess
 import sys
 
-from releases import checkout
+from support.releases import checkout
 from torchft_plus.config.restarts import RestartOptions
 from torchft_plus.launch.policy import interface as events
 from torchft_plus.launch.policy.core import RestartPolicy

@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from releases import checkout, stored_since
 from stored_runs import FINISHED, QUORUM_ID, OneRegister, record_of
+from support.releases import checkout, stored_since
 
 from lighthouse.server.shared_storage import RECORD_FORMAT, SharedStorage
 from lighthouse.server.storage import SqliteStorage, StorageError

@@ -8,8 +8,8 @@ import json
 from pathlib import Path
 
 import pytest
-from releases import stored_since
 from stored_runs import Numbers, stream, titan_reader
+from support.releases import stored_since
 
 from lighthouse.common.formats import FormatError
 from torchft_plus.core.data.streams.reader_state import FORMAT, from_stored, to_stored

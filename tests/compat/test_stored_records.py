@@ -7,9 +7,9 @@ from unittest import mock
 
 import pytest
 import stored_autosave
-from releases import stored_since
 from stored_records import CHAIN, NAMED, SAVES, results_of_project
 from stored_state import unpack
+from support.releases import stored_since
 
 from torchft_plus import SettingsError
 from torchft_plus.core.launch.compared.results import Finding

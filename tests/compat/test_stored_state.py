@@ -10,9 +10,9 @@ import pytest
 import stored_state
 import torch
 import torch.distributed.checkpoint as dcp
-from forks import TITAN, Forked
-from releases import IN_CI, STORED_RELEASES, long_except, stored_since
 from stored_state import LOOPS, has_titan, resume, train, unpack
+from support.forks import TITAN, Forked
+from support.releases import IN_CI, STORED_RELEASES, long_except, stored_since
 
 from lighthouse.common.formats import FormatError, check_format
 from lighthouse.common.messages import Head

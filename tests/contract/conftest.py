@@ -12,7 +12,7 @@ from collections import Counter
 
 import pytest
 from contract_rig import ENVIRONMENT, FRONT_ENDS, Job
-from seeding import FIRST_SEED
+from support.seeding import FIRST_SEED
 
 _MARKS = (pytest.mark.e2e, pytest.mark.timeout(900))
 _RANKS = (2, 1, 1, 1, 1)

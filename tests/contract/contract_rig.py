@@ -22,10 +22,10 @@ import re
 import shutil
 from pathlib import Path
 
-import forks
 import torch
 from contract_probe import read_rows
-from summaries import codes_of
+from support import forks
+from support.summaries import codes_of
 
 HERE = Path(__file__).parent
 FRONT_ENDS = {

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import contract_recipe as recipe
 import torch
-from ports import free_port
+from support.ports import free_port
 
 RUN_FILE = 'run = "contract_titan:small_llama"'
 _TOKENS = 16

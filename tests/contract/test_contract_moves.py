@@ -3,7 +3,7 @@
 import pytest
 from contract_probe import Fault, launcher_events
 from contract_recipe import SAVE_EVERY, STEPS
-from event_logs import events_in
+from support.event_logs import events_in
 
 KEYS = """
 launch.gpus_per_rank = 1

@@ -4,7 +4,7 @@ import contract_recipe as recipe
 import pytest
 import torch
 from contract_probe import Fault
-from event_logs import events_in
+from support.event_logs import events_in
 
 AFTER = 13
 SKIP = 'fault_tolerance.on_spike = "skip"\n'

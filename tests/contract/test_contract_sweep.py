@@ -11,7 +11,7 @@ import pytest
 from contract_probe import Fault
 from contract_recipe import KEEP, SAVE_EVERY, STEPS
 from contract_rig import Job
-from seeding import FIRST_SEED
+from support.seeding import FIRST_SEED
 
 PERIODIC = (KEEP + 1) * SAVE_EVERY
 """The first save that prunes."""

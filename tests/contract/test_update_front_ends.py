@@ -10,8 +10,8 @@ import pytest
 import safetensors.torch
 import torch
 from contract_rig import HERE, preload_for
-from forks import LAUNCHER, Forked
-from summaries import codes_of
+from support.forks import LAUNCHER, Forked
+from support.summaries import codes_of
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 sys.path += [str(HERE.parent / name) for name in ("clusters", "e2e")]

@@ -7,7 +7,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-import offline
+from support import offline
 
 from differential import seeds, traits
 from differential.known import known_for
@@ -70,7 +70,7 @@ def shrunk(case, play):
 def main():
     cases, shrinks = parse_arguments()
     # These import torch, for which --help should not wait.
-    from shared_runs import SharedRuns
+    from support.shared_runs import SharedRuns
 
     from differential.play import Player
 

@@ -10,10 +10,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-import forks
 from fake_cuda import build
 from fake_cuda.control import PRIMUS
-from ports import free_port
+from support import forks
+from support.ports import free_port
 
 from differential import disturbances, moving, other_runs, spellings
 from differential.jobs import SAVE_EVERY, WINDOW, outer_loop

@@ -2,7 +2,7 @@
 
 import json
 
-from event_logs import events_in
+from support.event_logs import events_in
 
 from differential import play
 from differential.judge import Result

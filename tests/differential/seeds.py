@@ -56,6 +56,6 @@ def _pairs(case):
 
 def all_pairs(seeds):
     """Return few cases that together have every pair of values that ``seeds`` draw without a known defect."""
-    from covering import cover
+    from support.covering import cover
 
     return cover({case: _pairs(case) for case in map(draw, seeds) if not known_for(case)})

@@ -2,7 +2,7 @@
 
 import pytest
 from fake_cuda.build import Unavailable
-from seeding import FIRST_SEED
+from support.seeding import FIRST_SEED
 
 from differential import cases
 from differential.known import known_for, surprises

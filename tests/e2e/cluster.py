@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from event_logs import parse_events
-from forks import COMMANDS, Forked
 from netns import Network
-from ports import free_port
+from support.event_logs import parse_events
+from support.forks import COMMANDS, Forked
+from support.ports import free_port
 
 from lighthouse.common.security import Security
 

@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-import forks
 import hanging_trainer
 import torch
-from event_logs import events_in
+from support import forks
+from support.event_logs import events_in
 
 ROOT = Path(__file__).parents[2]
 GROUPS = ("replica_0", "replica_1")

@@ -12,13 +12,13 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-import forks
 import pytest
 import torch
 from differential import outputs
 from fake_cuda import build
 from fake_cuda.control import PRIMUS
-from ports import free_port
+from support import forks
+from support.ports import free_port
 from titan_kill import stop_after_the_return
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 

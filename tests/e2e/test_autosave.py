@@ -9,9 +9,9 @@ import signal
 from pathlib import Path
 from unittest import mock
 
-import forks
 import pytest
 import torch
+from support import forks
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 

@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 import pytest
-from forks import Forked
+from support.forks import Forked
 
 pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("full_shutdown")]
 

@@ -6,11 +6,11 @@ import shlex
 import time
 from pathlib import Path
 
-import forks
 import manager_first
 import pytest
 import torch
-from ports import free_port
+from support import forks
+from support.ports import free_port
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from lighthouse.calls import fetch_report, fetch_status

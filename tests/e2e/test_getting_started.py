@@ -9,9 +9,9 @@ import sys
 from functools import partial
 from pathlib import Path
 
-import forks
 import pytest
 from cluster import ROOT
+from support import forks
 
 from torchft_plus.cli import main
 from torchft_plus.titan import versions

@@ -6,9 +6,9 @@ import sys
 import time
 from pathlib import Path
 
-import forks
 import pytest
 import torch
+from support import forks
 from torch import nn
 from torch.utils.data import DataLoader
 

@@ -7,9 +7,9 @@ import sys
 from dataclasses import replace
 from datetime import timedelta
 
-import forks
 import manager_first
 import pytest
+from support import forks
 
 from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.server.threaded import LighthouseServer

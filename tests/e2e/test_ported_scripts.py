@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from forks import Forked
+from support.forks import Forked
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus.core.launch.host.ports import PortPicker

@@ -6,10 +6,10 @@ import json
 import sys
 from pathlib import Path
 
-import forks
 import pytest
 from cluster import ROOT
-from event_logs import parse_events
+from support import forks
+from support.event_logs import parse_events
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 

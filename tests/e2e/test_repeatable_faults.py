@@ -3,8 +3,8 @@
 import os
 from pathlib import Path
 
-import forks
 import pytest
+from support import forks
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 

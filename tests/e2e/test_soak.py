@@ -13,11 +13,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-import forks
 import pytest
 from benchmarks.harness.supervised import children_of
 from cluster import ROOT, until
-from event_logs import parse_events
+from support import forks
+from support.event_logs import parse_events
 
 pytestmark = pytest.mark.e2e
 RUN = """

@@ -12,10 +12,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-import forks
 import pytest
 from cluster import ROOT, until
-from event_logs import events_in
+from support import forks
+from support.event_logs import events_in
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 SCRIPT = """

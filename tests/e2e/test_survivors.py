@@ -7,10 +7,10 @@ import os
 from pathlib import Path
 from typing import Any
 
-import forks
 import pytest
 from cluster import ROOT
-from event_logs import events_in
+from support import forks
+from support.event_logs import events_in
 
 from torchft_plus.titan import assets
 

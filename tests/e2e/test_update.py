@@ -9,10 +9,10 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-import forks
 import pytest
 import torch
-from summaries import texts_of
+from support import forks
+from support.summaries import texts_of
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 

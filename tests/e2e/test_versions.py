@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 from cluster import ROOT, Cluster, end, until
-from forks import TORCH, Forked
-from releases import RELEASES, checkout
+from support.forks import TORCH, Forked
+from support.releases import RELEASES, checkout
 
 from lighthouse.calls import LighthouseRefused, fetch_status, give_order
 from lighthouse.common.addresses import parse_address

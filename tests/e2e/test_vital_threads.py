@@ -10,9 +10,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from event_logs import events_in
-from file_calls import FileCalls, until
 from run_security import TOKEN
+from support.event_logs import events_in
+from support.file_calls import FileCalls, until
 
 PROGRAM = [sys.executable, "-m", "torchft_plus"]
 TRAINER = Path(__file__).with_name("logging_trainer.py")

@@ -10,7 +10,7 @@ import sys
 
 import pytest
 from cluster import ROOT
-from event_logs import events_in
+from support.event_logs import events_in
 from without_scripting import copy_without_scripting
 
 from torchft_plus.titan import assets

@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-import forks
 from cluster import Event, until
-from event_logs import events_in
+from support import forks
+from support.event_logs import events_in
 
 
 def stop_after_the_return(

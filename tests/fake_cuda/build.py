@@ -17,7 +17,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from offline import run_set_up
+from support.offline import run_set_up
 
 HERE = Path(__file__).resolve().parent
 CHECKOUT = HERE.parents[1]

@@ -12,8 +12,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import forks
 import pytest
+from support import forks
 
 from fake_cuda.build import RCCL_VERSIONS, Unavailable, amd_bindings, fake_libraries, real_libraries
 from fake_cuda.control import eventually

@@ -6,7 +6,7 @@ A rank with the variable ``NARROW_MODEL`` trains the debug model with one narrow
 import functools
 import os
 
-import forks
+from support import forks
 
 from torchft_plus.core.launch.host.preloading import preload
 

@@ -7,7 +7,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-import offline
+from support import offline
 
 from fuzz.campaign import Campaign
 from fuzz.draw import draw

@@ -9,7 +9,7 @@ import subprocess
 import time
 from pathlib import Path
 
-import forks
+from support import forks
 
 GRACE_S = 10
 _PRELOAD = (

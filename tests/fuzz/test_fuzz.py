@@ -6,7 +6,7 @@ import ast
 from pathlib import Path
 
 import pytest
-from seeding import FIRST_SEED
+from support.seeding import FIRST_SEED
 
 from fuzz.campaign import Campaign
 from fuzz.draw import conflict, draw

@@ -189,7 +189,7 @@ def absence_data():
 
 
 def zero_absence():
-    from accelerate_on_cpus import use_deepspeed_on_cpus
+    from support.accelerate_on_cpus import use_deepspeed_on_cpus
 
     class Watch(transformers.TrainerCallback):
         def on_step_end(self, args, state, control, **_):

@@ -7,9 +7,9 @@ import time
 from pathlib import Path
 
 import torch
-from event_logs import events_in
-from forks import FRAMEWORKS, Forked
-from ports import free_port
+from support.event_logs import events_in
+from support.forks import FRAMEWORKS, Forked
+from support.ports import free_port
 
 from lighthouse.server.threaded import LighthouseServer
 

@@ -15,7 +15,7 @@ import accelerate
 import lightning
 import torch
 import transformers
-from ports import free_port
+from support.ports import free_port
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler
 
 import torchft_plus

@@ -20,7 +20,7 @@ import torch
 import transformers
 from compat.stored_state import lone_manager, pack
 from lightning.pytorch.callbacks import ModelCheckpoint
-from ports import free_port
+from support.ports import free_port
 from torch.utils.data import DataLoader, IterableDataset
 
 from torchft_plus.integrations.accelerate import Accelerator

@@ -26,10 +26,10 @@ from torchft_plus.integrations.transformers import Trainer
 
 sys.path.append(str(Path(__file__).parents[1]))  # The ranks do not inherit pytest's search path.
 
-from accelerate_on_cpus import shard_on_cpus, use_deepspeed_on_cpus
 from compat.stored_state import pack
 from forked_groups import run
 from stored_frameworks import BATCH, EPOCHS, SAVED_STEP, STEPS, Model
+from support.accelerate_on_cpus import shard_on_cpus, use_deepspeed_on_cpus
 
 RANKS = 2
 SHARDED = "SHARDED_STATE_DICT"

@@ -7,11 +7,11 @@ import sys
 import types
 from pathlib import Path
 
-import forks
 import pytest
 import torch
-from ports import free_port
-from summaries import codes_of
+from support import forks
+from support.ports import free_port
+from support.summaries import codes_of
 
 from torchft_plus.scripting.autopatch import job_size
 

@@ -16,7 +16,7 @@ import torch
 import transformers
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins.io import AsyncCheckpointIO, TorchCheckpointIO
-from ports import free_port
+from support.ports import free_port
 from torch.utils.data import DataLoader
 
 from lighthouse.common.deadlines import storage as deadlines

@@ -7,7 +7,7 @@ import pytest
 import torch
 import transformers
 from forked_groups import rows, run, weights
-from seeding import FIRST_SEED
+from support.seeding import FIRST_SEED
 
 from torchft_plus.scripting.integrations.hf import short_steps
 from torchft_plus.scripting.integrations.hf.trainer_evaluation import sharing_evaluations, split_samples

@@ -5,9 +5,9 @@ import os
 import sys
 from pathlib import Path
 
-import forks
 import pytest
-from event_logs import events_in
+from support import forks
+from support.event_logs import events_in
 
 ROOT = Path(__file__).parents[2]
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]

@@ -6,7 +6,7 @@ import pytest
 import torch
 import trl
 from forked_groups import assert_equal, rows, run, weights
-from forks import FRAMEWORKS
+from support.forks import FRAMEWORKS
 
 from torchft_plus import SettingsError
 from torchft_plus.rl.trl import GRPOTrainer

@@ -5,11 +5,10 @@ import inspect
 import re
 
 import accelerate
-import internals_installed
-import internals_page
 import lightning
 import pytest
 import transformers
+from support import internals_installed, internals_page
 
 from torchft_plus import SettingsError
 from torchft_plus.core.internals.check import Feature, is_needed, require

@@ -14,8 +14,8 @@ import torch
 import torch.distributed.checkpoint as dcp
 import transformers
 from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
-from ports import free_port
-from save_sweep import NEW, OLD, TIMEOUT, Sweep, put_stamp, stamp_of
+from support.ports import free_port
+from support.save_sweep import NEW, OLD, TIMEOUT, Sweep, put_stamp, stamp_of
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 

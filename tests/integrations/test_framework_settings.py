@@ -8,7 +8,7 @@ import pytest
 import torch
 import transformers
 from lightning.pytorch.callbacks import StochasticWeightAveraging
-from ports import free_port
+from support.ports import free_port
 from tiny_gpt2 import make_data, make_model, make_optimizer
 from torch.utils.data import DataLoader, IterableDataset
 from trl.trainer.utils import RepeatSampler

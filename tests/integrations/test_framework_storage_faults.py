@@ -6,7 +6,7 @@ import lightning
 import pytest
 import transformers
 from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
-from storage_faults import Checkpoints, loaded_by, play_fault, weights_in  # noqa: F401 - A fixture.
+from support.storage_faults import Checkpoints, loaded_by, play_fault, weights_in  # noqa: F401 - A fixture.
 from test_framework_save_sweep import DATA, AccelerateLoop, Model, as_rank_0, new_manager  # noqa: F401 - Fixtures.
 from torch.utils.data import DataLoader
 

@@ -5,7 +5,7 @@ from importlib.metadata import version
 
 import pytest
 from compat.public_surface import python_breaks, python_names
-from releases import ROOT, stored_since
+from support.releases import ROOT, stored_since
 
 from torchft_plus.scripting.integrations import accelerate, lightning
 

@@ -3,10 +3,10 @@
 import json
 import sys
 
-import forks
 import given_manager
 import pytest
 import torch
+from support import forks
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 

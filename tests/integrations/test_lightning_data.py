@@ -6,7 +6,7 @@ import lightning_recipes as recipes
 import pytest
 import torch
 from forked_groups import run
-from ports import free_port
+from support.ports import free_port
 from torch.utils.data import DataLoader
 
 from lighthouse.server.threaded import LighthouseServer

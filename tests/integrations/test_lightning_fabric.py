@@ -8,7 +8,7 @@ import pytest
 import pytorch_lightning
 import torch
 from lightning_recipes import POINTS, Stream
-from ports import free_port
+from support.ports import free_port
 from torch.utils.data import DataLoader
 
 from lighthouse.server.threaded import LighthouseServer

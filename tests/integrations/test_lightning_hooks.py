@@ -6,7 +6,7 @@ import lightning
 import pytest
 import torch
 from lightning.pytorch.callbacks import ModelCheckpoint
-from ports import free_port
+from support.ports import free_port
 from torch import nn
 from torch.utils.data import DataLoader
 

@@ -8,7 +8,6 @@ from types import SimpleNamespace
 import pytest
 import torch
 from forked_groups import assert_equal, events, run_rl
-from forks import FRAMEWORKS
 from rl_openrlhf import (
     MAX_NORM,
     MICRO_BATCHES,
@@ -19,7 +18,8 @@ from rl_openrlhf import (
     make_optimizer,
     make_scheduler,
 )
-from seeding import FIRST_SEED
+from support.forks import FRAMEWORKS
+from support.seeding import FIRST_SEED
 
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.scripting.rl import openrlhf

@@ -5,10 +5,10 @@ import os
 import sys
 from pathlib import Path
 
-import forks
 import pytest
 from orders_of_a_release import JOBS, SAVED, STEPS
-from releases import ALL_COMMITS, ROOT, checkout
+from support import forks
+from support.releases import ALL_COMMITS, ROOT, checkout
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(900)]
 

@@ -1,8 +1,8 @@
 """The frameworks' examples of earlier releases still take their steps and leave their checkpoints."""
 
-import forks
 import pytest
-from released_examples import run_example
+from support import forks
+from support.released_examples import run_example
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 from forked_groups import run
 from moving_jobs import JOBS, RANKS, train
-from ports import free_port
+from support.ports import free_port
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager

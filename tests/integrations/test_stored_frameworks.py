@@ -2,8 +2,8 @@
 
 import pytest
 from compat.stored_state import unpack
-from releases import ROOT, stored_since
 from stored_frameworks import BATCH, FIRST_RELEASE, FRAMEWORKS, SAVED_STEP, STEPS, train
+from support.releases import ROOT, stored_since
 
 
 @pytest.mark.parametrize(

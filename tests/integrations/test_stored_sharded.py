@@ -2,8 +2,8 @@
 
 import pytest
 from compat.stored_state import unpack
-from releases import IN_CI, ROOT, long_except, stored_since
 from stored_sharded import ARCHIVES, BATCH, RANKS, SAVED_STEP, STEPS, train
+from support.releases import IN_CI, ROOT, long_except, stored_since
 
 
 @pytest.mark.e2e

@@ -5,7 +5,7 @@ import json
 import pytest
 import torch
 from forked_groups import assert_equal, events, run_rl
-from forks import FRAMEWORKS
+from support.forks import FRAMEWORKS
 
 from lighthouse.history.event import parse_event
 from lighthouse.history.record import RunRecord

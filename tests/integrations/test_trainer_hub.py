@@ -9,7 +9,7 @@ import pytest
 import safetensors.torch
 import torch
 from forked_groups import run, weights
-from forks import TORCH
+from support.forks import TORCH
 
 from torchft_plus.scripting.integrations.common.staging import leftovers
 

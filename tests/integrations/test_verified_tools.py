@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from seeding import FIRST_SEED
+from support.seeding import FIRST_SEED
 from torch.distributed import TCPStore
 
 from torchft_plus.core.launch.host.rank_environment import patching_path

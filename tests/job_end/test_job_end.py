@@ -16,7 +16,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.internal.conjecture import providers
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
-from seeding import RANDOM_SEED
+from support.seeding import RANDOM_SEED
 
 from lighthouse.core import barrier_service
 from lighthouse.core.finishing_groups import FinishingGroups

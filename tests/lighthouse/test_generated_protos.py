@@ -5,8 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-import offline
 import pytest
+from support import offline
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPT = ROOT / "scripts" / "protos"

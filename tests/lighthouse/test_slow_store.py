@@ -12,10 +12,10 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from event_logs import events_in
 from fake_member import QUIET_HOST, FakeMember, start
-from file_calls import FileCalls, until
 from run_security import TOKEN
+from support.event_logs import events_in
+from support.file_calls import FileCalls, until
 from test_server_client import settle
 
 from lighthouse import client

@@ -13,10 +13,10 @@ from pathlib import Path
 import grpc
 import pytest
 from fake_member import QUIET_HOST, FakeMember, start
-from file_calls import until
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from memory_registers import MemoryKeyValueStore
 from run_security import OTHER_TOKEN, make_security
+from support.file_calls import until
 
 from lighthouse.calls import LighthouseRefused, fetch_status
 from lighthouse.common.addresses import open_listener, parse_address

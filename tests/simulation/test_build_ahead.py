@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from scripted import Scripted
-from seeding import FIRST_SEED
+from support.seeding import FIRST_SEED
 
 from lighthouse.common.messages import Quorum
 from torchft_plus.core.manager.control.preparation import Preparation

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 from scripted import SHORT, Scripted
-from seeding import FIRST_SEED
+from support.seeding import FIRST_SEED
 
 from torchft_plus.core.manager.protocol.topology import TreeShape
 from torchft_plus.core.state.errors import DigestError

@@ -8,7 +8,7 @@ import sys
 from collections import Counter
 
 import pytest
-from seeding import FIRST_SEED
+from support.seeding import FIRST_SEED
 
 from torchft_plus.core.manager.protocol.topology import DEFAULT_SHAPE
 from torchft_plus.tools.simulator.faults import PROFILES

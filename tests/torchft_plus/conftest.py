@@ -1,4 +1,4 @@
-"""Shared fixtures. Also puts this folder on ``sys.path``, so that all test packages can import ``rank_processes``."""
+"""The fixtures that the tests of all packages share."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
-from covering import cover
-from seeding import FIRST_SEED
+from support.covering import cover
+from support.seeding import FIRST_SEED
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, ProcessGroupGloo

@@ -8,8 +8,8 @@ import sys
 import traceback
 from functools import partial
 
-import fork_server
-from forked_launcher import detach, forked_child
+from support import fork_server
+from support.forked_launcher import detach, forked_child
 
 from torchft_plus import cli
 from torchft_plus.core.launch.host import zygote_process

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from terminal import terminal
+from support.terminal import terminal
 
 import torchft_plus
 from lighthouse import cli as lighthouse_cli

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from internals_installed import renamed
+from support.internals_installed import renamed
 
 from torchft_plus import Manager, SettingsError
 from torchft_plus.core.internals import check, versions
@@ -156,4 +156,4 @@ def test_the_message_recommends_the_tested_torchtitan():
 @pytest.mark.titan
 @pytest.mark.timeout(600)
 def test_the_installed_packages_have_every_name_and_each_rename_is_noticed():
-    subprocess.run([sys.executable, "-P", Path(__file__).parents[1] / "internals_installed.py"], check=True)
+    subprocess.run([sys.executable, Path(__file__).parents[1] / "support/internals_installed.py"], check=True)

@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from rank_processes import run_ranks
+from support.rank_processes import run_ranks
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Shard, debug, distribute_tensor
 from torch.optim import SGD, lr_scheduler, swa_utils

@@ -23,7 +23,7 @@ import pytest
 from cluster_run import PROGRAM, ROOT, ClusterRun, kill
 from made_up import BEGAN, begin, event, history_of, step, with_a_death
 from run_security import TOKEN, make_tls
-from terminal import terminal
+from support.terminal import terminal
 
 from lighthouse.common.security import Security
 from lighthouse.history.comparison import with_baseline

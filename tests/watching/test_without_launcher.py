@@ -8,8 +8,8 @@ import time
 from pathlib import Path
 
 import pytest
-from event_logs import violations
-from forks import Forked
+from support.event_logs import violations
+from support.forks import Forked
 
 from lighthouse.calls import fetch_report, give_order, tell_events_of
 from lighthouse.common import wire

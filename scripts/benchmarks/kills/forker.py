@@ -14,7 +14,7 @@ from pathlib import Path
 from benchmarks.kills import worker
 from benchmarks.systems.managers import import_system
 
-FORKED_TORCHRUN = str(Path(__file__).resolve().parents[3] / "tests/forked_torchrun.py")
+FORKED_TORCHRUN = str(Path(__file__).resolve().parents[3] / "tests/support/forked_torchrun.py")
 
 
 def supervise(setup: worker.Setup) -> None:

@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any
 
 import network_guard
-import offline
 from cluster_run import ROOT
+from support import offline
 
 from kube.programs import PATH
 

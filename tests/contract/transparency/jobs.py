@@ -4,9 +4,9 @@ import json
 import os
 from pathlib import Path
 
-import forks
 from contract_rig import preload_for, without_noise
-from ports import free_port
+from support import forks
+from support.ports import free_port
 
 from transparency.cases import GROUPS
 

@@ -3,7 +3,7 @@
 import itertools
 import os
 
-from ports import free_port
+from support.ports import free_port
 
 from differential.jobs import STEPS, outer_loop, with_titan
 

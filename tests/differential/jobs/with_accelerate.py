@@ -2,7 +2,7 @@
 
 import accelerate
 import torch
-from accelerate_on_cpus import shard_on_cpus, use_deepspeed_on_cpus
+from support.accelerate_on_cpus import shard_on_cpus, use_deepspeed_on_cpus
 
 from differential.jobs import EPOCHS, SAVE_EVERY, guide, recipe
 from differential.jobs.data import TrainingData, held_out

@@ -9,10 +9,10 @@ import re
 from pathlib import Path
 from typing import Any
 
-import forks
 import pytest
-from event_logs import events_in
-from summaries import codes_of, texts_of
+from support import forks
+from support.event_logs import events_in
+from support.summaries import codes_of, texts_of
 
 if importlib.util.find_spec("torchtitan") is None:
     pytest.skip("needs torchtitan", allow_module_level=True)

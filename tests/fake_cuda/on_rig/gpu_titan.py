@@ -6,11 +6,11 @@ import json
 import subprocess
 from pathlib import Path
 
-import forks
 import pytest
-from event_logs import events_in
 from fake_cuda.build import environment
 from fake_cuda.control import PRIMUS
+from support import forks
+from support.event_logs import events_in
 
 SHARES_IMPORTS = pytest.mark.xdist_group("TorchTitan on fake devices")
 TINY = {

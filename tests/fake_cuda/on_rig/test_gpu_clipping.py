@@ -6,7 +6,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from fake_cuda.control import Fake
-from rank_processes import run_ranks
+from support.rank_processes import run_ranks
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 

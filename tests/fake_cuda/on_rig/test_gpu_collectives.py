@@ -18,7 +18,7 @@ import torch.distributed as dist
 import torch.distributed._functional_collectives as functional
 from fake_cuda.control import Fake, act_as_rocm, eventually
 from gpu_cluster import IMPATIENT_TORCH, WATCH_S
-from rank_processes import Rank, run_ranks, start_ranks
+from support.rank_processes import Rank, run_ranks, start_ranks
 from torch.distributed import ReduceOp
 from torch.distributed.device_mesh import DeviceMesh
 

@@ -7,7 +7,7 @@ import time
 import pytest
 import torch
 from fake_cuda.control import Fake
-from rank_processes import Rank, run_ranks
+from support.rank_processes import Rank, run_ranks
 
 MB = 1 << 20
 

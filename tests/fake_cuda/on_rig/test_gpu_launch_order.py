@@ -11,7 +11,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from fake_cuda.control import Fake
-from rank_processes import Rank, run_ranks, wait_ended
+from support.rank_processes import Rank, run_ranks, wait_ended
 from torch import nn
 
 from lighthouse.server.threaded import LighthouseServer

@@ -9,7 +9,7 @@ import threading
 import pytest
 import torch
 from fake_cuda.control import Fake, act_as_rocm
-from rank_processes import Rank, run_ranks, start_ranks
+from support.rank_processes import Rank, run_ranks, start_ranks
 
 from lighthouse.common.messages import Head
 from torchft_plus.core.communicators.backends import backend

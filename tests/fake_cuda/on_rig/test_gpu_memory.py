@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 from fake_cuda.control import Fake, act_as_rocm, eventually
-from rank_processes import Rank, run_ranks
+from support.rank_processes import Rank, run_ranks
 
 from torchft_plus.core.communicators.backends import backend
 from torchft_plus.core.communicators.base import CommunicatorSpec, StateLink, carries_state

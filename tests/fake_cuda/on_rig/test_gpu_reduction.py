@@ -10,7 +10,7 @@ from datetime import timedelta
 import pytest
 import torch
 from fake_cuda.control import PRIMUS, Fake, act_as_rocm, eventually
-from rank_processes import Rank, run_ranks, wait_ended
+from support.rank_processes import Rank, run_ranks, wait_ended
 from torch import nn
 from torch.distributed import ReduceOp
 

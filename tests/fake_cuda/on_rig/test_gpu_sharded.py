@@ -1,7 +1,7 @@
 """The sum within a group of replicated ranks, on devices whose streams run late."""
 
 import pytest
-from sharded_job import run
+from support.sharded_job import run
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(200)]
 

@@ -10,7 +10,7 @@ import pytest
 import safetensors.torch
 import torch
 from fake_cuda.control import Fake, eventually
-from rank_processes import Rank, run_ranks
+from support.rank_processes import Rank, run_ranks
 
 from lighthouse.common.messages import Head
 from torchft_plus.core.device.threads import become_helper, note_training_thread

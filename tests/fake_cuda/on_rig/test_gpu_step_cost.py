@@ -7,13 +7,13 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
 
-import forks
 import pytest
 import torch
 from fake_cuda.control import Fake
 from gpu_titan import SHARES_IMPORTS, run_python
-from ports import free_port
-from rank_processes import Rank, run_ranks
+from support import forks
+from support.ports import free_port
+from support.rank_processes import Rank, run_ranks
 from torch import nn
 
 from lighthouse.server.threaded import LighthouseServer

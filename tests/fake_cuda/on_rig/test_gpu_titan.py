@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from event_logs import events_in
-from forks import ROOT
 from gpu_titan import SHARES_IMPORTS, TWO_RANKS, launch, spawns
+from support.event_logs import events_in
+from support.forks import ROOT
 
 pytestmark = [SHARES_IMPORTS, pytest.mark.timeout(600)]
 RCCL = {"fault_tolerance.process_group": "rccl"}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 from fake_cuda.control import Fake
-from rank_processes import Rank, run_ranks
+from support.rank_processes import Rank, run_ranks
 
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from rank_processes import Rank, run_ranks, start_ranks, wait_ended
+from support.rank_processes import Rank, run_ranks, start_ranks, wait_ended
 from torch._C._distributed_c10d import HashStore
 
 from torchft_plus.core.communicators.base import Communicator, CommunicatorSpec, Operation, StateLink

@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
-import offline
 import pytest
 import torch
-from rank_processes import Rank, run_ranks, start_ranks, wait_ended
+from support import offline
+from support.rank_processes import Rank, run_ranks, start_ranks, wait_ended
 from torch._C._distributed_c10d import HashStore, Store
 from torch.distributed import ReduceOp
 from torch.multiprocessing.reductions import StorageWeakRef

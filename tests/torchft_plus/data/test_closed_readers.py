@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from data_world import Numbers
+from support.data_world import Numbers
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader

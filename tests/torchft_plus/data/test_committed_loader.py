@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 import torch
-from data_world import FakeManager, Numbers, World
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.data_world import FakeManager, Numbers, World
 
 from torchft_plus.data import CommittedDataLoader
 from torchft_plus.scripting.loaders.positions.group_samples import GroupSamples

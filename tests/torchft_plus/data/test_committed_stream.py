@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from data_world import FakeManager, World
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.data_world import FakeManager, World
 
 from torchft_plus.data import CommittedStream
 

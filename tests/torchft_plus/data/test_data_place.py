@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from data_world import FakeManager, Numbers
+from support.data_world import FakeManager, Numbers
 
 from torchft_plus.core.manager.job.peers.group_index import group_in_run
 from torchft_plus.data import CommittedDataLoader, DistributedSampler

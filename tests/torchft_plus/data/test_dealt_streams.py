@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 import torch
-from data_world import FakeManager
+from support.data_world import FakeManager
 from test_opened_ranks import Halves
 from test_run_seed import managers
 from torch import nn

@@ -7,7 +7,7 @@ from datetime import timedelta
 
 import pytest
 import torch
-from data_world import Numbers
+from support.data_world import Numbers
 from torch import nn
 from torch.utils.data import DataLoader
 

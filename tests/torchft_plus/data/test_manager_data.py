@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from data_world import Numbers
+from support.data_world import Numbers
 from torch import nn
 
 from torchft_plus import (

@@ -7,8 +7,8 @@ from collections import Counter
 import datasets
 import pytest
 import torch
-from data_world import FakeManager, Numbers
 from datasets.distributed import split_dataset_by_node
+from support.data_world import FakeManager, Numbers
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, RandomSampler, get_worker_info
 
 from torchft_plus.core.data.randomness.seeding import generators_kept, seed_all, seed_of

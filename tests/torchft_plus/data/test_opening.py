@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from event_logs import events_in
+from support.event_logs import events_in
 from torch.utils.data import DataLoader, IterableDataset
 
 from lighthouse.server.threaded import LighthouseServer

@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from data_world import FakeManager
+from support.data_world import FakeManager
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sampler
 
 from torchft_plus import prepare

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 import torch.distributed as dist
-from data_world import FakeManager
+from support.data_world import FakeManager
 from test_run_seed import managers
 from torch import nn
 from torch.utils.data import DataLoader

@@ -6,7 +6,7 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
-from data_world import Numbers
+from support.data_world import Numbers
 from torch.utils.data import get_worker_info
 
 from torchft_plus.scripting.loaders.indexed.by_index import IndexLoader

@@ -7,7 +7,7 @@ import datasets
 import numpy as np
 import pytest
 import torch
-from data_world import FakeManager
+from support.data_world import FakeManager
 from torch.utils.data import DataLoader, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 

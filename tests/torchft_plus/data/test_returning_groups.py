@@ -9,12 +9,12 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
-import forks
 import pytest
 import returning_group
 import torch
-from releases import ALL_COMMITS, checkout
 from returning_group import GROUPS, Group, Script, by_torch_alone, noisy
+from support import forks
+from support.releases import ALL_COMMITS, checkout
 
 from lighthouse.common import exit_status
 from lighthouse.common.versions import PROTOCOL, mixed_job

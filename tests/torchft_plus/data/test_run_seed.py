@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from data_world import Numbers
+from support.data_world import Numbers
 from torch import nn
 from torch.utils.data import DataLoader
 

@@ -6,7 +6,7 @@ import random
 from collections import Counter
 
 import pytest
-from data_world import FakeManager, Numbers, World
+from support.data_world import FakeManager, Numbers, World
 
 from torchft_plus.core.manager.training.outcome import RegistrationError
 from torchft_plus.core.process.scaling import STARTING_GROUPS_VARIABLE

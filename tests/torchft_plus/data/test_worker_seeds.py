@@ -1,7 +1,7 @@
 """What a worker derives from ``get_worker_info()`` varies as in the stock job, and not with failures."""
 
 import pytest
-from data_world import Numbers
+from support.data_world import Numbers
 from torch.utils.data import get_worker_info
 
 from torchft_plus.scripting.loaders.indexed.by_index import IndexLoader

@@ -7,8 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from launching import scripted
-from policy_driver import GRACE_MS, STOP, A, B, C, Policy, exited, gone, start, terminated
+from support.launching import scripted
+from support.policy_driver import GRACE_MS, STOP, A, B, C, Policy, exited, gone, start, terminated
 
 from lighthouse.history.event import Event
 from lighthouse.history.output import Output

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
-from launching import DEADLINE_S, ROOT, eventually
+from support.launching import DEADLINE_S, ROOT, eventually
 
 from lighthouse.common.kubernetes import ADMITTED_FILE, POD_UID_VARIABLE
 from lighthouse.common.security import Security

@@ -7,7 +7,7 @@ import os
 import signal
 from pathlib import Path
 
-from launching import eventually
+from support.launching import eventually
 
 from lighthouse.common.events import EventLog
 from torchft_plus.core.config import RunFile

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from launching import ROOT, Launched, eventually, scripted
+from support.launching import ROOT, Launched, eventually, scripted
 
 from torchft_plus.core.launch.host.ports import PortPicker
 

@@ -6,9 +6,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-import forks
 import pytest
-from summaries import codes_of
+from support import forks
+from support.summaries import codes_of
 
 from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.event import Event

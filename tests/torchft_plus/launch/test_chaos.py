@@ -5,10 +5,10 @@ import os
 import sys
 from pathlib import Path
 
-import forks
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support import forks
 
 from lighthouse.history.event import Event
 from lighthouse.history.faults import FAULTS

@@ -8,8 +8,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import forks
 import pytest
+from support import forks
 
 from lighthouse.history.event import Event
 from torchft_plus.core.launch.faults.chaos_plan import RECOVERY_S, ChaosPlan, PlanOptions

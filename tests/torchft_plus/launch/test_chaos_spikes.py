@@ -7,8 +7,8 @@ import os
 import sys
 from pathlib import Path
 
-import forks
 import pytest
+from support import forks
 
 from lighthouse.history.event import Event
 from torchft_plus.core.launch.faults.chaos_plan import RECOVERY_S, ChaosPlan, PlanOptions

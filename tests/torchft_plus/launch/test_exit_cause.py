@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from launching import launch, scripted
+from support.launching import launch, scripted
 
 from lighthouse.history.event import Event
 from torchft_plus.core.launch.cluster.exit_cause import cause_of, explaining_lines

@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 
 import pytest
-from launching import eventually
+from support.launching import eventually
 
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.launch.host.checker import Checker

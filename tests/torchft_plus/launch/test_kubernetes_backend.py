@@ -6,7 +6,7 @@ import time
 
 import pytest
 from kubernetes_stand_ins import DELETED, RUNS, Api, containers, job_set, pod, refusal, workload
-from launching import eventually
+from support.launching import eventually
 
 from lighthouse.common.web_api import ApiError, stream_json
 from torchft_plus.core.launch.backends import kubernetes, kubernetes_run, kubernetes_watch

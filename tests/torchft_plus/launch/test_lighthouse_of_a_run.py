@@ -13,7 +13,7 @@ from pathlib import Path
 
 import grpc
 import pytest
-from launching import eventually, launch
+from support.launching import eventually, launch
 
 from lighthouse.common.messages import Process
 from lighthouse.core.barrier_service import BARRIER, BarrierAction

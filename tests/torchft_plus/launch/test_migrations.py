@@ -9,8 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from launching import ROOT, eventually, launch
-from policy_driver import IDS, LIMITS, STOP, A, B, C, Policy, exited, gone, hosts_of, start
+from support.launching import ROOT, eventually, launch
+from support.policy_driver import IDS, LIMITS, STOP, A, B, C, Policy, exited, gone, hosts_of, start
 
 from torchft_plus.core.launch.policy.interface import (
     DrainWanted,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from launching import launch
+from support.launching import launch
 
 SCRIPT = """
 import ctypes, os, signal, time

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from launching import eventually
+from support.launching import eventually
 
 from lighthouse.common.events import EventLog
 from torchft_plus.core.config import RunFile

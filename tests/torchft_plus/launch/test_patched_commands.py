@@ -10,7 +10,7 @@ import sys
 from multiprocessing.connection import wait
 
 import pytest
-from launching import ROOT, eventually
+from support.launching import ROOT, eventually
 
 from torchft_plus.cli import main
 from torchft_plus.core.process.pidfd import open_pidfd

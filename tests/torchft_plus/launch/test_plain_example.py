@@ -7,8 +7,8 @@ import os
 import sys
 from pathlib import Path
 
-import forks
 import pytest
+from support import forks
 
 ROOT = Path(__file__).parents[3]
 SCRIPT = "docs/examples/plain_pytorch.py"

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from policy_driver import (
+from support.policy_driver import (
     GRACE_MS,
     IDS,
     LIMITS,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from policy_driver import A, B, Policy, gone
+from support.policy_driver import A, B, Policy, gone
 
 from lighthouse.history.incarnation_health import IncarnationHealth
 from torchft_plus.core.launch.policy.faults import StartFault, StepFault, fault_of_exit

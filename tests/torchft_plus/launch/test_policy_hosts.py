@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from policy_driver import LIMITS, STOP, A, B, C, Policy, exited, gone, start
+from support.policy_driver import LIMITS, STOP, A, B, C, Policy, exited, gone, start
 
 from torchft_plus.core.config.restarts import RestartOptions
 from torchft_plus.core.launch.policy.interface import (

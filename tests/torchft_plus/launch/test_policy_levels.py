@@ -5,7 +5,20 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from policy_driver import IDS, LIMITS, STOP, A, B, C, Policy, exited, given_up, gone, start, terminated
+from support.policy_driver import (
+    IDS,
+    LIMITS,
+    STOP,
+    A,
+    B,
+    C,
+    Policy,
+    exited,
+    given_up,
+    gone,
+    start,
+    terminated,
+)
 
 from torchft_plus.core.launch.policy.budgets import Budget, Host, HostState, SpareHosts, doubled
 from torchft_plus.core.launch.policy.interface import (

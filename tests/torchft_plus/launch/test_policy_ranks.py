@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from policy_driver import GRACE_MS, STOP, A, B, Policy, exited, given_up, gone, start, terminated
+from support.policy_driver import GRACE_MS, STOP, A, B, Policy, exited, given_up, gone, start, terminated
 
 from torchft_plus.core.launch.policy.interface import Kill, Progressed, RankExited, ReplaceRank, Say, Unwound
 

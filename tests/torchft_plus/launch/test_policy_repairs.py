@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from policy_driver import (
+from support.policy_driver import (
     GRACE_MS,
     IDS,
     LIMITS,

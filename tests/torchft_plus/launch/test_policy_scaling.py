@@ -7,7 +7,7 @@ import random
 from dataclasses import replace
 
 import pytest
-from policy_driver import GRACE_MS, LIMITS, STOP, exited, gone, terminated
+from support.policy_driver import GRACE_MS, LIMITS, STOP, exited, gone, terminated
 
 from lighthouse.history.event import Event
 from lighthouse.history.run import RunHistory

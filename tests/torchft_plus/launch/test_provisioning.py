@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from policy_driver import LIMITS, exited, gone
+from support.policy_driver import LIMITS, exited, gone
 
 from torchft_plus.core.config.restarts import RestartOptions
 from torchft_plus.core.launch.policy.budgets import HostState

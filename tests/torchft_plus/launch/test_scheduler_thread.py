@@ -3,7 +3,7 @@
 import threading
 
 import pytest
-from launching import eventually
+from support.launching import eventually
 
 from torchft_plus.core.config import ConfigError
 from torchft_plus.core.launch.backends import scheduler_thread

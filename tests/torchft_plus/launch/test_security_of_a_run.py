@@ -8,8 +8,8 @@ import stat
 from pathlib import Path
 
 import pytest
-from launching import eventually, launch
 from run_security import OTHER_TOKEN, TOKEN, make_security, make_tls
+from support.launching import eventually, launch
 
 from lighthouse.calls import LighthouseRefused, fetch_status
 from lighthouse.common.security import Security

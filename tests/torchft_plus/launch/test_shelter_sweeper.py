@@ -6,7 +6,7 @@ import time
 from unittest import mock
 
 import pytest
-from launching import eventually
+from support.launching import eventually
 
 from torchft_plus.core.launch.cluster.backup_sweeper import BackupSweeper
 from torchft_plus.core.launch.host.startup_backup import StartupBackup

@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-import launching
 import pytest
-from event_logs import violations
-from launching import Launched, eventually, launch
+from support import launching
+from support.event_logs import violations
+from support.launching import Launched, eventually, launch
 
 from lighthouse.common.events import EventLog
 from lighthouse.history.stacks import RankName

@@ -6,7 +6,7 @@ from pathlib import Path
 from signal import SIGHUP, SIGINT, SIGTERM, SIGUSR1
 
 import pytest
-from launching import Launched, eventually, launch
+from support.launching import Launched, eventually, launch
 
 from torchft_plus.core.launch.stop_signals import StopSignals
 

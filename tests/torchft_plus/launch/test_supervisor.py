@@ -8,7 +8,7 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
-from launching import eventually, launch
+from support.launching import eventually, launch
 
 
 def test_a_killed_group_restarts_alone_and_the_run_succeeds(tmp_path: Path) -> None:

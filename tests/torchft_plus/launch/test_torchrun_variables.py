@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch.distributed as dist
-from ports import free_port
+from support.ports import free_port
 
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.host.rank_environment import Place, rank_environment

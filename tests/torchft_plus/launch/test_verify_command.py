@@ -7,9 +7,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-import forks
 import pytest
-from launching import eventually
+from support import forks
+from support.launching import eventually
 
 from torchft_plus.cli import main
 from torchft_plus.core.manager.job.saves.storage import open_storage

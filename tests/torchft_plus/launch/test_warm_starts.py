@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from launching import ROOT, eventually
+from support.launching import ROOT, eventually
 
 from torchft_plus.core.launch.host import prctl
 from torchft_plus.core.launch.host.process import ChildProcess

@@ -11,8 +11,8 @@ from subprocess import PIPE, Popen
 from unittest.mock import Mock
 
 import pytest
-from launching import Launched, eventually, scripted
-from policy_driver import A, B, Policy, gone, start
+from support.launching import Launched, eventually, scripted
+from support.policy_driver import A, B, Policy, gone, start
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable
 from lighthouse.common.security import Security

@@ -10,9 +10,9 @@ import time
 from pathlib import Path
 
 import pytest
-from event_logs import violations
-from launching import NO_LIGHTHOUSE, eventually, launch
-from summaries import texts_of
+from support.event_logs import violations
+from support.launching import NO_LIGHTHOUSE, eventually, launch
+from support.summaries import texts_of
 
 from lighthouse.common.events import EventLog
 from lighthouse.common.security import Security

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from launching import ROOT, eventually, launch
+from support.launching import ROOT, eventually, launch
 
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.host import prctl, zygote_process

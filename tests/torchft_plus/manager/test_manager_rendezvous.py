@@ -7,7 +7,7 @@ import socket
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from file_calls import until
+from support.file_calls import until
 from torch.distributed import TCPStore
 
 from lighthouse.common.timeouts import Timeouts

@@ -7,10 +7,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-import forks
 import pytest
 import torch
-from ports import free_port
+from support import forks
+from support.ports import free_port
 
 from torchft_plus.core.manager.settings import Settings, SettingsError
 

@@ -12,8 +12,8 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
-from rank_processes import Rank, run_ranks, start_ranks, wait_ended
 from reduction_cases import Net, data
+from support.rank_processes import Rank, run_ranks, start_ranks, wait_ended
 from torch import nn
 from torch._C._distributed_c10d import HashStore
 from torch.distributed import ReduceOp

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 import torch
 from held_communicator import HeldCommunicator
-from rank_processes import Rank, run_ranks, wait_ended
 from reduction_cases import data
+from support.rank_processes import Rank, run_ranks, wait_ended
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 

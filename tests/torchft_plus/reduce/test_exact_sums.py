@@ -5,7 +5,7 @@ import math
 
 import pytest
 import torch
-from rank_processes import run_ranks, wait_ended
+from support.rank_processes import run_ranks, wait_ended
 from torch import nn
 from torch.utils.data import DataLoader
 

@@ -9,8 +9,8 @@ import time
 import pytest
 import torch
 from held_communicator import HeldCommunicator
-from rank_processes import Rank, run_ranks, start_ranks, wait_ended
 from reduction_cases import CASES, Net, data
+from support.rank_processes import Rank, run_ranks, start_ranks, wait_ended
 from torch import nn
 from torch._C._distributed_c10d import HashStore
 

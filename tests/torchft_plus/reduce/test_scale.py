@@ -14,7 +14,7 @@ import torch
 from held_communicator import HeldCommunicator
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from rank_processes import Rank, run_ranks, wait_ended
+from support.rank_processes import Rank, run_ranks, wait_ended
 from torch.distributed import ReduceOp
 from torch.nn import Module, Parameter
 

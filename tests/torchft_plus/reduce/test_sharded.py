@@ -1,7 +1,7 @@
 """Two groups of replicated ranks send one gradient between them, and compute what torch's DDP computes on all those ranks."""
 
 import pytest
-from sharded_job import BROKEN_STEP, STEPS, run
+from support.sharded_job import BROKEN_STEP, STEPS, run
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(200)]
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import torch
 from held_communicator import HeldCommunicator
-from rank_processes import Rank, run_ranks, wait_ended
+from support.rank_processes import Rank, run_ranks, wait_ended
 from torch import nn
 from torch.distributed import ReduceOp
 

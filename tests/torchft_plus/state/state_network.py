@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from subprocess import Popen
 
 import torch
-from rank_processes import Rank, start_ranks
+from support.rank_processes import Rank, start_ranks
 
 from lighthouse.common.addresses import join_address, parse_address
 from lighthouse.common.messages import Head

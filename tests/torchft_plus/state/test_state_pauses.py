@@ -7,7 +7,7 @@ import time
 
 import pytest
 import torch
-from forks import LAUNCHER, Forked
+from support.forks import LAUNCHER, Forked
 
 STEPS = 30
 SCRIPT = f"""

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 import torch
-from rank_processes import run_ranks
+from support.rank_processes import run_ranks
 from torch import nn
 from torch.optim import Optimizer, swa_utils
 from torch.optim import lr_scheduler as lrs

@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 import torch
-from forks import LAUNCHER, Forked
+from support.forks import LAUNCHER, Forked
 
 from lighthouse.common.messages import Head, Process
 from torchft_plus.core.manager.protocol.group_info import GroupInfo

@@ -15,8 +15,8 @@ from types import SimpleNamespace
 
 import torch
 import torch.distributed as dist
-from event_logs import events_in
-from fork_server import hide_heap
+from support.event_logs import events_in
+from support.fork_server import hide_heap
 from torch.utils._pytree import tree_leaves
 
 from lighthouse.server.threaded import LighthouseServer

@@ -11,9 +11,9 @@ import torch
 if importlib.util.find_spec("torchtitan") is None:
     pytest.skip("needs torchtitan", allow_module_level=True)
 
-from forks import TITAN, Forked
 from in_process import CONSTANT, STOCK
-from ports import free_port
+from support.forks import TITAN, Forked
+from support.ports import free_port
 from titan_runs import Runs
 
 pytestmark = [pytest.mark.titan, pytest.mark.long, pytest.mark.timeout(1800)]

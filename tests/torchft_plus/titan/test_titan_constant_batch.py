@@ -15,7 +15,7 @@ import torch
 if importlib.util.find_spec("torchtitan") is None:
     pytest.skip("needs torchtitan", allow_module_level=True)
 
-from ports import free_port
+from support.ports import free_port
 from titan_runs import Runs
 
 pytestmark = [pytest.mark.titan, pytest.mark.timeout(900)]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import torch
-from rank_processes import Rank, run_ranks, wait_ended
+from support.rank_processes import Rank, run_ranks, wait_ended
 
 from torchft_plus.titan.training.experts import ExpertBalance
 

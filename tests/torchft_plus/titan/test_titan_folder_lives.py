@@ -16,7 +16,8 @@ if importlib.util.find_spec("torchtitan") is None:
 
 import torch
 import torch.distributed.checkpoint as dcp
-from folder_lives import (
+from fsspec.core import url_to_fs
+from support.folder_lives import (
     DEATH,
     FULL_DISK,
     Format,
@@ -25,8 +26,7 @@ from folder_lives import (
     life_of,
     search,
 )
-from fsspec.core import url_to_fs
-from save_sweep import intercepted, stamp_of
+from support.save_sweep import intercepted, stamp_of
 from test_titan_save_sweep import disk_of, stock_checkpointer, writer  # noqa: F401 - A fixture.
 
 from lighthouse.common.messages import Head

@@ -5,13 +5,12 @@ import os
 from contextlib import closing
 from pathlib import Path
 
-import forks
 import pytest
-import rank_processes
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from in_process import CONSTANT, STOCK, TOKENS, Job, micro_batches, saving
+from support import forks, rank_processes
 from torch.distributed.tensor.debug import _clear_sharding_prop_cache
 
 from torchft_plus.core.config.strict_table import ConfigError

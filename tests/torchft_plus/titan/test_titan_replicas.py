@@ -3,7 +3,7 @@
 import pytest
 import torch
 import torch.distributed as dist
-from rank_processes import run_ranks
+from support.rank_processes import run_ranks
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor, Replicate, Shard
 

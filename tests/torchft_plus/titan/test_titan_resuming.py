@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from event_logs import events_in
 from in_process import CONSTANT, DILOCO, EMA, STOCK, TOKENS, micro_batches, saved_steps, saving
+from support.event_logs import events_in
 from titan_runs import shown
 
 from lighthouse.history.event import Event

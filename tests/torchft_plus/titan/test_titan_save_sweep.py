@@ -19,7 +19,7 @@ if importlib.util.find_spec("torchtitan") is None:
 
 import torch
 import torch.distributed as dist
-from save_sweep import NEW, OLD, OLDEST, TIMEOUT, Sweep, WrongCheckpoint, stamp_of
+from support.save_sweep import NEW, OLD, OLDEST, TIMEOUT, Sweep, WrongCheckpoint, stamp_of
 from torch.distributed.checkpoint import FileSystemWriter, _async_process_executor
 from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
 

@@ -4,7 +4,7 @@ import importlib.util
 from pathlib import Path
 
 import pytest
-from releases import RELEASES, checkout
+from support.releases import RELEASES, checkout
 
 if importlib.util.find_spec("torchtitan") is None:
     pytest.skip("needs torchtitan", allow_module_level=True)

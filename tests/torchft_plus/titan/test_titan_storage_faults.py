@@ -2,7 +2,7 @@
 
 import pytest
 from in_process import saving
-from storage_faults import PEERS, Checkpoints, play_fault  # noqa: F401 - A fixture.
+from support.storage_faults import PEERS, Checkpoints, play_fault  # noqa: F401 - A fixture.
 
 pytestmark = [pytest.mark.titan, pytest.mark.torchtitan("0.4", "0.5")]
 

@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 import torch
-from ports import free_port
+from support.ports import free_port
 from titan_runs import LOSS, ROOT, TENSORBOARD, Runs, shown
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 

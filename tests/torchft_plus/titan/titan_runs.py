@@ -12,9 +12,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from event_logs import events_in
-from forks import COMMANDS, TITAN, Forked
-from ports import free_port
+from support.event_logs import events_in
+from support.forks import COMMANDS, TITAN, Forked
+from support.ports import free_port
 from wandb_server import WandbServer
 
 from torchft_plus.titan import assets

@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
-from checkpoint_jobs import Job, manager_of
+from support.checkpoint_jobs import Job, manager_of
 
 from lighthouse.common.deadlines import storage as deadlines
 

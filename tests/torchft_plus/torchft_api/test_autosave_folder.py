@@ -12,8 +12,8 @@ from unittest import mock
 
 import pytest
 import torch
-from checkpoint_jobs import lone_job, lone_manager, plain_weights, run_all, steps_in
 from fsspec.core import url_to_fs
+from support.checkpoint_jobs import lone_job, lone_manager, plain_weights, run_all, steps_in
 
 from lighthouse.common import exit_status
 from lighthouse.common.deadlines import storage as deadlines

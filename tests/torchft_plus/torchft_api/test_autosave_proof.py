@@ -16,7 +16,7 @@ from unittest import mock
 
 import pytest
 import torch
-from checkpoint_jobs import lone_manager, weights_of
+from support.checkpoint_jobs import lone_manager, weights_of
 from torch import nn
 from torch.utils.data import DataLoader, Dataset
 

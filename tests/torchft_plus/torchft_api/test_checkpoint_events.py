@@ -1,8 +1,8 @@
 """The events from which the verdict knows a script's checkpoints."""
 
 import pytest
-from checkpoint_jobs import lone_job
 from fsspec.implementations.memory import MemoryFileSystem
+from support.checkpoint_jobs import lone_job
 
 from torchft_plus.core.manager.job.services import job_of
 

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from unittest import mock
 
 import pytest
-from checkpoint_jobs import Job, lone_job, lone_manager, manager_of, plain_weights, run_all, steps_in
+from support.checkpoint_jobs import Job, lone_job, lone_manager, manager_of, plain_weights, run_all, steps_in
 from torch.utils.data import DataLoader
 
 from lighthouse.core import ids

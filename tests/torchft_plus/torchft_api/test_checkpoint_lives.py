@@ -9,9 +9,16 @@ from pathlib import Path
 import pytest
 import safetensors.torch
 import torch
-from checkpoint_jobs import Job, loss_of, manager_of
-from folder_lives import FULL_DISK, Format, Refused, die_at_every_operation_after_going_back, life_of, search
-from save_sweep import TIMEOUT, WrongCheckpoint, intercepted, put_stamp, stamp_of
+from support.checkpoint_jobs import Job, loss_of, manager_of
+from support.folder_lives import (
+    FULL_DISK,
+    Format,
+    Refused,
+    die_at_every_operation_after_going_back,
+    life_of,
+    search,
+)
+from support.save_sweep import TIMEOUT, WrongCheckpoint, intercepted, put_stamp, stamp_of
 from test_checkpoint_sweep import stamped_tensors
 
 from lighthouse.common.ownership import OWN_FOLDER

@@ -6,7 +6,7 @@ from dataclasses import replace
 from unittest import mock
 
 import pytest
-from checkpoint_jobs import lone_job, plain_weights, run_all, steps_in
+from support.checkpoint_jobs import lone_job, plain_weights, run_all, steps_in
 
 from lighthouse.common import exit_status
 from lighthouse.common.deadlines import storage as deadlines

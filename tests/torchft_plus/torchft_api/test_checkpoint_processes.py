@@ -5,8 +5,8 @@ import signal
 from pathlib import Path
 
 import pytest
-from checkpoint_jobs import lone_job, plain_weights, steps_in, weights_of
-from forks import Forked
+from support.checkpoint_jobs import lone_job, plain_weights, steps_in, weights_of
+from support.forks import Forked
 
 from lighthouse.server.threaded import LighthouseServer
 

@@ -1,7 +1,7 @@
 """A rehearsed script may begin with an earlier run's checkpoint, but never saves in that run's folder."""
 
 import pytest
-from checkpoint_jobs import lone_job, plain_weights, steps_in
+from support.checkpoint_jobs import lone_job, plain_weights, steps_in
 
 from lighthouse.common import exit_status
 from torchft_plus.core.process.verify_orders import REHEARSAL_VARIABLE

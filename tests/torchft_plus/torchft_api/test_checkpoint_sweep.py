@@ -12,10 +12,10 @@ from unittest import mock
 import pytest
 import safetensors.torch
 import torch
-from checkpoint_jobs import Job, manager_of
 from fsspec.implementations.local import LocalFileSystem
 from fsspec.registry import _registry
-from save_sweep import NEW, OLD, TIMEOUT, Sweep, WrongCheckpoint, put_stamp, stamp_of
+from support.checkpoint_jobs import Job, manager_of
+from support.save_sweep import NEW, OLD, TIMEOUT, Sweep, WrongCheckpoint, put_stamp, stamp_of
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus.core.manager.job.services import job_of

@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from checkpoint_jobs import (
+from safetensors.torch import load_file
+from support.checkpoint_jobs import (
     Job,
     flip_bit,
     lone_job,
@@ -25,8 +26,7 @@ from checkpoint_jobs import (
     steps_in,
     weights_of,
 )
-from safetensors.torch import load_file
-from small_loops import net
+from support.small_loops import net
 
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.formats import FormatError

@@ -7,8 +7,8 @@ import fsspec
 import pytest
 import s3fs
 import torch
-from checkpoint_jobs import lone_job, plain_weights, run_all
 from safetensors.torch import load
+from support.checkpoint_jobs import lone_job, plain_weights, run_all
 
 from torchft_plus import SettingsError
 

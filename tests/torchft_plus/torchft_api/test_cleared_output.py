@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from checkpoint_jobs import Job, lone_job, manager_of, plain_weights, steps_in
+from support.checkpoint_jobs import Job, lone_job, manager_of, plain_weights, steps_in
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus.core.process.checkpoint_backup import VARIABLE, CheckpointBackup, RemovedCheckpoints

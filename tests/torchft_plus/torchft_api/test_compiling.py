@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import torch
-from small_loops import a_manager, net, sgd, wrap
+from support.small_loops import a_manager, net, sgd, wrap
 from torch._dynamo.backends.common import aot_autograd
 from torch._dynamo.utils import dynamo_timed
 from torch._functorch.aot_autograd import make_boxed_func

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from ddp_loops import LOOPS, run_loop
-from rank_processes import Rank, run_ranks
+from support.rank_processes import Rank, run_ranks
 
 from lighthouse.server.threaded import LighthouseServer
 

@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from small_loops import backward, both, net
+from support.small_loops import backward, both, net
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file
-from small_loops import a_manager, backward, both, net
+from support.small_loops import a_manager, backward, both, net
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_model_state_dict
 

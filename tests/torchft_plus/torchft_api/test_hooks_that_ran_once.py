@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from small_loops import a_manager, backward, net
+from support.small_loops import a_manager, backward, net
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import EpochDataLoader, prepare

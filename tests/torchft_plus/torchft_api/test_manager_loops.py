@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import torch
-from small_loops import backward, both, net, sgd, wrap
+from support.small_loops import backward, both, net, sgd, wrap
 from torch import nn
 
 from torchft_plus import Manager, Optimizer

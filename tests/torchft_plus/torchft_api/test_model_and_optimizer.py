@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import torch
-from small_loops import backward, both, net, sgd, wrap
+from support.small_loops import backward, both, net, sgd, wrap
 from torch import nn
 from torch.optim import lr_scheduler
 from torch.optim.swa_utils import AveragedModel

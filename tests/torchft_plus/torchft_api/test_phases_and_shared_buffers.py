@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from small_loops import a_manager, backward, both, net, sgd
+from support.small_loops import a_manager, backward, both, net, sgd
 from torch import nn
 
 from lighthouse.common.timeouts import Timeouts

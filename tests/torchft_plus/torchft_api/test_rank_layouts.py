@@ -6,7 +6,7 @@ import re
 
 import pytest
 from rank_layouts import RANKS, REFUSED, RIGHT, Experts, Heads, Pipeline, run_all, run_four_stages
-from rank_processes import run_ranks
+from support.rank_processes import run_ranks
 
 from lighthouse.server.threaded import LighthouseServer
 

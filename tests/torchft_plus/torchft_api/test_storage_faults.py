@@ -1,8 +1,8 @@
 """The table of ``storage_faults`` against ``save_checkpoint`` and the autosave."""
 
 import pytest
-from checkpoint_jobs import lone_job
-from storage_faults import Checkpoints, loaded_by, play_fault, weights_in  # noqa: F401 - A fixture.
+from support.checkpoint_jobs import lone_job
+from support.storage_faults import Checkpoints, loaded_by, play_fault, weights_in  # noqa: F401 - A fixture.
 
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.scripting.autosave.autosave import autosave_of

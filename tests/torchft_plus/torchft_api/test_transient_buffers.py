@@ -4,7 +4,7 @@ import json
 
 import pytest
 import torch
-from small_loops import backward, both, net, sgd
+from support.small_loops import backward, both, net, sgd
 from torch import nn
 
 from torchft_plus import DistributedDataParallel, Head

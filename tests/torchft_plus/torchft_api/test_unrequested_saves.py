@@ -7,7 +7,7 @@ import sys
 from contextlib import contextmanager
 
 import pytest
-from checkpoint_jobs import Job, lone_job, plain_weights, run_all, steps_in, weights_of
+from support.checkpoint_jobs import Job, lone_job, plain_weights, run_all, steps_in, weights_of
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import GracefulExit, Manager, ProcessGroupGloo

@@ -6,7 +6,7 @@ import copy
 
 import pytest
 import torch
-from small_loops import backward, both, net, sgd, wrap
+from support.small_loops import backward, both, net, sgd, wrap
 from torch import nn
 
 from torchft_plus import DiLoCo, Manager

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from small_loops import a_manager
+from support.small_loops import a_manager
 from torch import nn
 from torch.utils.data import DataLoader
 

@@ -9,7 +9,7 @@ from datetime import timedelta
 import pytest
 import torch
 import torch.distributed as dist
-from small_loops import a_manager, both
+from support.small_loops import a_manager, both
 from torch import nn
 from torch.utils.data import DataLoader
 

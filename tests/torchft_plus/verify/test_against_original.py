@@ -5,8 +5,8 @@ import os
 import sys
 from pathlib import Path
 
-import forks
 import pytest
+from support import forks
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900), pytest.mark.usefixtures("own_state_folder")]
 LONG = pytest.mark.long

@@ -9,8 +9,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
 
-import forks
 import pytest
+from support import forks
 
 from lighthouse.calls import LighthouseUnreachable
 from lighthouse.common import exit_status

@@ -12,8 +12,8 @@ from contextlib import ExitStack
 import grpc
 import pytest
 import torch
-from ports import free_port
 from run_security import TOKEN, make_security
+from support.ports import free_port
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 

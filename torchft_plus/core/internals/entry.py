@@ -72,4 +72,4 @@ class Entry(NamedTuple):
     falls_back: bool = False
     """The code works without the names, so a missing one gives a warning instead of a refusal."""
     marks: str = ""
-    """What else identifies it in the files: a finding of ``tests/internals_scan.py``, or else a word of the code."""
+    """What else identifies it in the files: a finding of ``tests/support/internals_scan.py``, or else a word of the code."""

@@ -1,4 +1,7 @@
-"""The table. ``tests/test_internals.py`` compares it with the source, and ``tests/internals_page.py`` writes its page."""
+"""The table.
+
+``tests/house/test_internals.py`` compares it with the source, and ``tests/support/internals_page.py`` writes its page.
+"""
 
 from torchft_plus.core.internals.table.guesses import GUESSES
 from torchft_plus.core.internals.table.names import INTERFACES, PRIVATE_NAMES

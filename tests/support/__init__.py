@@ -1,0 +1,1 @@
+"""The helpers, pytest plugins and programs that several folders of tests share."""

@@ -1,0 +1,72 @@
+"""Runs few of a test's ``long`` variants in place of their cross product. The run's seed chooses which.
+
+With ``@pytest.mark.covering(1)``, each value of each parameter occurs in some variant, and with ``covering(2)`` each pair of
+values. The items of a tuple count as parameters. ``--all-variants`` runs them all, and so does naming the test.
+"""
+
+import itertools
+import random
+from collections import defaultdict
+
+import pytest
+
+from support.seeding import FIRST_SEED
+
+
+def cover(features):
+    """Return few keys of the mapping ``features``, whose sets together hold all that any of its sets holds.
+
+    Of equally useful keys, the first is chosen.
+    """
+    bits = {one: 1 << index for index, one in enumerate(set().union(*features.values()))}
+    masks = {key: sum(map(bits.get, own)) for key, own in features.items()}
+    missing = sum(bits.values())
+    chosen = []
+    while missing:
+        gains = {key: (mask & missing).bit_count() for key, mask in masks.items()}
+        chosen.append(max(gains, key=gains.get))
+        missing &= ~masks[chosen[-1]]
+    return chosen
+
+
+def pytest_addoption(parser):
+    parser.addoption("--all-variants", action="store_true", help="run the cross product of 'covering' tests")
+
+
+def pytest_configure(config):
+    config.addinivalue_line("markers", "covering(size): see tests/support/covering.py")
+
+
+def _combinations(item):
+    [size] = item.get_closest_marker("covering").args
+    values = [
+        (name, index, repr(one))
+        for name, value in item.callspec.params.items()
+        for index, one in enumerate(value if isinstance(value, tuple) else [value])
+    ]
+    return set(itertools.combinations(values, min(size, len(values))))
+
+
+def _superfluous(name, variants):
+    optional = [one for one in variants if one.get_closest_marker("long")]
+    covered = set().union(*(_combinations(one) for one in variants if one not in optional))
+    random.Random(f"{FIRST_SEED} {name}").shuffle(optional)
+    return set(optional).difference(cover({one: _combinations(one) - covered for one in optional}))
+
+
+@pytest.hookimpl(tryfirst=True)  # Before -m and -k remove variants.
+def pytest_collection_modifyitems(config, items):
+    if config.getoption("all_variants"):
+        return
+    named = {one.partition("::")[2].partition("[")[0] for one in config.args}
+    tests = defaultdict(list)
+    for item in items:
+        if (
+            item.get_closest_marker("covering")
+            and hasattr(item, "callspec")
+            and item.originalname not in named
+        ):
+            tests[item.nodeid.partition("[")[0]].append(item)
+    dropped = set().union(*itertools.starmap(_superfluous, tests.items()))
+    config.hook.pytest_deselected(items=[one for one in items if one in dropped])
+    items[:] = [one for one in items if one not in dropped]
