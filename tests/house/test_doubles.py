@@ -32,12 +32,12 @@ from torchft_plus.core.state.model.registry import StateRegistry
 from torchft_plus.core.state.model.staging import CopyStream
 
 DOUBLES = [
-    ("torchft_plus/torchft_api/test_managed", "LateWork", dist.Work),
-    ("torchft_plus/torchft_api/test_managed", "FakeManager", Manager),
-    ("torchft_plus/communicators/test_gloo", "_SilentStore", dist.TCPStore),
-    ("torchft_plus/state/test_state_stream", "_Elsewhere", socket.socket),
-    ("torchft_plus/state/test_state_staging", "_Event", torch.Event),
-    ("torchft_plus/state/accelerator_double", "_LateStream", CopyStream),
+    ("torchft_plus/scripting/torchft_api/test_managed", "LateWork", dist.Work),
+    ("torchft_plus/scripting/torchft_api/test_managed", "FakeManager", Manager),
+    ("torchft_plus/core/communicators/test_gloo", "_SilentStore", dist.TCPStore),
+    ("torchft_plus/core/state/test_state_stream", "_Elsewhere", socket.socket),
+    ("torchft_plus/core/state/test_state_staging", "_Event", torch.Event),
+    ("torchft_plus/core/state/accelerator_double", "_LateStream", CopyStream),
     ("lighthouse/test_server_client", "_BrokenStream", grpc.aio.ServicerContext),
     ("torchft_plus.titan.cpu", "_CpuDevice", torch.cuda),
     ("torchft_plus.core.communicators.nccl.group", "NcclGroup", dist.ProcessGroup),

@@ -190,6 +190,12 @@ def test_the_lighthouse_distribution_lists_every_package() -> None:
     assert set(listed) == {*packages, "lighthouse.docs"}
 
 
+def test_each_folder_of_a_packages_tests_has_its_package() -> None:
+    tests = ROOT / "tests"
+    folders = {path.parent.relative_to(tests) for path in (tests / "torchft_plus").rglob("*.py")}
+    assert [folder for folder in folders if not (ROOT / folder / "__init__.py").exists()] == []
+
+
 def test_only_a_backends_own_files_compare_its_name() -> None:
     comparison = re.compile(r"cluster\.backend\)? (==|!=|in|not in) |match \S*cluster\.backend")
     found = [path for path in (ROOT / "torchft_plus").rglob("*.py") if comparison.search(path.read_text())]

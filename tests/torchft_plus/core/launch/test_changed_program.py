@@ -1,0 +1,165 @@
+"""A group that restarts after its source was edited is named, or refused."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from support import forks
+from support.summaries import codes_of
+
+from lighthouse.common.reservations import Code, Reservation
+from lighthouse.history.event import Event
+from lighthouse.history.programs import Programs
+
+ROOT = Path(__file__).parents[4]
+VARIABLES = {"PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": "1"}
+SCRIPT = """
+import os, signal, time
+from pathlib import Path
+import torch, torchft_plus as ft
+from recipe import loss
+
+manager, model = ft.Manager(), torch.nn.Linear(2, 1)
+model, optimizer = ft.prepare(manager, model, torch.optim.SGD(model.parameters(), lr=0.001))
+for step in manager.steps(300):
+    if "replica_1" in os.environ.values() and step >= 3 and not Path("killed").exists():
+        Path("killed").touch()
+        Path("recipe/loss.py").write_text("FACTOR = 22")
+        os.kill(os.getpid(), signal.SIGKILL)
+    optimizer.zero_grad()
+    (loss.FACTOR * model(torch.ones(2)).square().sum()).backward()
+    optimizer.step()
+    Path(f"factor-{loss.FACTOR}").touch()
+    if not (Path("factor-22").exists() or "differs from" in Path("run/logs/replica_1.0.log").read_text()):
+        time.sleep(0.3)  # Leave time for the restart.
+manager.shutdown()
+"""
+PRINT = "import json, pytest, helper; from torchft_plus.core.process.loaded_program import *; print(json.dumps(fingerprint()))"
+
+
+def python(folder, *arguments):
+    environment = os.environ | VARIABLES
+    command = [sys.executable, *arguments]
+    return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=280)
+
+
+def run_with_an_edit(folder, action):
+    (folder / "recipe").mkdir()
+    (folder / "recipe/loss.py").write_text("FACTOR = 1")
+    (folder / "train.py").write_text(SCRIPT)
+    (folder / "run.toml").write_text(
+        f'[fault_tolerance]\nenable = true\non_program_change = "{action}"\n'
+        '[launch]\nreplicas = 2\nmax_restarts = 1\nfolder = "run"\ncommand = ["python", "train.py"]\n'
+    )
+    command, environment = [sys.executable, forks.LAUNCHER, "run", "run.toml"], os.environ | VARIABLES
+    ended = forks.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=280)
+    return (
+        ended.returncode,
+        " ".join(ended.stdout.split()),
+        sorted(one.name for one in folder.glob("factor-*")),
+    )
+
+
+@pytest.mark.e2e
+@pytest.mark.timeout(300)
+@pytest.mark.long
+def test_the_output_and_the_verdict_name_the_edited_file(tmp_path):
+    status, output, factors = run_with_an_edit(tmp_path, "warn")
+    assert (status, factors) == (0, ["factor-1", "factor-22"]), output
+    assert "replica_1 runs another program than the run began with: it differs in recipe/loss.py" in output
+    assert "recipe/loss.py [other_program]" in output.rpartition("Exit status")[2]
+
+
+@pytest.mark.e2e
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_a_refused_group_never_trains_and_the_other_finishes(tmp_path):
+    _, output, factors = run_with_an_edit(tmp_path, "refuse")
+    assert factors == ["factor-1"] and "differs from the run's in recipe/loss.py" in output, output
+    summary = json.loads((tmp_path / "run/summary.json").read_text())
+    assert summary["steps"] == 300 and "other_program" not in codes_of(summary)
+
+
+def test_the_fingerprint_follows_sources_packages_and_training_settings(tmp_path):
+    def parts(helper="", rate=1, replicas=2):
+        (tmp_path / "helper.py").write_text(helper)
+        (tmp_path / "run.toml").write_text(
+            f'token = "secret"\noptimizer.lr = {rate}\nlaunch.replicas = {replicas}'
+        )
+        return json.loads(python(tmp_path, "-c", PRINT, "--config=run.toml").stdout)
+
+    first = parts()
+    assert first["package pytest"] == pytest.__version__ and "secret" not in first.values()
+    assert [name for name in first if name.endswith(".py")] == ["helper.py"]
+    changed = parts("x = 1", rate=2, replicas=3).items() ^ first.items()
+    assert {name for name, _ in changed} == {"helper.py", "optimizer.lr in run.toml"}
+
+
+def test_only_shared_parts_of_the_same_version_are_compared():
+    programs = Programs()
+
+    def add(group, version, parts):
+        return programs.add(Event(group, 0, 0.0, "program", fields={"parts": parts, "version": version}))
+
+    assert add("a", 1, {"train.py": "1", "package wandb": "2"}) is None
+    assert add("b", 1, {"train.py": "1", "late.py": "3"}) is None
+    assert add("b", 2, {"train.py": "4"}) is None and programs.reservations() == []
+    assert add("c", 1, {"train.py": "1", "late.py": "5"}).endswith("differs in late.py")
+    assert programs.reservations() == [
+        Reservation(Code.OTHER_PROGRAM, "c ran another program, which differs in late.py")
+    ]
+
+
+def test_the_verdict_names_the_updates_that_did_not_complete():
+    programs = Programs()
+    for version, state, contributed in ((2, "reverted", False), (3, "completed", True), (4, "failed", True)):
+        programs.add(Event("a", 0, 0.0, "commit", fields={"version": version, "contributed": contributed}))
+        programs.add(Event("launcher", 0, 0.0, "update", fields={"version": version, "state": state}))
+    assert programs.reservations() == [
+        Reservation(Code.UPDATE_NOT_APPLIED, "the update to version 2 was reverted"),
+        Reservation(
+            Code.UPDATE_LEFT_TRACES,
+            "the update to version 4 is unfinished, and that version's gradients are in the result",
+        ),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("commits", "ending"),
+    [
+        ([(2, 11, 3), (1, 12, 4)], ", and that version's gradients are in the result"),
+        ([(2, 11, 3), (2, 12, 3), (1, 12, 4)], ", and that version's gradients are in the result"),
+        ([(2, 11, 3), (1, 10, 2), (1, 11, 3)], ", and that version's gradients are in the result"),
+        ([(2, 20, 3), (2, 11, 4), (1, 12, 5)], ", and that version's gradients are in the result"),
+        ([(2, 20, 3), (2, 11, 4), (1, 11, 5)], ""),
+    ],
+)
+def test_a_reverted_version_is_in_the_result_unless_all_its_steps_were_trained_again(commits, ending):
+    programs = Programs()
+    for version, step, quorum_id in commits:
+        fields = {"version": version, "step": step, "quorum_id": quorum_id, "contributed": True}
+        programs.add(Event("a", 0, 0.0, "commit", fields=fields))
+    programs.add(Event("launcher", 0, 0.0, "update", fields={"version": 2, "state": "reverted"}))
+    assert programs.reservations() == [
+        Reservation(
+            Code.UPDATE_LEFT_TRACES if ending else Code.UPDATE_NOT_APPLIED,
+            f"the update to version 2 was reverted{ending}",
+        )
+    ]
+
+
+def test_modules_may_be_imported_while_the_fingerprint_is_taken(tmp_path):
+    """Any allocation can run the collector, and with it other Python code or threads."""
+    script = """
+import gc, itertools, sys
+from torchft_plus.core.process.loaded_program import fingerprint
+sys.modules.update({f"early_{number}": sys for number in range(5000)})  # More than the free list of tuples.
+late = itertools.count()
+gc.callbacks.append(lambda *_: sys.modules.setdefault(f"late_{next(late)}", sys))
+assert "package torchft_plus" in fingerprint()
+"""
+    ended = python(tmp_path, "-c", script)
+    assert ended.returncode == 0, ended.stderr

@@ -1,0 +1,139 @@
+"""Settings: arguments override the environment, and each mistake gets a one-line error."""
+
+from __future__ import annotations
+
+import socket
+from dataclasses import fields, replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lighthouse.common.deadlines import ranks as deadlines
+from torchft_plus.core.config.options import Options, variable_of
+from torchft_plus.core.manager.settings import Settings, SettingsError
+
+LOCAL = {"TORCHFT_LIGHTHOUSE": "http://127.0.0.1:29510"}
+
+
+def resolve(environment: dict[str, str], **arguments: object) -> Settings:
+    return Settings.resolve(min_replica_size=1, environment=environment, **arguments)  # type: ignore[arg-type]
+
+
+def test_a_local_run_stays_on_loopback() -> None:
+    settings = resolve(LOCAL)
+    assert settings.bind_host == "127.0.0.1"
+    assert (settings.group_rank, settings.group_world_size) == (0, 1)
+    assert settings.timeouts.heartbeat_timeout_ms == 5_000
+
+
+def test_arguments_win_over_the_environment() -> None:
+    environment = {
+        **LOCAL,
+        "REPLICA_ID": "from_env",
+        "RANK": "1",
+        "WORLD_SIZE": "2",
+        "MASTER_ADDR": "h",
+        "MASTER_PORT": "1",
+    }
+    assert resolve(environment).replica_id == "from_env"
+    settings = resolve(
+        environment, replica_id="given", group_rank=0, lighthouse_address="127.0.0.1:1", bind_host="127.0.0.9"
+    )
+    assert (settings.replica_id, settings.group_rank, settings.bind_host) == ("given", 0, "127.0.0.9")
+    assert settings.store_address == "h:1"
+
+
+def test_each_start_is_a_new_incarnation_unless_the_launcher_names_it() -> None:
+    assert resolve(LOCAL).incarnation != resolve(LOCAL).incarnation
+    assert resolve({**LOCAL, "TORCHFT_PLUS_INCARNATION": "abc"}).incarnation == "abc"
+
+
+@pytest.mark.parametrize(
+    ("environment", "arguments", "sentence"),
+    [
+        ({}, {}, "TORCHFT_LIGHTHOUSE"),
+        ({"TORCHFT_LIGHTHOUSE": "nowhere"}, {}, "host:port"),
+        ({**LOCAL, "RANK": "2", "WORLD_SIZE": "2"}, {}, "rank 2"),
+        ({**LOCAL, "RANK": "x"}, {}, "RANK is 'x'"),
+        ({**LOCAL, "RANK": "0", "WORLD_SIZE": "2"}, {}, "MASTER_ADDR"),
+        (LOCAL, {"replica_id": "a b"}, "replica_id"),
+        (LOCAL, {"job_id": "x/y"}, "job_id"),
+        (LOCAL, {"digest_evry": 1}, "did you mean Manager.digest_every"),
+        ({**LOCAL, "TORCHFT_PLUS_BUSY_TIMEOUT_MS": "0"}, {}, "TORCHFT_PLUS_BUSY_TIMEOUT_MS"),
+        (LOCAL, {"timeout_ms": 10}, "timeout_ms"),
+        (LOCAL, {"timeout_ms": 5_000, "outage_limit_ms": 2_000}, "outage_limit_ms"),
+    ],
+)
+def test_an_invalid_setting_gets_a_one_line_error(
+    environment: dict[str, str], arguments: dict[str, object], sentence: str
+) -> None:
+    with pytest.raises(SettingsError) as caught:
+        resolve(environment, **arguments)
+    assert sentence in str(caught.value) and "\n" not in str(caught.value)
+
+
+def test_the_bind_host_may_be_an_interface() -> None:
+    assert resolve({"TORCHFT_LIGHTHOUSE": "127.0.0.1:1", "TORCHFT_PLUS_BIND": "lo"}).bind_host == "127.0.0.1"
+    with pytest.raises(SettingsError, match="TORCHFT_PLUS_BIND"):
+        resolve({"TORCHFT_LIGHTHOUSE": "127.0.0.1:1", "TORCHFT_PLUS_BIND": "no such.interface.invalid"})
+
+
+def test_security_comes_from_the_environment() -> None:
+    token = "0123456789abcdef"
+    found = resolve({"TORCHFT_LIGHTHOUSE": "https://127.0.0.1:1", "TORCHFT_PLUS_TOKEN": token})
+    assert found.security.token == token
+    assert token not in repr(found)
+    with pytest.raises(SettingsError, match="TORCHFT_PLUS_TOKEN is not a valid token"):
+        resolve({"TORCHFT_LIGHTHOUSE": "127.0.0.1:1", "TORCHFT_PLUS_TOKEN": "short"})
+
+
+def test_a_host_name_that_does_not_resolve_yet_is_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
+    real, names = socket.getaddrinfo, iter(["not yet", "127.0.0.1"])
+
+    def look_up(host: str, port: int, **named: Any) -> Any:
+        return real(next(names, "never"), port, flags=socket.AI_NUMERICHOST, **named)
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    environment = {"TORCHFT_LIGHTHOUSE": "lighthouse:1"}
+    assert Settings.resolve(min_replica_size=1, environment=environment).bind_host == "127.0.0.1"
+    monkeypatch.setattr(deadlines, "NAME_RESOLVES", replace(deadlines.NAME_RESOLVES, s=1))
+    with pytest.raises(ConnectionError, match="did not resolve within 1000 ms"):
+        Settings.resolve(min_replica_size=1, environment=environment)
+
+
+CHOSEN = Options(
+    job_id="17",
+    timeout_ms=7_000,
+    outage_limit_ms=8_000,
+    digest_every=0,
+    on_divergence="warn",
+    on_program_change="refuse",
+    catch_up_max_mb=1.5,
+    catch_up_max_steps=8,
+    state_interfaces=("ib0", "ib1"),
+    state_transport="nixl",
+    busy_timeout_ms=9_000,
+    early_eviction="never",
+    max_nonfinite_steps=3,
+    on_spike="skip",
+    spike_factor=4.5,
+    build_timeout_ms=6_000,
+    build_ahead=True,
+    bucket_cap_mb=0.5,
+    gradient_codec="bf16",
+    exact_sums=True,
+    reduce_after_backward="always",
+    autosave="s3://bucket/job 7",
+    autosave_every_s=90.5,
+)
+
+
+@pytest.mark.filterwarnings("ignore:.*catch_up_max_steps:FutureWarning")
+@pytest.mark.parametrize("key", [field.name for field in fields(Options)])
+def test_a_setting_arrives_by_variable_and_by_argument_and_is_documented(key: str) -> None:
+    value = getattr(CHOSEN, key)
+    assert value != getattr(resolve(LOCAL), key), "give it another value than its default in CHOSEN"
+    assert value == getattr(resolve(LOCAL | CHOSEN.variables()), key)
+    assert value == getattr(resolve(LOCAL | Options().variables(), **CHOSEN.options()), key)
+    assert f"`{variable_of(key)}`" in (Path(__file__).parents[4] / "docs/configuration.md").read_text()
