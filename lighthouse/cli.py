@@ -57,7 +57,8 @@ from lighthouse.tools import SECURITY, Command
 logger = logging.getLogger("lighthouse.cli")
 
 PREFIX = "TORCHFT_LIGHTHOUSE_"
-MEMORY, OFF = "memory", "off"
+MEMORY = "memory"
+OFF = "off"
 
 
 def main(argv: Sequence[str] | None = None) -> int:

@@ -137,7 +137,8 @@ class Dialer:
         if not address.startswith(IN_FILE):
             for candidate in candidates(address):
                 target_of(candidate)
-        self._address, self._security = address, security
+        self._address = address
+        self._security = security
         self._attempts = itertools.count()
         self._reader = IoQueue("address reader")
         self._route: _Route | OSError = OSError("its address file or a TLS file is still being read")
@@ -327,7 +328,8 @@ class LighthouseClient:
     async def _receive(self, stream: _Stream) -> bytes:
         """Raises TimeoutError if the Lighthouse is silent. After a pause of this process, its messages are merely unread."""
         limit_s = max(self._timeouts.heartbeat_timeout_ms, MIN_SILENCE_MS) / 1000
-        wait_s, moment_s = limit_s, limit_s / 10
+        wait_s = limit_s
+        moment_s = limit_s / 10
         while True:
             due_s = self._dialer.now_s() + wait_s
             try:

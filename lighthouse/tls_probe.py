@@ -64,10 +64,9 @@ def _replies(connection: socket.socket) -> bool:
 
 def _wants_tls(host: str, port: int, timeout_s: float) -> str | None:
     context = ssl.create_default_context()
-    context.check_hostname, context.verify_mode = (
-        False,
-        ssl.CERT_NONE,
-    )  # No data is sent; this only detects whether the server uses TLS.
+    # No data is sent; this only detects whether the server uses TLS.
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     with (
         socket.create_connection((host, port), timeout_s) as connection,
         context.wrap_socket(connection, do_handshake_on_connect=False) as wrapped,

@@ -27,7 +27,8 @@ from lighthouse.server.scale_orders import MOST_REPLICAS
 from lighthouse.server.status import describe
 
 ADDRESS_VARIABLE = "TORCHFT_LIGHTHOUSE"
-ADDRESS_FILE, TOKEN_FILE = "lighthouse.address", "token"
+ADDRESS_FILE = "lighthouse.address"
+TOKEN_FILE = "token"
 """The names of the files that a launcher writes into the run folder."""
 SECURITY = """\
 Token and TLS settings come from the environment, as for trainers and launchers: TORCHFT_PLUS_TOKEN or
@@ -209,7 +210,8 @@ def _order(options: argparse.Namespace, order: str, question: str) -> int:
 def _gone(options: argparse.Namespace) -> int:
     address, security = locate(options.where)
     jobs = fetch_status(address, options.job_id, security=security, wait=False).jobs
-    job_id, words = options.job_id, [options.replica_id, options.incarnation, options.third_word]
+    job_id = options.job_id
+    words = [options.replica_id, options.incarnation, options.third_word]
     if not job_id and begins_with_job([word for word in words if word], jobs):
         warn("gone JOB REPLICA", "use mark-dead --job-id JOB REPLICA")
         job_id = words.pop(0)  # This form never asked for confirmation.

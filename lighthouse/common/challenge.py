@@ -97,7 +97,8 @@ class Challenger:
         return body if _equal(seal, _mac(self._key, body)) else None
 
     def _redeem(self, body: str) -> bool:
-        now_s, expires_s = self._clock(), int(body.partition("-")[0])
+        now_s = self._clock()
+        expires_s = int(body.partition("-")[0])
         with self._lock:
             while self._answered and self._answered[oldest := next(iter(self._answered))] < now_s:
                 del self._answered[oldest]

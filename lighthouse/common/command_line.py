@@ -14,7 +14,10 @@ from typing import Any, NoReturn
 from lighthouse import __version__
 from lighthouse.common.addresses import NAME_RULE, is_name
 
-GOOD, FAILED, BAD_USE, INTERRUPTED = 0, 1, 2, 130
+GOOD = 0
+FAILED = 1
+BAD_USE = 2
+INTERRUPTED = 130
 PROGRAM = "torchft-plus"
 _ALONE = f"{PROGRAM}-lighthouse"
 STATUSES = "exit status: 0 success, 1 failed or unreachable, 2 usage error (nothing was done), 130 Ctrl-C"

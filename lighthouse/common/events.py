@@ -91,7 +91,9 @@ class EventLog:
     def close(self) -> None:
         """Close the file; later events are dropped. Waits a few seconds for queued ones, except on a vital thread."""
         with self._lock:
-            sink, self._sink, self.share = self._sink, None, None
+            sink = self._sink
+            self._sink = None
+            self.share = None
         if sink is not None:
             sink.close()
             _io_queue.flush(0.0 if is_vital() else LOG_CLOSE.s)

@@ -40,7 +40,8 @@ class IoQueue:
     """
 
     def __init__(self, name: str, limit_bytes: int = 16 << 20) -> None:
-        self._name, self._limit_bytes = name, limit_bytes
+        self._name = name
+        self._limit_bytes = limit_bytes
         self.reset()
         _io_queues.add(self)
 
@@ -51,7 +52,8 @@ class IoQueue:
         """Each job with its size and the time of its submission. The first one is running."""
         self._queued_bytes = self._done = self._flushers = 0
         self._thread: threading.Thread | None = None
-        self._credit_s, self._credited_at_s = LOG_WRITE.s, time.monotonic()
+        self._credit_s = LOG_WRITE.s
+        self._credited_at_s = time.monotonic()
 
     @property
     def is_idle(self) -> bool:
@@ -89,7 +91,8 @@ class IoQueue:
         with self._changed:
             if not self._jobs or self._thread is threading.current_thread():
                 return
-            now_s, target = time.monotonic(), self._done + len(self._jobs)
+            now_s = time.monotonic()
+            target = self._done + len(self._jobs)
             self._credit_s = min(LOG_WRITE.s, self._credit_s + WAIT_SHARE * (now_s - self._credited_at_s))
             self._credited_at_s = now_s
             _, _, oldest_s = self._jobs[0]
@@ -100,7 +103,8 @@ class IoQueue:
     def flush(self, timeout_s: float) -> bool:
         """Wait for the jobs that are queued now, and return whether they have ended. An idle thread ends too."""
         with self._changed:
-            thread, target = self._thread, self._done + len(self._jobs)
+            thread = self._thread
+            target = self._done + len(self._jobs)
             if thread is None or thread is threading.current_thread():
                 return thread is None
 

@@ -41,7 +41,8 @@ class KubernetesApi:
     """
 
     def __init__(self, timeout_s: float = service.KUBERNETES_CALL.s) -> None:
-        self._account, self._timeout_s = Path(os.environ.get(ACCOUNT_VARIABLE, _ACCOUNT)), timeout_s
+        self._account = Path(os.environ.get(ACCOUNT_VARIABLE, _ACCOUNT))
+        self._timeout_s = timeout_s
         try:
             host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
             self.namespace = (self._account / "namespace").read_text().strip()

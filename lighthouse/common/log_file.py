@@ -63,13 +63,15 @@ class LogFile:
         if written:
             with contextlib.suppress(OSError):  # The position includes what other processes have appended.
                 self.size_bytes = os.lseek(self._descriptor, 0, os.SEEK_CUR)
-        self._torn, self._separator = written < len(data), b""
+        self._torn = written < len(data)
+        self._separator = b""
         self.error = "No space left on device" if self._torn else self.error
         return not self._torn
 
     def close(self) -> None:
         """Closes the file and ignores errors of the disk. A later ``append`` opens it again."""
-        descriptor, self._descriptor = self._descriptor, None
+        descriptor = self._descriptor
+        self._descriptor = None
         if descriptor is not None:
             with contextlib.suppress(OSError):
                 os.close(descriptor)
@@ -100,7 +102,8 @@ class QueuedLog:
 
     def __init__(self, path: Path, limit_bytes: int, io_queue: IoQueue) -> None:
         self.path = path
-        self._limit_bytes, self._io_queue = limit_bytes, io_queue
+        self._limit_bytes = limit_bytes
+        self._io_queue = io_queue
         self._is_used = False
         self._unqueued = Gap()
         # These two belong to the I/O queue's thread.

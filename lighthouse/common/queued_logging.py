@@ -58,7 +58,8 @@ def vital_thread() -> Generator[None]:
     From the first use on, our own records are also queued on every thread but the main one, since vital threads wait for those.
     """
     _wrap_handlers()
-    was_vital, _thread.is_vital = _thread.is_vital, True
+    was_vital = _thread.is_vital
+    _thread.is_vital = True
     try:
         yield
     finally:
@@ -100,7 +101,8 @@ def _wrap_handlers() -> None:
             return
         # The arguments may change. A traceback is formatted later, because that reads source files.
         with contextlib.suppress(Exception):  # The handlers report a bad format.
-            record.msg, record.args = record.getMessage(), ()
+            record.msg = record.getMessage()
+            record.args = ()
         size_bytes = _RECORD_BYTES + sys.getsizeof(record.msg)
         _messages.put(functools.partial(call_handlers, self, record), size_bytes)
 

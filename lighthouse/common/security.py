@@ -54,7 +54,8 @@ _SAME_TLS = (
 SPEAKS_TLS = f"the other side requires TLS, but this process has no certificate: {_SAME_TLS}"
 NO_TLS_ALERT = bytes([21, 3, 1, 0, 2, 2, 70])
 """A TLS record, fatal `protocol_version`: the answer when only one side speaks TLS."""
-TLS_ALERT, TLS_HANDSHAKE = 21, 22
+TLS_ALERT = 21
+TLS_HANDSHAKE = 22
 """The possible first bytes of a TLS connection."""
 SPEAKS_NO_TLS = f"this process has a certificate, but the other side does not use TLS: {_SAME_TLS}"
 

@@ -227,7 +227,8 @@ def take_batch(lines: Iterable[tuple[int, bytes]]) -> tuple[tuple[int, bytes], .
 
 def events_out(events: Events) -> pb.Events:
     """Convert events to protobuf, stamped with the current time."""
-    ranks, lines = [rank for rank, _ in events.lines], [line for _, line in events.lines]
+    ranks = [rank for rank, _ in events.lines]
+    lines = [line for _, line in events.lines]
     return pb.Events(first_line=events.first_line, lines=lines, group_ranks=ranks, sent_s=time.time())
 
 
@@ -582,7 +583,8 @@ def _progress_in(progress: pb.Progress, field: str) -> Progress:
 def _position_in(holder: pb.Hello | pb.QuorumRequest, field: str) -> Position:
     if not holder.HasField("position"):
         raise WireError(f"{field}.position is missing")
-    position, field = holder.position, f"{field}.position"
+    position = holder.position
+    field = f"{field}.position"
     voted = None
     if position.HasField("voted"):
         voted = Vote(

@@ -21,7 +21,8 @@ _LEFT_OUT = re.compile(r"; (\S+) is left out for ")
 
 def upgrade(writer: str, kind: str, fields: dict[str, Any]) -> tuple[str, dict[str, Any]]:
     """Return the current kind and fields of an event in the log of ``writer``."""
-    kind, fields = RENAMED_KINDS.get(kind, kind), dict(fields)
+    kind = RENAMED_KINDS.get(kind, kind)
+    fields = dict(fields)
     if kind == "quorum" and "level" in fields:
         fields["in_sync"] = fields.pop("level")
     elif kind == "spawn" and "warm" in fields:

@@ -50,7 +50,8 @@ def _accepts(security: Any, token: str) -> bool:
 
 
 def _authorizes(security: Any, header: str | None) -> bool:
-    scheme, token = (header or "")[: len(_SCHEME)], (header or "")[len(_SCHEME) :]
+    scheme = (header or "")[: len(_SCHEME)]
+    token = (header or "")[len(_SCHEME) :]
     return _accepts(security, token if scheme.lower() == _SCHEME.lower() else "")
 
 

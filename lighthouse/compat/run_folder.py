@@ -31,7 +31,9 @@ def complete(
 
 
 def _with_summary(events: Iterable[Event], summary: Event, groups: list[str]) -> Iterator[Event]:
-    digests, finished, event = summary.fields.get("digests"), bool(summary.fields.get("finished")), None
+    digests = summary.fields.get("digests")
+    finished = bool(summary.fields.get("finished"))
+    event = None
     description = {
         "groups": groups,
         "steps_wanted": summary.integer("steps_wanted") or None,

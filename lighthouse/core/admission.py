@@ -21,7 +21,8 @@ class Admission:
 
     def on_hello(self, new: Pending) -> Peer | None:
         """Handle the hello of a new stream. Return the peer if it is accepted immediately."""
-        roster, name = self._roster, new.process.replica_id
+        roster = self._roster
+        name = new.process.replica_id
         sessions = (roster.peer(new.process), roster.pending.get(name), roster.standbys.get(new.process))
         if any(_is_stale(new, known) for known in sessions):
             roster.close(new, "a newer session of this process is open")
@@ -37,8 +38,10 @@ class Admission:
 
         Return the peer if it is accepted immediately.
         """
-        roster, name = self._roster, new.process.replica_id
-        current, waiting = roster.peers.get(name), roster.pending.get(name)
+        roster = self._roster
+        name = new.process.replica_id
+        current = roster.peers.get(name)
+        waiting = roster.pending.get(name)
         roster.standbys.pop(new.process, None)
         if answer := self._runs.screen(new.process, new.hello):
             roster.turn_away(new, answer)
@@ -141,8 +144,11 @@ class Admission:
         return self.resolve(pending)
 
     def _accept(self, new: Pending) -> Peer:
-        roster, process, hello = self._roster, new.process, new.hello
-        name, now_ms = process.replica_id, roster.timer.now_ms
+        roster = self._roster
+        process = new.process
+        hello = new.hello
+        name = process.replica_id
+        now_ms = roster.timer.now_ms
         while not self._has_place(new):
             roster.retire(roster.peers[name].process, f"replaced by {process}")
         self._refuse_other_protocols(hello.protocol)
@@ -158,9 +164,16 @@ class Admission:
             peer.reconnected_ms = now_ms
         if peer.connected:
             roster.close(peer, "the process opened a newer session")
-        peer.liveness, peer.session, peer.address = new.liveness, new.session, hello.address
-        peer.adopted, peer.offered, peer.revoked, peer.request = hello.quorum, None, None, None
-        peer.protocol, peer.timeout_ms, peer.probe_ms = hello.protocol, hello.timeout_ms, 0
+        peer.liveness = new.liveness
+        peer.session = new.session
+        peer.address = hello.address
+        peer.adopted = hello.quorum
+        peer.offered = None
+        peer.revoked = None
+        peer.request = None
+        peer.protocol = hello.protocol
+        peer.timeout_ms = hello.timeout_ms
+        peer.probe_ms = 0
         peer.build_ahead_ms = hello.build_ahead_ms
         peer.link_tests = hello.link_tests
         peer.starting_groups = hello.starting_groups

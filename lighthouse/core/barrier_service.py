@@ -173,7 +173,8 @@ class BarrierService:
 
     def report(self, stream: object, report: BarrierReport, now_ms: int) -> None:
         """Record a report that arrived on ``stream``, which identifies the connection."""
-        name, at_head = report.process.replica_id, self._by_head.get(report.head)
+        name = report.process.replica_id
+        at_head = self._by_head.get(report.head)
         if at_head is None or self._belongs_to_earlier_run(at_head, report):
             at_head = self._by_head[report.head] = _GroupsAtHead()
         self._by_head.move_to_end(report.head)
@@ -223,7 +224,8 @@ class BarrierService:
         at_head = self._by_head[report.head]
         if report.work is not None:
             return self._assign_part(at_head, report, report.work, now_ms)
-        verdict, awaited = BarrierAction.CONTINUE, ()
+        verdict = BarrierAction.CONTINUE
+        awaited = ()
         if resumed := _RESUMED.fullmatch(report.waits_for):
             holders = self._holders(Head(int(resumed[1]), int(resumed[2])), view, now_ms)
             # The quorum may not have lost the asking group's earlier process yet.
@@ -234,7 +236,8 @@ class BarrierService:
         elif report.waits_for.startswith(OVERDUE):
             verdict, awaited = self._overdue(at_head, report.waits_for.removeprefix(OVERDUE), view, now_ms)
         elif resumed_writers := self._resumed_writers(report, now_ms):
-            verdict, awaited = BarrierAction.WAIT, resumed_writers
+            verdict = BarrierAction.WAIT
+            awaited = resumed_writers
         elif report.waits_for and report.head is not None:
             training = _training(view, report.head)
             names = dict.fromkeys((at_head.writer, *report.members, *at_head.reports))
@@ -452,7 +455,8 @@ def _is_saving(report: BarrierReport) -> bool:
 
 
 def _take_over(at_head: _GroupsAtHead, name: str, complete: bool) -> None:
-    at_head.previous, at_head.writer = at_head.writer, name
+    at_head.previous = at_head.writer
+    at_head.writer = name
     at_head.term += 1
     at_head.complete &= complete
 
@@ -472,7 +476,9 @@ def _at_barrier(
 def _at_save(
     at_head: _GroupsAtHead, report: BarrierReport, present: list[str]
 ) -> tuple[BarrierAction, tuple[str, ...]]:
-    name, key, writer = report.process.replica_id, report.waits_for, at_head.writer
+    name = report.process.replica_id
+    key = report.waits_for
+    writer = at_head.writer
     if key in at_head.written:
         return BarrierAction.CONTINUE, ()
 

@@ -99,7 +99,8 @@ class Blame:
         """
         if self._fail_alone(holders):
             return [member for member in members if member in holders]
-        failures, joiners = self.failures(members, holders), [m for m in members if m not in holders]
+        failures = self.failures(members, holders)
+        joiners = [m for m in members if m not in holders]
         if failures == 1:
             return [joiner for joiner in joiners if joiner.replica_id in self._delay_ms]
         return (joiners or list(members)) if failures else []

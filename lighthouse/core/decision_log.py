@@ -47,7 +47,8 @@ class DecisionLog:
     def wait(self, text: str) -> None:
         """Record what the round is waiting for."""
         if text != self.waiting:
-            self.waiting, self._announce_at_ms = text, NEVER_MS
+            self.waiting = text
+            self._announce_at_ms = NEVER_MS
             if text:
                 self._announce_at_ms = (
                     self._roster.timer.now_ms + self._roster.config.timeouts.heartbeat_timeout_ms

@@ -54,7 +54,8 @@ class FailureDetector:
     def on_handshake(self, peer: Peer) -> None:
         """Record that ``peer`` has shown that it reads its current stream."""
         if peer.liveness is Liveness.OPENING:
-            peer.liveness, peer.suspected = Liveness.PRESENT, False
+            peer.liveness = Liveness.PRESENT
+            peer.suspected = False
 
     def on_position(self, peer: Peer, position: Position) -> None:
         """Record the position in a hello or quorum request. Its progress may be older than the last heartbeat's."""
@@ -63,14 +64,16 @@ class FailureDetector:
 
     def on_first_hello(self, peer: Peer) -> None:
         """Keep a process out until it moves, if an earlier Lighthouse has left it out and it is still computing (F71)."""
-        roster, adopted = self._roster, peer.adopted
+        roster = self._roster
+        adopted = peer.adopted
         if adopted and roster.q_last and adopted.id < roster.q_last.id and not roster.is_member(peer):
             peer.overdue = peer.phase not in ("", *WAITING_PHASES, BUSY, AWAY, FINISHED)
 
     def on_heartbeat(self, peer: Peer, progress: Progress) -> bool:
         """Record a heartbeat. Return True if it changes whether the peer may be in a quorum."""
         self.on_handshake(peer)
-        old, before = peer.position, (peer.overdue, peer.phase == AWAY)
+        old = peer.position
+        before = (peer.overdue, peer.phase == AWAY)
         # This runs for every heartbeat, and dataclasses.replace is slow.
         self._move(peer, Position(old.fenced_id, old.head, old.voted, old.in_sync, old.disk_head, progress))
         # A peer may become overdue by then. This peer's wait can make any other overdue, at that one's limit.
@@ -81,7 +84,8 @@ class FailureDetector:
     def _move(self, peer: Peer, position: Position) -> None:
         self.on_message(peer)
         if position.progress.counter != peer.position.progress.counter:
-            peer.moved_ms, peer.waiting_since_ms = self._timer.now_ms, None
+            peer.moved_ms = self._timer.now_ms
+            peer.waiting_since_ms = None
             peer.awaited_since_ms = NEVER_MS
             if peer.overdue and position.progress.phase != SILENT:
                 peer.overdue = False
@@ -106,7 +110,8 @@ class FailureDetector:
 
         The reporter's own deadline comes first, because both clocks here start only with a heartbeat.
         """
-        timeouts, since_ms = self._config.timeouts.for_trainer(named.timeout_ms), reporter.waiting_since_ms
+        timeouts = self._config.timeouts.for_trainer(named.timeout_ms)
+        since_ms = reporter.waiting_since_ms
         least_wait_ms = timeouts.timeout_ms - timeouts.heartbeat_timeout_ms
         if since_ms is None or named.waiting_since_ms is not None:
             return
@@ -115,7 +120,9 @@ class FailureDetector:
 
     def on_disconnect(self, peer: Peer) -> None:
         """Handle the end of the current stream of ``peer``."""
-        before, peer.liveness, peer.request = peer.liveness, Liveness.BROKEN, None
+        before = peer.liveness
+        peer.liveness = Liveness.BROKEN
+        peer.request = None
         if self._roster.is_member(peer) and self._hears_no_member():
             peer.liveness = (
                 Liveness.UNHEARD
@@ -147,7 +154,8 @@ class FailureDetector:
 
     def find_lost(self) -> None:
         """Mark peers as lost if they have been silent for too long, or have not reconnected in time."""
-        limit_ms, cut_off = self._config.timeouts.heartbeat_timeout_ms, self._may_be_cut_off()
+        limit_ms = self._config.timeouts.heartbeat_timeout_ms
+        cut_off = self._may_be_cut_off()
         for peer in self._roster.peers.values():
             if peer.connected and self._timer.poll(peer.heard_ms + limit_ms + 1):
                 self._close_silent(peer, cut_off, f"silent for more than {limit_ms} ms")
@@ -170,29 +178,28 @@ class FailureDetector:
 
     def _grace(self, peer: Peer) -> tuple[int, str]:
         """Return when a disconnected peer will count as lost, and the reason."""
-        config, now_ms = self._config, self._timer.now_ms
+        config = self._config
+        now_ms = self._timer.now_ms
         silent_ms = now_ms - peer.heard_ms
         if peer.suspected:
             return now_ms, "its process ended or is unreachable"
         if peer.back_by_ms is not None:
-            end_ms, why = peer.back_by_ms, f"silent, and not reconnected within {config.restart_grace_ms} ms"
+            end_ms = peer.back_by_ms
+            why = f"silent, and not reconnected within {config.restart_grace_ms} ms"
         elif peer.liveness is Liveness.UNHEARD:
             end_ms = now_ms if self._hears_newcomers() else peer.heard_ms + config.certainly_gone_ms
             return end_ms, f"silent for {silent_ms} ms, like all other members"
         elif peer.liveness is Liveness.EXPECTED:
-            end_ms, why = (
-                peer.heard_ms + config.restart_grace_ms,
-                f"did not reconnect within {silent_ms} ms",
-            )
+            end_ms = peer.heard_ms + config.restart_grace_ms
+            why = f"did not reconnect within {silent_ms} ms"
         else:
-            end_ms, why = (
-                peer.heard_ms + config.reconnect_grace_ms,
-                f"its process ended or has been unreachable for {silent_ms} ms",
-            )
+            end_ms = peer.heard_ms + config.reconnect_grace_ms
+            why = f"its process ended or has been unreachable for {silent_ms} ms"
         return max(end_ms, self._lenient_until_ms), why
 
     def _lose(self, peer: Peer, reason: str) -> None:
-        peer.liveness, peer.lost_because = Liveness.LOST, reason
+        peer.liveness = Liveness.LOST
+        peer.lost_because = reason
         self._roster.emit_lost(peer.process, reason)
 
     def find_overdue(self) -> None:

@@ -24,7 +24,8 @@ class PauseGrace:
 
     def watch(self) -> None:
         """Note whether a standstill has begun or ended. Call before each decision."""
-        roster, members = self._roster, self._roster.members()
+        roster = self._roster
+        members = self._roster.members()
         if members and all(map(_is_silent, members)) and not any(map(self._is_back, self._earlier)):
             self._until_ms = NEVER_MS
         elif self._until_ms == NEVER_MS:

@@ -30,7 +30,8 @@ class Preparation:
 
     def delays_round(self, epoch: int) -> bool:
         """Return True if the round for a join must wait. Call ``end`` when it opens, or when nobody wants to join."""
-        roster, peers = self._roster, self._next_members()
+        roster = self._roster
+        peers = self._next_members()
         if not peers:
             return False
         if self._order is None:
@@ -69,14 +70,17 @@ class Preparation:
         self._order = None
 
     def _begin(self, order: Prepare) -> None:
-        self._order, self._sessions, self._count = order, {}, self._count + 1
+        self._order = order
+        self._sessions = {}
+        self._count = self._count + 1
         self._awaited = {member.process for member in order.members}
         names = ", ".join(member.process.replica_id for member in order.members)
         self._roster.effects.append(Emit(f"building the next communicator ahead, for {names}"))
 
     def _next_members(self) -> list[Peer]:
         """Return the expected members of the next quorum in rank order, or none unless all of them build ahead."""
-        roster, members = self._roster, self._roster.members()
+        roster = self._roster
+        members = self._roster.members()
         asking = [peer for peer in roster.peers.values() if roster.counts(peer)]
         if not members or any(map(roster.is_member, asking)):
             return []

@@ -474,7 +474,8 @@ class QuorumCore:
             self._round = QuorumRound(reason, now=urgent is not None)
             self._emit_revoke(self._round)
         elif urgent is not None and not self._round.now:
-            self._round.reason, self._round.now = urgent, True
+            self._round.reason = urgent
+            self._round.now = True
             self._emit_revoke(self._round)
         self._round.first_request_ms = rounds.first_request_ms(roster, self._runs.starts_anew)
         self._round.now |= self._timer.poll(self._round.first_request_ms + self.config.boundary_grace_ms)
@@ -579,7 +580,9 @@ class QuorumCore:
             return None
         delay_ms = self._blame.leave_out(name, self._timer.now_ms)
         evicted = self._roster.peers[name]
-        evicted.reached, evicted.unreached, evicted.probe_ms = frozenset(), (), 0
+        evicted.reached = frozenset()
+        evicted.unreached = ()
+        evicted.probe_ms = 0
         role = "" if blamed in plan.holders else ", because it is still joining and has no step to lose"
         text = f"{what}; {name} is evicted for at least {delay_ms} ms{role}; {why}"
         self._decisions.announce(text, cause="failed_together", replica_id=name)
@@ -592,13 +595,17 @@ class QuorumCore:
         }
         self._highest_step = quorum.base.step
         self._link_faults.on_quorum()
-        self._reported, self._round, self._fault = None, None, None
+        self._reported = None
+        self._round = None
+        self._fault = None
         self._decisions.wait("")
 
     def _install(self, plan: Plan, round_: QuorumRound) -> None:
         """Store the new quorum, and only then send it to the members (rule L1)."""
         members = succession.members_of(plan, self._roster)
-        before, known_id, reason = self.q_last, self._ids.highest, plan.reason
+        before = self.q_last
+        known_id = self._ids.highest
+        reason = plan.reason
         if before is not None:
             reason = f"{round_.reason}; {reason}"
             self._previous = {before.id: {process.replica_id for process in self._roster.ranks}}
@@ -615,7 +622,10 @@ class QuorumCore:
         formed = QuorumFormed(quorum)
         for peer in plan.members:
             self._roster.send(peer, formed)
-            peer.had_quorum, peer.offered, peer.request, peer.suspected = True, quorum, None, False
+            peer.had_quorum = True
+            peer.offered = quorum
+            peer.request = None
+            peer.suspected = False
         succession.retire_predecessors(quorum, self._roster)
         self._release_leavers(())
         names = ", ".join(m.name + ("" if m.contributor else " (joining)") for m in members)
@@ -656,7 +666,8 @@ class QuorumCore:
     def _emit_revoke(self, round_: QuorumRound) -> None:
         if self.q_last is None or self._roster.run_has_ended():
             return
-        quorum_id, how = self.q_last.id, "now" if round_.now else "at the next step boundary"
+        quorum_id = self.q_last.id
+        how = "now" if round_.now else "at the next step boundary"
         fields = {"quorum_id": quorum_id, "now": round_.now, "reason": round_.reason}
         self._decisions.log(
             f"quorum {quorum_number(quorum_id)} ends {how}: {round_.reason}", "revoke", fields
@@ -703,6 +714,7 @@ def _peer_view(peer: Peer, roster: Roster, exclusions: forming.Exclusions, now_m
         state = "successor"
     else:
         state = "member" if roster.is_member(peer) else "joiner"
-    asked, silent_ms = peer.request is not None, now_ms - peer.heard_ms
+    asked = peer.request is not None
+    silent_ms = now_ms - peer.heard_ms
     position = None if peer.position is NOWHERE else peer.position
     return PeerView(peer.process, peer.connected, asked, state, position, peer.address, silent_ms)

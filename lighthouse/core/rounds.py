@@ -27,7 +27,8 @@ class QuorumRound:
 def missing_member(roster: Roster) -> str | None:
     """Describe the first member of the last quorum that is gone, overdue or lost; None if there is none."""
     for process in roster.ranks:
-        peer, name = roster.peer(process), roster.name_of(process)
+        peer = roster.peer(process)
+        name = roster.name_of(process)
         if peer is None:
             why = roster.gone.get(process, "no longer connected")
             return f"{name} left gracefully" if why == LEFT else f"{name} is gone: {why}"

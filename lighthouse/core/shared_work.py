@@ -34,7 +34,8 @@ class SharedWork:
     """One computation. Each group gets one part, and further ones only in place of a group that is late or gone."""
 
     def __init__(self, parts: int, now_ms: int) -> None:
-        self._parts, self._began_ms = parts, now_ms
+        self._parts = parts
+        self._began_ms = now_ms
         self._owners: dict[int, str] = {}
         """The group that each part was given to last."""
         self.results: dict[int, Result] = {}

@@ -103,7 +103,8 @@ class WeightsDirectory:
 
     def note_learner(self, topic: Topic, learner: Learner, leaving: bool = False) -> bool:
         """Record a learner's report. Returns whether it has changed what is offered."""
-        listing, key = self._listings[topic], (learner.replica_id, learner.group_rank)
+        listing = self._listings[topic]
+        key = (learner.replica_id, learner.group_rank)
         before = listing.learners.get(key)
         if not leaving:
             listing.learners[key] = learner
@@ -130,7 +131,8 @@ class WeightsDirectory:
         """Forget the learners and readers that have been silent for too long."""
         if now_ms - self._expired_ms < REPORT_EVERY_MS // 2:
             return
-        self._expired_ms, oldest_ms = now_ms, now_ms - FORGET_AFTER_MS
+        self._expired_ms = now_ms
+        oldest_ms = now_ms - FORGET_AFTER_MS
         for topic, listing in list(self._listings.items()):
             for key in [key for key, learner in listing.learners.items() if learner.heard_ms < oldest_ms]:
                 del listing.learners[key]

@@ -179,7 +179,8 @@ class Absences:
         return False
 
     def _detect_absence(self, event: Event, group: str) -> None:
-        kind, absence = event.kind, self._open(group)
+        kind = event.kind
+        absence = self._open(group)
         # A busy group may fall behind, but its exit is still a failure.
         present = absence is None or (absence.busy and kind == "end")
         healthy = self._contributed.get(group) and present and group not in self._ending
@@ -278,7 +279,8 @@ class Absences:
 
     def _crash(self, event: Event, group: str) -> None:
         """Without a launcher, the ranks' own events stand in for ``exit``. The first rank to fail is the cause."""
-        status, timeline = event.integer("status"), self._open(group)
+        status = event.integer("status")
+        timeline = self._open(group)
         what = f"{group}.{event.group_rank} failed" + (f" (exit status {status})" if status else "")
         if timeline is None or timeline.has("program up") or timeline.busy or timeline.is_suspect:
             self._fail(event, what, runs_on=True)
@@ -295,7 +297,8 @@ class Absences:
 
     def _fail_left_out(self) -> None:
         """The other groups have committed a step without these groups, and no event explains why."""
-        left_out, self._left_out = self._left_out, {}
+        left_out = self._left_out
+        self._left_out = {}
         for group, quorum in left_out.items():
             is_leaving = group in self._leaving or group in self._ending or group in self._orders
             if self._open(group) is None and not is_leaving:
@@ -337,7 +340,8 @@ class Absences:
         return failure
 
     def _commit(self, event: Event) -> None:
-        group, step = event.replica_id, event.integer("step")
+        group = event.replica_id
+        step = event.integer("step")
         if self._left_out and event.integer("quorum_id") >= self._quorum_id:
             self._fail_left_out()
         # A slow first step is normal, because it compiles. One that had to be repeated counts like any other.

@@ -48,7 +48,8 @@ RECENT_STEPS = 20
 _STALL = 1.5
 """A step that takes more than this many normal steps counts its excess as lost time."""
 _IDLE_AFTER_S = 2.0
-_STATES, _DECISIONS = 50, 200
+_STATES = 50
+_DECISIONS = 200
 USEFUL = "useful"
 _AWAY = {
     Activity.CATCHING_UP: "catching up",
@@ -222,7 +223,8 @@ class Charts:
         if len(self._delays) < RECENT_STEPS // 2 or not seconds:
             return {}
         # Use the median, because one long step does not make a group slow.
-        step_s, replicas = seconds / len(self.recent), self._progress.replicas
+        step_s = seconds / len(self.recent)
+        replicas = self._progress.replicas
         names = {
             name for name, _ in self._delays if name in replicas and replicas[name].state is Activity.TRAINING
         }
@@ -244,7 +246,9 @@ class Charts:
                 group.hosts = event.texts("hosts")
                 group.fetches.clear()
             case "start" if event.group_rank == 0:
-                group.starts, group.committed_at, group.left_decision = group.starts + 1, None, (0.0, "")
+                group.starts = group.starts + 1
+                group.committed_at = None
+                group.left_decision = (0.0, "")
                 group.own_s.clear()
                 group.hosts = (
                     group.hosts if self._progress.replicas[event.subject].lives else event.texts("hosts")
@@ -277,7 +281,8 @@ class Charts:
             self._next_step(event)
         if event.did_its_part:
             group.is_returning = False
-        since, group.committed_at = group.committed_at, event.time
+        since = group.committed_at
+        group.committed_at = event.time
         if event.fields.get("contributed") and "waited_s" in event.fields:
             if event.number("own_s"):
                 group.own_s.append(event.number("own_s"))
@@ -288,7 +293,8 @@ class Charts:
 
     def _next_step(self, event: Event) -> None:
         self._blame_slowest()
-        step, seconds = event.integer("step"), max(0.0, event.time - self._committed_at)
+        step = event.integer("step")
+        seconds = max(0.0, event.time - self._committed_at)
         scalars = event.fields.get("scalars")
         tokens = scalars.get("data_tokens", scalars.get("tokens")) if isinstance(scalars, dict) else None
         tokens = float(tokens) if isinstance(tokens, int | float) else 0.0
@@ -386,11 +392,14 @@ class Charts:
         """Charge the step's delay to the group that waited least, since it arrived last. The delay is its gap to the
         next, less the time that its additional micro-batches would have taken that group.
         """
-        commits, self._commits = self._commits, {}
+        commits = self._commits
+        self._commits = {}
         waits = sorted((commit.number("waited_s"), name) for name, commit in commits.items())
         if len(waits) > 1 and (group := self.groups.get(waits[0][1])) is not None:
-            last, other = commits[waits[0][1]], commits[waits[1][1]]
-            delay_s, units = waits[1][0] - waits[0][0], other.integer("units")
+            last = commits[waits[0][1]]
+            other = commits[waits[1][1]]
+            delay_s = waits[1][0] - waits[0][0]
+            units = other.integer("units")
             if 0 < units < last.integer("units"):
                 delay_s = max(0.0, delay_s - other.number("own_s") * (last.integer("units") / units - 1))
             self._delays.append((waits[0][1], delay_s))

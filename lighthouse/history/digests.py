@@ -94,13 +94,12 @@ class Digests:
         return verdict
 
     def _diverged(self, event: Event) -> None:
-        step, outcome = event.integer("step"), event.text("outcome")
+        step = event.integer("step")
+        outcome = event.text("outcome")
         if all((divergence.step, divergence.outcome) != (step, outcome) for divergence in self.divergences):
-            diverged, items, equal_until = (
-                event.texts("condemned"),
-                event.texts("items"),
-                event.fields.get("equal_until"),
-            )
+            diverged = event.texts("condemned")
+            items = event.texts("items")
+            equal_until = event.fields.get("equal_until")
             self.divergences.append(
                 Divergence(step, outcome, diverged, items, equal_until, event.text("reason"))
             )

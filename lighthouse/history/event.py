@@ -68,7 +68,9 @@ def parse_event(replica_id: str, group_rank: int, line: bytes) -> Event | None:
     if not isinstance(value, dict):
         return None
     fields = cast(dict[str, Any], value)
-    moment, kind, process = fields.pop("time", None), fields.pop("kind", None), fields.pop("process", "")
+    moment = fields.pop("time", None)
+    kind = fields.pop("kind", None)
+    process = fields.pop("process", "")
     if not (isinstance(moment, int | float) and abs(moment) < math.inf and isinstance(kind, str)):
         return None
     version: object = fields.pop(FORMAT_FIELD, 1)

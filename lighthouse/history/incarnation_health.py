@@ -81,10 +81,12 @@ class IncarnationHealth:
             case "own_timeout":
                 self.own_timeout_s = event.number("seconds")
             case "resumed":
-                self.stuck_ranks, self.waits = (), False
+                self.stuck_ranks = ()
+                self.waits = False
             case "commit":
                 self.reached_step = event.integer("step")
-                self.stuck_ranks, self.waits = (), False
+                self.stuck_ranks = ()
+                self.waits = False
                 self.is_evicted = self.has_left = False
                 if self.held_step is not None or event.did_its_part:
                     self.held_step = event.integer("step")
@@ -102,7 +104,9 @@ class IncarnationHealth:
             case "left":
                 self.has_left = True
             case "fatal" | "crashed" | "end":
-                self.has_left, self.is_busy, self.is_in_phase = True, False, False
+                self.has_left = True
+                self.is_busy = False
+                self.is_in_phase = False
             case _:
                 pass
 

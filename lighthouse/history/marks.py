@@ -22,7 +22,8 @@ class Mark:
 
 def mark_of(event: Event, step: int) -> Mark | None:
     """Return the mark for an event that arrived at the run's ``step``, or None."""
-    step, text = event.integer("step", step), event.text("text")
+    step = event.integer("step", step)
+    text = event.text("text")
     if event.kind == "migration":
         return Mark(event.time, step, "migration", event.subject, text)
     if event.kind == "spike":

@@ -27,10 +27,12 @@ class Phases:
         if event.kind == "phase" and event.text("name") not in self._ignored:
             self._open.setdefault(event.subject, event.time)
         elif event.subject in self._open and _ends_phase(event):
-            begin, end = self._open.pop(event.subject), event.time
+            begin = self._open.pop(event.subject)
+            end = event.time
             while self._periods and self._periods[-1][1] >= begin:
                 earlier = self._periods.pop()
-                begin, end = min(begin, earlier[0]), max(end, earlier[1])
+                begin = min(begin, earlier[0])
+                end = max(end, earlier[1])
             self._periods.append((begin, end))
         elif event.kind == "quorum" and (members := set(event.texts("members"))):
             self._open = {name: begin for name, begin in self._open.items() if name in members}

@@ -57,7 +57,8 @@ class Programs:
         found = event.fields.get("parts") if event.kind == "program" else None
         if not isinstance(found, dict):
             return None
-        parts, first = cast("dict[str, object]", found), self._first.setdefault(event.integer("version"), {})
+        parts = cast("dict[str, object]", found)
+        first = self._first.setdefault(event.integer("version"), {})
         changed = changed_parts(first, parts)
         if len(first) < _MOST_PARTS:
             first.update({name: value for name, value in parts.items() if name not in first})

@@ -169,7 +169,8 @@ class RunProgress:
                     replica.is_unproven = replica.is_out_of_data = False
                     # Otherwise the launcher's "spawn" has reset these.
                     if not replica.lives or replica.logged_incarnation not in ("", replica.incarnation):
-                        replica.done, replica.status = None, 0
+                        replica.done = None
+                        replica.status = 0
             case "ordered":
                 self.stopped |= event.text("order") == "stop"
             case "quorum":
@@ -193,7 +194,8 @@ class RunProgress:
                 replica.is_away = True
             case "end":
                 replica.step, replica.done = event.integer("step"), bool(event.fields.get("done"))
-                self.step, replica.exited = max(self.step, replica.step), True
+                self.step = max(self.step, replica.step)
+                replica.exited = True
                 replica.exiting = bool(event.fields.get("exiting", True))
             case "fatal" | "crashed":
                 if event.kind == "fatal" or not replica.lives:
@@ -203,7 +205,8 @@ class RunProgress:
                 if replica.state in (*CONNECTED, Activity.LEFT):
                     replica.state = Activity.LEFT if replica.is_out_of_data else Activity.LOST
             case "left" if not replica.failed:
-                replica.state, replica.exited = Activity.LEFT, True
+                replica.state = Activity.LEFT
+                replica.exited = True
             case _:
                 pass
 
@@ -240,7 +243,8 @@ class RunProgress:
         if replica is None or event.text("incarnation") != replica.logged_incarnation:
             return
         if event.fields.get("left") and not replica.failed and replica.state in (*CONNECTED, Activity.LOST):
-            replica.state, replica.exited = Activity.LEFT, True
+            replica.state = Activity.LEFT
+            replica.exited = True
         elif replica.state in CONNECTED:
             replica.state = Activity.LOST
 
@@ -279,11 +283,14 @@ class RunProgress:
             return
         if event.kind == "spawn":
             replica.lives += 1
-            replica.incarnation, replica.committed = event.text("incarnation"), False
+            replica.incarnation = event.text("incarnation")
+            replica.committed = False
             # This event follows the host's report of the process, and a forked rank's own events can overtake it.
             has_started = replica.incarnation and replica.incarnation == replica.logged_incarnation
             if not (has_started and event.text("start") == "zygote"):
-                replica.state, replica.done, replica.status = Activity.STARTING, None, 0
+                replica.state = Activity.STARTING
+                replica.done = None
+                replica.status = 0
         elif is_end_of_data(event):
             replica.state = Activity.LEFT
             replica.is_out_of_data = True

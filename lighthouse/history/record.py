@@ -330,7 +330,8 @@ class RunRecord:
         self._skipped_step = 0
         step, counted = self._open_loss or (self.step, 0)
         self.rolled_back_steps += max(0, lost_steps - counted)
-        self._open_loss, self.step = (step, max(lost_steps, counted)), 0
+        self._open_loss = (step, max(lost_steps, counted))
+        self.step = 0
 
     def _resume(self, base_step: int) -> None:
         """The Lighthouse counts lost steps from heartbeats, which lag. The commits in the logs may show more."""
@@ -367,7 +368,8 @@ class RunRecord:
 
     def _reload(self, quorum: Event) -> None:
         """The log of an external Lighthouse is unavailable, so infer a total loss from a quorum that reloads an older state."""
-        base_step, last = quorum.integer("base_step"), self.last_commit
+        base_step = quorum.integer("base_step")
+        last = self.last_commit
         if (
             last is not None
             and base_step < self.step
@@ -379,15 +381,19 @@ class RunRecord:
 
     def _follow_leavers(self, event: Event) -> None:
         """A rank that fails after it was asked to leave has not left gracefully, whatever it logged before."""
-        group, kind, status = event.subject, event.kind, event.integer("status")
+        group = event.subject
+        kind = event.kind
+        status = event.integer("status")
         if kind in ("spawn", "start"):
             self._asked_to_leave.discard(group)
         elif kind in _ORDERS_TO_LEAVE or (kind == "chaos" and event.text("action") == "terminate"):
             self._asked_to_leave.add(group)
         elif group in self._asked_to_leave and kind == ("exit" if self.has_launcher else "crashed"):
-            signal, message = event.text("signal"), event.text("last_line") or event.text("reason")
+            signal = event.text("signal")
+            message = event.text("last_line") or event.text("reason")
             if is_crash_while_leaving(status, signal):
-                rank, how = event.integer("rank", event.group_rank), signal or f"exit status {status}"
+                rank = event.integer("rank", event.group_rank)
+                how = signal or f"exit status {status}"
                 text = f"{group}.{rank} crashed while leaving ({how})" + (f": {message}" if message else "")
                 self._count(replace(event, kind="crashed"), text)
 
@@ -402,16 +408,19 @@ class RunRecord:
         # Every group logs the same skip, and one save may consist of several busy blocks.
         is_repeat = event.kind in ("skip", "busy") and incident.count and incident.last_step == step
         if not is_repeat:
-            incident.count, incident.last_step = incident.count + times, step
+            incident.count = incident.count + times
+            incident.last_step = step
 
     def _commit(self, event: Event) -> None:
-        step, quorum_id = event.integer("step"), event.integer("quorum_id")
+        step = event.integer("step")
+        quorum_id = event.integer("quorum_id")
         self.groups.add(event.replica_id)
         self._committed[event.replica_id] = step
         self.has_short_steps |= bool(event.fields.get("short"))
         self.first_step = step - 1 if self.first_step is None else min(self.first_step, step - 1)
         if step >= self.step:
-            self.step, self.last_commit = step, event
+            self.step = step
+            self.last_commit = event
         # A step is forked if two quorums commit it. If it is too old to be remembered, a newer quorum shows that.
         oldest_step, oldest_quorum_id = next(iter(self._quorum_of_step.items()), (0, 0))
         is_old_fork = step < oldest_step and quorum_id > oldest_quorum_id
@@ -425,7 +434,8 @@ class RunRecord:
         """Count the steps that survivors computed but could not commit. A survivor has contributed and not failed
         since.
         """
-        group, kind = event.subject, event.kind
+        group = event.subject
+        kind = event.kind
         if kind in (
             "chaos",
             "host",

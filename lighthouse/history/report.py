@@ -45,7 +45,9 @@ def report_of(
         silent: The groups whose heartbeats are missing. The events cannot show this.
         readers: The readers of published weights, which only the Lighthouse knows.
     """
-    charts, summary, is_over = history.charts, history.summary(), history.end() is not None
+    charts = history.charts
+    summary = history.summary()
+    is_over = history.end() is not None
     if not is_over:
         summary.set_reservations(known_so_far(history.record))
     now_s = charts.latest if now_s is None or is_over else now_s
@@ -154,7 +156,8 @@ def _state(replica: ReplicaProgress, is_silent: bool) -> Activity:
 
 
 def _rates(charts: Charts, now_s: float) -> dict[str, float | None]:
-    recent, seconds = charts.recent, charts.recent_s(now_s)
+    recent = charts.recent
+    seconds = charts.recent_s(now_s)
     return {
         "since_commit_s": max(0.0, now_s - recent[-1].time) if recent else None,
         "steps_per_s": _ratio(len(recent), seconds),

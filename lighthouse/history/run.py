@@ -84,7 +84,8 @@ class RunHistory:
     def take_past(self, full: RunHistory) -> None:
         """Take over the record and the charts of a history of the same run that has seen more of its earlier events."""
         full.record.shares.merge(self.record.shares)
-        self.record, self.charts = full.record, full.charts
+        self.record = full.record
+        self.charts = full.charts
         self.charts.follow(self.progress)
 
     def eta_s(self, now_s: float) -> float | None:

@@ -140,7 +140,8 @@ class Saves:
         )
         if not (steps or self._forgotten):
             return []
-        shown, more = steps[-_SHOWN:], len(steps[:-_SHOWN]) + self._forgotten
+        shown = steps[-_SHOWN:]
+        more = len(steps[:-_SHOWN]) + self._forgotten
         which = [f"step {step}" for step in shown] + [f"{more} earlier"] * bool(more)
         return [
             Reservation(Code.CHECKPOINTS_NOT_WRITTEN, f"checkpoints were not written ({', '.join(which)})")

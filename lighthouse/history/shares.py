@@ -31,7 +31,8 @@ class OwnShares:
     def merge(self, earlier: OwnShares) -> None:
         """Add what an earlier launcher knew, since its events may have been rotated out of the logs."""
         if earlier.shares > self.shares:
-            self.loader, self.shares = earlier.loader, earlier.shares
+            self.loader = earlier.loader
+            self.shares = earlier.shares
         self.fewest_groups = min(filter(None, (self.fewest_groups, earlier.fewest_groups)), default=0)
 
     def warning(self, groups: int) -> str:

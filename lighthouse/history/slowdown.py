@@ -8,7 +8,8 @@ from statistics import median
 
 from lighthouse.history.event import Event
 
-_NORMAL_STEPS, _MEASURED_STEPS = 20, 3
+_NORMAL_STEPS = 20
+_MEASURED_STEPS = 3
 _LEAST_FACTOR = 1.1
 
 
@@ -51,16 +52,21 @@ class Slowdown:
     def add(self, event: Event) -> str | None:
         """Process one event, and return a message if it completes a measurement."""
         if event.kind == "scale":
-            self._groups, self._slow_s = 0, None
+            self._groups = 0
+            self._slow_s = None
         if event.kind != "commit" or not event.integer("micro_batches"):
             return None
-        before, self._last[event.replica_id] = self._last.get(event.replica_id), event
+        before = self._last.get(event.replica_id)
+        self._last[event.replica_id] = event
         if before is None or not self._step <= before.integer("step") == event.integer("step") - 1:
             return None
-        present, quorum_id = event.integer("contributors"), event.integer("quorum_id")
+        present = event.integer("contributors")
+        quorum_id = event.integer("quorum_id")
         # Without a new quorum, fewer contributors mean that a slow group stands by.
         is_loss = present < min(self._present, self._groups) and quorum_id != self._quorum_id
-        self._step, self._quorum_id, self._present = event.integer("step"), quorum_id, present
+        self._step = event.integer("step")
+        self._quorum_id = quorum_id
+        self._present = present
         if present > self._groups:
             self._groups = present
             self._normal_s.clear()
@@ -72,7 +78,8 @@ class Slowdown:
         elif self._slow_s is not None:
             self._slow_s.append(event.time - before.time)
             if len(self._slow_s) == _MEASURED_STEPS:
-                slow_s, self._slow_s = median(self._slow_s), None
+                slow_s = median(self._slow_s)
+                self._slow_s = None
                 return self._message(median(self._normal_s), slow_s)
         return None
 

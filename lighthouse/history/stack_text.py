@@ -17,7 +17,9 @@ REQUESTED = "requested"
 """The ``cause`` of stacks that an operator has asked for."""
 _MOST_BYTES = 200_000
 """An event must fit into one message to the Lighthouse."""
-_MOST_HOSTS, _BRIEF_STACKS, _LAST_FRAMES = 2, 4, 3
+_MOST_HOSTS = 2
+_BRIEF_STACKS = 4
+_LAST_FRAMES = 3
 _VERBS = {
     StackActivity.COLLECTIVE: "in a collective",
     StackActivity.BACKWARD: "in the backward pass",
@@ -48,7 +50,9 @@ def event_fields(stacks: Sequence[Stack], cause: str, step: int, reason: str) ->
     if not stacks:
         return {"cause": cause, "step": step, "reason": reason, "text": "no rank is running", "stacks": []}
     first = stacks[0]
-    place, kept, size_bytes = first.place or Frame("", 0, ""), list[dict[str, Any]](), 0
+    place = first.place or Frame("", 0, "")
+    kept = list[dict[str, Any]]()
+    size_bytes = 0
     for stack in stacks:
         size_bytes += len(json.dumps(entry := stack.as_json()))
         if size_bytes > _MOST_BYTES:
@@ -99,7 +103,8 @@ def describe(stack: Stack, nodes: Nodes | None = None) -> str:
 
 def stack_lines(event: Event, in_full: bool, nodes: Nodes | None = None) -> list[str]:
     """Describe the stacks of an event. Unless ``in_full``, only the odd one out has frames, and fewer of them."""
-    stacks, lines = stacks_in(event.fields.get("stacks")), list[str]()
+    stacks = stacks_in(event.fields.get("stacks"))
+    lines = list[str]()
     shown = stacks if in_full else stacks[:_BRIEF_STACKS]
     for index, stack in enumerate(shown):
         lines.append(describe(stack, nodes))

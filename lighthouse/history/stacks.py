@@ -12,9 +12,13 @@ from lighthouse.core.forming import natural
 
 PYTHON = "python"
 """The ``library`` of frames in the standard library, and in code that has no file."""
-RUNNING, HOLDS_GIL, STOPPED, UNREAD = "running", "holds_gil", "stopped", "unread"
+RUNNING = "running"
+HOLDS_GIL = "holds_gil"
+STOPPED = "stopped"
+UNREAD = "unread"
 """The values of ``Stack.state``."""
-MOST_FRAMES, MOST_THREADS = 48, 3
+MOST_FRAMES = 48
+MOST_THREADS = 3
 _PLUMBING = (PYTHON, "torch", "torchft_plus", "lighthouse")
 _CORES = ("torchft_plus/core", "torchft_plus")
 """Where the core's packages are, and where they are in the stacks of release 0.5.0 and earlier."""
@@ -122,7 +126,8 @@ class Stack:
 
 def frame_of(path: str, line: int, function: str, homes: Mapping[str, str]) -> Frame:
     """Decide whose code a file is. ``homes`` maps packages that may be outside site-packages to their folders."""
-    path, function = printable(path), printable(function)
+    path = printable(path)
+    function = printable(function)
     for folder in ("/site-packages/", "/dist-packages/"):
         if folder in path:
             file = path.rpartition(folder)[2]
@@ -142,7 +147,8 @@ def stack_of(
     training = (
         list(dropwhile(lambda frame: frame.library == PYTHON or frame.file in _ZYGOTE, training)) or training
     )
-    frames, place = tuple(training[-MOST_FRAMES:]), _place_of(training)
+    frames = tuple(training[-MOST_FRAMES:])
+    place = _place_of(training)
     if place is not None and place not in frames:
         frames = (place, *frames[1:])
     places = (_place_of(thread) for thread in others)

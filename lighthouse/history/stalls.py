@@ -64,11 +64,13 @@ class Stalls:
             if gap_s > 2 * normal_s + NOISE_S:
                 stalls = [*self._longest, Stall(step, gap_s, normal_s, cause)]
                 self._longest = sorted(stalls, key=lambda stall: -stall.seconds)[:KEPT]
-                self._count, self._stalled_step = self._count + 1, step
+                self._count = self._count + 1
+                self._stalled_step = step
         self._gaps_s.append(gap_s)
 
     def _early_stalls(self) -> list[Stall]:
-        early, stalls = self._early or [], list[Stall]()
+        early = self._early or []
+        stalls = list[Stall]()
         if len(early) > 1:
             for gap in early:
                 normal_s = statistics.median_low(stall.seconds for stall in early if stall is not gap)

@@ -16,9 +16,13 @@ _STREAKS = ((5, 0.4), (20, SLOW_SHARE))
 
 Machine load alone changes which group is last.
 """
-_LEAST_S, _ALWAYS_S, _RUN_SHARE = 2.0, 60.0, 0.05
-_LONG_WAIT_S, _KEPT = 1.0, 1_000
-_RECOVERY_S, _WARM_UP_STEPS = 60.0, 5
+_LEAST_S = 2.0
+_ALWAYS_S = 60.0
+_RUN_SHARE = 0.05
+_LONG_WAIT_S = 1.0
+_KEPT = 1_000
+_RECOVERY_S = 60.0
+_WARM_UP_STEPS = 5
 """A recovery excuses slow steps for at most this long after its last progress, and for this many steps after its end."""
 
 
@@ -103,7 +107,8 @@ class Stragglers:
         return name if delay_s > step_s / 2 else ""
 
     def _totals_s(self) -> dict[str, float]:
-        name, totals = self._streak.replica_id, self._delays_s
+        name = self._streak.replica_id
+        totals = self._delays_s
         return (
             totals | {name: totals.get(name, 0.0) + self._streak.delay_s} if self._streak.counts else totals
         )

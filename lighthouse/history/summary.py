@@ -167,7 +167,8 @@ def summarise(
         stragglers: The groups that delayed the others, if known.
         ended_at: The Unix time of the end, if that may be later than the last event.
     """
-    absences, stragglers = record.absences, stragglers or Stragglers()
+    absences = record.absences
+    stragglers = stragglers or Stragglers()
     missed = absences.without_effect
     unfinished_at = None if end.finished else max(ended_at, record.last_time)
     summary = Summary(

@@ -177,7 +177,8 @@ def _failure_table(failures: Sequence[Failure], count: int, unit: StepUnit) -> l
     last = f", the last {_ROWS}" if count > _ROWS else ""
     lines = [f"{count} failures{last} (seconds):", "  detected  gap    healed  what"]
     for failure in failures[-_ROWS:]:
-        detected, healed = failure.after("detected"), failure.after("joiner's first commit")
+        detected = failure.after("detected")
+        healed = failure.after("joiner's first commit")
         cells = [_cell(detected), _cell(failure.gap_s), _cell(healed)]
         lines.append(
             f"  {cells[0]:8}  {cells[1]:5}  {cells[2]:6}  {failure.what} after {unit.name(failure.step)}"

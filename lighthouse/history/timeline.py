@@ -240,7 +240,8 @@ class Timeline:
         """Combine the transfers of all ranks into one moment."""
         step = event.integer("step")
         parts = self._fetched = [*(e for e in self._fetched if e.integer("step") == step), event]
-        size, seconds = sum(e.number("size_bytes") for e in parts), max(e.number("seconds") for e in parts)
+        size = sum(e.number("size_bytes") for e in parts)
+        seconds = max(e.number("seconds") for e in parts)
         self.failure.moments = [moment for moment in self.failure.moments if moment.name != "state fetched"]
         note = f"step {self._unit.steps(step)}, {transfer(size, seconds)}"
         if event.text("way") == COMMUNICATOR:

@@ -41,7 +41,8 @@ class WorkerRecords(dict[str, WorkerRecord]):
             for name in event.texts("workers")[:MOST_WORKERS]:
                 self.setdefault(name, WorkerRecord())
         elif event.kind == "worker" and (worker := self.get(event.text("name"))):
-            worker.state, worker.last = event.text("state"), event
+            worker.state = event.text("state")
+            worker.last = event
             if event.text("failure"):
                 worker.last_failure = event
             if event.fields.get("counted"):

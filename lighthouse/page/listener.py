@@ -45,7 +45,8 @@ class DashboardListener:
         self._socket.close()
 
     async def _serve(self, host: str, source: DashboardSource, security: Security) -> None:
-        loop, connected = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        connected = asyncio.Event()
         loop.add_reader(self._socket, connected.set)
         try:
             await connected.wait()

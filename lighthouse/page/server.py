@@ -94,7 +94,9 @@ async def _drop_silent(handlers: web.Server, page: _Page) -> None:
 class _Page:
     def __init__(self, source: DashboardSource, security: Security, is_local: bool) -> None:
         self.watchers: set[object] = set()
-        self._source, self._security, self._is_local = source, security, is_local
+        self._source = source
+        self._security = security
+        self._is_local = is_local
         self._html = document()
         self._cache: dict[str, _CachedReport] = {}
         self._is_ending = asyncio.Event()

@@ -36,14 +36,17 @@ class BarrierServicer:
         may_answer: Callable[[], Awaitable[None]],
         tell_core: Callable[[str, FinishingGroupHeard | FinishingGroupDisconnected], None],
     ) -> None:
-        self._timeouts, self._now_ms, self._view = timeouts, now_ms, view
+        self._timeouts = timeouts
+        self._now_ms = now_ms
+        self._view = view
         self._may_answer = may_answer
         self._tell_core = tell_core
         self._services: dict[str, BarrierService] = {}
 
     async def call(self, _requests: object, context: Context) -> None:
         """Handle one stream."""
-        stream, used = object(), set[BarrierService]()
+        stream = object()
+        used = set[BarrierService]()
         finishing_groups = set[tuple[str, Process]]()
         try:
             while isinstance(data := await context.read(), bytes):

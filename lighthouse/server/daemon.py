@@ -323,8 +323,10 @@ class LighthouseDaemon:
 
     def _begin_batch(self) -> list[Operation]:
         """Advance the cores' time. After a pause or a slow call, another Lighthouse may have taken over the store."""
-        now_ms, gap_ms = self._now_ms(), self._clock.max_gap_ms
-        passed_ms, self._batch_ms = now_ms - self._batch_ms, now_ms
+        now_ms = self._now_ms()
+        gap_ms = self._clock.max_gap_ms
+        passed_ms = now_ms - self._batch_ms
+        self._batch_ms = now_ms
         self._core_ms += min(passed_ms, gap_ms)
         # Members leave an elected Lighthouse that is silent for this long. It answers only every second heartbeat.
         timeouts = self._config.timeouts
@@ -343,7 +345,8 @@ class LighthouseDaemon:
     async def _tick_forever(self) -> None:
         # A superseded Lighthouse has to stop answering within the margin of rule L5.
         margin_ms = self._config.certainly_gone_ms - self._config.timeouts.outage_limit_ms
-        checked_ms, every_ms = 0, min(OWNER_CHECK_EVERY_MS, margin_ms // 2)
+        checked_ms = 0
+        every_ms = min(OWNER_CHECK_EVERY_MS, margin_ms // 2)
         while True:
             now_ms = self._now_ms()
             if any(job.sessions for job in self._jobs.values()):
@@ -613,7 +616,8 @@ class LighthouseDaemon:
         await context.write(wire.encode_down(Retired(reason, refused=True)))
 
     async def _read(self, job: Job, session: Session, early: list[wire.SessionUp], context: Context) -> None:
-        process, number = session.process, session.number
+        process = session.process
+        number = session.number
         held: deque[wire.Events] = deque(maxlen=MAX_HELD_BATCHES)
         while True:
             if early:

@@ -64,7 +64,8 @@ class TokenGuard:
             if response or not self._open:
                 proof = self._challenger.verify(response)
                 if proof is None and for_readers is not None:
-                    proof, chosen = self._challenger.verify(response, self._read_only_token), for_readers
+                    proof = self._challenger.verify(response, self._read_only_token)
+                    chosen = for_readers
                 if proof is None:
                     if any(self._challenger.is_late(response, one) for one in (None, self._read_only_token)):
                         # A refusal would be final.

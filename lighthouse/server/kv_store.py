@@ -73,7 +73,8 @@ class Etcd:
 
     def __init__(self, members: list[str], name: str, tls: bool) -> None:
         self._urls = [f"http{'s' * tls}://{join_address(*parse_address(member))}/v3/" for member in members]
-        self._prefix, self._member = f"/torchft-plus/{name}/", 0
+        self._prefix = f"/torchft-plus/{name}/"
+        self._member = 0
         self._lease = self._token = ""
         self._limit_s = _ETCD_CALL_S
         self._credentials = _etcd_credentials()
@@ -117,7 +118,8 @@ class Etcd:
 
     def _call(self, path: str, body: object) -> Any:
         member = self._member
-        url, began_s = self._urls[member], time.monotonic()
+        url = self._urls[member]
+        began_s = time.monotonic()
         try:
             headers = self._login(url)
             reply = call_json(
@@ -156,7 +158,8 @@ class Leases:
     """Stores each key as a Lease in the pod's namespace. The value is an annotation; the version is the resourceVersion."""
 
     def __init__(self, name: str) -> None:
-        self._api, self._name = KubernetesApi(timeout_s=service.LEASE_CALL.s), name
+        self._api = KubernetesApi(timeout_s=service.LEASE_CALL.s)
+        self._name = name
         self._path = f"/apis/coordination.k8s.io/v1/namespaces/{self._api.namespace}/leases"
 
     def get(self, key: str) -> tuple[str, str]:

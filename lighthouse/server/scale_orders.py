@@ -67,9 +67,11 @@ class ScaleOrders:
     async def _ask(self, order: pb.ScaleOrder, without_launcher: str, limit_s: float | None = None) -> Event:
         if len(self._answers) >= _MOST_OPEN:
             raise ValueError("too many orders are waiting for the launcher: try again later")
-        name, answer = uuid.uuid4().hex, asyncio.get_running_loop().create_future()
+        name = uuid.uuid4().hex
+        answer = asyncio.get_running_loop().create_future()
         order.id = name
-        self._orders[name], self._answers[name] = order, answer
+        self._orders[name] = order
+        self._answers[name] = answer
         try:
             await asyncio.wait([answer], timeout=FIRST_CONTACT_S)
             if self._has_launcher:
@@ -88,7 +90,9 @@ class ScaleOrders:
     def take(self) -> list[pb.ScaleOrder]:
         """Return the unanswered orders, oldest first. They are repeated, because a reply may miss the launcher's deadline."""
         unanswered = {name: order for name, order in self._orders.items() if not self._answers[name].done()}
-        self._sent, self._has_launcher, self._asked_s = set(unanswered), True, time.monotonic()
+        self._sent = set(unanswered)
+        self._has_launcher = True
+        self._asked_s = time.monotonic()
         return list(unanswered.values())
 
     def answered(self, event: Event) -> None:

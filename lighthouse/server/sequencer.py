@@ -62,7 +62,9 @@ class Sequencer:
         begin_batch: Callable[[], Iterable[Operation]] = tuple,
         fail: Callable[[Exception], None] = lambda error: None,
     ) -> None:
-        self._start_call, self._begin_batch, self._fail = start_call, begin_batch, fail
+        self._start_call = start_call
+        self._begin_batch = begin_batch
+        self._fail = fail
         self._rest: deque[Operation] = deque()
         """The remaining parts of the current operation."""
         self._batch: deque[Operation] = deque()
@@ -125,14 +127,16 @@ class Sequencer:
             ):
                 if self._rest:
                     # What this part defers precedes the other parts.
-                    others, self._rest = self._rest, deque()
+                    others = self._rest
+                    self._rest = deque()
                     others.popleft()()
                     self._rest += others
                 elif self._batch:
                     self._batch.popleft()()
                 else:
                     self._batch = deque([*self._begin_batch(), *self._later, *self._last])
-                    self._later, self._last = [], []
+                    self._later = []
+                    self._last = []
         except (Superseded, StorageError) as error:
             self.close()
             self._fail(error)

@@ -56,7 +56,8 @@ class Traces:
             "step": failure.step,
         }
         root = tracer.start_span("recovery", start_time=at_ns(0), attributes=attributes)
-        context, since_s = trace.set_span_in_context(root), 0.0
+        context = trace.set_span_in_context(root)
+        since_s = 0.0
         for moment in sorted(failure.moments, key=lambda moment: moment.after_s):
             span = tracer.start_span(
                 moment.name, context, start_time=at_ns(since_s), attributes={"note": moment.note}

@@ -74,11 +74,13 @@ class WeightsService:
         return found
 
     async def _find(self, topic: Topic, request: pb.WeightsRequest, after: Head | None) -> pb.WeightsReply:
-        query, directory = request.reader.query, self._directory
+        query = request.reader.query
+        directory = self._directory
         failed = {(failure.address, failure.digest) for failure in query.failed}
         end_ms = self._now_ms() + min(query.wait_ms, REPORT_EVERY_MS)
         while True:
-            now_ms, offer = self._now_ms(), directory.newest(topic, after, query.at_least, failed)
+            now_ms = self._now_ms()
+            offer = directory.newest(topic, after, query.at_least, failed)
             until_ms = end_ms if offer is None else min(end_ms, offer.published_ms + OTHER_GROUPS_MS)
             if now_ms >= until_ms or (offer is not None and directory.is_everywhere(topic, offer)):
                 break

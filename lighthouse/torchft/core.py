@@ -63,7 +63,8 @@ INCARNATION = "-"
 UNKNOWN_ADDRESS = "unknown:1"
 """A placeholder for the core. Other replicas get the address that the replica sent."""
 
-WAITING, TRAINING = "reduce", "train"
+WAITING = "reduce"
+TRAINING = "train"
 """Phases of the core's ``Progress``. In the first, the replica is waiting for other replicas."""
 
 
@@ -171,7 +172,8 @@ class TorchftCore:
                 self._apply_effect(effect, now_ms)
             busy = self._answer_if_complete(now_ms) or bool(effects)
         self._forget()
-        effects, self._effects = self._effects, []
+        effects = self._effects
+        self._effects = []
         return effects
 
     def decision_log(self) -> list[str]:
@@ -199,7 +201,9 @@ class TorchftCore:
             return True
         self._end(replica, "superseded by a newer call from the same replica")
         known_address = replica.participant.address
-        replica.participant, replica.ticket, replica.asked = participant, event.ticket, False
+        replica.participant = participant
+        replica.ticket = event.ticket
+        replica.asked = False
         replica.question = next(self._numbers)
         self._tickets[event.ticket] = replica
         if participant.address != known_address:
@@ -249,7 +253,8 @@ class TorchftCore:
             return
         replica.session = next(self._numbers)
         replica.connected = True
-        address, size = replica.participant.address, replica.participant.world_size
+        address = replica.participant.address
+        size = replica.participant.world_size
         known = address if is_address(address) else UNKNOWN_ADDRESS
         hello = Hello(self._position(replica, 0), known, size, protocol=UNVERSIONED)
         self._core.note(Connected(replica.process, replica.session, hello), now_ms)
@@ -270,7 +275,8 @@ class TorchftCore:
 
     def _position(self, replica: Replica, fenced_id: int) -> Position:
         quorum_id = self._last_id() if self._is_member(replica) else 0
-        step, in_sync = replica.participant.step, bool(replica.question)
+        step = replica.participant.step
+        in_sync = bool(replica.question)
         return Position(fenced_id, Head(step, quorum_id), in_sync=in_sync, progress=replica.progress)
 
     # --- decisions ------------------------------------------------------------------------------------------
@@ -300,7 +306,8 @@ class TorchftCore:
         replica = self._replicas[effect.process.replica_id]
         match effect:
             case Send(message=Revoke()):
-                replica.revoked, replica.asked = True, False
+                replica.revoked = True
+                replica.asked = False
             case Send(message=QuorumFormed()):
                 replica.revoked = False
                 # Otherwise the current quorum would be resent to a replica that has reconnected.
@@ -349,7 +356,8 @@ class TorchftCore:
 
     def _release(self, replica: Replica) -> int:
         """Close the replica's pending call, and return its ticket."""
-        ticket, replica.ticket = replica.ticket, None
+        ticket = replica.ticket
+        replica.ticket = None
         assert ticket is not None
         del self._tickets[ticket]
         return ticket

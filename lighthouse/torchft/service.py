@@ -127,7 +127,8 @@ class TorchftService:
             participant = question_in(data)
         except wire.WireError as error:
             return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
-        job, ticket = await self._job(context), next(self._numbers)
+        job = await self._job(context)
+        ticket = next(self._numbers)
         call = job.open_call(ticket)
         try:
             self._handle(job, Asked(ticket, participant))
@@ -148,7 +149,8 @@ class TorchftService:
             replica_id = heartbeat_in(data)
         except wire.WireError as error:
             return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
-        job, number = await self._job(context), next(self._numbers)
+        job = await self._job(context)
+        number = next(self._numbers)
         self._handle(job, HeartbeatReceived(replica_id, number))
         if not _has_deadline(context):  # A caller that sets a deadline expects an immediate reply.
             try:

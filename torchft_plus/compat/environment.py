@@ -45,7 +45,8 @@ def install() -> list[Path]:
     Raises:
         FileExistsError: the real torchft is installed.
     """
-    files, spec = _files(), importlib.machinery.PathFinder.find_spec("torchft")
+    files = _files()
+    spec = importlib.machinery.PathFinder.find_spec("torchft")
     for path in [*files, *([Path(spec.origin)] if spec and spec.origin else [])]:
         if path.exists() and not _is_ours(path):
             raise FileExistsError(

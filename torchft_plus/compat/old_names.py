@@ -140,7 +140,8 @@ def _manager(cls: Any) -> None:
     def attach_either(self: Any, reduction: Any) -> None:
         attach(self, _OldReduction(reduction) if _is_old_reduction(reduction) else reduction)
 
-    attach_either.__doc__, attach_either.__annotations__ = attach.__doc__, attach.__annotations__
+    attach_either.__doc__ = attach.__doc__
+    attach_either.__annotations__ = attach.__annotations__
     cls.attach = attach_either
     # torch.load(weights_only=True) allows classes by path, and a saved manager.head() has the old one.
     _find("torch.serialization", "add_safe_globals")([(Head, "lighthouse.messages.Head")])
@@ -257,7 +258,8 @@ def limit_steps(catch_up: Any, max_steps: int | None, name: str = "catch_up_max_
     if max_steps is None:
         return
     error = _find("torchft_plus.core.state.errors", "StateError")
-    record, is_full = catch_up.record, catch_up.is_full
+    record = catch_up.record
+    is_full = catch_up.is_full
 
     def record_limited(*arguments: Any, **named: Any) -> None:
         record(*arguments, **named)
@@ -268,7 +270,8 @@ def limit_steps(catch_up: Any, max_steps: int | None, name: str = "catch_up_max_
                 f"raise {name}, or make the transfer faster"
             )
 
-    catch_up.record, catch_up._max_steps = record_limited, max_steps
+    catch_up.record = record_limited
+    catch_up._max_steps = max_steps
     catch_up.is_full = lambda: is_full() or catch_up.recorded_steps >= max_steps
 
 

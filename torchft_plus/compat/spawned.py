@@ -16,7 +16,8 @@ from typing import Any
 
 from torchft_plus.compat.alias import install
 
-_MODULE, _PATH = "TORCHFT_PLUS_COMPAT_MODULE", "TORCHFT_PLUS_COMPAT_PATH"
+_MODULE = "TORCHFT_PLUS_COMPAT_MODULE"
+_PATH = "TORCHFT_PLUS_COMPAT_PATH"
 _spawn: Any = multiprocessing.spawn
 _CHILD = "__mp_main__"
 
@@ -27,7 +28,8 @@ def follow(*, module: str = "", path: str = "") -> None:
     Args:
         module, path: the main program of this process. Pass one of the two.
     """
-    os.environ[_MODULE], os.environ[_PATH] = module, path
+    os.environ[_MODULE] = module
+    os.environ[_PATH] = path
     plain = _spawn.get_preparation_data
 
     def prepared(name: str) -> dict[str, Any]:
@@ -42,7 +44,8 @@ def follow(*, module: str = "", path: str = "") -> None:
 
 def _main() -> dict[str, Any]:
     """Return the main program's globals. Like Python, skip the ``__main__`` of a package or folder."""
-    module, path = os.environ[_MODULE], os.environ[_PATH]
+    module = os.environ[_MODULE]
+    path = os.environ[_PATH]
     if module:
         spec = importlib.util.find_spec(module)
         is_package = spec is not None and spec.submodule_search_locations is not None

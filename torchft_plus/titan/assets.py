@@ -18,7 +18,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Literal
 
-BEGIN, END = "<|begin_of_text|>", "<|end_of_text|>"
+BEGIN = "<|begin_of_text|>"
+END = "<|end_of_text|>"
 _DOCUMENT_CHARACTERS = 400
 
 
@@ -68,7 +69,8 @@ def python_documents(seed: int) -> list[str]:
     """
     from pydoc_data.topics import topics
 
-    texts, seen = [""], set[str]()
+    texts = [""]
+    seen = set[str]()
     for _, topic in sorted(topics.items()):
         for block in re.split(r"\n\s*\n", topic):
             paragraph = " ".join(block.split())

@@ -142,7 +142,8 @@ def check_layout(config: TitanConfig, version: tuple[int, int], ranks: int | Non
             'fault_tolerance.batch = "constant" needs gradients that are normalized by token count, and the pipeline of'
             " torchtitan 0.2 does not normalize them: use a newer torchtitan, or an elastic batch."
         )
-    shard, others = table.get("data_parallel_shard_degree", -1), max(1, math.prod(degrees.values()))
+    shard = table.get("data_parallel_shard_degree", -1)
+    others = max(1, math.prod(degrees.values()))
     if shard < 0:
         shard = max(1, (ranks or 1) // others)
     if ranks is not None and shard * others != ranks:
@@ -181,7 +182,8 @@ def check_layout(config: TitanConfig, version: tuple[int, int], ranks: int | Non
 def check_checkpoint_folder(config: TitanConfig, version: tuple[int, int], elsewhere: bool = False) -> None:
     """Raise ConfigError if checkpoints go to a URL that torchtitan cannot open. ``elsewhere`` is as in ``check_run``."""
     table: dict[str, Any] = config.tables.get("checkpoint", {})
-    key, folder = f"{config.checkpoint_table}.folder", str(table.get("folder", "checkpoint"))
+    key = f"{config.checkpoint_table}.folder"
+    folder = str(table.get("folder", "checkpoint"))
     if "://" not in folder and not os.path.isabs(folder):
         key = "dump_folder" if config.function else "job.dump_folder"
         folder = str(config.tables.get("job", {}).get("dump_folder", ""))
@@ -197,7 +199,8 @@ def check_checkpoint_folder(config: TitanConfig, version: tuple[int, int], elsew
 
 
 def _check_files(config: TitanConfig) -> None:
-    model, training = config.tables.get("model", {}), config.tables.get("training", {})
+    model = config.tables.get("model", {})
+    training = config.tables.get("training", {})
     paths = {
         "model.hf_assets_path": model.get("tokenizer_path")
         or model.get("hf_assets_path", "./tests/assets/tokenizer")

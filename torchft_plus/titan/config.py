@@ -180,7 +180,8 @@ def default_comm_timeouts_s(options: Options) -> dict[str, int]:
 
 def _raise_watchdog_timeouts(config: TitanConfig) -> TitanConfig:
     """Let torch's groups wait out a paused rank by default, and on GPUs always outlast a collective between groups."""
-    table, comm = config.fault_tolerance, config.tables.get("comm", {})
+    table = config.fault_tolerance
+    comm = config.tables.get("comm", {})
     on_gpus = table.process_group in BACKENDS and BACKENDS[table.process_group].needs_gpu
     floor_s = watchdog_floor_s(2 * table.timeout_ms) if on_gpus else 0
     unset = {
@@ -225,7 +226,8 @@ def _overridden(written: FaultTolerance, config: TitanConfig) -> tuple[str, ...]
 
 def share_batch(config: TitanConfig) -> TitanConfig:
     """Divide ``training.global_batch_size``, which covers all groups, because the stock trainer sees only one group."""
-    training, groups = config.tables.get("training", {}), config.batch_groups
+    training = config.tables.get("training", {})
+    groups = config.batch_groups
     size = training.get("global_batch_size", -1)
     if size <= 0 or groups == 1 or config.fault_tolerance.batching.is_constant:
         return config

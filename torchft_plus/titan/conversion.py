@@ -30,7 +30,8 @@ class Table:
     """The values of one table. Any that remain at ``finish`` have no equivalent in torchtitan ``version``."""
 
     def __init__(self, tables: Tables, name: str, version: str) -> None:
-        self._name, self._version = name, version
+        self._name = name
+        self._version = version
         self._values = dict(tables.get(name, {}))
         for key in list(self._values):
             if (name, key) in AS_IN_0_2 and self._values[key] == AS_IN_0_2[name, key]:
@@ -51,7 +52,8 @@ class Table:
         """Build the torchtitan dataclass ``cls`` from all remaining values, and empty the table."""
         known = {f.name for f in dataclasses.fields(cast(Any, cls))}
         self.finish(known)
-        values, self._values = {**more, **self._values}, {}
+        values = {**more, **self._values}
+        self._values = {}
         return cls(**values)
 
     def finish(self, known: set[str] | None = None) -> None:
@@ -92,7 +94,8 @@ def split_flavor(flavor: str, flavors: Collection[str], model: str) -> tuple[str
     options: dict[str, str] = {}
     for suffix, backend in _ATTENTION_SUFFIXES.items():
         if flavor not in flavors and flavor.lower().endswith(suffix):
-            flavor, options = flavor[: -len(suffix)], {"attn_backend": backend}
+            flavor = flavor[: -len(suffix)]
+            options = {"attn_backend": backend}
     if flavors and (flavor := respell(flavor, cast(Any, Literal)[*flavors])) not in flavors:
         raise ConfigError(
             f"model.flavor is {flavor!r}, expected one of {', '.join(map(str, flavors))} for {model}."

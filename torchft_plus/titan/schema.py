@@ -264,7 +264,8 @@ def override(document: Mapping[str, Any], overrides: Sequence[Override]) -> tupl
         if leaf in kinds:
             value = _value(text, kinds[leaf], f"{path}.{leaf}")
         elif leaf != negated and kinds.get(negated) is bool and text is None:
-            leaf, value = negated, False
+            leaf = negated
+            value = False
         else:
             rest += [f"--{section}.{key}"] if text is None else [f"--{section}.{key}", text]
             continue

@@ -74,7 +74,8 @@ def untested_torchtitan() -> str | None:
 
 def warnings() -> list[str]:
     """Return a warning for torchtitan and for torch if the installed minor version is newer than any tested one."""
-    torchtitan, torch = installed("torchtitan"), installed("torch")
+    torchtitan = installed("torchtitan")
+    torch = installed("torch")
     if torchtitan is None or torch is None or numbers(torchtitan) < LEAST_TORCHTITAN:
         return []
     adapter = _adapter(torchtitan)

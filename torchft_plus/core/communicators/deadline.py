@@ -112,7 +112,8 @@ def _park_abandoned_threads() -> None:
     The handler would also put the main thread to sleep if a C++ destructor failed there, so an alarm limits the time
     that the process may take once Python has finalized.
     """
-    threads, end_s = list(_abandoned), time.monotonic() + collectives.ABANDONED_CALLS.s
+    threads = list(_abandoned)
+    end_s = time.monotonic() + collectives.ABANDONED_CALLS.s
     for thread in threads:
         thread.join(max(0.0, end_s - time.monotonic()))
     if any(thread.is_alive() for thread in threads):

@@ -95,7 +95,8 @@ class _GlooResources:
         """Disconnect, and destroy the group in the background. Idempotent."""
         self.disconnect()
         with _live_groups_lock:
-            first, self._retired = not self._retired, True
+            first = not self._retired
+            self._retired = True
         if first:
             run_in_background(
                 self.spec.timeout_ms, self._destroy, f"retire gloo communicator {self.spec.quorum_id}"
@@ -274,9 +275,11 @@ class GlooCommunicator(Communicator):
 
     def _check_deadline(self, stall_detector: StallDetector) -> None:
         """Fail the communicator if operations are pending and nothing has moved for ``timeout_ms``. Watcher thread."""
-        progress, now_s = self.progress(), time.monotonic()
+        progress = self.progress()
+        now_s = time.monotonic()
         if progress != self._last_progress or not self._pending:
-            self._last_progress, self._moved_s = progress, now_s
+            self._last_progress = progress
+            self._moved_s = now_s
         if stall_detector.look(max(self._moved_s, self.renewed_s), self.spec.timeout_ms / 1000):
             self._break(
                 CommunicatorTimeout(f"gloo: an operation moved no data for {self.spec.timeout_ms} ms")
@@ -285,7 +288,8 @@ class GlooCommunicator(Communicator):
     def _start(self, call: Callable[[Any], Any], tensors: tuple[torch.Tensor, ...]) -> PostedOperation:
         """Start the collective that ``call`` issues on the gloo group. Only ``PostingOrder`` may call this."""
         with self._lock:
-            error, group = self.error, self._group.group
+            error = self.error
+            group = self._group.group
             operation = PostedOperation(*tensors)
             if error is None and group is not None:
                 self._pending.add(operation)

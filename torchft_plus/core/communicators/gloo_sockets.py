@@ -149,7 +149,8 @@ def find_sockets(listeners: Mapping[int, Endpoint], own_rank: int) -> GroupSocke
         duplicate = _duplicate_tcp(descriptor)
         if duplicate is None:
             continue
-        local, remote = duplicate.getsockname(), _peer(duplicate)
+        local = duplicate.getsockname()
+        remote = _peer(duplicate)
         peer_rank = rank_of.get((str(remote[0]), int(remote[1]))) if remote else None
         if remote and (local[1] == own_port or peer_rank is not None):
             sole_peer = next(iter(rank_of.values())) if len(rank_of) == 1 else None

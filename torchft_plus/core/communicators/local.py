@@ -29,7 +29,8 @@ class LocalCommunicator(Communicator):
         free_group: Callable[[], object] = lambda: None,
     ) -> None:
         super().__init__(spec)
-        self._make_group, self._free_group = make_group, free_group
+        self._make_group = make_group
+        self._free_group = free_group
         self._group: Any = None
 
     def allreduce(

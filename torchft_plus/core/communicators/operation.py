@@ -77,7 +77,8 @@ class PostedOperation:
             self._error = error
             self._ended = True
             self._tensors = ()
-            callbacks, self._callbacks = self._callbacks, []
+            callbacks = self._callbacks
+            self._callbacks = []
         for callback in callbacks:
             try:
                 callback()

@@ -19,7 +19,8 @@ class Stopwatch:
 
     def tick(self) -> float:
         """Add the time since the last tick, without a pause, and return ``elapsed_s``."""
-        before_s, self._ticked_s = self._ticked_s, time.monotonic()
+        before_s = self._ticked_s
+        self._ticked_s = time.monotonic()
         self.elapsed_s += min(self._ticked_s - before_s, self._longest_s)
         return self.elapsed_s
 
@@ -44,5 +45,6 @@ class StallDetector:
         """Return whether the limit has passed since ``moved_s``, the monotonic time of the last progress."""
         self._watch.tick()
         if moved_s != self._moved_s:
-            self._moved_s, self._watch.elapsed_s = moved_s, 0.0
+            self._moved_s = moved_s
+            self._watch.elapsed_s = 0.0
         return min(self._watch.elapsed_s, time.monotonic() - moved_s) >= limit_s

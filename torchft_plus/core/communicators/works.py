@@ -303,7 +303,8 @@ class SwallowingWork(Work):
 
     def _report_once(self, error: Exception) -> None:
         with self._lock:
-            first, self._reported = not self._reported, True
+            first = not self._reported
+            self._reported = True
         if first:
             logger.warning(
                 "an allreduce failed; should_commit will decide whether the step commits: %s", error

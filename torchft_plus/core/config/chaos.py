@@ -161,10 +161,8 @@ def check_targets(
         raise ConfigError(f"[[chaos]] has more than {MAX_PATTERNS} different patterns, which is the limit.")
     checked: set[tuple[str, bool, bool]] = set()
     for index, entry in enumerate(entries):
-        name, case = (
-            f"chaos[{index}].{entry.action}",
-            (entry.target, entry.action in SIGNALS, entry.at_event is None),
-        )
+        name = f"chaos[{index}].{entry.action}"
+        case = (entry.target, entry.action in SIGNALS, entry.at_event is None)
         if case not in checked and not is_for_workers(entry, name, workers, replica_ids):
             check_target(entry, name, replica_ids, ranks, own_lighthouse)
         checked.add(case)

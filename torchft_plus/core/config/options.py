@@ -110,7 +110,8 @@ def resolve_options(arguments: Mapping[str, Any], environment: Mapping[str, str]
     """
     values = _given(arguments)
     for field in fields(Options):
-        key, variable = field.name, variable_of(field.name)
+        key = field.name
+        variable = variable_of(field.name)
         if get_origin(field.type) is tuple:
             items = values.get(key, environment.get(variable, field.default))
             values[key] = items.replace(",", " ").split() if isinstance(items, str) else list(items)

@@ -547,7 +547,8 @@ def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
     """Check [launch] against the other tables, and fill in the values that follow from it."""
     if run.launch.http_bind == "off":
         run = replace(run, launch=replace(run.launch, http_bind=""))
-    table, launch = run.fault_tolerance, run.launch
+    table = run.fault_tolerance
+    launch = run.launch
     binds = {"lighthouse.bind": run.lighthouse.bind, "launch.http_bind": launch.http_bind}
     for name, bind in (
         binds | {"lighthouse.http_bind": run.lighthouse.http_bind.removesuffix("off")}

@@ -27,7 +27,8 @@ class ConfigError(ValueError):
 
     def __str__(self) -> str:
         """Return the message. If it quotes a huge key or value, leave out its middle."""
-        text, half = super().__str__(), _MOST_CHARACTERS // 2
+        text = super().__str__()
+        half = _MOST_CHARACTERS // 2
         return text if len(text) <= _MOST_CHARACTERS else f"{text[:half]} ... {text[-half:]}"
 
 
@@ -214,7 +215,8 @@ def _check_range(value: object, metadata: Mapping[str, Any], name: str) -> None:
         raise ConfigError(f"{name} is {value}, but it must be a finite number.")
     if "least" not in metadata or not isinstance(value, int | float):
         return
-    least, above = metadata["least"], metadata["above"]
+    least = metadata["least"]
+    above = metadata["above"]
     if value < least or (above and value == least):
         raise ConfigError(
             f"{name} is {value}, but it must be {'more than' if above else 'at least'} {least}."

@@ -85,7 +85,8 @@ class WorkerLayout:
 
     def first_gpu(self, pool: WorkerPool, slot: int) -> int:
         """Return the index of a slot's first GPU. The ranks come first, and then the pools in their order."""
-        first, shared = slot * (pool.gpus or 0), self.beside_groups
+        first = slot * (pool.gpus or 0)
+        shared = self.beside_groups
         if pool not in shared:
             return first
         return self.rank_gpus + sum(map(self.gpus_per_host, shared[: shared.index(pool)])) + first

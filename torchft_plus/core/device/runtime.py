@@ -32,7 +32,8 @@ SIGNATURES: dict[str, tuple[Any, ...]] = {
 """Function names without their prefix. They and the constants below match cuda_runtime_api.h and hip_runtime_api.h."""
 
 STREAM_NON_BLOCKING = 1
-EVENT_BLOCKING_SYNC, EVENT_DISABLE_TIMING = 1, 2
+EVENT_BLOCKING_SYNC = 1
+EVENT_DISABLE_TIMING = 2
 CAPTURE_RELAXED = 2
 NOT_READY = 600
 Priority = Literal["low", "normal", "high"]
@@ -81,7 +82,9 @@ class Runtime:
 
         The stream does not synchronize with the default stream.
         """
-        stream, least, greatest = c_void_p(), c_int(), c_int()
+        stream = c_void_p()
+        least = c_int()
+        greatest = c_int()
         self._call("DeviceGetStreamPriorityRange", byref(least), byref(greatest))
         level = {"low": least.value, "normal": 0, "high": greatest.value}[priority]
         self._call("StreamCreateWithPriority", byref(stream), STREAM_NON_BLOCKING, level)

@@ -29,15 +29,19 @@ class BackgroundPoller(Generic[_T]):
     """Calls ``look`` on a thread named ``name``, at most every ``every_s``, and never while the last call hangs."""
 
     def __init__(self, name: str, look: Callable[[], _T | None], every_s: float) -> None:
-        self._io_queue, self._look, self._every_s = IoQueue(name), look, every_s
+        self._io_queue = IoQueue(name)
+        self._look = look
+        self._every_s = every_s
         self._looking: Future[_T | None] | None = None
         self._due_s = 0.0
 
     def poll(self, now_s: float) -> _T | None:
         """Return each call's result once, and otherwise None. Never blocks."""
         if self._looking is None and now_s >= self._due_s:
-            self._looking, self._due_s = submit_io(self._io_queue, self._look), now_s + self._every_s
+            self._looking = submit_io(self._io_queue, self._look)
+            self._due_s = now_s + self._every_s
         if self._looking is None or not self._looking.done():
             return None
-        looked, self._looking = self._looking, None
+        looked = self._looking
+        self._looking = None
         return looked.result()

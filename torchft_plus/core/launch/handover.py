@@ -43,7 +43,8 @@ def check_adoptable(run: RunFile, history: RunHistory, folder: Path) -> None:
                 f"launch.{key} is {now}, but the run in {folder} was started with {before}: restore that value to"
                 " adopt the run, or choose another launch.folder."
             )
-    layout, texts = run.worker_layout, history.description.texts
+    layout = run.worker_layout
+    texts = history.description.texts
     names = tuple(name for pool in layout.pools for name in pool.names)
     if (names, len(layout.host_names)) != (texts("workers"), len(texts("worker_hosts"))):
         raise ConfigError(
@@ -94,7 +95,8 @@ class HandoverWriter:
     """
 
     def __init__(self, folder: Path, after_events: Callable[[Callable[[], None]], None]) -> None:
-        self._folder, self._after_events = folder, after_events
+        self._folder = folder
+        self._after_events = after_events
         self._unwritten = deque[Snapshot](maxlen=1)
 
     def save(self, state: Snapshot) -> None:

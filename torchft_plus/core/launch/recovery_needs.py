@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-_STATE_BYTES, _GRADIENT_BYTES = 12, 4
+_STATE_BYTES = 12
+_GRADIENT_BYTES = 4
 """Per parameter, for float32 and AdamW."""
 
 
 def describe_recovery(parameters: int, catch_up_max_mb: float | None) -> str:
     """Return the estimate for a rank that holds ``parameters`` parameters, as a few sentences."""
-    state_mb, step_mb = _STATE_BYTES * parameters / 1e6, _GRADIENT_BYTES * parameters / 1e6
+    state_mb = _STATE_BYTES * parameters / 1e6
+    step_mb = _GRADIENT_BYTES * parameters / 1e6
     memory = (
         f"Recovery, for {parameters:,} parameters on a rank (float32, AdamW): a donor copies up to {state_mb:,.1f} MB,"
         f" and a joiner records at least {step_mb:,.1f} MB per step."

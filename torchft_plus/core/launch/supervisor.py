@@ -197,7 +197,9 @@ class Supervisor:
 
     def _attach_parts(self, folder: Path, plan: Schedule | None) -> None:
         """Create the parts that watch the run or act on it. They reach the policy only through ``_decide``."""
-        state, run, history = self._state, self._run, self._history
+        state = self._state
+        run = self._run
+        history = self._history
         self._updater: Updater | None = None
         if run.launch.copy_code:
             self._updater = Updater(
@@ -362,7 +364,8 @@ class Supervisor:
             try:
                 self._poll(now_s)
             except Superseded as error:
-                self._end, self._leaves_ranks = End(False, str(error)), True
+                self._end = End(False, str(error))
+                self._leaves_ranks = True
                 self._handover.cancel()
                 return
             self._hosts.watch_silent(self._job_end.may_hold_output, now_s)
@@ -444,7 +447,8 @@ class Supervisor:
         ):
             poller.register(descriptor, select.POLLIN)
         poller.poll(POLL_MS)
-        paused_s, now_s = self._clock.paused_s, self._clock.tick()
+        paused_s = self._clock.paused_s
+        now_s = self._clock.tick()
         self._hosts.excuse_agents(self._clock.paused_s - paused_s, now_s)
 
     def _poll(self, now_s: float) -> None:
@@ -556,7 +560,9 @@ class Supervisor:
 
     def _decide(self, event: PolicyEvent | None, now_s: float) -> None:
         """Pass an event to the policy, or a clock tick if ``event`` is None, and apply the effects."""
-        now_ms, policy, incarnations = int(1000 * now_s), self._state.policy, self._incarnations
+        now_ms = int(1000 * now_s)
+        policy = self._state.policy
+        incarnations = self._incarnations
         # A tick or a further step of a group that trains is too frequent to write launcher.json for.
         is_routine = event is None or (
             isinstance(event, Progressed) and policy.groups[event.replica_id].trains

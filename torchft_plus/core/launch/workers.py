@@ -73,8 +73,12 @@ class Workers:
     def __init__(
         self, run: RunFile, fleet: Fleet, log: EventLog, history: RunHistory, is_stopping: Callable[[], bool]
     ) -> None:
-        self._fleet, self._log, self._history, self._is_stopping = fleet, log, history, is_stopping
-        self._layout, self._options = run.worker_layout, run.launch.restarts
+        self._fleet = fleet
+        self._log = log
+        self._history = history
+        self._is_stopping = is_stopping
+        self._layout = run.worker_layout
+        self._options = run.launch.restarts
         self._is_local = run.launch.is_local
         earlier = history.description.texts("worker_hosts") if history.description else ()
         self.own_hosts = earlier or fleet.hosts[len(fleet.hosts) - len(self._layout.host_names) :]
@@ -160,7 +164,8 @@ class Workers:
         """Handle a lost host. Its workers move to free slots, or wait. One that has survived and not moved continues."""
         if self._is_local:
             return
-        self._is_up[host], self._has_changed = False, True
+        self._is_up[host] = False
+        self._has_changed = True
         for worker in self._all.values():
             if worker.host == host and worker.state not in (*_FINAL, "waiting"):
                 self._enter(worker, "waiting", failure="lost its host" * bool(worker.incarnation))
@@ -200,7 +205,8 @@ class Workers:
             self.last_lines[f"{place}logs/{worker.name}"] = list(exit_.last_lines)
             return
         delay_s = self._delay_s(len(worker.failures_s)) if counts else _PAUSE_S * (not worker.injected)
-        worker.due_s, self._pending[worker] = now_s + delay_s, None
+        worker.due_s = now_s + delay_s
+        self._pending[worker] = None
         self._enter(worker, "restarting", **fields)
 
     def _delay_s(self, failures: int) -> float:
@@ -220,8 +226,10 @@ class Workers:
         ]:
             del self._pending[worker]
             self._discard(worker)
-            worker.incarnation, worker.injected = uuid.uuid4().hex, False
-            worker.life, self._by_id[worker.incarnation] = worker.life + 1, worker
+            worker.incarnation = uuid.uuid4().hex
+            worker.injected = False
+            worker.life = worker.life + 1
+            self._by_id[worker.incarnation] = worker
             self._enter(worker, "starting")
             order = pb.StartWorker(
                 incarnation=worker.incarnation,

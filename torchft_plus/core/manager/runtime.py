@@ -77,7 +77,8 @@ class Runtime:
         self._reduced_buffers = reduced_buffers
         self.timeouts = SharedTimeouts(settings.timeouts)
         self.settings = settings
-        self._backend, self._state = backend, state
+        self._backend = backend
+        self._state = state
         self.has_state = True
         self.unsent_events = UnsentEvents()
         self.phase_listeners: list[Callable[[str | None], None]] = []
@@ -243,7 +244,8 @@ class Runtime:
 
     def _make_state_parts(self, state: StateRegistry) -> StateParts:
         """Build the components that touch tensors or files. The simulator replaces them with test doubles."""
-        settings, timeouts = self.settings, self.settings.timeouts
+        settings = self.settings
+        timeouts = self.settings.timeouts
         transfers = StateSettings.resolve(settings, note_training_thread())
         self._state_network = transfers.network
         raise_descriptor_limit()

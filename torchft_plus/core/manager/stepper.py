@@ -175,7 +175,8 @@ class Stepper:
 
     def _close_last_update(self, checks_state: bool) -> None:
         """Note what has changed since the last vote, because a joiner must be able to repeat that."""
-        core, healing = self._loop.core, self._runtime.healing
+        core = self._loop.core
+        healing = self._runtime.healing
         if checks_state:
             self._job.state.check(core.head.step)
         if not self._status.windowed:

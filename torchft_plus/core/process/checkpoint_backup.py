@@ -147,7 +147,8 @@ class CheckpointBackup:
             ownership.remove_if_empty(folder)
 
     def _keep(self, start: Path, entry: _Entry) -> None:
-        path, file = Path(entry.path), _file_of(start, entry.path)
+        path = Path(entry.path)
+        file = _file_of(start, entry.path)
         if not os.path.lexists(path) or self.folder.is_relative_to(path):
             return
         self._drop(file)

@@ -24,7 +24,8 @@ def report(status: int, reason: str, cause: Refusal | None = None) -> None:
 
 def emit(kind: str, **fields: Any) -> None:
     """Log an event if this process is a rank that our launcher has started. Never raises."""
-    replica_id, rank = os.environ.get("REPLICA_ID"), os.environ.get("RANK")
+    replica_id = os.environ.get("REPLICA_ID")
+    rank = os.environ.get("RANK")
     # A rank leads its session, unlike the processes that inherit its variables. A standby shares its group's log.
     is_rank = os.environ.get("TORCHFT_PLUS_LAUNCHED") and os.getpid() in (os.getsid(0), *_reporting_pid)
     if is_rank and replica_id and rank and not (standby.is_waiting() or succession.overlaps()):

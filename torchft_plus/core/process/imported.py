@@ -43,15 +43,19 @@ class _Watch:
     """Follows this process from its fork to its report."""
 
     def __init__(self, link: socket.socket, of_rank: Collection[str]) -> None:
-        self.pid, self.link, self._of_rank = os.getpid(), link, list(of_rank)
+        self.pid = os.getpid()
+        self.link = link
+        self._of_rank = list(of_rank)
         self._inherited = set(sys.modules)
         self._before_change: dict[str, set[str]] = {}
         """For each changed variable, the modules that were complete when it first changed."""
-        self._put, self._unset = os.putenv, os.unsetenv
+        self._put = os.putenv
+        self._unset = os.unsetenv
         os.putenv, os.unsetenv = self._noting(self._put), self._noting(self._unset)
 
     def end(self) -> Imports:
-        os.putenv, os.unsetenv = self._put, self._unset
+        os.putenv = self._put
+        os.unsetenv = self._unset
         modules = [
             (name, file) for name, file in _complete_modules(self._inherited) if is_installed(name, file)
         ]
@@ -92,7 +96,8 @@ def report() -> None:
     global _watch
     if _watch is None or _watch.pid != os.getpid():
         return
-    watched, _watch = _watch, None
+    watched = _watch
+    _watch = None
     with watched.link, contextlib.suppress(OSError):
         watched.link.send(watched.end().to_bytes(), socket.MSG_DONTWAIT)
 

@@ -73,7 +73,8 @@ def report_overdue(events: EventLog, step: int) -> None:
     """Log where the training thread is, unless a launcher collects the stacks. ``step`` is the last committed one."""
     if _own.serving_pid == os.getpid():
         return
-    threads, reason = _threads(), f"step {step + 1} is overdue"
+    threads = _threads()
+    reason = f"step {step + 1} is overdue"
     name = RankName(_own.replica_id, _own.rank, socket.gethostname())
     stack = stack_from(name, threads, _own.training_thread, package_homes(), RUNNING)
     training = {_own.training_thread: threads.get(_own.training_thread, ())}

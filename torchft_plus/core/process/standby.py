@@ -23,7 +23,8 @@ VARIABLE = "TORCHFT_PLUS_STANDBY"
 """``launch.standby_memory``: "full" or "none"."""
 SURVIVOR_VARIABLE = "TORCHFT_PLUS_SURVIVOR"
 """With ``launch.restart = "rank"``, the same socket delivers the next incarnation's variables (``manager.surviving_rank``)."""
-READY, TAKE_OVER = b"ready", b"go"
+READY = b"ready"
+TAKE_OVER = b"go"
 ORDER_BYTES = 1 << 16
 
 _taken_over = threading.Event()

@@ -34,7 +34,8 @@ class AccumulationSums(ABC):
     def __init__(
         self, reducers: Sequence[GradientReducer], parameters: Sequence[tuple[str, Any]], first_buffers: bool
     ) -> None:
-        self._reducers, self._first_buffers = reducers, first_buffers
+        self._reducers = reducers
+        self._first_buffers = first_buffers
         self.names = [name for name, _ in parameters]
         self._parameters = [parameter for _, parameter in parameters]
         self.unit = 1.0
@@ -49,7 +50,8 @@ class AccumulationSums(ABC):
 
     def step_begins(self) -> None:
         """Forget the last step."""
-        self._kept, self._buffers_changed = None, False
+        self._kept = None
+        self._buffers_changed = False
 
     def accumulation_begins(self, counts: bool) -> None:
         """Give the buffers the values that they had when the step began."""
@@ -174,7 +176,8 @@ class ModelSums(AccumulationSums):
         for name, buffer in self._model.named_buffers():
             if name in self._saved and not torch.equal(local_part(buffer), self._saved[name]):
                 local_part(buffer).copy_(self._saved[name])
-        self._had_none, self._saved = [], {}
+        self._had_none = []
+        self._saved = {}
 
 
 class ScriptSums(AccumulationSums):
@@ -240,7 +243,9 @@ class ScriptSums(AccumulationSums):
         """Call before the script gets a batch."""
         self._watch.forget_failed()
         self.fsdp.batch_begins()
-        self.in_batch, self.has_backward, self._after = True, False, []
+        self.in_batch = True
+        self.has_backward = False
+        self._after = []
         if not self._has_batches:
             # Zero gradients show in the very first batch whether the script drops those of earlier batches.
             for parameter in [
@@ -257,8 +262,11 @@ class ScriptSums(AccumulationSums):
         Raises:
             Exception: of the type ``misuse``, if it has done anything else.
         """
-        self.in_batch, before, self._before = False, self._before, []
-        is_first, self._has_batches = not self._has_batches, True
+        self.in_batch = False
+        before = self._before
+        self._before = []
+        is_first = not self._has_batches
+        self._has_batches = True
         if not self.fsdp.batch_ended():
             raise self._misuse(
                 "FSDP2's backward was not finalized inside `for batch in step`, where any batch may be the last of its "

@@ -44,7 +44,8 @@ class BucketOrder:
         Args:
             missing: the number of gradients that each bucket still waits for.
         """
-        place, end = self.posted, len(self.buckets) - (self._layout.optional > 0)
+        place = self.posted
+        end = len(self.buckets) - (self._layout.optional > 0)
         while place < end and not missing[self.buckets[place]]:
             place += 1
         return place

@@ -83,7 +83,8 @@ class CompressedReduction(TwoStages):
         super().__init__(communicator, "a compressed reduction", flat)
         self._codec = codec
         elements = flat.numel() - exact
-        self._values, self._exact = flat[:elements], flat[elements:]
+        self._values = flat[:elements]
+        self._exact = flat[elements:]
         self._parts = Parts(elements, exact, communicator.spec.world_size, codec.block)
         self._payload_bytes = _aligned(codec.payload_bytes(self._parts.part))
         self._row_bytes = self._payload_bytes + _aligned(_EXACT_BYTES * self._parts.exact_part)
@@ -121,7 +122,8 @@ class CompressedReduction(TwoStages):
     def _sum(self, received: torch.Tensor) -> None:
         """After stage 1, sum this member's part, and start gathering the sums."""
         rank = self._communicator.spec.rank
-        own, own_exact = self._parts.of(rank), self._parts.exact_of(rank)
+        own = self._parts.of(rank)
+        own_exact = self._parts.exact_of(rank)
         total = torch.zeros_like(self._values[own])
         exact = torch.zeros_like(self._exact[own_exact])
         decoded = torch.empty_like(total)

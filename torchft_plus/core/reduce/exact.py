@@ -90,7 +90,8 @@ class ExactBucket(StagedBucket):
         """Drop the sums and the results. An abandoned reduction may still read the sums, but nothing reads its result."""
         if not self._is_clear:
             self._rows.zero_()
-        self._is_clear, self._views = True, []
+        self._is_clear = True
+        self._views = []
         self._values = self._flags = torch.empty(0)
         self.operation = self._user
 
@@ -111,7 +112,8 @@ class ExactBucket(StagedBucket):
     def post(self, communicator: Communicator, op: ReduceOp.RedOpType = ReduceOp.SUM) -> None:
         """Start the reduction, which is a sum."""
         assert op == ReduceOp.SUM, "fixed-point numbers support only sums"
-        members, slots = communicator.spec.world_size, self.bucket.slots
+        members = communicator.spec.world_size
+        slots = self.bucket.slots
         rows = self._at_least(-(-self._starts[-1] // members) * members)
         self.operation = reduction = ExactReduction(communicator, rows, self._last)
         *starts, flags, _ = (start * fixed_point.BLOCK for start in self._starts)

@@ -103,7 +103,8 @@ def _digits(rows: torch.Tensor) -> torch.Tensor:
 
 def _kept_bins(rows: torch.Tensor) -> torch.Tensor:
     """Return the bin in each slot of each row."""
-    lowest, slots = rows[:, :1].long(), _slots(rows)
+    lowest = rows[:, :1].long()
+    slots = _slots(rows)
     return lowest + (torch.arange(slots, device=rows.device) - lowest) % slots
 
 
@@ -122,7 +123,8 @@ def _tables(device: torch.device) -> tuple[torch.Tensor, torch.Tensor]:
 
 def split_sum(numbers: Iterable[float]) -> dict[str, float]:
     """Return the sum of ``numbers`` by bin. Adding up to ``MAX_ADDENDS`` such results, key by key, is exact."""
-    bins, total = dict[str, float](), 0
+    bins = dict[str, float]()
+    total = 0
     for number in numbers:
         if math.isfinite(number):
             numerator, denominator = number.as_integer_ratio()

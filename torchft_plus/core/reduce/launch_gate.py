@@ -43,7 +43,9 @@ class LaunchGate:
     """
 
     def __init__(self, device: torch.device, after_backward: AfterBackward, has_stages: bool) -> None:
-        self._device, self._after_backward, self._has_stages = device, after_backward, has_stages
+        self._device = device
+        self._after_backward = after_backward
+        self._has_stages = has_stages
         self._script = _Script.UNKNOWN if device.type == "cuda" else _Script.SILENT
         self._count_before: float | None = None
         self._settled: Communicator | None = None
@@ -60,7 +62,8 @@ class LaunchGate:
 
     def learn(self) -> None:
         """Stop watching. If the script has launched a collective since ``watch``, expect that in all later steps."""
-        before, self._count_before = self._count_before, None
+        before = self._count_before
+        self._count_before = None
         if before is None:
             return
         self._script = _Script.SILENT if _script_launches(self._device) == before else _Script.LAUNCHES

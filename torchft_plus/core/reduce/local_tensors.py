@@ -16,7 +16,8 @@ from torchft_plus.core.state.model.composite import local_of
 
 REDUCIBLE = frozenset({torch.float16, torch.bfloat16, torch.float32, torch.float64})
 _DENSE = {torch.strided}
-_layout_of, _shape_of = attrgetter("layout"), attrgetter("shape")
+_layout_of = attrgetter("layout")
+_shape_of = attrgetter("shape")
 local_part = local_of
 
 
@@ -92,7 +93,8 @@ class GradientList:
             ValueError: a gradient is not dense, or has the wrong local shape.
         """
         gradients: list[Any] = [parameter.grad for parameter in self._parameters]
-        present, shapes = gradients, self._shapes
+        present = gradients
+        shapes = self._shapes
         are_plain = set(map(type, gradients)) == {torch.Tensor}
         if are_plain and again and self._fitted:
             return gradients

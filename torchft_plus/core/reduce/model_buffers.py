@@ -117,7 +117,8 @@ class ModelBuffers:
         held = [torch.empty(0) if tensor is None else tensor for tensor in _bound_to(self._all)]
         kinds = list(map(_kind_of, held))
         if kinds != self._saved_kinds:
-            self._saved, self._saved_kinds = [tensor.clone() for tensor in held], kinds
+            self._saved = [tensor.clone() for tensor in held]
+            self._saved_kinds = kinds
         elif {(type(buffer), buffer.layout) for buffer in held} == {(torch.Tensor, torch.strided)}:
             torch._foreach_copy_(self._saved, held)  # pyright: ignore[reportPrivateUsage]
         else:  # A subclass may not implement the batched copy.
@@ -175,7 +176,8 @@ class ModelBuffers:
 
     def _tensor(self, index: int) -> torch.Tensor:
         """Return the currently bound tensor, which must have the shape, dtype and device type that the layout expects."""
-        place, entry = self._reduced[index], self._entries[index]
+        place = self._reduced[index]
+        entry = self._entries[index]
         tensor = place.tensor()
         if tensor is None or _entry(place) != entry:
             now = (

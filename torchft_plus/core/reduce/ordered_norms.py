@@ -25,7 +25,8 @@ def ordered_norms() -> AbstractContextManager[None]:
     from torch.distributed.tensor import Partial
     from torch.distributed.tensor._ops._math_ops import _NormPartial
 
-    stock_value, stock_shard = _NormPartial._reduce_value, _NormPartial._reduce_shard_value
+    stock_value = _NormPartial._reduce_value
+    stock_shard = _NormPartial._reduce_shard_value
 
     def reduce_value(self: Any, tensor: torch.Tensor, mesh: DeviceMesh, mesh_dim: int) -> torch.Tensor:
         if not _needs_order(self.reduce_op, tensor, mesh.size(mesh_dim)):

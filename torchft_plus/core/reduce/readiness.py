@@ -29,7 +29,9 @@ class Readiness:
 
     def fired(self, indices: Sequence[int]) -> set[int]:
         """Count one firing of each of these parameters, and return their buckets."""
-        counts, learned, bucket_of = self._counts, self._learned, self._bucket_of
+        counts = self._counts
+        learned = self._learned
+        bucket_of = self._bucket_of
         for index in indices:
             count = counts[index] = counts[index] + 1
             if count == learned[index]:
@@ -48,8 +50,10 @@ class Readiness:
         """Adopt this step's complete counts as the prediction, unless no hook fired, as on a joiner."""
         if self._counts == self._learned or not self.any_fired():
             return
-        self._learned, self._expected = self._counts.copy(), [0] * len(self._expected)
+        self._learned = self._counts.copy()
+        self._expected = [0] * len(self._expected)
         for bucket, count in zip(self._bucket_of, self._counts, strict=True):
             self._expected[bucket] += count > 0
         if not self._has_learned:
-            self._has_learned, self.missing = True, [0] * len(self._expected)
+            self._has_learned = True
+            self.missing = [0] * len(self._expected)

@@ -258,7 +258,8 @@ class RecordedOperations:
     def expect_long_wait(self) -> None:
         """Notify the repeater that a caller may wait for a long time."""
         with self._lock:
-            new, self._expects_long_wait = not self._expects_long_wait, True
+            new = not self._expects_long_wait
+            self._expects_long_wait = True
         if new and self._repeater is not None:
             self._repeater.wake()
 
@@ -327,7 +328,9 @@ class RecordedOperations:
 
     def _post_all(self, communicator: Communicator) -> list[RecordedWork]:
         self._reposts += self._released > 0
-        self._communicator, self._retry, self._released = communicator, False, 0
+        self._communicator = communicator
+        self._retry = False
+        self._released = 0
         return self._post_rest(communicator)
 
     def _post_rest(self, communicator: Communicator) -> list[RecordedWork]:
@@ -342,7 +345,8 @@ class RecordedOperations:
             works = self._works
             for work in works:
                 (work.settle if committed else work.close)()
-            self._works, self._communicator = [], None
+            self._works = []
+            self._communicator = None
             self._released = self._reposts = 0
             self._retry = self._closed = self._expects_long_wait = False
         for work in works:

@@ -84,7 +84,8 @@ class RecordedWork(Work):
         self._streams = streams
         self._tensor = tensor
         self._local = local_part(tensor.detach())
-        self._op, self._averages = op, op == ReduceOp.AVG
+        self._op = op
+        self._averages = op == ReduceOp.AVG
         self._saved = self._local.clone(memory_format=torch.contiguous_format)
         self._saved_mark = streams.mark()
         """Marks the copy of the input. Posting, on any thread, is ordered after it."""
@@ -249,11 +250,9 @@ class RecordedWork(Work):
                     self._staged_mark = self._streams.mark()
         with self._lock:
             self._superseded = self._superseded or self._shown
-            self._staging, self._operation, self._world_size = (
-                staging,
-                operation,
-                communicator.spec.world_size,
-            )
+            self._staging = staging
+            self._operation = operation
+            self._world_size = communicator.spec.world_size
             if not self._closed:
                 self._settled.clear()
 
@@ -296,7 +295,8 @@ class RecordedWork(Work):
     # --- internals ---------------------------------------------------------------------------------------------------
 
     def _start(self, communicator: Communicator) -> tuple[torch.Tensor, Operation]:
-        world_size, average = communicator.spec.world_size, self._averages
+        world_size = communicator.spec.world_size
+        average = self._averages
         factor = contribution_factor(1.0, world_size, 0) if average else 1.0
         if self._codec is not None and world_size > 1:
             staging = _stage_exactly(self._saved, average, self._contributes, factor)
@@ -344,7 +344,8 @@ class RecordedWork(Work):
         with self._lock:
             if operation is not self._operation:
                 return
-            failed, future = operation.error is not None, self._future
+            failed = operation.error is not None
+            future = self._future
             if not failed:
                 self._settled.set()  # the waiter now needs the GIL, so do no more work for it on this thread
         if failed:
@@ -374,7 +375,8 @@ def _stage_average(saved: torch.Tensor, contributes: bool, world_size: int, fact
     The count is reduced in the same dtype, and must be exact. bfloat16 counts exactly to 256; above that, float32 is
     used.
     """
-    elements, dtype = saved.numel(), saved.dtype
+    elements = saved.numel()
+    dtype = saved.dtype
     if world_size > _EXACT_COUNTS.get(dtype, world_size):
         saved = saved.float()
     if not contributes:
@@ -400,7 +402,8 @@ def _write_average(
 
     ``strides`` are those of a contiguous tensor of the target's shape.
     """
-    factor, total = contribution_factor(1.0, world_size, 0), staging.as_strided(target.shape, strides)
+    factor = contribution_factor(1.0, world_size, 0)
+    total = staging.as_strided(target.shape, strides)
     if staging.is_cpu and type(target) is torch.Tensor and target.dtype == staging.dtype:
         torch.div(total, max(1.0, staging[-1].item()) * factor, out=target)
     else:  # Reading the count would wait for a device.

@@ -161,7 +161,8 @@ class GradientReducer:
             plan(entries[: len(trainable)], bucket_bytes, first_bucket_bytes),
             plan(entries[len(trainable) :], bucket_bytes, bucket_bytes),
         )
-        self._codec, self._exact = codec, exact
+        self._codec = codec
+        self._exact = exact
         self._error_feedback = error_feedback
         self.check_finite = check_finite
         self._after_backward: AfterBackward = after_backward
@@ -373,9 +374,11 @@ class GradientReducer:
     @torch.no_grad()
     def write_back(self, total_weight: float) -> None:
         """Replace local gradients and buffers by the averages. A parameter gets a gradient if any replica had one."""
-        self._in_step, self.share = False, 1.0
+        self._in_step = False
+        self.share = 1.0
         self._gate.committed(self._communicator)
-        self._gathered_scale, self._total_weight = None, total_weight
+        self._gathered_scale = None
+        self._total_weight = total_weight
         if self._communicator is None or self._sends_nothing(self._communicator):
             if (unit := self.contribution.unit) is None:
                 self.share = self._weight / total_weight
@@ -406,7 +409,8 @@ class GradientReducer:
             all_absent = read_absent([self._buckets[bucket] for bucket in buckets])
         parts: list[tuple[StagedBucket, list[torch.Tensor | None]]] = []
         for bucket, absent in zip(buckets, all_absent, strict=True):
-            staged, listed = self._buckets[bucket], self._lists[bucket]
+            staged = self._buckets[bucket]
+            listed = self._lists[bucket]
             gradients = listed.read(again=self._weight > 0)
             for place in absent:
                 if place < len(gradients):
@@ -485,7 +489,8 @@ class GradientReducer:
         self._write_gradients(range(self._layout.always), scale)
 
     def _scatter(self, bucket: int) -> None:
-        shards, staged = self._shards, self._buckets[bucket]
+        shards = self._shards
+        staged = self._buckets[bucket]
         assert shards is not None and isinstance(staged, ShardedBucket)
         weight = self._gradient_weight()
         if not shards.has_scattered(staged):
@@ -551,7 +556,8 @@ class GradientReducer:
 
     def watch_gradients(self, before_gradient: Callable[[int, torch.Tensor], bool | None]) -> None:
         """Replace the constructor's ``before_gradient``. Call outside a backward."""
-        self._before_gradient, self._task = before_gradient, None
+        self._before_gradient = before_gradient
+        self._task = None
 
     def flush(self) -> None:
         """Post all buckets at the end of a backward, unless more backwards are expected in this step."""
@@ -563,7 +569,8 @@ class GradientReducer:
 
     def hold(self, held: bool) -> None:
         """While ``held``, hooks only count, because more micro-batches follow."""
-        self._held, self._due = held, 0
+        self._held = held
+        self._due = 0
 
     def note_replaced(self, module: nn.Module) -> None:
         """Exempt from registration the parameters that ``module`` no longer holds, for example after weight tying."""
@@ -625,7 +632,8 @@ class GradientReducer:
         with self._lock:
             self._streams.produced()
             self._for_each = None if is_informed else self._before_gradient
-            self._stream, self._due = self._current_stream(), 0
+            self._stream = self._current_stream()
+            self._due = 0
             self._task = None if (task := current_task()) == -1 else task
         return True
 
@@ -633,7 +641,9 @@ class GradientReducer:
         """Count, and post the full buckets. Posting must not raise here, or the backward would lose gradients."""
         with self._lock:
             self._count()
-            order, missing, late = self._order, self._readiness.missing, self._late
+            order = self._order
+            missing = self._readiness.missing
+            late = self._late
             if late is not None and late.thorough:
                 late.fired(index)
             if not self._held:
@@ -657,7 +667,8 @@ class GradientReducer:
         if not (arrived := self._arrived[:]):
             return
         del self._arrived[: len(arrived)]
-        places, posted = self._order.places, self._order.posted
+        places = self._order.places
+        posted = self._order.posted
         self._invalidate_shards(fired := self._readiness.fired(arrived))
         # A bucket without a place is inactive, and ``post`` requests it.
         if any(places.get(bucket, posted) < posted for bucket in fired):
@@ -761,7 +772,8 @@ class GradientReducer:
     def _gradients(self, bucket: int) -> list[torch.Tensor | None]:
         if self._weight == 0:
             return []
-        gradients, layout = self._lists[bucket].read(), self._layout
+        gradients = self._lists[bucket].read()
+        layout = self._layout
         if bucket == layout.always - 1:
             optional = range(layout.always, len(layout.buckets))
             gradients += [
@@ -777,7 +789,8 @@ class GradientReducer:
 
     def _activate_requested(self) -> None:
         """Activate the buckets that were requested in the finished round. All replicas read the same requests."""
-        communicator, last = self._communicator, self._buckets[self._layout.always - 1]
+        communicator = self._communicator
+        last = self._buckets[self._layout.always - 1]
         if (
             not self._layout.optional
             or communicator is None
@@ -798,7 +811,8 @@ class GradientReducer:
 
     def _restart(self, communicator: Communicator | None) -> None:
         self._order.restart(communicator)
-        self._communicator, self._due = communicator, 0
+        self._communicator = communicator
+        self._due = 0
         if self._late is not None:
             self._late.forget_posted()
         self._round = PostingState.CURRENT

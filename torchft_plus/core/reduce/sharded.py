@@ -119,7 +119,9 @@ class GroupShards:
     """
 
     def __init__(self, group: WithinGroup, ranks: int, device: torch.device) -> None:
-        self._group, self._ranks, self._device = group, ranks, device
+        self._group = group
+        self._ranks = ranks
+        self._device = device
         self._within = group.connect(device)
         self._streams = streams_for(device)
         self._serial = self._within.shares_queues or (device.type == "cuda" and torch.version.hip is not None)
@@ -163,7 +165,8 @@ class GroupShards:
         """End the round. A rank has scattered all buckets before its leader can retry or commit."""
         with self._lock:
             assert self._scattered in (0, len(self._buckets)), "a round ends only when it is complete"
-            self._scattered, self.stale = 0, False
+            self._scattered = 0
+            self.stale = False
 
     @torch.no_grad()
     def abandon_round(self) -> None:
@@ -219,7 +222,8 @@ class GroupShards:
     def gather(self) -> None:
         """After the commit, give every bucket all reduced shards, and the flags of all ranks. This is a collective."""
         self._settled = self._offered_on
-        within, flags = self._within, [staged.flags() for staged in self._buckets]
+        within = self._within
+        flags = [staged.flags() for staged in self._buckets]
         present = torch.cat(flags).gt(0).to(torch.int32)
         operations = [within.all_gather(staged.values(), staged.shard()) for staged in self._buckets]
         for operation in reversed([*operations, within.allreduce(present, ReduceOp.MAX)]):

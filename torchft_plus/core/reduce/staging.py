@@ -31,7 +31,8 @@ def scaled_copy(pairs: Sequence[tuple[torch.Tensor, torch.Tensor]], factor: floa
     """
     batched: list[tuple[torch.Tensor, torch.Tensor]] = []
     for target, source in pairs:
-        widens, narrows = target.itemsize > source.itemsize, target.itemsize < source.itemsize
+        widens = target.itemsize > source.itemsize
+        narrows = target.itemsize < source.itemsize
         if factor == 1 or widens or not (target.is_cpu or narrows):
             batched.append((target, source))
         else:
@@ -176,7 +177,8 @@ class StagedBucket:
         if self._flat is None or not self._user.poll() or self._user.error is not None:
             # Drop the references first, so that the allocator can reuse the old memory if the communicator has released
             # it.
-            self._flat, self._views = None, []
+            self._flat = None
+            self._views = []
             self._values = self._flags = torch.empty(0)
             self._flat = torch.empty(self.bucket.elements, dtype=self.bucket.dtype, device=self._device)
             self._views = [

@@ -29,7 +29,8 @@ class TwoStages:
     """
 
     def __init__(self, communicator: Communicator, name: str, tensor: torch.Tensor) -> None:
-        self._communicator, self._name = communicator, name
+        self._communicator = communicator
+        self._name = name
         self._operation = PostedOperation(tensor)
 
     def poll(self) -> bool:

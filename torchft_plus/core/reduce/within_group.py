@@ -47,7 +47,8 @@ class WithinGroup:
         self, store: Store, rank: int, ranks: int, host: str, timeout_ms: int, check: Callable[[str], None]
     ) -> None:
         self._store = store
-        self._rank, self._ranks = rank, ranks
+        self._rank = rank
+        self._ranks = ranks
         self._host = host
         self._timeout_ms = timeout_ms
         self._check = check
@@ -132,7 +133,8 @@ class WithinGroup:
 
     def close(self, wait: bool) -> None:
         """Free the communicators. With ``wait``, slower ranks get a moment to finish their last operation."""
-        communicators, self._communicators = self._communicators, {}
+        communicators = self._communicators
+        self._communicators = {}
         for device, communicator in communicators.items():
             if wait:
                 _ending(communicator.allreduce(torch.zeros(1, device=device))).wait(collectives.CLOSE.s)
@@ -140,7 +142,9 @@ class WithinGroup:
 
     def _wait_for(self, keys: Mapping[int, str]) -> None:
         """Wait until each of these ranks has set its key."""
-        watch, limit_s, report_s = Stopwatch(_LOOK_S), self._timeout_ms / 1000, _REPORT_EVERY_S
+        watch = Stopwatch(_LOOK_S)
+        limit_s = self._timeout_ms / 1000
+        report_s = _REPORT_EVERY_S
         while not self._store.check(list(keys.values())):
             self._check("")
             waited_s = watch.tick()
@@ -159,7 +163,8 @@ class WithinGroup:
 
     def _mean(self, flat: torch.Tensor) -> None:
         """Each rank adds up one part in rank order. An all-reduce may round differently on another group's hardware."""
-        communicator, parts = self.connect(flat.device), torch.empty_like(flat)
+        communicator = self.connect(flat.device)
+        parts = torch.empty_like(flat)
         self.wait(communicator.all_to_all(parts, flat))
         power = (
             1 << (self._ranks - 1).bit_length()

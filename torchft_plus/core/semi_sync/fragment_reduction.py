@@ -88,7 +88,8 @@ class FragmentReduction:
 
     def begin(self, communicator: Communicator | None, weight: float) -> None:
         """Begin to reduce the fragment whose turn it is. This is called again once the weight is known."""
-        self._current, self._weight = self._reducers[self._turn()], weight
+        self._current = self._reducers[self._turn()]
+        self._weight = weight
         self._current.begin(communicator, weight)
         self._gates[self._current].watch()
 

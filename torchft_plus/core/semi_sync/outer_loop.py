@@ -276,7 +276,8 @@ class OuterLoop:
             # Groups that start a run together lag only by their download of the initial state, so they are waited for.
             grace_ms = 0 if self._manager.current_step() else self._manager.timeout_ms() // 4
             return self._manager.window_is_due(self._inner_steps, grace_ms=grace_ms)
-        now_s, steps = self._clock(), self._inner_steps
+        now_s = self._clock()
+        steps = self._inner_steps
         ready = now_s - self._started_s >= timed.seconds
         if self._forecast is not None and not ready:
             ready = not self._forecast.has_time(

@@ -36,7 +36,8 @@ class Cadence:
         """Record the start of the step after ``step``. Repeated steps are not measured."""
         if self._began_s is not None and step == self.step_seen + 1:
             self._steps_s.append(now_s - self._began_s)
-        self._began_s, self.step_seen = now_s, step
+        self._began_s = now_s
+        self.step_seen = step
 
     def digested(self, size_bytes: int, seconds: float) -> None:
         """Record that digesting ``size_bytes`` took ``seconds`` of CPU or accelerator time."""

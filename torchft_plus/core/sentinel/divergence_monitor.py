@@ -42,7 +42,8 @@ class DivergenceMonitor:
 
     def new_quorum(self) -> None:
         """Clear the previous quorum's verdict."""
-        self.ends, self.condemned = "", ()
+        self.ends = ""
+        self.condemned = ()
 
     def fill(self, block: pb.ControlBlock, reports: Sequence[pb.RankPosted], inspects: bool) -> None:
         """Add the evidence of this group's ranks to its block.
@@ -92,7 +93,9 @@ class DivergenceMonitor:
             The verdict, and the events to log.
         """
         # Blocks repeat their digests until the next one is due, so most rounds have nothing new.
-        digests, judged, self._judged = _common_digests(blocks), self._judged, None
+        digests = _common_digests(blocks)
+        judged = self._judged
+        self._judged = None
         if digests is not None and digests == judged:
             self._judged = digests
             return _NOTHING_NEW, []
@@ -100,7 +103,8 @@ class DivergenceMonitor:
         if finding.action is Action.GO_ON:
             self._judged = digests
         if finding.inspect is not None:
-            self._suspect, self._suspect_rank = finding.inspect, finding.group_rank
+            self._suspect = finding.inspect
+            self._suspect_rank = finding.group_rank
         if finding.action is Action.EXPEL:
             return finding, []  # The expelled groups report that, and the state of the run is intact.
         if finding.differences:
@@ -153,7 +157,8 @@ class DivergenceMonitor:
         if key != self._cycle_key:
             if self._cycle_key and key[0] < self._cycle_key[0] and slices == self._cycle_key[1]:
                 return None  # a late digest of the cycle before
-            self._cycle, self._cycle_key = set(), key
+            self._cycle = set()
+            self._cycle_key = key
         self._cycle.add(slice_)
         if len(self._cycle) < filled or len(self._compared) < _CHECKED_EVERY:
             return None

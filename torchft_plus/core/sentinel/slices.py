@@ -72,7 +72,8 @@ def cut(parts: Sequence[Part], unit_bytes: int) -> Layout:
         full = size_bytes > unit_bytes and not part.whole
         if open_unit and (full or open_unit[-1].class_ != part.class_):
             units.append(tuple(open_unit))
-            open_unit, size_bytes = [], part.size_bytes
+            open_unit = []
+            size_bytes = part.size_bytes
         open_unit.append(part)
     if open_unit:
         units.append(tuple(open_unit))

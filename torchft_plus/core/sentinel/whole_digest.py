@@ -72,7 +72,8 @@ class WholeDigest:
         if head != self._head:
             return {}
         try:
-            later, self._later = self._later, []
+            later = self._later
+            self._later = []
             for unit in later:
                 self._digest(unit)
             self._read_devices()
@@ -87,7 +88,8 @@ class WholeDigest:
         }
 
     def _digest_boundary(self, at_once: bool) -> None:
-        layout, moving = self._shared.lay_out(), self._registry.movement.within_step
+        layout = self._shared.lay_out()
+        moving = self._registry.movement.within_step
         self._digests = {part.name: [] for unit in layout.units for part in unit}
         for unit in layout.units:
             if not at_once and all(
@@ -130,7 +132,8 @@ class WholeDigest:
 
     def _fail(self, error: Exception) -> None:
         logger.warning("the state cannot be digested to verify a returning group: %r", error)
-        self._digests, self._later = {}, []
+        self._digests = {}
+        self._later = []
 
 
 def _of_text(text: str) -> int:

@@ -42,7 +42,8 @@ class _Source(Connection):
         self._stream.write([request_head("GET", f"{PATH}{part.digest}/{index}", self._host)])
 
     def receive(self, part: Part, index: int) -> None:
-        memory, checksum = part.piece(index), xxhash.xxh3_128()
+        memory = part.piece(index)
+        checksum = xxhash.xxh3_128()
         self._begin_answer(200, len(memory))
         self._stream.expect(len(memory) - MAX_HEAD_BYTES)  # Some of the body came with the head.
         self._stream.read_into([memory], checksum.update)
@@ -62,7 +63,8 @@ class Download:
     """
 
     def __init__(self, reply: pb.WeightsReply, security: Security, timeout_s: float) -> None:
-        self._security, self._timeout_s = security, timeout_s
+        self._security = security
+        self._timeout_s = timeout_s
         self._readers = list(reply.readers)
         self._learners = {learner.address: learner.digest for learner in reply.learners}
         self._connections: dict[str, _Source] = {}
@@ -93,7 +95,8 @@ class Download:
     def fill(self, parts: Sequence[Part], store: PartStore) -> None:
         """Download the missing pieces of ``parts``, which ``store`` serves meanwhile. Raises Incomplete."""
         self._wanted = {part: sorted(part.missing) for part in parts}
-        self._changed, self._progress_s = store.changed, time.monotonic()
+        self._changed = store.changed
+        self._progress_s = time.monotonic()
         with self._changed:
             for address in self._readers:
                 self._start(address)

@@ -43,12 +43,16 @@ class LighthouseReporter:
     def __init__(
         self, address: str, security: Security, timeout_s: float, report: Callable[[], pb.WeightsRequest]
     ) -> None:
-        self._address, self._security, self._timeout_s, self._report = address, security, timeout_s, report
+        self._address = address
+        self._security = security
+        self._timeout_s = timeout_s
+        self._report = report
         self.is_down = False
         """The last call got no answer."""
         self._answered = ""
         """The address that answered last."""
-        self._wake, self._closed = threading.Event(), False
+        self._wake = threading.Event()
+        self._closed = False
         self._thread = threading.Thread(target=self._run, name="weights-link", daemon=True)
         self._thread.start()
 
@@ -67,7 +71,8 @@ class LighthouseReporter:
         try:
             choices = sorted(candidates(self._address), key=lambda candidate: candidate != self._answered)
         except (OSError, ValueError) as error:  # The file with the address may not be written yet.
-            choices, failure = [], error
+            choices = []
+            failure = error
         for address in choices:
             try:
                 reply = exchange_weights(address, request, timeout_s=timeout_s, security=self._security)
@@ -76,7 +81,8 @@ class LighthouseReporter:
                 if isinstance(error, LighthouseRefused) and not self._answered:
                     raise
             else:
-                self._answered, self.is_down = address, False
+                self._answered = address
+                self.is_down = False
                 return reply
         if not self.is_down and not self._closed:
             logger.warning("new versions of %r must wait for the Lighthouse: %s", request.name, failure)
@@ -100,7 +106,8 @@ class LighthouseReporter:
             except LighthouseRefused as error:
                 if not refused:
                     logger.warning("%s", error)
-                refused, self.is_down = True, False
+                refused = True
+                self.is_down = False
             if not self._closed:
                 self._wake.wait(RETRY_PAUSE_S if self.is_down else REPORT_EVERY_MS / 1000)
         if self._answered and not self.is_down:

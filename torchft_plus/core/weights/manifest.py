@@ -142,7 +142,8 @@ def join(manifests: Sequence[Manifest]) -> dict[str, FullTensor]:
                     "whole value: make it a DTensor, or leave it out of what is published"
                 )
         for shard in manifest.shards:
-            dtype, shape = dtype_by_name(shard.dtype), tuple(shard.shape)
+            dtype = dtype_by_name(shard.dtype)
+            shape = tuple(shard.shape)
             whole = found.setdefault(shard.name, FullTensor(dtype, shape))
             if (whole.dtype, whole.shape) != (dtype, shape):
                 raise StateError(
@@ -185,7 +186,8 @@ def difference(published: Mapping[str, FullTensor], target: Mapping[str, torch.T
     """Describe the first tensor that prevents loading ``published`` into ``target``, or return None."""
     first_names: dict[object, str] = {}
     for name, whole in published.items():
-        own, theirs = target.get(name), f"{dtype_name(whole.dtype)}{list(whole.shape)}"
+        own = target.get(name)
+        theirs = f"{dtype_name(whole.dtype)}{list(whole.shape)}"
         if own is None:
             extra = next(
                 (f", which has {unpublished!r}" for unpublished in target if unpublished not in published), ""

@@ -75,7 +75,9 @@ class Publisher:
         self.closed = False
         self._lay_out = lambda: lay_out(source, dtype, learner.group_rank, learner.group_world_size)
         self._lay_out()  # Refuse unsupported tensors now, not in the middle of the run.
-        self._every, self._learner, self._committed = every, learner, committed
+        self._every = every
+        self._learner = learner
+        self._committed = committed
         self._before_step = before_step
         """Returns the buffers that the running step may have changed, each with its committed value."""
         self._first_quorum_id = first_quorum_id
@@ -139,7 +141,8 @@ class Publisher:
         self._finish_hashing()
         layout, tensors = self._lay_out()
         gpus = {tensor.device for _, tensor in tensors if tensor.is_cuda}
-        published_s, memory = time.monotonic(), self._free_memory(layout, pin=bool(gpus))
+        published_s = time.monotonic()
+        memory = self._free_memory(layout, pin=bool(gpus))
         saved = {identity(buffer): before for buffer, before in self._before_step()}
         with torch.inference_mode():
             for shard, tensor in tensors:
@@ -187,7 +190,8 @@ class Publisher:
             become_helper("weights")
         for event in copied:
             event.synchronize()
-        data, pieces = memory.numpy().data, range(-(-layout.size_bytes // layout.piece_bytes))
+        data = memory.numpy().data
+        pieces = range(-(-layout.size_bytes // layout.piece_bytes))
         checksums = [xxhash.xxh3_128_hexdigest(data[layout.piece(index)]) for index in pieces]
         manifest = replace(layout, checksums=checksums)
         encoded = manifest.to_bytes()

@@ -52,7 +52,8 @@ logger = get_logger("core.weights.reader", former="weights.reader")
 
 WORKER_VARIABLE = "TORCHFT_PLUS_WORKER"
 _POLL_S = 1.0
-_COPY_THREADS, _BYTES_PER_THREAD = 4, 16 << 20
+_COPY_THREADS = 4
+_BYTES_PER_THREAD = 16 << 20
 _ATTEMPTS = 3
 """A call makes this many attempts to download, even if ``wait_s`` has passed."""
 
@@ -157,7 +158,9 @@ class WeightReader:
             self._target_tensors(target)
         self._security = (Security.resolve() if security is None else security).read_only()
         self._host = numeric(host) if (host := os.environ.get(BIND_VARIABLE)) else ""
-        self._serves, self._timeout_s, self._id = serve, timeout_s, secrets.token_hex(16)
+        self._serves = serve
+        self._timeout_s = timeout_s
+        self._id = secrets.token_hex(16)
         self._held: tuple[Version, float] | None = None
         """The last version that was delivered whole, and when it was published. Only newer ones are requested."""
         self._unfinished: _Staged | None = None
@@ -260,7 +263,8 @@ class WeightReader:
 
     def _hold(self, staged: _Staged, streamed: bool) -> None:
         self._held = (staged.version, staged.published_s)
-        self._unfinished, self._streamed = None, staged if streamed else None
+        self._unfinished = None
+        self._streamed = staged if streamed else None
         self._reporter.report_now()
 
     def _stage(self, wait_s: float, at_least: int | None, owed: _Staged | None) -> _Staged | None:
@@ -277,7 +281,8 @@ class WeightReader:
             raise ValueError(f"wait_s is {wait_s}: give 0 or more seconds")
         if at_least is not None and not (type(at_least) is int and 0 <= at_least < 2**63):
             raise ValueError(f"at_least is {at_least!r}: give a step, or None")
-        end_s, attempts = time.monotonic() + wait_s, 0
+        end_s = time.monotonic() + wait_s
+        attempts = 0
         failed: list[pb.WeightsSource] = []
         try:
             while True:

@@ -107,7 +107,8 @@ class PartStore:
 
 class _Session:
     def __init__(self, stream: Stream, store: PartStore) -> None:
-        self._stream, self._store = stream, store
+        self._stream = stream
+        self._store = store
 
     def answer(self, request: Request, max_wait_ms: int) -> bool:
         match = re.fullmatch(PATH + r"([0-9a-f]{32})(?:/([0-9]{1,9}))?", request.path)

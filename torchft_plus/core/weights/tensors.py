@@ -113,7 +113,8 @@ def lay_out(
     copies: dict[object, tuple[Shard, torch.Tensor]] = {}
     size_bytes = 0
     for name, tensor, is_buffer in named_tensors(source):
-        local, start = local_tensor(tensor, name), (0,) * tensor.dim()
+        local = local_tensor(tensor, name)
+        start = (0,) * tensor.dim()
         sample = ""
         if isinstance(tensor, DTensor):
             if (start := _start_of(tensor, local, name)) is None:
@@ -140,7 +141,8 @@ def lay_out(
 
 def _start_of(tensor: DTensor, local: torch.Tensor, name: str) -> tuple[int, ...] | None:
     """Return where this rank's shard starts in the whole tensor, or None if another rank publishes the same shard."""
-    mesh, placements = tensor.device_mesh, tensor.placements
+    mesh = tensor.device_mesh
+    placements = tensor.placements
     coordinate = mesh.get_coordinate()
     if coordinate is None or any(
         at and placement.is_replicate() for at, placement in zip(coordinate, placements, strict=True)

@@ -25,8 +25,10 @@ def patch(module: Any) -> None:
 
     A ``Trainer`` that cannot be part of the job is left alone, because it may only predict.
     """
-    connector, package = module._AcceleratorConnector, module.__name__.partition(".trainer.")[0]
-    initialize, fit = connector.__init__, module.Trainer.fit
+    connector = module._AcceleratorConnector
+    package = module.__name__.partition(".trainer.")[0]
+    initialize = connector.__init__
+    fit = module.Trainer.fit
     signature = inspect.signature(initialize)
 
     @functools.wraps(initialize)
@@ -54,7 +56,8 @@ def patch(module: Any) -> None:
 
 def _show_job_size(kind: Any) -> None:
     """Let the groups count as further nodes. ``world_size`` comes from our strategy."""
-    nodes, devices = kind.num_nodes.fget, kind.num_devices.fget
+    nodes = kind.num_nodes.fget
+    devices = kind.num_devices.fget
 
     def shows_job(trainer: Any) -> bool:
         return getattr(trainer.strategy, "_shows_job", False)
@@ -74,7 +77,8 @@ def _show_job_size(kind: Any) -> None:
 
 def _take_over(initialize: Any, bound: inspect.BoundArguments, package: str) -> str:
     """Initialise the connector with our strategy. Return why it does not fit the job, or an empty string."""
-    options, per_host = bound.arguments, int(os.environ["LOCAL_WORLD_SIZE"])
+    options = bound.arguments
+    per_host = int(os.environ["LOCAL_WORLD_SIZE"])
     hosts = int(os.environ["WORLD_SIZE"]) // per_host
     given = options["strategy"]
     options["strategy"] = _replace(given, importlib.import_module(f"{package}.strategies"))
@@ -105,9 +109,11 @@ def _replace(strategy: Any, strategies: Any) -> Any:
     )
 
     kind: Any = type(strategy)
-    name, options = kind.__name__, None
+    name = kind.__name__
+    options = None
     if isinstance(strategy, str):
-        name, key = repr(strategy), "ddp" if strategy.lower() == "auto" else strategy.lower()
+        name = repr(strategy)
+        key = "ddp" if strategy.lower() == "auto" else strategy.lower()
         if key not in strategies.StrategyRegistry:
             return strategy  # Lightning explains the mistake.
         kind, options = (strategies.StrategyRegistry[key][part] for part in ("strategy", "init_params"))

@@ -235,7 +235,8 @@ class Autosave(StepObserver):
         Raises:
             SettingsError: a named folder cannot be used, or belongs to another job.
         """
-        job, state = self._job, self._job.state
+        job = self._job
+        state = self._job.state
         windowed = job.status.windowed
         if windowed and self.is_named:
             raise SettingsError(
@@ -294,7 +295,9 @@ class Autosave(StepObserver):
         return [tensor for part in self._attached for _, tensor in part.held_parameters()]
 
     def _blocker(self, has_saved: bool) -> str:
-        job, folder, settings = self._job, self._folder, self._settings
+        job = self._job
+        folder = self._folder
+        settings = self._settings
 
         def check() -> str:
             if self._owner is None:
@@ -344,7 +347,8 @@ class Autosave(StepObserver):
         return not is_known and self.proof.is_other_job(record)
 
     def _load(self) -> Head | None:
-        job, loaded = self._job, self._job.status.head.step
+        job = self._job
+        loaded = self._job.status.head.step
         search = Search(job, self._folder)
         found = search.newer_than(loaded)
         self._writer.damaged.update(search.damaged)
@@ -453,7 +457,8 @@ class Autosave(StepObserver):
         self._refuse_if_alone()
         if (quorum := self._job.status.quorum) is not None:  # A resumed run may commit no step.
             self._announce(quorum.quorum_id)
-        is_due, self._is_due = self._is_due, False
+        is_due = self._is_due
+        self._is_due = False
         if is_due and at_boundary and not plan.catching_up:
             self._save(within_step=False, background=True)
 
@@ -463,7 +468,8 @@ class Autosave(StepObserver):
             self._save(within_step, background=False)
 
     def _save(self, within_step: bool, background: bool) -> None:
-        job, began_s = self._job, time.monotonic()
+        job = self._job
+        began_s = time.monotonic()
         with job.saves.saving(_NAME, periodic=background, automatic=True) as save, ExitStack() as views:
             if not save.is_writer_group:
                 return

@@ -194,11 +194,13 @@ def compare_results(old: Result, repeats: Sequence[Result]) -> Finding:
     new = repeats[0]
     has_sketches = all(result.sketch for result in (old, *repeats))
     if has_sketches and old.ends_turn == new.ends_turn and old.kernels == new.kernels:
-        then, now = old.sketch, [result.sketch for result in repeats]
+        then = old.sketch
+        now = [result.sketch for result in repeats]
         text = "the next batch has another gradient"
         rounding = _OTHER_PROCESSOR if old.processor else ROUNDING_IN_16_BITS
     elif old.loss and new.loss:
-        then, now = [old.loss], [[result.loss] for result in repeats]
+        then = [old.loss]
+        now = [[result.loss] for result in repeats]
         text = "the next batch has another loss"
         rounding = _OTHER_PROCESSOR
     else:

@@ -115,7 +115,8 @@ class _Folder:
         old = parse_identity(record["identity"])
         of_script = Command(command[start:])
         new = identity_of(of_script, os.getcwd(), environment, named_files(of_script))
-        then, now = old.options or {}, new.options or {}
+        then = old.options or {}
+        now = new.options or {}
         if kind == "module":  # Its ranks have recorded the name of its file.
             now[SCRIPT] = then.get(SCRIPT, "")
         changes = changes_between(old, new)

@@ -191,7 +191,8 @@ class ResumeProof:
 
     def _compare_settings(self, record: Record, state: StateRegistry) -> None:
         job = self._job
-        old, new = record.identity.settings, self.identity.settings
+        old = record.identity.settings
+        new = self.identity.settings
         differences = job.group.from_leader(lambda: fixed_settings.differences(old, new))
         if differences and job.settings.on_program_change != "warn":
             raise self._refusal(f"it differs in {differences[0]}", " with the new value")
@@ -307,7 +308,8 @@ class ResumeProof:
 
     @torch.no_grad()
     def _against_weights(self, record: Record, parameters: Sequence[torch.Tensor]) -> Finding:
-        old, new = record.start, self._start
+        old = record.start
+        new = self._start
         finding = self._against_start(record)
         if old is None or new is None or finding.answer is Answer.SAME:
             return finding

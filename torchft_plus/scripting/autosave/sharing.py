@@ -29,7 +29,8 @@ class Sharing:
     """The part of a group's rank 0. The calls within a step touch no file."""
 
     def __init__(self, job: JobServices, folder: RankFolder) -> None:
-        self._job, self._folder = job, folder
+        self._job = job
+        self._folder = folder
         self._name = _PREFIX + uuid.uuid4().hex
         self._writing: Future[None] | None = None
         self._sent_in = 0
@@ -61,7 +62,8 @@ class Sharing:
         self._is_over = True
 
     def _look_for(self, name: str, writer: str) -> None:
-        folder, is_absent = self._folder, False
+        folder = self._folder
+        is_absent = False
         for _ in range(_LOOKS):
             is_absent = False
             with contextlib.suppress(OSError):  # An outage proves nothing.

@@ -76,12 +76,14 @@ def copied_contents(state: StateRegistry, head: Head, selection: Selection | Non
         MemoryError, RuntimeError: there is no memory for the copy.
     """
     selection = selection or Selection(state.snapshot())
-    snapshot, lock = selection.stored, threading.Condition()
+    snapshot = selection.stored
+    lock = threading.Condition()
     version = ServedSnapshot(head, snapshot, state.signature(), lock)
     version.pin = Pin(expected=1, deadline=math.inf)
     version.memory.recurs = True
     version.memory.detach()
-    memory, size_bytes = version.memory, version.size_bytes
+    memory = version.memory
+    size_bytes = version.size_bytes
 
     def data() -> Iterator[memoryview]:
         staging = SendStaging()

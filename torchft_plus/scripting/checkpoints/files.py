@@ -52,7 +52,8 @@ class Contents:
 
 def write_file(contents: Contents, file: BinaryIO) -> None:
     """Write ``contents``. If the file cannot seek, the data is read twice, because the checksum precedes it."""
-    manifest, omissions = contents.manifest, contents.omissions
+    manifest = contents.manifest
+    omissions = contents.omissions
     text = _describe(manifest, omissions)
     checksum = xxhash.xxh3_128(text)
     stored = [spec for spec in manifest.tensors if spec.name not in omissions]
@@ -95,7 +96,8 @@ def read_file(content: torch.Tensor, name: str) -> tuple[Manifest, Omissions, to
     except (ValueError, LookupError, TypeError) as error:
         raise StateError("its header cannot be read") from error
     check_format(f"the checkpoint {name}", max(version, 1), FORMAT)
-    text, data = str(metadata.get("manifest")).encode(), content[data_start:]
+    text = str(metadata.get("manifest")).encode()
+    data = content[data_start:]
     checksum = xxhash.xxh3_128(text)
     checksum.update(memory_of(data))
     if checksum.hexdigest() != metadata.get("checksum"):
@@ -129,7 +131,8 @@ def _parse(text: bytes, header_bytes: int) -> tuple[Manifest, Omissions]:
             "values": dict(values),
             "trees": dict(trees),
         }:
-            head, specs = Head(step, quorum_id), parse_tensors(entries)
+            head = Head(step, quorum_id)
+            specs = parse_tensors(entries)
             omissions = Omissions(document.get("frozen", {}), frozenset(document.get("replicated", ())))
             attributes = parse_attributes(document)
             manifest = Manifest(head, signature, specs, header_bytes, values, trees, _attributes=attributes)

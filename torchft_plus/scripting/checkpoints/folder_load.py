@@ -63,7 +63,10 @@ class Search:
     def __init__(
         self, job: JobServices, folder: RankFolder, register: Callable[[], object] = lambda: None
     ) -> None:
-        self._job, self._state, self._folder, self._register = job, job.state, folder, register
+        self._job = job
+        self._state = job.state
+        self._folder = folder
+        self._register = register
         self.is_named = False
         """The location is one checkpoint, not a folder of them."""
         self.damaged: list[str] = []
@@ -81,7 +84,8 @@ class Search:
             FormatError: a later release wrote it.
             OSError: the folder cannot be listed.
         """
-        folder, job = self._folder, self._job
+        folder = self._folder
+        job = self._job
         named = on_all_ranks(job.group.exchange, folder.named_file)
         if any(named):
             self.is_named = True
@@ -102,7 +106,8 @@ class Search:
 
     def newer_than(self, step: int) -> Verified | None:
         """Like ``run``, but consider only later steps. If those are damaged and ``step`` is not 0, warn and return None."""
-        folder, job = self._folder, self._job
+        folder = self._folder
+        job = self._job
         listing: dict[Head, list[str]] = {}
 
         def committed() -> list[tuple[int, int]]:
@@ -156,7 +161,8 @@ class Search:
         present = self._job.group.exchange([(head.step, head.quorum_id) for head in folder.present(listing)])
         try:
             if copied := common_heads(present):
-                found, self.unfinished = self._newest(copied), ""
+                found = self._newest(copied)
+                self.unfinished = ""
                 return found
             if present[0]:  # This raises CheckpointMismatch if the files are those of a smaller group.
                 self._newest(common_heads(present[:1])[:1])
@@ -198,7 +204,8 @@ class Search:
         return verified[0]
 
     def _verify(self, path: str, head: Head | None) -> Verified:
-        storage, own = self._folder.storage, self._state.signature()
+        storage = self._folder.storage
+        own = self._state.signature()
         name = storage.describe(path)
         manifest, omissions, data = read_file(storage.read(path), name)
         if head not in (None, manifest.head):
@@ -256,7 +263,8 @@ class Search:
         """Return the bytes of the tensors that ``path`` leaves to the file of rank 0."""
         if not names:
             return {}
-        storage, first = self._folder.storage, first_file_beside(path)
+        storage = self._folder.storage
+        first = first_file_beside(path)
         manifest, omissions, data = read_file(storage.read(first), storage.describe(first))
         stored = {spec.name: spec for spec in manifest.tensors if spec.name not in omissions}
         if manifest.head != head or not stored.keys() >= set(names):

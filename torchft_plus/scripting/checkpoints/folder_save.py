@@ -21,7 +21,8 @@ Exchange = Callable[[object], list[Any]]
 
 def on_all_ranks(exchange: Exchange, action: Callable[[], T]) -> list[T]:
     """Run ``action``, and return the JSON results of all ranks. If one gets an ``OSError``, all raise it."""
-    result, failure = None, None
+    result = None
+    failure = None
     try:
         result = action()
     except OSError as error:

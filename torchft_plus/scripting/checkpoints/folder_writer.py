@@ -109,10 +109,12 @@ class FolderWriter:
             return
         try:
             _require_memory(selection)
-            contents, is_copy = copied_contents(state, head, selection), True
+            contents = copied_contents(state, head, selection)
+            is_copy = True
         except (MemoryError, RuntimeError) as error:  # torch's allocator raises RuntimeError.
             logger.warning("training waits for this save, because the state cannot be copied: %s", error)
-            contents, is_copy = live_contents(state, head, selection), False
+            contents = live_contents(state, head, selection)
+            is_copy = False
         save.background = self._upload = self._start_upload(target, save, contents, is_copy)
 
     def await_upload(self) -> None:
@@ -183,5 +185,6 @@ def _without_frames(error: BaseException) -> BaseException:
     """Return ``error`` without the tracebacks of its chain, whose frames would keep the copy of the state."""
     link: BaseException | None = error
     while link is not None and link.__traceback__ is not None:
-        link.__traceback__, link = None, link.__cause__ or link.__context__
+        link.__traceback__ = None
+        link = link.__cause__ or link.__context__
     return error

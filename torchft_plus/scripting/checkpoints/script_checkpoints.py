@@ -139,7 +139,8 @@ class ScriptCheckpoints(StepObserver):
                 "strict=True needs background=False, because a write in the background fails after the call has returned"
             )
         if self._closed:  # Nothing waits for the write any more, and no other group can take it over.
-            strict, background = True, False
+            strict = True
+            background = False
         order = _Order(
             RankFolder(folder, self._job.settings.group_rank), keep, every_group, strict, background
         )
@@ -218,7 +219,8 @@ class ScriptCheckpoints(StepObserver):
 
     def before_shutdown(self) -> None:
         """A run that has resumed from its last step commits nothing, but may still lack its copy in another folder."""
-        orders, self._without_step = self._without_step.values(), {}
+        orders = self._without_step.values()
+        self._without_step = {}
         if self._resumed is None or self._job.status.last_outcome is not None or sys.exception() is not None:
             return
         head, path = self._resumed
@@ -244,7 +246,8 @@ class ScriptCheckpoints(StepObserver):
         )
 
     def _save(self, order: _Order, last: bool) -> None:
-        is_first, self._is_first = self._is_first, False
+        is_first = self._is_first
+        self._is_first = False
         series = series_of(order.folder)
         step = self._job.status.head.step
         is_periodic = self._asked_at.get(series, step) < step

@@ -199,7 +199,8 @@ class Accelerator(_Accelerator):
     @contextmanager
     def _within_group(self) -> Generator[None]:
         """Let Accelerate's own code see the ranks of this group, which are those of its collectives."""
-        before, self._job_wide = self._job_wide, False
+        before = self._job_wide
+        self._job_wide = False
         try:
             yield
         finally:
@@ -268,7 +269,8 @@ class Accelerator(_Accelerator):
         if self._loader is not None:
             with self._within_group():
                 return super().prepare_data_loader(data_loader, device_placement, *args, **kwargs)
-        seed, config = self.dataloader_config.data_seed, self.dataloader_config
+        seed = self.dataloader_config.data_seed
+        config = self.dataloader_config
         virtual = VirtualLoaders(self._job, config, self._shuffle_seed, seed, lambda: [self, *self._models])
         if seed is None and isinstance(sampler := getattr(data_loader, "sampler", None), RandomSampler):
             seed = sampler.generator.initial_seed() if sampler.generator else None
@@ -347,7 +349,9 @@ class Accelerator(_Accelerator):
     @contextmanager
     def _standing_in(self) -> Generator[None]:
         """Skip the updates, and drop the gradients. The loader restores the registered objects before the next step."""
-        before, self.sync_gradients, self._is_standing_in = self.sync_gradients, False, True
+        before = self.sync_gradients
+        self.sync_gradients = False
+        self._is_standing_in = True
         with ExitStack() as stack:
             reshard_all()
             stack.enter_context(without_trace(self._job.models))
@@ -358,7 +362,8 @@ class Accelerator(_Accelerator):
             try:
                 yield
             finally:
-                self.sync_gradients, self._is_standing_in = before, False
+                self.sync_gradients = before
+                self._is_standing_in = False
 
     @contextmanager
     def accumulate(self, *models: Any) -> Generator[None]:
@@ -432,7 +437,8 @@ class Accelerator(_Accelerator):
 
     def check_trigger(self) -> bool:
         """Return whether any group has called ``set_trigger`` before the last step, and reset the trigger."""
-        triggered, self._job.stopping = self._job.stopping, False
+        triggered = self._job.stopping
+        self._job.stopping = False
         self._guard.knows_step |= triggered
         return triggered
 
@@ -572,14 +578,17 @@ class Accelerator(_Accelerator):
         Returns:
             The folder if this group has written it, or else None.
         """
-        project, storage = self.project_configuration, self._job.storage
+        project = self.project_configuration
+        storage = self._job.storage
         limit = None
         if project.automatic_checkpoint_naming:
-            project.iteration, limit = self._job.manager.current_step(), project.total_limit
+            project.iteration = self._job.manager.current_step()
+            limit = project.total_limit
             output_dir = Path(self.project_dir, "checkpoints", f"{_PREFIX}{project.iteration}")
         asked = local_path(output_dir, "the folder of save_state()")
         target = asked if project.automatic_checkpoint_naming else self._writer.folder_for(asked)
-        staging, is_sharded = storage.staging(target), self.is_fsdp2 or self.deepspeed_plugin is not None
+        staging = storage.staging(target)
+        is_sharded = self.is_fsdp2 or self.deepspeed_plugin is not None
 
         batches = self.step  # Accelerate saves this count, which the next step changes.
 
@@ -641,7 +650,8 @@ class Accelerator(_Accelerator):
     def _plain_naming(self) -> Generator[None]:
         """Keep Accelerate from naming the folder, and from pruning before it writes."""
         project = self.project_configuration
-        before, project.automatic_checkpoint_naming = project.automatic_checkpoint_naming, False
+        before = project.automatic_checkpoint_naming
+        project.automatic_checkpoint_naming = False
         try:
             yield
         finally:
@@ -657,11 +667,15 @@ class Accelerator(_Accelerator):
             SettingsError: ``input_dir`` is incomplete, or was not written by this class.
             StateError: ``input_dir``, or else every checkpoint, is damaged.
         """
-        manager, seed, loaded = self._job.manager, torch.initial_seed(), {}
+        manager = self._job.manager
+        seed = torch.initial_seed()
+        loaded = {}
         if input_dir is not None:
-            parent, named = None, str(local_path(input_dir, "the folder of load_state()").expanduser())
+            parent = None
+            named = str(local_path(input_dir, "the folder of load_state()").expanduser())
         elif self.project_configuration.automatic_checkpoint_naming:
-            parent, named = Path(self.project_dir, "checkpoints"), None
+            parent = Path(self.project_dir, "checkpoints")
+            named = None
         else:
             raise SettingsError("load_state() needs a folder, or automatic_checkpoint_naming")
 

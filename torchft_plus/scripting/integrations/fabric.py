@@ -41,7 +41,8 @@ from torchft_plus.scripting.torchft_api.manager import Manager
 
 _PACKAGE = default_package()
 _DDPStrategy: Any = _PACKAGE.fabric("strategies.DDPStrategy")
-_STEPS, _REGISTER = "fabric.strategy.completed_steps", "the register methods of fabric.strategy.manager.state"
+_STEPS = "fabric.strategy.completed_steps"
+_REGISTER = "the register methods of fabric.strategy.manager.state"
 
 
 class _Replicated(Convertible, Checkpointing):
@@ -64,7 +65,8 @@ class _Replicated(Convertible, Checkpointing):
         super().__init__(**kwargs)
         if environment := environment_of_group(self._package, manager, kwargs):
             self.cluster_environment = environment
-        self._given_manager, self._accumulate = manager, accumulate
+        self._given_manager = manager
+        self._accumulate = accumulate
         self._options = resolve_batch({"batch": batch}, os.environ, "wait")
         self._split_turns = split_turns
         self._job: Any = None
@@ -102,7 +104,8 @@ class _Replicated(Convertible, Checkpointing):
             GracefulExit: training ended before this group had caught up.
             UnsupportedLoopError: a counter of the script ended the loop, and was wrong after a restart.
         """
-        job, loader = self._launched(), self._loader
+        job = self._launched()
+        loader = self._loader
         if job.finished:
             return
         ended_by_script = loader is not None and loader.in_use
@@ -271,7 +274,8 @@ class _Replicated(Convertible, Checkpointing):
         """Return a ``TrainingLoader`` for the first loader, and Fabric's usual wrapper for later ones."""
         if self._loader is not None:
             return inherited(loader, use_distributed_sampler, move_to_device)
-        seed, batch = int(os.environ.get("PL_GLOBAL_SEED", "0")), self._options.batch
+        seed = int(os.environ.get("PL_GLOBAL_SEED", "0"))
+        batch = self._options.batch
         build = fabric_loaders(self._fabric, loader, use_distributed_sampler, self._job, batch == "elastic")
         has_sampler = isinstance(loader.sampler, torch.utils.data.DistributedSampler)
         own = self._job.wrap_loader(
@@ -300,7 +304,8 @@ class _Replicated(Convertible, Checkpointing):
         Raises:
             SettingsError: the batch does not come from the training loader.
         """
-        job, loader = self._job, self._loader
+        job = self._job
+        loader = self._loader
         if loader is None or not loader.in_use:
             raise SettingsError(
                 "fabric.backward() ran outside a loop over the training data. The first DataLoader that is passed to "

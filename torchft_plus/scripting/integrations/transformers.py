@@ -131,7 +131,8 @@ class FaultTolerantMixin(HubUploads):
         require(Feature.TRAINER)
         warn_if_untested("transformers")
         warn_if_untested("accelerate")
-        self._given_manager, self._given_batch = manager, batch
+        self._given_manager = manager
+        self._given_batch = batch
         self._split_turns = split_turns
         self._share_evaluation = share_evaluation
         self._loaders: TrainerLoaders | None = None
@@ -164,8 +165,10 @@ class FaultTolerantMixin(HubUploads):
             require(Feature.TRAINER_DEEPSPEED)
         self.callback_handler = Callbacks(self.callback_handler, self._job, self._role)
         self._token_weights = TokenWeights(self, self._job.storage.warn)
-        self._backward, self.accelerator.backward = self.accelerator.backward, self._backward_in_step
-        self._weight, self._loss = 1.0, 0.0
+        self._backward = self.accelerator.backward
+        self.accelerator.backward = self._backward_in_step
+        self._weight = 1.0
+        self._loss = 0.0
         self._counted_step = 0
         """The Manager's step after this process's last step."""
         self._resume_from: str | None = None
@@ -237,13 +240,12 @@ class FaultTolerantMixin(HubUploads):
         return self._training_loader()
 
     def _training_loader(self) -> StepLoader:
-        job, args = self._job, self.args
+        job = self._job
+        args = self.args
         if job.loader is not None:
             return job.loader
-        seed, config = (
-            args.seed if args.data_seed is None else args.data_seed,
-            self.accelerator.dataloader_config,
-        )
+        seed = args.seed if args.data_seed is None else args.data_seed
+        config = self.accelerator.dataloader_config
         virtual = VirtualLoaders(job, config, self._shuffle_seed, seed, self._shared_with_loaders)
         self._loaders = TrainerLoaders(self, virtual)
         loader = self._loaders.unsplit()
@@ -412,7 +414,9 @@ class FaultTolerantMixin(HubUploads):
             raise
 
     def _run_epoch(self, *args: Any, **kwargs: Any) -> None:
-        job, loader, epoch = self._job, self._training_loader(), kwargs["epoch"]
+        job = self._job
+        loader = self._training_loader()
+        epoch = kwargs["epoch"]
         self.callback_handler.batches_per_epoch = kwargs["steps_in_epoch"]
         loader.set_epoch(epoch)
         while True:  # After a refused step, Trainer's loop is entered again at the run's position.
@@ -458,7 +462,8 @@ class FaultTolerantMixin(HubUploads):
     def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int, device: Any) -> Any:
         if self._constant_steps is not None:
             return super().get_batch_samples(epoch_iterator, num_batches, device)
-        loader, batches = self._training_loader(), []
+        loader = self._training_loader()
+        batches = []
         for batch in self._batches:
             batches.append(batch)
             if loader.ends_step:
@@ -673,7 +678,8 @@ class FaultTolerantMixin(HubUploads):
 
     def save_model(self, output_dir: Any = None, *args: Any, **kwargs: Any) -> None:
         """Save the model if this is the writer group. After training the others wait, and one takes over if it fails."""
-        storage, write_files = self._job.storage, partial(super().save_model, output_dir, *args, **kwargs)
+        storage = self._job.storage
+        write_files = partial(super().save_model, output_dir, *args, **kwargs)
         if storage.active:  # It is part of a checkpoint or an upload.
             with storage.together() if self._staged_in else nullcontext():
                 write_files()
@@ -697,7 +703,8 @@ class FaultTolerantMixin(HubUploads):
 
     def _save_unrequested(self) -> None:
         """Save a checkpoint that the stock job lacks. It replaces none of another run, and causes no pruning."""
-        job, step = self._job, self.state.global_step
+        job = self._job
+        step = self.state.global_step
         target = Path(self.args.output_dir, f"{_PREFIX}{step}")
         progress = self.manager.progress()
         exists, is_own = job.services.group.from_leader(
@@ -717,7 +724,8 @@ class FaultTolerantMixin(HubUploads):
             self._save_checkpoint(self.model, None)
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
-        storage, state = self._job.storage, self.state
+        storage = self._job.storage
+        state = self.state
         target = Path(self._get_output_dir(trial), f"{_PREFIX}{state.global_step}")
         staging, write_files = storage.staging(target), partial(super()._save_checkpoint, model, trial)
         is_best = state.best_global_step == state.global_step
@@ -746,7 +754,8 @@ class FaultTolerantMixin(HubUploads):
                         stack.enter_context(self._shown_to_subclass(staging))
                     write_files()
             finally:
-                self._staged_in, state.best_model_checkpoint = None, best
+                self._staged_in = None
+                state.best_model_checkpoint = best
             if save.is_writer:
                 folder = staging.path / target.name
                 # Trainer has looked for the best in the wrong place.
@@ -892,7 +901,8 @@ class FaultTolerantMixin(HubUploads):
         initialize = partial(
             super()._init_training_state, max_steps, num_update_steps_per_epoch, num_train_epochs
         )
-        checkpoint, results = resume_from_checkpoint, []
+        checkpoint = resume_from_checkpoint
+        results = []
 
         def load() -> None:
             results.append(initialize(checkpoint, trial))

@@ -50,7 +50,9 @@ class EpochLoop(ABC):
     def __init__(self, manager: Manager, name: str, accumulate: int) -> None:
         if accumulate < 1:
             raise ValueError(f"accumulate is {accumulate}: it must be at least 1")
-        self._manager, self._name, self.accumulate = manager, name, accumulate
+        self._manager = manager
+        self._name = name
+        self.accumulate = accumulate
         self._yields_nothing = False
         self._loop_epoch = 0
         """The epoch that the script's loop is in, or is about to begin."""
@@ -64,7 +66,8 @@ class EpochLoop(ABC):
         """The draw of the last step, until ``_settle`` has seen the outcome."""
         self._warned_of_mismatch = False
         self._phase = LoopPhase()
-        self._is_cut_off, self._was_cut_off = job_of(manager).end.is_cut_off, False
+        self._is_cut_off = job_of(manager).end.is_cut_off
+        self._was_cut_off = False
         manager.follow(self)
         self._held = job_of(manager).resuming.held_values
         self._begun = job_of(manager).record.epochs
@@ -96,7 +99,8 @@ class EpochLoop(ABC):
             self._source.told_epochs[self._announced] = epoch
             return
         self._settle()
-        self._loop_epoch, self._counts_epochs = max(self._loop_epoch, epoch), False
+        self._loop_epoch = max(self._loop_epoch, epoch)
+        self._counts_epochs = False
 
     def epochs(self, stop: int, *, start: int = 0) -> Iterator[int]:
         """Yield the run's epochs below ``stop``. In a restarted or resumed group, the first is the run's current one.
@@ -140,7 +144,8 @@ class EpochLoop(ABC):
         """See ``DataOfSteps``."""
         self._held.release()
         if self._draw is not None:
-            self._ended, self._draw = self._draw, None
+            self._ended = self._draw
+            self._draw = None
 
     # --- for subclasses ---
 
@@ -159,7 +164,8 @@ class EpochLoop(ABC):
         self._settle()
         if self._draw is not None and any(part.has_inputs() for part in self._manager.attached):
             raise self._too_many()
-        self._draw, epoch = None, self._loop_epoch
+        self._draw = None
+        epoch = self._loop_epoch
         if not self._manager.started and self.epoch > epoch:
             raise DataLoopError(
                 f"the checkpoint is in epoch {self.epoch}, but the loop starts at epoch {epoch}: write the loop as "
@@ -176,11 +182,13 @@ class EpochLoop(ABC):
             )
             self._manager.events.emit("warning", **warning_fields(text, reservation))
         while (draw := self._draw or self._start_draw(epoch)) is not None:
-            self._begun[self._inside], self._phase.steps = epoch, 0
+            self._begun[self._inside] = epoch
+            self._phase.steps = 0
             try:
                 yield draw
             finally:
-                self._begun[self._inside], self._phase.steps = -1, None
+                self._begun[self._inside] = -1
+                self._phase.steps = None
 
     def _locate(self) -> None:
         """Begin a step if the run's position is unknown. Otherwise the script's next code runs between steps."""
@@ -246,7 +254,8 @@ class EpochLoop(ABC):
         if script_state := job_of(self._manager).parts.find(ScriptState):
             script_state.register(())  # Schedulers are otherwise registered at the first step.
         self._held.hold(self._manager.state)
-        self._yields_nothing, self._held.repeats_epoch_end = True, not last
+        self._yields_nothing = True
+        self._held.repeats_epoch_end = not last
         try:
             yield from self._announce(epoch)
         finally:
@@ -255,7 +264,8 @@ class EpochLoop(ABC):
 
     def _begin_step(self) -> None:
         """Begin a step, which tells a restarted group the run's position. The script may still be setting up."""
-        manager, own = self._manager, self._source.name
+        manager = self._manager
+        own = self._source.name
         if not manager.in_step and (manager.started or manager.attached):
             data = job_of(manager).step.data
             before = dict(data.positions) if manager.started else {}
@@ -277,7 +287,8 @@ class EpochLoop(ABC):
             return None
         if self._loop_epoch > epoch:
             return None  # No step begins, so the script's end-of-epoch code runs before peers read the state.
-        held, name = self._held, self._source.name
+        held = self._held
+        name = self._source.name
         was_open = self._manager.in_step
         if not was_open:
             self._begun[name] = epoch
@@ -305,7 +316,9 @@ class EpochLoop(ABC):
 
     def _settle(self) -> None:
         """Check the step that has ended, and move on to the next epoch if that step has completed one."""
-        draw, outcome, self._ended = self._ended, self._manager.last_outcome, None
+        draw = self._ended
+        outcome = self._manager.last_outcome
+        self._ended = None
         if draw is None or outcome is None:
             return
         if not self._is_complete(draw):
@@ -316,7 +329,8 @@ class EpochLoop(ABC):
         if outcome.refused or (committed := self._committed()) == draw.committed:
             return
         name = self._source.name
-        here, elsewhere = self._positions_after(draw)[name], self._manager.positions.get(name)
+        here = self._positions_after(draw)[name]
+        elsewhere = self._manager.positions.get(name)
         if here == elsewhere:
             self._loop_epoch = max(self._loop_epoch, committed // self._source.period)
         elif outcome.contributed and not self._warned_of_mismatch:

@@ -66,7 +66,8 @@ class IdleReading:
 
     def plan_seek(self, position: int, accumulate: int) -> Callable[[], None] | None:
         """See ``Reader``. ``position`` is the run's."""
-        data, likely = self._data, self._likely_rank()
+        data = self._data
+        likely = self._likely_rank()
         if likely is None or not self._job.status.is_catching_up:
             return None
         if data.source.batches_before(position) <= _near(accumulate):
@@ -84,7 +85,8 @@ class IdleReading:
 
     def _read_first(self) -> list[Any]:
         data = self._data
-        source, virtual_rank = data.fitting_source(), data.place.of(0)
+        source = data.fitting_source()
+        virtual_rank = data.place.of(0)
         if source.is_stream:
             with Openings(self._manager).awaited():
                 return source.first_batch(virtual_rank)

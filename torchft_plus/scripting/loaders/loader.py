@@ -176,10 +176,8 @@ class _Samples:
 
     def read(self, virtual_group: int, position: int) -> Iterator[Read]:
         """See ``Source``. Samples before ``position`` are not read."""
-        own, rest = (
-            replace(self._group_samples, group=virtual_group),
-            (position, self._batch_size, self._epochs),
-        )
+        own = replace(self._group_samples, group=virtual_group)
+        rest = (position, self._batch_size, self._epochs)
         with (
             closing(IndexLoader(self._dataset, self._options)) as loader,
             closing(loader.load(own.batches(*rest, self._rank), own.seed + position)) as loaded,

@@ -131,7 +131,8 @@ class LoaderData:
 
     def layout_change(self) -> str:
         """Return how the layout differs from that of the loaded checkpoint, or an empty string."""
-        stored, own = Layout.stored(self._stored_positions(), self._name), self._layout()
+        stored = Layout.stored(self._stored_positions(), self._name)
+        own = self._layout()
         if stored is None or stored == own:
             return ""
         ranks = self.place.ranks
@@ -156,7 +157,8 @@ class LoaderData:
     def positions_at(self, entry: Entry) -> dict[str, int]:
         """Return the positions of a run that begins at ``entry``. For a stream without a length, this reads that far."""
         source = self.fitting_source()
-        start, ends_epoch = entry.epoch * source.period, False
+        start = entry.epoch * source.period
+        ends_epoch = False
         if source.batches is None and entry.first_read:
             ends_epoch = not self.cursors.take(0, start + entry.first_read, 1)
             self.close_readers()
@@ -190,7 +192,9 @@ class LoaderData:
         return self._manager.positions or self._expected() or self._job.resuming.expected_positions
 
     def _adopt_checkpoint(self) -> None:
-        positions, given, groups = self._stored_positions(), self._given, self.place.groups
+        positions = self._stored_positions()
+        given = self._given
+        groups = self.place.groups
         if self.may_adopt_groups and (stored := Layout.stored(positions, self._name)):
             groups = max(1, stored.virtual_ranks // self.place.ranks)
         if not isinstance(given, Split) and self._has_split_position(positions):
@@ -211,7 +215,9 @@ class LoaderData:
         return self._has_split_position(positions) and Layout.stored(positions, self._name) is None
 
     def _new_source(self) -> EpochSource:
-        manager, place, seed = self._manager, self.place, self.seed
+        manager = self._manager
+        place = self.place
+        seed = self.seed
         ranks = place.groups * place.ranks
         is_exact = self._job.step.calls.exact is not None
         reading = Reading(

@@ -128,7 +128,8 @@ class StepLoader(EpochLoop):
     ) -> None:
         if isinstance(data, DataLoader):
             data, place = split_of(data)
-            rank, ranks = place.get("rank") if rank is None else rank, ranks or place.get("ranks")
+            rank = place.get("rank") if rank is None else rank
+            ranks = ranks or place.get("ranks")
         self._options = resolve_batch(
             options | {"batch": batch, "virtual_groups": virtual_groups}, os.environ, "elastic"
         )
@@ -172,15 +173,14 @@ class StepLoader(EpochLoop):
             groups = self._options.virtual_groups or group_in_run(0, groups, manager.replica_id())[1]
             return VirtualRanks(manager, rank, ranks, None, groups)
         group, groups = group_in_run(group, groups, manager.replica_id())
-        loader, advice = (
-            f'EpochDataLoader with batch="{self.batch}"',
-            'use batch="constant" and loader.steps()',
-        )
+        loader = f'EpochDataLoader with batch="{self.batch}"'
+        advice = 'use batch="constant" and loader.steps()'
         declare_fixed_split(manager.events, loader, groups, advice, waits=self.batch == "wait")
         return VirtualRanks(manager, rank, ranks, group, groups)
 
     def _add_observers(self) -> None:
-        manager, data = self._manager, self._data
+        manager = self._manager
+        data = self._data
         follower = _Follower(
             self._first_start,
             data.initial_digest,
@@ -615,8 +615,10 @@ class _Follower(StepObserver):
         plan_seek: Callable[[], Callable[[], None] | None],
         states: Callable[[], Mapping[str, ReaderState]],
     ) -> None:
-        self._first_start, self._step_finished = first_start, step_finished
-        self._plan_seek, self._states = plan_seek, states
+        self._first_start = first_start
+        self._step_finished = step_finished
+        self._plan_seek = plan_seek
+        self._states = states
         self._initial_digest = initial_digest
 
     def first_start(self) -> None:

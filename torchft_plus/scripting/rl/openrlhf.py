@@ -67,14 +67,16 @@ class ReplicatedEngine:
                 "unmanaged gradient accumulation": not engine.managed_gradient_accumulation(),
             }
         )
-        self.manager, self.engine = manager, engine
+        self.manager = manager
+        self.engine = engine
         self.stale = False
         """True while the batches come from weights that were not the run's. The group then contributes nothing."""
         self.collecting = ExitStack()
         """Holds the phase that the next training forward ends."""
         self.generates = False
         """True if the batches are generated from the weights, so that they are stale after a recovery."""
-        self._partitions, saved = ZeroPartitions(engine), set(engine.module.state_dict())
+        self._partitions = ZeroPartitions(engine)
+        saved = set(engine.module.state_dict())
         self._partitions.register(manager)
         manager.state.register_tensors(
             "buffers",
@@ -95,7 +97,9 @@ class ReplicatedEngine:
 
     def step(self) -> None:
         """Replace ``engine.step()``. After the last micro-batch, reduce, vote, and apply or drop the gradients."""
-        manager, engine, zero = self.manager, self.engine, self.engine.optimizer
+        manager = self.manager
+        engine = self.engine
+        zero = self.engine.optimizer
         if not engine.is_gradient_accumulation_boundary():
             engine.step()  # Only counts the micro-batch.
             return
@@ -199,7 +203,8 @@ class PublishingTrainer:
         replicated.stale = not self._publisher.publish()
         replicated.collecting.enter_context(manager.phase("collecting"))
         if not replicated.stale and torch.distributed.get_rank() == 0:
-            engines, step = self.vllm_engines or (), manager.current_step()
+            engines = self.vllm_engines or ()
+            step = manager.current_step()
             # The engines forward only the arguments of OpenRLHF's own call, so the shape carries the step.
             _wait([engine.update_weight.remote(WEIGHTS, dtype=None, shape=(step,)) for engine in engines])
             if _option(self.strategy.args, "vllm.enable_prefix_caching"):

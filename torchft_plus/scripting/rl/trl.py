@@ -59,7 +59,8 @@ class GRPOTrainer(FaultTolerantMixin, _GRPOTrainer):
         super().create_accelerator_and_postprocess()
 
     def _get_train_sampler(self, dataset: Any = None) -> Any:
-        args, ranks = self.args, self.manager.data_world_size()
+        args = self.args
+        ranks = self.manager.data_world_size()
         groups = ranks // args.world_size
         return _JobSampler(
             ranks,
@@ -90,7 +91,8 @@ class GRPOTrainer(FaultTolerantMixin, _GRPOTrainer):
         current_round, place = divmod(self._step, args.steps_per_generation * self.num_iterations)
         generates = place == 0 or current_round != self._buffered_round
         if generates:
-            self._buffered_inputs, self._buffered_round = None, current_round
+            self._buffered_inputs = None
+            self._buffered_round = current_round
             # TRL seeds by the rank within the group, and a restarted group would repeat its samples.
             key = f"{args.seed} {self.manager.data_rank()} {self._step}"
             torch.manual_seed(xxhash.xxh3_64_intdigest(key.encode()))

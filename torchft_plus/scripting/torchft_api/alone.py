@@ -35,9 +35,11 @@ def with_own_lighthouse(settings: Settings) -> Settings:
         SettingsError: Another rank has not come to the same decision.
     """
     if settings.group_world_size == 1:
-        host, found = "127.0.0.1", _serve(settings, "127.0.0.1")
+        host = "127.0.0.1"
+        found = _serve(settings, "127.0.0.1")
     else:
-        store, host = group_store.connect(settings), parse_address(settings.store_address)[0]
+        store = group_store.connect(settings)
+        host = parse_address(settings.store_address)[0]
         if _is_one_host(settings, host):
             host = listens_at = "127.0.0.1"
         else:
@@ -65,7 +67,8 @@ def _is_one_host(settings: Settings, master: str) -> bool:
 
 def _agree(settings: Settings, store: TCPStore, listens_at: str) -> tuple[int, str]:
     """Wait until all ranks run alone, and return the result of rank 0's ``_serve``."""
-    rank, ranks = settings.group_rank, range(settings.group_world_size)
+    rank = settings.group_rank
+    ranks = range(settings.group_world_size)
     # The store outlives a Manager, and torchrun's outlives a restart.
     prefix = f"torchft_plus/alone/{os.environ.get('TORCHELASTIC_RESTART_COUNT', '')}"
     prefix += f"/{store.add(f'{prefix}/count/{rank}', 1)}"

@@ -253,7 +253,8 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
     @contextmanager
     def no_sync(self) -> Generator[None]:
         """Only accumulate gradients within the block. Use it for all micro-batches of a step except the last."""
-        before, self.require_backward_grad_sync = self.require_backward_grad_sync, False
+        before = self.require_backward_grad_sync
+        self.require_backward_grad_sync = False
         try:
             yield
         finally:
@@ -347,7 +348,8 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
                 assigned. The message names the parameter and the fix.
             ValueError: a buffer can no longer be reduced.
         """
-        seen, self._seen = self._seen, {}
+        seen = self._seen
+        self._seen = {}
         self.reducer.check_buffers()
         if by_backward:
             self.reducer.flush()

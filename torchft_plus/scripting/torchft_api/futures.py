@@ -28,7 +28,8 @@ def future_timeout(fut: Any, timeout: timedelta) -> Any:
     def end(finish: Callable[[], None]) -> None:
         nonlocal over
         with lock:
-            first, over = not over, True
+            first = not over
+            over = True
         if first:
             finish()
 

@@ -83,7 +83,8 @@ def _loading_optimizers(load: Callable[..., Any]) -> Callable[..., Any]:
 
 def _nested(model: Any, state_dict: dict[str, Any]) -> dict[str, Any]:
     """After ``dcp.load`` the states have their current names already, but the lists of parameters do not."""
-    state, groups = state_dict["state"], state_dict.get("param_groups", ())
+    state = state_dict["state"]
+    groups = state_dict.get("param_groups", ())
     if new := _names_in(model, state):
         state_dict = state_dict | {"state": {new.get(name, name): value for name, value in state.items()}}
     if new := _names_in(model, (name for group in groups for name in group.get("params", ()))):

@@ -43,7 +43,8 @@ class Coverage:
             parameters: the parameters of an optimizer that is about to step.
             alone: whether no other group contributed to this step.
         """
-        held, parameters = self._held or set(), list(parameters)
+        held = self._held or set()
+        parameters = list(parameters)
         if held.issuperset(map(id, parameters)):
             return None
         loose = [

@@ -30,7 +30,9 @@ class LayoutDetection:
     """
 
     def __init__(self, manager: Manager, inventory: TensorInventory, models: Sequence[nn.Module]) -> None:
-        self._manager, self._inventory, self._models = manager, inventory, models
+        self._manager = manager
+        self._inventory = inventory
+        self._models = models
         self.replicated: bool | None = None
         """Whether the plain parameters are copies of one model; None until the first commit with gradients."""
         self._watch: ExchangeWatch | None = None
@@ -110,11 +112,13 @@ class LayoutDetection:
         """Forget this rank's initial values, which it will not return to."""
         for hook in self._forward_hooks:
             hook.remove()
-        self._overwritten, self._forward_hooks = [], []
+        self._overwritten = []
+        self._forward_hooks = []
 
     def stop(self) -> None:
         """Stop watching for exchanges."""
-        watch, self._watch = self._watch, None
+        watch = self._watch
+        self._watch = None
         if watch is not None:
             watch.stop()
 
@@ -154,7 +158,8 @@ class LayoutDetection:
     def _decide(self, notes: Mapping[str, float]) -> bool:
         if "replicated" in notes or "in parts" in notes:
             return "replicated" in notes
-        exchanges, difference = "exchanges" in notes, self._inventory.first_difference
+        exchanges = "exchanges" in notes
+        difference = self._inventory.first_difference
         if "overwritten" in notes if exchanges else "other values" in notes:
             raise UnsupportedLoopError(
                 f"{difference!r} starts with different values on the ranks of a group, and it is unclear "

@@ -48,7 +48,8 @@ class _Variables:
         self._changed.update(name_of(path) for _, path, _ in self._snapshot.differences())
 
     def take_changed(self) -> list[str]:
-        changed, self._changed = self._changed, set()
+        changed = self._changed
+        self._changed = set()
         return sorted(changed)
 
     def _read(self) -> dict[str, Any]:

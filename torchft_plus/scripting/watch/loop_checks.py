@@ -75,9 +75,12 @@ class SameData(StepObserver):
     stage = Stage.SCRIPT
 
     def __init__(self, manager: Manager, plain_replicas: Callable[[], bool]) -> None:
-        self._manager, self._plain_replicas = manager, plain_replicas
-        self._rank, self._ranks = manager.ranks.rank, manager.ranks.size
-        self._groups_due, self._ranks_due = self._rank == 0, self._ranks > 1
+        self._manager = manager
+        self._plain_replicas = plain_replicas
+        self._rank = manager.ranks.rank
+        self._ranks = manager.ranks.size
+        self._groups_due = self._rank == 0
+        self._ranks_due = self._ranks > 1
         self._own = ""
 
     def stop(self) -> None:
@@ -87,7 +90,8 @@ class SameData(StepObserver):
 
     def notes(self) -> dict[str, float]:
         """Return this rank's additions to the step's scalars. Call before the gradients are averaged."""
-        manager, self._own = self._manager, ""
+        manager = self._manager
+        self._own = ""
         if not manager.attached:
             return {}
         groups_due = self._groups_due and manager.num_participants() > 1
@@ -179,7 +183,8 @@ class OutsideReductions(StepObserver):
         Raises:
             UnsupportedLoopError: the gradients were divided by the result of such a reduction.
         """
-        pending, self._pending = self._pending, None
+        pending = self._pending
+        self._pending = None
         if pending is None or not self._manager.is_participating():
             return
         norm, fingerprint = of_gradients(_wrapped_parameters(self._manager))
@@ -194,7 +199,9 @@ class OutsideReductions(StepObserver):
 
     def notes(self) -> dict[str, float]:
         """Return this rank's additions to the step's scalars."""
-        notes, self._notes, self._pending = self._notes, {}, None
+        notes = self._notes
+        self._notes = {}
+        self._pending = None
         return notes
 
     def step_committed(self, outcome: StepOutcome, notes: Mapping[str, float]) -> None:

@@ -47,7 +47,8 @@ class ScriptState(StepObserver):
     stage = Stage.SCRIPT
 
     def __init__(self, manager: Manager, wrapped: Sequence[WrappedModel]) -> None:
-        self._manager, self._wrapped = manager, wrapped
+        self._manager = manager
+        self._wrapped = wrapped
         self.declared = Declarations()
         self._schedulers: list[LRScheduler] = []
         self.callables: dict[str, tuple[LoadState, SaveState]] = {}
@@ -170,7 +171,9 @@ class ScriptState(StepObserver):
             state.register_tensors(self.unused_name("parameters"), lambda: held, advanced_by_optimizer=True)
 
     def _register_models(self) -> None:
-        state, models, self._models = self._manager.state, self._models, []
+        state = self._manager.state
+        models = self._models
+        self._models = []
         for module, local_buffers, advanced in models:
             if any(hasattr(submodule, "reshard") for submodule in module.modules()):
                 if current_task() != -1:

@@ -35,7 +35,9 @@ class ScriptRanks(StepObserver):
     stage = Stage.SCRIPT
 
     def __init__(self, manager: Manager, declared: Declarations) -> None:
-        self._manager, self._ranks, self._declared = manager, manager.ranks, declared
+        self._manager = manager
+        self._ranks = manager.ranks
+        self._declared = declared
         self._inventory: TensorInventory | None = None
         self._detection: LayoutDetection | None = None
 

@@ -40,7 +40,8 @@ def keep_loaded_step(manager: Manager) -> None:
             engine.num_completed_steps = loaded[-1] + 1
         return result
 
-    engine.optim_step, engine.load_state_dict = step, load
+    engine.optim_step = step
+    engine.load_state_dict = load
 
 
 def _trainer_of(manager: Manager) -> Any:

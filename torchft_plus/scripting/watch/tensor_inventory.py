@@ -99,7 +99,8 @@ class TensorInventory:
     """
 
     def __init__(self, manager: Manager, declared: Declarations) -> None:
-        self._declared, self._ranks = declared, manager.ranks
+        self._declared = declared
+        self._ranks = manager.ranks
         members = _members(manager, declared)
         self._trained = [member.shared for member in members if member.trained]
         self.plain: list[HeldParameter] = []
@@ -142,7 +143,8 @@ class TensorInventory:
         """
         copies = [] if compared is None else list(self._kept_by_torch)
         for member in compared or ():
-            rank, size = self._ranks.rank, self._ranks.size
+            rank = self._ranks.rank
+            size = self._ranks.size
             peers = range(size) if replicated else rank_layout.twins(self.reports, rank, member.name)
             if member.trained and len(peers) > 1 and _is_ordinary(member.shared):
                 copies.append(Copy(member.name, member.shared, f"plain {peers} {role}"))
@@ -233,7 +235,8 @@ class TensorInventory:
 
 def _members(manager: Manager, declared: Declarations) -> list[HeldParameter]:
     """Return every parameter that is wrapped, registered or stepped, each once."""
-    attached, state = manager.attached, manager.state
+    attached = manager.attached
+    state = manager.state
     found: dict[int, HeldParameter] = {}
 
     def add(name: str, tensor: torch.Tensor, wrapped: bool, trained: bool, summed: bool = False) -> None:
@@ -270,7 +273,8 @@ def _is_ordinary(tensor: torch.Tensor) -> bool:
 
 
 def _describe(tensor: torch.Tensor, trained: bool) -> Held:
-    kind, frozen = f"{tensor.dtype} {tuple(tensor.shape)}", not tensor.requires_grad
+    kind = f"{tensor.dtype} {tuple(tensor.shape)}"
+    frozen = not tensor.requires_grad
     if not _is_ordinary(tensor) or not tensor.numel():
         return Held(kind, "", False, trained, frozen)
     data = plain(tensor.detach())

@@ -303,7 +303,8 @@ class TrainingLoop(StepObserver):
             self._take_early()
 
     def _take_early(self) -> StepOutcome:
-        outcome, self._early = self._early, None
+        outcome = self._early
+        self._early = None
         assert outcome is not None
         lost = outcome.refused or outcome.replaced
         self._refused_in_a_row = self._refused_in_a_row + 1 if lost else 0

@@ -43,7 +43,9 @@ from torchft_plus.scripting.watch.written_buffers import WrittenBuffers
 
 logger = get_logger("scripting.watch.transient_buffers", former="script.transient_buffers")
 
-_ASKS, _HOLDS, _WROTE = "compare buffers", "buffer ", "wrote buffer "
+_ASKS = "compare buffers"
+_HOLDS = "buffer "
+_WROTE = "wrote buffer "
 _RESERVATION = Reservation(Code.BUFFERS_DIFFER, "non-persistent buffers differed between the groups")
 _LOOK_EVERY = 16
 """Steps between two looks at the version counters."""

@@ -156,11 +156,13 @@ class WrittenBuffers(FrontEndBuffers):
         self._is_repeated = False
         if (census := self._take_census()) is None:
             return
-        tallies, sent = _tallies_in(census), list(self._sent.items())
+        tallies = _tallies_in(census)
+        sent = list(self._sent.items())
         for staged in self._buckets:
             for slot, total in zip(staged.bucket.slots, staged.views(), strict=True):
                 key, kind = sent[slot.index]
-                tally, buffer = tallies[slot.index], self._by_key.get(key)
+                tally = tallies[slot.index]
+                buffer = self._by_key.get(key)
                 is_new = tally.use == _Use.WRITTEN and tally.is_complete and tally.kind == kind
                 if is_new and buffer is not None and buffer.is_watched:
                     value = total * factor if total.is_floating_point() else total.to(kind[0])
@@ -210,7 +212,8 @@ class WrittenBuffers(FrontEndBuffers):
         )
 
     def _take_census(self) -> _Census | None:
-        census, self._census = self._census, None
+        census = self._census
+        self._census = None
         has_arrived = census is not None and census.operation.poll() and census.operation.error is None
         return census if has_arrived else None
 

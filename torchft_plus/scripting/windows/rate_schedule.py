@@ -149,7 +149,8 @@ class RateSchedule:
         self._returning = True
         # The other groups have not created their schedulers yet.
         if len(self._targets) < len(self.schedulers):
-            self._targets, self._strides = self._positions(), [0] * len(self.schedulers)
+            self._targets = self._positions()
+            self._strides = [0] * len(self.schedulers)
             self._saved = self._own_saved = self._capture()
         if len(self._targets) != len(self.schedulers):
             return
@@ -256,7 +257,8 @@ class RateCheck:
     Rates are not compared with ``sync_seconds``, or with a scheduler that needs a metric.
     """
 
-    _RATE, _RANKS = "torchft_plus.inner_rate.sum", "torchft_plus.inner_rate.ranks"
+    _RATE = "torchft_plus.inner_rate.sum"
+    _RANKS = "torchft_plus.inner_rate.ranks"
 
     def __init__(self, schedule: RateSchedule) -> None:
         self._schedule = schedule
@@ -280,7 +282,8 @@ class RateCheck:
         self._syncs_left -= 1
         if self._syncs_left or not (ranks := outcome.scalars.get(self._RANKS)):
             return ""
-        ours, theirs = self._rate(), outcome.scalars[self._RATE] / ranks
+        ours = self._rate()
+        theirs = outcome.scalars[self._RATE] / ranks
         if math.isclose(ours, theirs, rel_tol=1e-6):
             return ""
         return (

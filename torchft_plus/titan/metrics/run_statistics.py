@@ -66,11 +66,15 @@ class RunStatistics:
         )
         if CLOCK in scalars:
             began = datetime.fromtimestamp(scalars[CLOCK] / outcome.contributors, UTC)
-            self.start_id, self.start_step = f"{began:%Y%m%d-%H%M%S-%f}", outcome.head.step - 1
+            self.start_id = f"{began:%Y%m%d-%H%M%S-%f}"
+            self.start_step = outcome.head.step - 1
             self.run_id = self.run_id or self.start_id
-            self.most_contributors, failed = 0, True
+            self.most_contributors = 0
+            failed = True
         self.quorums += quorum_id != self.quorum_id
-        self.contributors, self.quorum_id, self.committed_at = outcome.contributors, quorum_id, now
+        self.contributors = outcome.contributors
+        self.quorum_id = quorum_id
+        self.committed_at = now
         self.most_contributors = max(self.most_contributors, outcome.contributors)
         self.elapsed_s += seconds
         self.since_failure_s = 0.0 if failed else self.since_failure_s + seconds

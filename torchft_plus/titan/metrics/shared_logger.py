@@ -100,7 +100,9 @@ class SharedLogger:
             if term != self._term or (ready and term is not None):
                 self._has_update = True
                 self._changed.notify_all()
-            self._committed_step, self._term, self._done = step, term, done
+            self._committed_step = step
+            self._term = term
+            self._done = done
 
     def to_save(self, step: int) -> list[Row]:
         """Return the last rows up to ``step``. They may not be written yet, and a resumed run does not log them again."""
@@ -137,13 +139,17 @@ class SharedLogger:
     def _run(self) -> None:
         opened: Term | None = None
         failed_at: float | None = None
-        wanted, closing = 0, False
+        wanted = 0
+        closing = False
         has_written = False
         while not closing:
             with self._changed:
                 self._changed.wait_for(lambda: self._has_update)
                 self._has_update = False
-                rows, term, closing, done = self._rows, self._term, self._closing, self._done
+                rows = self._rows
+                term = self._term
+                closing = self._closing
+                done = self._done
                 is_awaited = self._is_awaited
             has_just_failed = failed_at is not None and time.monotonic() < failed_at + _RETRY_PAUSE_S
             # The rows are kept, so a later try writes them. The end of training and closing are the last chances.
@@ -160,7 +166,8 @@ class SharedLogger:
                     opened = term
                 if term is not None and (new := [row for row in rows if row.step >= wanted]):
                     self._sink.write(new)
-                    wanted, failed_at = new[-1].step + 1, None
+                    wanted = new[-1].step + 1
+                    failed_at = None
                     if not has_written:
                         has_written = True
                         self._announce(
@@ -173,7 +180,8 @@ class SharedLogger:
                     logger.warning(
                         "could not write metrics, and will retry later: %s: %s", type(error).__name__, error
                     )
-                opened, failed_at = None, time.monotonic()
+                opened = None
+                failed_at = time.monotonic()
             if is_awaited:
                 with self._changed:
                     self._is_awaited = False

@@ -28,7 +28,8 @@ class TensorBoardSink:
         self._gfile = importlib.import_module("tensorboard.compat").tf.io.gfile
         self._event = importlib.import_module("tensorboard.compat.proto.event_pb2").Event
         self._records = importlib.import_module("tensorboard.summary.writer.record_writer").RecordWriter
-        self._base, self._rank = folder, rank
+        self._base = folder
+        self._rank = rank
         self._folder = self._name = ""
         self._wanted = 0
         self.first_missing: int | None = None
@@ -74,7 +75,8 @@ class TensorBoardSink:
 
     def close(self, done: bool) -> None:
         """See ``Sink``."""
-        file, self._file = self._file, None
+        file = self._file
+        self._file = None
         if file is not None:
             file.close()
 

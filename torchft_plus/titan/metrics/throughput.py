@@ -38,7 +38,8 @@ class Throughput:
         self._step = step
         if not speeds:
             return []
-        last, self._last = self._last, (step, now)
+        last = self._last
+        self._last = (step, now)
         reports = {
             int(number.group()): (speed.seconds, speed.tokens / speed.seconds)
             for name, speed in speeds.items()
@@ -50,7 +51,8 @@ class Throughput:
 
     def take_values(self) -> dict[str, float]:
         """Return and clear the values to log for the last report."""
-        values, self._values = self._values, {}
+        values = self._values
+        self._values = {}
         return values
 
     def _compare(self, reports: Mapping[int, tuple[float, float]], step_s: float) -> list[str]:

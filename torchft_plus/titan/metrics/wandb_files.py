@@ -22,7 +22,10 @@ from lighthouse.common.ownership import move, shorten_own
 _FILE_HEADER = b":W&B\xe1\xbe\x00"
 _BLOCK_BYTES = 32768
 _CHUNK_HEADER = struct.Struct("<IHB")
-_WHOLE, _FIRST, _MIDDLE, _LAST = 1, 2, 3, 4
+_WHOLE = 1
+_FIRST = 2
+_MIDDLE = 3
+_LAST = 4
 
 
 class WriterFiles:

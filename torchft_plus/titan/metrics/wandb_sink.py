@@ -43,7 +43,9 @@ class WandbSink:
 
     def __init__(self, folder: str, config: dict[str, Any] | None, rank: str = "") -> None:
         self._wandb = importlib.import_module("wandb")
-        self._base, self._config, self._rank = folder, config, rank
+        self._base = folder
+        self._config = config
+        self._rank = rank
         self._folder = ""
         # Remove these from the environment, or wandb would rewind or fork the run again for each writer.
         self._branch = {
@@ -125,7 +127,8 @@ class WandbSink:
 
     def close(self, done: bool) -> None:
         """See ``Sink``."""
-        run, self._run = self._run, None
+        run = self._run
+        self._run = None
         if run is None:
             return
         online = not (run.offline or run.disabled)

@@ -37,8 +37,10 @@ class StockCheckpoints:
     """
 
     def __init__(self, checkpointer: Any, write_timeout_s: float) -> None:
-        self._checkpointer, self._write_timeout_s = checkpointer, write_timeout_s
-        self._load, self._save = checkpointer.load, checkpointer.save
+        self._checkpointer = checkpointer
+        self._write_timeout_s = write_timeout_s
+        self._load = checkpointer.load
+        self._save = checkpointer.save
         self.folder: str = checkpointer.folder
         self.initial_path: str | None = getattr(checkpointer, "initial_load_path", None)
         self.load_only: bool = getattr(checkpointer, "load_only", False)

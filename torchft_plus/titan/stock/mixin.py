@@ -44,7 +44,8 @@ class FaultTolerantMixin(_Stock):
 
     def __init__(self, config: Any) -> None:
         session = self.ft_session = Session(self.plugin, self.connect)
-        self._trains, self._compiles = not config.checkpoint.create_seed_checkpoint, config.compile.enable
+        self._trains = not config.checkpoint.create_seed_checkpoint
+        self._compiles = config.compile.enable
         self._micro_batches = 0
         with (
             setting_up(),
@@ -187,7 +188,8 @@ class _Port(StockPort):
         # Imported late: torchtitan can be imported only after it was patched for this machine (cpu.py).
         from torchtitan.components.dataloader import DataloaderExhaustedError  # pyright: ignore[reportMissingImports]
 
-        training, dims = trainer.training_config, trainer.parallel_dims
+        training = trainer.training_config
+        dims = trainer.parallel_dims
         super().__init__(
             trainer.plugin,
             trainer,
@@ -250,7 +252,8 @@ class _Port(StockPort):
             return value.to(self.device) if isinstance(value, torch.Tensor) else value
 
         inputs = [{key: moved(value) for key, value in batch_inputs.items()} for batch_inputs, _ in batches]
-        labels, pipeline = [moved(batch_labels) for _, batch_labels in batches], self.layout.pp > 1
+        labels = [moved(batch_labels) for _, batch_labels in batches]
+        pipeline = self.layout.pp > 1
         return self._trainer.compute_micro_batch(
             input_dict=inputs if pipeline else inputs[0],
             labels=labels if pipeline else labels[0],
@@ -304,7 +307,8 @@ class LoaderState:
         self._taken = False
 
     def state_dict(self) -> dict[str, Any]:
-        first, self._taken = not self._taken, True
+        first = not self._taken
+        self._taken = True
         # The first call creates an iterator, which draws a seed.
         with torch.random.fork_rng(devices=[], enabled=first):
             return self._class.state_dict(self._loader)

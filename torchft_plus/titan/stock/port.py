@@ -47,10 +47,14 @@ class StockPort(TrainerPort):
         training: Any,
         checkpointer: Any,
     ) -> None:
-        self._trainer, self._engine, self._optim, self._training = trainer, engine, optim, training
+        self._trainer = trainer
+        self._engine = engine
+        self._optim = optim
+        self._training = training
         self._checkpointer = checkpointer
         self.device, self.model_parts, self.loader = engine.device, engine.model_parts, trainer.dataloader
-        self.optimizers, self.schedulers = optim.optimizers, optim.lr_schedulers
+        self.optimizers = optim.optimizers
+        self.schedulers = optim.lr_schedulers
         self.layout = Layout(
             dp_replicate=dims.dp_replicate,
             dp_shard=dims.dp_shard,
@@ -102,7 +106,8 @@ class StockPort(TrainerPort):
     def set_schedule_step(self, steps: int) -> None:
         """torchtitan's schedules are functions of the step (``LambdaLR``)."""
         for scheduler in self._optim.lr_schedulers.schedulers:
-            scheduler.last_epoch, scheduler._step_count = steps, steps + 1
+            scheduler.last_epoch = steps
+            scheduler._step_count = steps + 1
             pairs = zip(scheduler.base_lrs, scheduler.lr_lambdas, strict=True)
             scheduler._last_lr = rates = [base * factor(steps) for base, factor in pairs]
             for group, rate in zip(scheduler.optimizer.param_groups, rates, strict=True):
@@ -122,8 +127,10 @@ class StockPort(TrainerPort):
 
     def intercept(self, events: Events) -> None:
         """Instances are patched rather than classes, so no other code is affected."""
-        optimizers, schedulers = self._optim.optimizers, self._optim.lr_schedulers
-        update, step_schedulers = self._update(optimizers.step), schedulers.step
+        optimizers = self._optim.optimizers
+        schedulers = self._optim.lr_schedulers
+        update = self._update(optimizers.step)
+        step_schedulers = schedulers.step
         optimizers.step = lambda: events.step_optimizers(update)
         schedulers.step = lambda: events.step_schedulers(step_schedulers)
         if self._checkpointer is not None:
@@ -168,7 +175,8 @@ def committed_log(log: Callable[..., None], processor: Any, events: Events) -> C
     def log_committed(
         step: int, global_avg_loss: SupportsFloat, global_max_loss: SupportsFloat, *rest: Any, **named: Any
     ) -> None:
-        own_loss, own_largest = float(global_avg_loss), float(global_max_loss)
+        own_loss = float(global_avg_loss)
+        own_largest = float(global_max_loss)
         # torchtitan was given zero for each rank's loss that is not finite. Only the group's norm still shows that.
         if math.isnan(rest[0] if rest else named.get("grad_norm", 0.0)):
             own_loss = math.nan

@@ -66,7 +66,8 @@ class Disk(StepObserver):
     def __init__(
         self, context: Context, checkpoints: CommittedCheckpoints, settings: Callable[[], Settings]
     ) -> None:
-        self._context, self._checkpoints = context, checkpoints
+        self._context = context
+        self._checkpoints = checkpoints
         self._settings = settings
         self._made_keeper: FolderKeeper | None = None
         self._loaded_commit: int | None = None
@@ -374,7 +375,8 @@ class Disk(StepObserver):
 
     def save_seed(self, step: int, last_step: bool) -> bool:
         """Write a seed checkpoint, for which there is no Manager. Of a launcher's groups, only the first one writes."""
-        port, plugin = self._context.port.checkpoints, self._context.plugin
+        port = self._context.port.checkpoints
+        plugin = self._context.plugin
         if port is None:
             return False
         process = f"{plugin.replica_name}.{dist.get_rank()}"
@@ -390,7 +392,8 @@ class Disk(StepObserver):
 
     def save_before_leaving(self, step: int) -> None:
         """Write a checkpoint, unless that of ``step`` is complete. If no group stays, wait until one has written it."""
-        context, port = self._context, self._context.port.checkpoints
+        context = self._context
+        port = self._context.port.checkpoints
         if port is None or port.load_only:
             reason = "checkpoints are not enabled" if port is None else f"{self._table}.load_only is true"
             text = f"no checkpoint is written before leaving, because {reason}"

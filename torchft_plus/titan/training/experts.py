@@ -72,7 +72,8 @@ class ExpertBalance:
         hooks = cast(Any, optimizers)._optimizer_step_pre_hooks
         for key, hook in hooks.items():
             if "moe_load_balancing" in getattr(hook, "__qualname__", ""):
-                self._stock_hook, hooks[key] = hook, self._add_moves
+                self._stock_hook = hook
+                hooks[key] = self._add_moves
 
     def find_moves(self) -> None:
         """Compute the bias changes after a commit, before the optimizers step or are recorded. Collective within the group."""
@@ -101,7 +102,9 @@ class ExpertBalance:
         if not self._in_step:
             # A refused or skipped step leaves its counts behind, and so does a validation of torchtitan 0.2.
             torch._foreach_zero_(self._counts)
-        self._in_step, self._contributes, self._posted_on = True, weight > 0, None
+        self._in_step = True
+        self._contributes = weight > 0
+        self._posted_on = None
 
     def post(self, communicator: Communicator) -> Posted:
         if self._predecessor is not None:

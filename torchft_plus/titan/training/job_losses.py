@@ -72,7 +72,8 @@ class JobLosses(StepObserver):
         """See ``StepObserver``."""
         if not self._computed:
             return {}
-        layout, rank = self._port.layout, dist.get_rank()
+        layout = self._port.layout
+        rank = dist.get_rank()
         has_own_loss = layout.has_loss and rank % layout.tp == 0  # Tensor-parallel ranks hold the same.
         source = f"{self._context.virtual_group.index}.{rank}"
         notes: defaultdict[str, float] = defaultdict(float)

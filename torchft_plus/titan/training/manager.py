@@ -32,7 +32,8 @@ class TitanManager(Manager):
 
     def __init__(self, backend: Backend, settings: Settings, group: int, groups: int) -> None:
         super().__init__(backend, settings)
-        self._group, self._groups = group, groups
+        self._group = group
+        self._groups = groups
         job = job_of(self)
         defaults_s = (*DEFAULTS, *default_comm_timeouts_s(settings).values())
         job.parts.add(OwnTimeout(settings, job.events, defaults_s))

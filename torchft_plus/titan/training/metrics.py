@@ -40,7 +40,8 @@ class FaultToleranceMetrics:
         checkpoints = context.port.checkpoints
         self._context = context
         self._folder = "" if checkpoints is None else checkpoints.folder
-        self._windowed, self._window = window is not None, window or 1
+        self._windowed = window is not None
+        self._window = window or 1
         self._ranks = dist.get_world_size()
         self._copies = context.port.token_copies
         """How many times the scalar "tokens" counts each token, because several ranks hold the same batch."""
@@ -94,7 +95,8 @@ class FaultToleranceMetrics:
         return shared_loggers[0].to_save(commits * self._window) if shared_loggers else ()
 
     def _take_run_stats(self, values: dict[str, Any]) -> None:
-        self._run_stats, self._logged_s = RunStatistics(**values), None
+        self._run_stats = RunStatistics(**values)
+        self._logged_s = None
 
     # --- a step ------------------------------------------------------------------------------------------------------
 
@@ -133,7 +135,8 @@ class FaultToleranceMetrics:
             self._unsent[REFUSALS] = self._unsent.get(REFUSALS, 0.0) + 1
             self._update_loggers(outcome.head.step, writes=False)
             return
-        context, layout = self._context, self._context.port.layout
+        context = self._context
+        layout = self._context.port.layout
         tokens = outcome.scalars.get("tokens", 0.0) / self._copies
         self._run_stats.commit(outcome, quorum_id, tokens, time.time())
         slow = self._throughput.commit(outcome.head.step, outcome.speeds, time.monotonic())
@@ -152,7 +155,8 @@ class FaultToleranceMetrics:
                 context.warn(text)
 
     def _update_loggers(self, commits: int, writes: bool) -> None:
-        run_stats, step = self._run_stats, commits * self._window
+        run_stats = self._run_stats
+        step = commits * self._window
         if not (writes and run_stats.start_id):
             self._term = None
         elif self._term is None or self._term.start_id != run_stats.start_id:
@@ -211,7 +215,8 @@ class FaultToleranceMetrics:
         values = run_stats.values(self._batches_read()) | self._throughput.take_values()
         if self._logged_s is not None and (seconds := run_stats.elapsed_s - self._logged_s) > 0:
             values["ft/committed_tokens_per_second"] = (run_stats.tokens - self._logged_tokens) / seconds
-        self._logged_s, self._logged_tokens = run_stats.elapsed_s, run_stats.tokens
+        self._logged_s = run_stats.elapsed_s
+        self._logged_tokens = run_stats.tokens
         if self._windowed:
             values["ft/syncs"] = self._context.manager.current_step()
         return values

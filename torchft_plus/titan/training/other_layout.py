@@ -127,7 +127,8 @@ class SavedRanks:
 
     def _readers(self, head: SavedHead, new_head: SavedHead, now: DataLayout) -> dict[str, Any]:
         """Collect the reader states of this rank's virtual ranks from the ranks that have kept them."""
-        before, layout = self.data_ranks(now), self.layout
+        before = self.data_ranks(now)
+        layout = self.layout
         virtual_ranks = range(now.data_rank_of(self._rank), head.virtual_ranks, now.data_ranks)
         entries = [RankEntry()] * len(virtual_ranks)
         if layout is not None:

@@ -46,12 +46,10 @@ class Windows:
         self, context: Context, reader: VirtualGroupReader, checkpoints: CommittedCheckpoints
     ) -> None:
         table = context.plugin.fault_tolerance.windows
-        self._context, self._port, self._reader, self._checkpoints = (
-            context,
-            context.port,
-            reader,
-            checkpoints,
-        )
+        self._context = context
+        self._port = context.port
+        self._reader = reader
+        self._checkpoints = checkpoints
         self._schedule = Schedule(table.sync_steps, table.fragments, table.fragment_sync_delay)
         self.steps_per_commit = self._schedule.window
         self.metrics = FaultToleranceMetrics(context, self.steps_per_commit)
@@ -107,7 +105,8 @@ class Windows:
 
     def join(self) -> None:
         """See ``StepMode``."""
-        manager, table = self._context.manager, self._context.plugin.fault_tolerance.windows
+        manager = self._context.manager
+        table = self._context.plugin.fault_tolerance.windows
         assert self._outer is not None, "prepare() must be called first"
         for fragment in self._fragments:
             if self._outer.loaded:
@@ -162,7 +161,8 @@ class Windows:
         """Resume from the global copy: seek to the committed data position, and reset the window's counters."""
         self._seek = False
         if self._head != self._context.manager.head():  # Another group has written the checkpoints meanwhile.
-            self._head, self._synced = self._context.manager.head(), False
+            self._head = self._context.manager.head()
+            self._synced = False
         # The run may have ended while this group was catching up.
         if self._context.manager.is_participating():
             self._reader.seek()

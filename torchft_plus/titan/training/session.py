@@ -458,7 +458,8 @@ class Session:
         """Return the entries to add to torchtitan's ``train_state``: the head and this rank's reader states."""
         if not self._checkpoints.expects_head:
             return {}
-        head, manager = self._mode.head(), self.context.joined
+        head = self._mode.head()
+        manager = self.context.joined
         self._checkpoints.note_saved()
         # The parts of the progress that are equal on all ranks go into one entry, and the others into the rank's own.
         progress = SavedProgress() if manager is None else progress_of(manager)

@@ -144,7 +144,9 @@ class GradientSteps:
     steps_per_commit = 1
 
     def __init__(self, context: Context, reader: VirtualGroupReader) -> None:
-        self._context, self._port, self._reader = context, context.port, reader
+        self._context = context
+        self._port = context.port
+        self._reader = reader
         self._outcome: StepOutcome | None = None
         self._catching_up = False
         self._head = Head()
@@ -177,7 +179,8 @@ class GradientSteps:
 
     def join(self) -> None:
         """See ``StepMode``."""
-        port, manager = self._port, self._context.manager
+        port = self._port
+        manager = self._context.manager
         self._state.tokens = port.tokens
         parameters: list[tuple[str, torch.nn.Parameter]] = []
         for index, part in enumerate(port.model_parts):
@@ -266,7 +269,8 @@ class GradientSteps:
 
     def _vote(self) -> StepOutcome:
         """Average the gradients with the other groups, and vote."""
-        context, batches = self._context, self._reader.batches
+        context = self._context
+        batches = self._reader.batches
         if self._catching_up:
             return context.manager.finish_step(scalars=self._scalars(()), positions={})
         positions = {self._reader.name: batches.position}
@@ -282,7 +286,8 @@ class GradientSteps:
         self._outcome = outcome
         if not outcome.refused:
             # A group whose replay was rejected in this step has nothing to validate or save.
-            self._head, self._catching_up = outcome.head, outcome.catching_up
+            self._head = outcome.head
+            self._catching_up = outcome.catching_up
         # All ranks of all groups advance by the same amount, which includes the tokens of every group.
         self._add_tokens(round(outcome.scalars.get("tokens", 0.0) / dist.get_world_size()), outcome.head.step)
         if outcome.contributed:

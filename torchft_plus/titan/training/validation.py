@@ -51,7 +51,8 @@ class Validations:
         Raises:
             ValueError: No token counts in the loss.
         """
-        manager, parts = self._context.manager, self._parts()
+        manager = self._context.manager
+        parts = self._parts()
         job = job_of(manager)
 
         def result_of(index: int) -> str:

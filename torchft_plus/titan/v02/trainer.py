@@ -89,7 +89,8 @@ def settings(config: TitanConfig) -> Any:
 def _check_model(settings: Any) -> None:
     if settings.experimental.custom_import:
         importlib.import_module(settings.experimental.custom_import)
-    name, flavor = settings.model.name, settings.model.flavor
+    name = settings.model.name
+    flavor = settings.model.flavor
     try:
         flavors = stock.train_spec_module.get_train_spec(name).model_args
     except (ValueError, ImportError) as error:

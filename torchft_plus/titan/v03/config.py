@@ -113,7 +113,8 @@ def _respelled(made: Any, arguments: Sequence[str]) -> list[str]:
             target = getattr(target, name, None)
         if not dataclasses.is_dataclass(target):
             continue
-        kind, text = field_kind(target, key), text if equals else words[place + 1]
+        kind = field_kind(target, key)
+        text = text if equals else words[place + 1]
         value = override_value(text, float, flag[2:])
         if (spelled := respell(value, kind)) is not value:
             words[place + (not equals)] = f"{flag}={spelled}" if equals else str(spelled)

@@ -132,7 +132,8 @@ def _convert(tables: Tables) -> Trainer.Config:
     job, training, checkpoint, debug = (
         _table(tables, name) for name in ("job", "training", "checkpoint", "debug")
     )
-    length, rows = training.take("seq_len", 2048), training.take("local_batch_size", 8)
+    length = training.take("seq_len", 2048)
+    rows = training.take("local_batch_size", 8)
     global_rows = training.take("global_batch_size", -1)
     parallelism, micro_rows = _parallelism(_table(tables, "parallelism"), rows)
     model = _model(tables, length, parallelism)
@@ -144,7 +145,8 @@ def _convert(tables: Tables) -> Trainer.Config:
             }
             setattr(parent, key, RoundRobinTokenChoiceTopKRouter.Config(**shared))
     assets = _table(tables, "model").rename(hf_assets_path="tokenizer_path")
-    saves, seeds = checkpoint.take("enable"), checkpoint.take("create_seed_checkpoint", False)
+    saves = checkpoint.take("enable")
+    seeds = checkpoint.take("create_seed_checkpoint", False)
     metrics = _table(tables, "metrics")
     # These are set afterwards, by their names in 0.4, because later versions keep them elsewhere.
     moved = {f"profiler.{key}": value for key, value in tables.get("profiling", {}).items()}
@@ -226,7 +228,8 @@ def _model(tables: Tables, length: int, parallelism: ParallelismConfig) -> Any:
     name = table.get("name", "llama3").replace("llama3_ft", "llama3")
     try:
         module = importlib.import_module(f"torchtitan.models.{name}")
-        build, flavors = module.build_model_config, module.MODEL_FLAVORS
+        build = module.build_model_config
+        flavors = module.MODEL_FLAVORS
     except (ImportError, AttributeError) as error:
         raise ConfigError(
             f"model.name is {name!r}, which torchtitan {TITAN.version} cannot load here ({error})"

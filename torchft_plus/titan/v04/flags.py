@@ -36,7 +36,8 @@ def parse_flags(arguments: Sequence[str]) -> dict[str, Any]:
             raise ConfigError(
                 f"{word!r} is not understood with this torchtitan: write --table.key value, or set it in the recipe."
             )
-        name, text = found[1].replace("-", "_"), found[2]
+        name = found[1].replace("-", "_")
+        text = found[2]
         if text is None and rest and not re.match(f"--|{_SUBCOMMAND}", rest[0]):
             text = rest.pop(0)
         if name in ("override", "override.imports"):

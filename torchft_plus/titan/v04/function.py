@@ -46,7 +46,8 @@ def call(config: TitanConfig) -> TitanConfig:
         SystemExit: The config was printed because of ``--print-config``.
     """
     flags = parse_flags(config.native)
-    prints, step = flags.pop("print_config", None), flags.pop("resume_step", None)
+    prints = flags.pop("print_config", None)
+    step = flags.pop("resume_step", None)
     values = old_names.renamed(dict(_dotted(config.function_values))) | old_names.renamed(flags)
     recipe, warnings = _find(config.function)
     with torchtitan_validation():
@@ -176,7 +177,8 @@ def _fit_to_fault_tolerance(made: Any, enabled: bool) -> list[str]:
 
 def _for_group(config: TitanConfig, *, in_sequences: bool) -> TitanConfig:
     """Validate ``config.made``, and set this group's folders and share of the batch in it."""
-    made, training = config.made, config.made.training
+    made = config.made
+    training = config.made.training
     if config.fault_tolerance.enable and made.comm.backend != "default":
         raise ConfigError(
             f"comm.backend is {made.comm.backend!r}, which simulates the ranks: remove it, or disable fault tolerance."
@@ -197,7 +199,8 @@ def _for_group(config: TitanConfig, *, in_sequences: bool) -> TitanConfig:
 
 def _tables(made: Any) -> Tables:
     """Return the values that run file validation reads, under their 0.2.2 names, with batch sizes in tokens."""
-    training, parallelism = made.training, made.parallelism
+    training = made.training
+    parallelism = made.parallelism
     micro_batches = parallelism.num_pp_microbatches if parallelism.pipeline_parallel_degree > 1 else 1
     path = old_names.local_dataset_path(made.dataloader)
     return {

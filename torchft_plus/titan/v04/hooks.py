@@ -44,10 +44,8 @@ def refuse_unknown_hooks(plugin: TitanConfig, container: Any) -> None:
                 *optimizer._optimizer_step_post_hooks.values(),
             ):
                 hook = getattr(hook, "func", hook)
-                module, name = (
-                    getattr(hook, "__module__", ""),
-                    getattr(hook, "__qualname__", type(hook).__name__),
-                )
+                module = getattr(hook, "__module__", "")
+                name = getattr(hook, "__qualname__", type(hook).__name__)
                 if module.startswith("torchtitan.") and name.partition(".")[0] not in SAFE_HOOKS:
                     raise ConfigError(
                         f"torchtitan added the optimizer hook {module}.{name.partition('.<')[0]}, which is not known to keep"

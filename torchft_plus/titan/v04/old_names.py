@@ -118,7 +118,8 @@ def _set_batch(made: Any, values: dict[str, Any]) -> bool:
         return typed_value(values.pop(key), int, key) if key in values else default
 
     length = TITAN.value_of(made, "training.max_context_length")
-    rows, global_rows = take("training.local_batch_size"), take("training.global_batch_size")
+    rows = take("training.local_batch_size")
+    global_rows = take("training.global_batch_size")
     micro_rows = take(_MICRO_ROWS)
     key = "parallelism.pipeline_parallel_degree"
     is_pipelined = typed_value(values.get(key, made.parallelism.pipeline_parallel_degree), int, key) > 1
@@ -128,7 +129,8 @@ def _set_batch(made: Any, values: dict[str, Any]) -> bool:
             raise ConfigError(
                 f"training.local_batch_size must be set to a multiple of parallelism.{_MICRO_ROWS}."
             )
-        values["parallelism.num_pp_microbatches"], rows = rows // micro_rows, micro_rows
+        values["parallelism.num_pp_microbatches"] = rows // micro_rows
+        rows = micro_rows
     for new, sequences in (("microbatch_per_dp_rank", rows), ("train_step", global_rows)):
         if sequences is None:
             continue

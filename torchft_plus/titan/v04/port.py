@@ -37,7 +37,8 @@ class Port(StockPort):
     """
 
     def __init__(self, session: Session, trainer: Any) -> None:
-        engine, training = trainer.engine, trainer.config.training
+        engine = trainer.engine
+        training = trainer.config.training
         super().__init__(
             session.plugin,
             trainer,
@@ -48,7 +49,8 @@ class Port(StockPort):
             training=training,
             checkpointer=getattr(engine, "checkpointer", None),
         )
-        self._session, self._processor = session, trainer.metrics_processor
+        self._session = session
+        self._processor = trainer.metrics_processor
         modules = (module for part in self.model_parts for module in part.modules())
         self._aux_losses: list[Any] = [module for module in modules if isinstance(module, AuxLoss)]
         self._taken_aux: dict[str, torch.Tensor] = {}
@@ -129,7 +131,8 @@ class Port(StockPort):
             layers = AuxLoss._group_counts[loss.reduce_mesh, loss.metric_name]  # pyright: ignore[reportPrivateUsage]
             name = f"{loss.metric_name}/mean"
             totals[name] = totals.get(name, 0.0) + local_part(loss.instance_acc) / (copies * layers)
-        before, self._taken_aux = self._taken_aux, totals
+        before = self._taken_aux
+        self._taken_aux = totals
         return {name: total - before.get(name, 0.0) for name, total in totals.items()}
 
     def compute(self, *, microbatch_groups: list[list[Any]], **named: Any) -> Any:

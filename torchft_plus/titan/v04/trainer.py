@@ -124,7 +124,8 @@ class FaultTolerantTrainer(Trainer):
 
     def __init__(self, config: Any) -> None:
         session = self.ft_session = Session(self.plugin)
-        bases, members = (FaultTolerantEngine, self.engine_cls), {"ft_session": session, "ft_trainer": self}
+        bases = (FaultTolerantEngine, self.engine_cls)
+        members = {"ft_session": session, "ft_trainer": self}
         self.engine_cls = cast(Any, type(self.engine_cls.__name__, bases, members))
         write_cursors_as_json()
         with setting_up(), TITAN.patch_loggers(session):

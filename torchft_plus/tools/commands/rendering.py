@@ -254,7 +254,8 @@ def _kubernetes_parser() -> Parser:
 def _kubernetes(options: argparse.Namespace) -> int:
     run, name = _load(options, "kubernetes")
     _check_for_kubernetes(run, options)
-    launch, size = run.launch, run.launch.cluster.hosts_per_replica
+    launch = run.launch
+    size = run.launch.cluster.hosts_per_replica
     same = (
         "image",
         "lighthouse_replicas",
@@ -305,7 +306,8 @@ def _kubernetes(options: argparse.Namespace) -> int:
 
 def _host_memory_gib(run: RunFile) -> int:
     """Return the default request of a host: a share for each process, and the catch-up memory that the run file allows."""
-    ranks, layout = run.launch.ranks_per_host, run.worker_layout
+    ranks = run.launch.ranks_per_host
+    layout = run.worker_layout
     workers = sum(
         _memory_gib(layout.slots(pool), layout.gpus_per_host(pool)) for pool in layout.beside_groups
     )

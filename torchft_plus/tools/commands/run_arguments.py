@@ -164,7 +164,8 @@ def read_command(words: Sequence[str]) -> list[str]:
 
 
 def _sort(parser: Parser, rest: list[str], takes_flags: bool) -> _Words:
-    found, has_file = _Words(), False
+    found = _Words()
+    has_file = False
     while rest:
         word = rest.pop(0)
         flag, equals, value = word.partition("=")
@@ -180,7 +181,8 @@ def _sort(parser: Parser, rest: list[str], takes_flags: bool) -> _Words:
             if not (skipped := _torchrun_words(command)):
                 found.command = command
                 break
-            rest, has_file = command[skipped:], True
+            rest = command[skipped:]
+            has_file = True
         elif flag in _REFUSED:
             raise UsageError(f"torchrun's {flag} is not supported: {_REFUSED[flag]}")
         elif flag in _IGNORED:
@@ -245,7 +247,9 @@ def _settings(options: argparse.Namespace, command: list[str] | None) -> dict[st
 
 
 def _layout(options: argparse.Namespace) -> dict[str, int | None]:
-    ranks, per_host, hosts = options.ranks_per_replica, options.nproc_per_node, options.nnodes
+    ranks = options.ranks_per_replica
+    per_host = options.nproc_per_node
+    hosts = options.nnodes
     if per_host is None:
         return {"ranks_per_replica": hosts if ranks is None else ranks, "hosts_per_replica": hosts}
     hosts = hosts or max(1, (ranks or 0) // per_host)

@@ -113,7 +113,8 @@ def _check(options: argparse.Namespace) -> int:
     configs: list[TitanConfig] = []
     unchecked = check(checked, thorough=True, require_files=options.require_files, on_config=configs.append)
     groups = checked.launch.replicas if checked.has_launch else checked.fault_tolerance.group_size or 1
-    parameters, limit_mb = options.parameters_per_rank, checked.fault_tolerance.catch_up_max_mb
+    parameters = options.parameters_per_rank
+    limit_mb = checked.fault_tolerance.catch_up_max_mb
     recovery = {"recovery": describe_recovery(parameters, limit_mb)} if parameters else {}
     is_left_to_hosts = checked.launch.front_end is TORCHTITAN and not configs
     batch = None if is_left_to_hosts else batch_of(checked, configs[0] if configs else None)
@@ -249,10 +250,8 @@ def _chaos(options: argparse.Namespace) -> int:
         options.seed,
         watchdog_s,
     )
-    plan, console = (
-        ChaosPlan(chosen, run_file.replica_ids, run_file.launch.ranks_per_replica),
-        standard_console(),
-    )
+    plan = ChaosPlan(chosen, run_file.replica_ids, run_file.launch.ranks_per_replica)
+    console = standard_console()
     summary = supervise(run_file, {**os.environ, fault_orders.VARIABLE: "1"}, console, plan)
     wrong = _wrong_with_run(summary, plan, len(chosen.kinds) * chosen.rounds)
     lines = [

@@ -108,7 +108,8 @@ def _follow(folder: Path, number: int, timeout_s: float) -> int:
             raise UsageError(status["lines"][0])
         if status["lines"] != shown:
             print("\n".join(line for line in status["lines"] if line not in shown), flush=True)
-            shown, until_s = status["lines"], time.monotonic() + timeout_s + _ANSWER_S
+            shown = status["lines"]
+            until_s = time.monotonic() + timeout_s + _ANSWER_S
         if status["state"] in ("completed", "reverted", "failed"):
             return GOOD if status["state"] == "completed" else FAILED
         if not is_running:

@@ -172,7 +172,8 @@ def _slow(report: Report) -> list[str]:
 
 
 def _screen(report: Report, rows: int) -> Group:
-    groups, rows = report["groups"], max(1, rows)
+    groups = report["groups"]
+    rows = max(1, rows)
     if len(groups) > rows:
         groups = sorted(groups, key=lambda group: group["state"] == "training" and not group["slow_share"])[
             :rows
@@ -192,7 +193,8 @@ def _screen(report: Report, rows: int) -> Group:
     )
     table = Table(*heads, box=None, pad_edge=False, header_style="dim", caption=caption)
     for group in groups:
-        fetch, failure = group["fetch"], group["last_failure"]
+        fetch = group["fetch"]
+        failure = group["last_failure"]
         detail = (
             "" if failure is None else f"{duration(report['time'] - failure['time'])} ago: {failure['what']}"
         )
@@ -219,7 +221,8 @@ def _screen(report: Report, rows: int) -> Group:
 
 
 def _workers(report: Report, rows: int) -> Table:
-    workers, caption = report["workers"], ""
+    workers = report["workers"]
+    caption = ""
     if len(workers) > (rows := max(1, rows)):
         caption = f"{rows} of {len(workers)}, those in trouble first"
         workers = sorted(workers, key=lambda worker: worker["state"] in ("running", "finished"))[:rows]

@@ -119,7 +119,8 @@ class Elastic(ABC):
             self._strike(failure)
         self._play_until(self.scenario.duration_s)
         self._note_time()
-        ledger, step_s = self.ledger, self.scenario.step_s
+        ledger = self.ledger
+        step_s = self.scenario.step_s
         useful_s = (ledger.steps + ledger.lost_steps) * step_s + self._computed_s()
         ledger.stall_s = max(0.0, self.now_s - useful_s)
         return ledger.account(self.now_s, step_s)
@@ -201,7 +202,8 @@ class Elastic(ABC):
         self.ledger.total_losses += 1
         self.ledger.roll_back()
         self.ledger.lost_steps += self._computed_s() / self.scenario.step_s
-        self.finish_s, self.doomed = NEVER, False
+        self.finish_s = NEVER
+        self.doomed = False
         for group in range(self.scenario.replicas):
             if group not in self._restarting:
                 self.forget(group)

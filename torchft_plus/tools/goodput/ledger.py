@@ -62,7 +62,8 @@ class Ledger:
         saved = self.steps // self.checkpoint_steps * self.checkpoint_steps
         self.lost_steps += self.steps - saved
         self.weighted -= self.since_checkpoint
-        self.steps, self.since_checkpoint = saved, 0
+        self.steps = saved
+        self.since_checkpoint = 0
 
     def take_back(self, steps: int) -> None:
         """Roll back ``steps`` more steps of all groups, because their checkpoint was incomplete."""

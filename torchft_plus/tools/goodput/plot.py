@@ -19,8 +19,11 @@ COLOURS = {
     "cloud-async": "#3f8f9f",
     "controller": "#8a5fa8",
 }
-WIDTH, HEIGHT = 900, 420
-LEFT, TOP, BOTTOM = 60, 70, 370
+WIDTH = 900
+HEIGHT = 420
+LEFT = 60
+TOP = 70
+BOTTOM = 370
 SLOT = 117
 
 
@@ -48,8 +51,10 @@ def draw_svg(study: Study) -> str:
         parts.append(label)
     for index, (policy, accounts) in enumerate(study.accounts.items()):
         goodputs = [account.goodput for account in accounts]
-        middle, value = LEFT + SLOT * index + SLOT // 2, mean(goodputs)
-        low, high = quantile(goodputs, 0.05), quantile(goodputs, 0.95)
+        middle = LEFT + SLOT * index + SLOT // 2
+        value = mean(goodputs)
+        low = quantile(goodputs, 0.05)
+        high = quantile(goodputs, 0.95)
         parts += [
             f'<rect x="{middle - 45}" y="{y(value):.1f}" width="90" height="{BOTTOM - y(value):.1f}" '
             f'fill="{COLOURS[policy]}"/>',
@@ -70,7 +75,8 @@ def draw_png(study: Study, path: Path) -> bool:
     for index, (policy, accounts) in enumerate(study.accounts.items()):
         goodputs = [account.goodput for account in accounts]
         value = mean(goodputs)
-        below, above = value - quantile(goodputs, 0.05), quantile(goodputs, 0.95) - value
+        below = value - quantile(goodputs, 0.05)
+        above = quantile(goodputs, 0.95) - value
         spread = [[max(0.0, below)], [max(0.0, above)]]
         axes.bar(index, value, yerr=spread, color=COLOURS[policy], capsize=4)
         axes.annotate(

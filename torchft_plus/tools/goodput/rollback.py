@@ -80,7 +80,8 @@ def run_rollback(scenario: Scenario, way: Way, failures: Sequence[Failure]) -> A
 class _Run:
     def __init__(self, scenario: Scenario, way: Way) -> None:
         self.ledger = Ledger(scenario.replicas, way.save_steps)
-        self._scenario, self._way = scenario, way
+        self._scenario = scenario
+        self._way = way
         self._step_s = scenario.step_s + way.pause_s / way.save_steps
         self._now_s = self._ready_s = self._begun_s = 0.0
         """``_begun_s`` is how much of the present step is computed."""
@@ -98,7 +99,8 @@ class _Run:
         self._train(until_s)
 
     def fail(self, at_s: float, group: int) -> None:
-        ledger, way = self.ledger, self._way
+        ledger = self.ledger
+        way = self._way
         ledger.failures += 1
         was_there = group not in self._back_s
         if way.rejoin_s is not None:
@@ -110,7 +112,9 @@ class _Run:
         ledger.roll_back()
         if is_uploading and ledger.steps > self._saved_steps:
             ledger.take_back(way.save_steps)
-        self._saved_steps, self._begun_s, self._ready_s = ledger.steps, 0.0, at_s + way.recover_s
+        self._saved_steps = ledger.steps
+        self._begun_s = 0.0
+        self._ready_s = at_s + way.recover_s
 
     def _train(self, until_s: float) -> None:
         groups = self._scenario.replicas - len(self._back_s)
@@ -121,4 +125,5 @@ class _Run:
         self.ledger.note_time(until_s, groups)
         steps = whole(computed_s := self._begun_s + until_s - start_s, self._step_s)
         self.ledger.commit(steps, groups)
-        self._now_s, self._begun_s = until_s, max(0.0, computed_s - steps * self._step_s)
+        self._now_s = until_s
+        self._begun_s = max(0.0, computed_s - steps * self._step_s)

@@ -79,12 +79,14 @@ class _Trial:
             return self._play(silent)
 
     def _play(self, silent: bool) -> tuple[float, float]:
-        cluster, world = self._simulation.cluster, self._world
+        cluster = self._simulation.cluster
+        world = self._world
         replicas = world.settings.groups
         self._until(lambda: cluster.steps.calm_steps >= 3, "the first quorum trains")
         world.scheduler.run(world.now_ms + world.between((0, 2 * COMPUTE_MS)))
         victim = self._launcher.groups[f"replica_{world.between((0, replicas - 1))}"]
-        killed_ms, quorums = world.now_ms, len(cluster.quorums.by_id)
+        killed_ms = world.now_ms
+        quorums = len(cluster.quorums.by_id)
         victim.end("killed", silently=silent)
         self._until(lambda: self._committed_under(quorums), "the survivors continue")
         death_s = (world.now_ms - killed_ms) / 1_000
@@ -103,7 +105,8 @@ class _Trial:
         return oracle.lineage.head_of_step[max(oracle.lineage.head_of_step)].quorum_id == max(oracle.by_id)
 
     def _until(self, done: Callable[[], bool], what: str) -> None:
-        oracle, world = self._simulation.cluster.quorums, self._world
+        oracle = self._simulation.cluster.quorums
+        world = self._world
         seen = len(oracle.lineage.head_of_step)
 
         def note_commits_and_check() -> bool:

@@ -100,7 +100,9 @@ class Torchft(Elastic):
         if self._changed or self._asking:
             download_s = self.scenario.transfer_s if self._asking else 0.0
             self.delay(self.scenario.reconfigure_s + download_s - self.compute_s)
-        self._healing, self._asking, self._changed = self._asking, set(), False
+        self._healing = self._asking
+        self._asking = set()
+        self._changed = False
 
     def happened(self, kind: str, group: int, at_s: float) -> None:
         """Kill all trainers if their quorum request has timed out."""

@@ -118,7 +118,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     for what, result in report(options.size_mb, [options.backend] if options.backend else list(BACKENDS)):
         print(f"{what}: {result}", file=sys.stderr, flush=True)
         rows.append((what, result))
-    width, failed = max(len(what) for what, _ in rows), any(result.startswith(FAILED) for _, result in rows)
+    width = max(len(what) for what, _ in rows)
+    failed = any(result.startswith(FAILED) for _, result in rows)
     print("```text", *(f"{what:{width}}  {result}" for what, result in rows), sep="\n")
     print(f"gpu-check {FAILED if failed else 'passed'}\n```")
     sys.exit(int(failed))

@@ -63,7 +63,8 @@ def communicator(rank: Rank) -> Rows:
 
 def init_time(rank: Rank) -> Rows:
     torch.cuda.set_device(rank.number)
-    group, times = rank.group(120), []
+    group = rank.group(120)
+    times = []
     for number in range(3):
         rank.barrier(f"ready {number}", rank.size)
         times.append(rank.connect(group, str(number), rank.size))
@@ -120,7 +121,8 @@ def carried_state(rank: Rank) -> Rows:
 
 def init_beside_allreduce(rank: Rank, group: Group) -> Rows:
     """Build a second communicator while the first one is in use, as ``build_ahead`` does."""
-    second, times = rank.group(120), []
+    second = rank.group(120)
+    times = []
     built = torch.zeros(1, device="cuda")
     with ThreadPoolExecutor(1) as pool:
         build = pool.submit(second.build, "ahead", rank.number, rank.size)
@@ -145,7 +147,8 @@ def death_in_collective(rank: Rank) -> Rows:
     group.abort()
     with suppress(CommunicatorError):
         work.wait()
-    stopped_s, built_s = time.perf_counter() - started, rank.connect(group, "two", 2)
+    stopped_s = time.perf_counter() - started
+    built_s = rank.connect(group, "two", 2)
     way = _communicator_of(group).plan.way if rank.backend == "nccl" else "init"
     yield "peer dies in a collective", f"stopped in {stopped_s:.3f} s, rebuilt by {way} in {built_s:.3f} s"
     rank.barrier("done", 2)
@@ -155,7 +158,8 @@ def death_in_build(rank: Rank, fraction: float) -> Rows:
     """Rank 2 exits after ``fraction`` of the time that an init takes."""
     torch.cuda.set_device(rank.number)
     rank.connect(group := rank.group(), "warm-up", 3)
-    init_s, call = rank.connect(group, "timed", 3), Nccl.call
+    init_s = rank.connect(group, "timed", 3)
+    call = Nccl.call
 
     def die_in_init(self: Nccl, name: str, *arguments: object) -> None:
         if name == "CommInitRankConfig":
@@ -203,7 +207,8 @@ def queued_kernels(rank: Rank) -> Rows:
     """Rank 0 stops collectives that are still queued behind one of torch's, as when a peer dies during a backward."""
     group = _group_beside_torchs(rank)
     rank.connect(group, "first", 2)
-    stopped, bucket = _communicator_of(group), torch.ones(1 << 18, device="cuda")
+    stopped = _communicator_of(group)
+    bucket = torch.ones(1 << 18, device="cuda")
     dist.all_reduce(bucket)  # The first one connects, which blocks the host.
     torch.cuda.synchronize()
     if rank.number == 0:
@@ -294,7 +299,9 @@ def beside_fsdp(rank: Rank) -> Rows:
 def replicated_ranks(rank: Rank) -> Rows:
     """Two groups sum within the group and then between the groups, on two communicators of ours."""
     torch.cuda.set_device(device := torch.device("cuda", rank.number))
-    ranks, width, group = rank.size // 2, 2 * rank.size_mb, rank.group(30)
+    ranks = rank.size // 2
+    width = 2 * rank.size_mb
+    group = rank.group(30)
     replica, shard = divmod(rank.number, ranks)
     group.build(f"shard {shard}", replica, 2)
     within = WithinGroup(rank.store(f"group {replica}"), shard, ranks, "127.0.0.1", 60_000, lambda _: None)

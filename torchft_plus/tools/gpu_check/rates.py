@@ -35,7 +35,8 @@ def waits(memory: torch.Tensor) -> Rows:
         for _ in range(200):
             memory.add_(1)
         calls.record(event, torch.cuda.current_stream().cuda_stream)
-        started, cpu = time.perf_counter(), time.thread_time()
+        started = time.perf_counter()
+        cpu = time.thread_time()
         method(event)
         yield (
             what,
@@ -44,7 +45,8 @@ def waits(memory: torch.Tensor) -> Rows:
 
 
 def copies(memory: torch.Tensor) -> Rows:
-    pageable, pinned = torch.ones_like(memory, device="cpu"), []
+    pageable = torch.ones_like(memory, device="cpu")
+    pinned = []
     for what, copy in (
         ("pinning new host memory", lambda: pinned.append(torch.empty_like(pageable, pin_memory=True))),
         ("copy to pinned memory", lambda: pinned[0].copy_(memory, non_blocking=True)),

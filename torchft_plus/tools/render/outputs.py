@@ -32,7 +32,8 @@ def output_folders(run: RunFile, variables: Mapping[str, str], thorough: bool) -
         if not thorough or find_spec("torchtitan") is None:
             return {"checkpoints": None}
         config = complete(config, versions.check_installed())
-    tables, folders = config.tables, dict[str, str | None]()
+    tables = config.tables
+    folders = dict[str, str | None]()
     base = str(tables.get("job", {}).get("dump_folder", "./outputs"))
     for what, table, switch, key, default in (
         ("checkpoints", "checkpoint", "enable", "folder", "checkpoint"),

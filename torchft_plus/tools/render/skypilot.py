@@ -80,7 +80,9 @@ def task(
         port: The port on which the launcher listens.
         network_tier: SkyPilot's setting of that name, or None to leave it out.
     """
-    launch, layout, size = run.launch, run.worker_layout, run.launch.cluster.hosts_per_replica
+    launch = run.launch
+    layout = run.worker_layout
+    size = run.launch.cluster.hosts_per_replica
     groups = range(-(-launch.host_count // size))
     hosts = [f"host-{group}-{number}" for group in groups for number in range(size)] + layout.host_names
     gpus = layout.most_gpus or launch.ranks_per_host

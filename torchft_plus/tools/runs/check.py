@@ -153,7 +153,8 @@ def _check_events(run: RunFile) -> list[str]:
     """Refuse an ``at_event`` that is a typo or cannot occur. Return a warning for each that the script may emit itself."""
     warnings: list[str] = []
     for index, entry in enumerate(run.chaos):
-        kind, known = entry.at_event, event_kinds(entry)
+        kind = entry.at_event
+        known = event_kinds(entry)
         if kind is None or kind in known:
             continue
         subject = f"chaos[{index}].at_event is {kind!r}"
@@ -173,7 +174,8 @@ def _is_typo(word: str, known: str) -> bool:
     """Return whether one wrong, missing, extra or swapped character explains the difference, ignoring separators."""
     word, known = (re.sub(r"[-_. ]", "", spelling) for spelling in (word, known))
     start = next((place for place, sign in enumerate(word) if sign != known[place : place + 1]), len(word))
-    ours, theirs = word[start:], known[start:]
+    ours = word[start:]
+    theirs = known[start:]
     swapped = ours[1::-1] + ours[2:]
     return ours[1:] in (theirs, theirs[1:]) or theirs in (swapped, theirs[:1] + ours)
 
@@ -316,7 +318,8 @@ def _check_gpus(run: RunFile) -> None:
     import torch
     import torch.distributed as dist
 
-    backend, present = run.fault_tolerance.process_group, torch.cuda.device_count()
+    backend = run.fault_tolerance.process_group
+    present = torch.cuda.device_count()
     row = BACKENDS[backend]
     if row.needs_gpu and not (dist.is_backend_available(row.torch_name) and present):
         raise ConfigError(

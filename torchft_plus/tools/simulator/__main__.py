@@ -37,7 +37,8 @@ def main(arguments: list[str] | None = None) -> int:
         failure = ""
         try:
             report = simulation.run()
-            steps, events = steps + report.steps, events + report.events
+            steps = steps + report.steps
+            events = events + report.events
             summary = str(report)
         except AssertionError as error:
             failed += 1

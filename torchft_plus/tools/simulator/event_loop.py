@@ -88,7 +88,8 @@ class EventLoop:
         self._iterate()
 
     def _iterate(self) -> None:
-        ready, life = self._ready, self._life
+        ready = self._ready
+        life = self._life
         self._scheduled = True
         _set_running_loop(self)
         try:

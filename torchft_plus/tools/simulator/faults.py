@@ -202,8 +202,10 @@ class Faults:
     """Chooses and injects the faults of one run."""
 
     def __init__(self, cluster: Cluster, launcher: Launcher) -> None:
-        self._cluster, self._launcher = cluster, launcher
-        self._world, self._network = cluster.world, cluster.network
+        self._cluster = cluster
+        self._launcher = launcher
+        self._world = cluster.world
+        self._network = cluster.network
         cluster.saw = self._saw
         weights = PROFILES[self._world.settings.profile]
         self._kinds = [kind for kind, weight in weights.items() for _ in range(weight)]
@@ -254,7 +256,8 @@ class Faults:
 
     def _cut_link(self) -> None:
         if self._world.settings.cut_link:
-            a, b = "host_replica_0", "host_replica_1"
+            a = "host_replica_0"
+            b = "host_replica_1"
             self._network.cut_off([(a, b), (b, a)])
 
     # --- kinds -----------------------------------------------------------------------------------------------------------
@@ -477,8 +480,10 @@ class Faults:
 
     def _long_pause(self, group: Processes) -> None:
         """Pause for the share of ``timeout_ms`` that 8, 45 or 150 s are of its default."""
-        random, timeout_ms = self._world.random, self._world.settings.timeouts.timeout_ms
-        cause, scope = random.choice(list(Cause)), random.choice(list(Scope))
+        random = self._world.random
+        timeout_ms = self._world.settings.timeouts.timeout_ms
+        cause = random.choice(list(Cause))
+        scope = random.choice(list(Scope))
         pause(
             self._launcher,
             random.choice(group.lives),
@@ -509,7 +514,9 @@ class Faults:
         settings = self._world.settings
         if self._world.absent == 0 and settings.groups > settings.lighthouse.min_replicas:
             for trainer in self._one_of(group):
-                self._world.absent, trainer.stall_ms, group.view.hung = 1, 10**9, True
+                self._world.absent = 1
+                trainer.stall_ms = 10**9
+                group.view.hung = True
 
     def _hang_rank(self, group: Processes) -> None:
         """Hang any rank at any place, until the launcher's watchdog kills its group."""
@@ -620,7 +627,8 @@ class Faults:
     def _lighthouse_disk(self, group: Processes) -> None:
         self._launcher.lighthouse.die("crashed, and its disk is lost")
         self._launcher.disk.lost = True
-        self._launcher.disk, self._cluster.quorums.disk_lost = Disk(), True
+        self._launcher.disk = Disk()
+        self._cluster.quorums.disk_lost = True
 
     def _lighthouse_store(self, group: Processes) -> None:
         self._launcher.lighthouse.dies_at_store = "before" if self._world.chance(0.5) else "after"

@@ -34,7 +34,9 @@ class Processes:
     """
 
     def __init__(self, cluster: Cluster, process: Process, on_end: Callable[[Processes, bool], None]) -> None:
-        self.cluster, self.world, self.process = cluster, cluster.world, process
+        self.cluster = cluster
+        self.world = cluster.world
+        self.process = process
         self.host = f"host_{process.replica_id}"
         self.lives = [
             Life(self.world, self.host, f"{process}.{rank}", rank)
@@ -108,7 +110,8 @@ class Group(Processes):
                 super().exit(life, "another rank ended before the ranks had met", -9)
 
     def _main(self, rank: int, life: Life) -> None:
-        cluster, settings = self.cluster, self.world.settings
+        cluster = self.cluster
+        settings = self.world.settings
         use_storage(life)
         replica = Replica(
             life, self._state, obstacle=rank > 0 and settings.seed % 4 == 0 and not settings.window

@@ -18,7 +18,9 @@ class Launcher:
     """Simulates the launchers of the Lighthouse and of all groups. ``kind`` is the class of the groups."""
 
     def __init__(self, cluster: Cluster, kind: type[Processes]) -> None:
-        self._cluster, self._world, self._kind = cluster, cluster.world, kind
+        self._cluster = cluster
+        self._world = cluster.world
+        self._kind = kind
         self.groups: dict[str, Processes] = {}
         """The latest incarnation of each replica group."""
         self.standbys: dict[str, Group] = {}
@@ -44,7 +46,8 @@ class Launcher:
         """Start the group's next incarnation beside the current one, unless it has one or is not running."""
         group = self.groups[replica_id]
         if replica_id not in self.successors and group.view.alive:
-            process, predecessor = self._new_process(replica_id), group.process.incarnation
+            process = self._new_process(replica_id)
+            predecessor = group.process.incarnation
             self.successors[replica_id] = Group(
                 self._cluster, process, self._group_ended, predecessor=predecessor
             )
@@ -106,7 +109,8 @@ class Launcher:
             self._world.scheduler.after(self._world.between((10, 3_000)), self.report_exit, process)
 
     def _group_ended(self, group: Processes, silently: bool) -> None:
-        world, name = self._world, group.process.replica_id
+        world = self._world
+        name = group.process.replica_id
         if self.standbys.get(name) is group:
             del self.standbys[name]
             self._plan_standby(name)

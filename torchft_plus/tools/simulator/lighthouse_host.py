@@ -44,10 +44,8 @@ class WallClock:
 
     def read(self, store_is_empty: bool) -> float:
         """Return the time in seconds. With an empty store, it is never behind an issued epoch, as the protocol assumes."""
-        now_s, floor_s = (
-            1_000 + self._world.now_ms / 1_000 + self.error_s,
-            (self.highest_epoch + 1) / EPOCHS_PER_S,
-        )
+        now_s = 1_000 + self._world.now_ms / 1_000 + self.error_s
+        floor_s = (self.highest_epoch + 1) / EPOCHS_PER_S
         if now_s < floor_s:
             self._world.hit("the clock is behind an earlier start")
         return max(now_s, floor_s) if store_is_empty else now_s
@@ -57,7 +55,10 @@ class Lighthouse:
     """One Lighthouse process. Also implements the ``Storage`` of its daemon."""
 
     def __init__(self, cluster: Cluster, disk: Disk, clock: WallClock, on_end: Callable[[], None]) -> None:
-        self.cluster, self.clock, self.disk, self._on_end = cluster, clock, disk, on_end
+        self.cluster = cluster
+        self.clock = clock
+        self.disk = disk
+        self._on_end = on_end
         self.life = Life(cluster.world, LIGHTHOUSE_ADDRESS, f"lighthouse.{cluster.world.now_ms}")
         self.view: LighthouseView | None = None
         self.dies_at_store = ""
@@ -179,7 +180,8 @@ class _Daemon(LighthouseDaemon):
     """The daemon with the clocks of its simulated host, and with a job that the oracle watches."""
 
     def __init__(self, host: Lighthouse) -> None:
-        self._host, self._world = host, host.life.world
+        self._host = host
+        self._world = host.life.world
         self._spent_s = 0.0
         super().__init__(self._world.settings.lighthouse, host, EventLog(None, "lighthouse"))
 
@@ -196,7 +198,8 @@ class _Daemon(LighthouseDaemon):
         await self._report_exit(request.SerializeToString(), cast(Any, Call(None)))
 
     def _start_store_call(self, call: Operation) -> asyncio.Future[None] | None:
-        life, store_ms = self._host.life, self._world.settings.pace.store_ms
+        life = self._host.life
+        store_ms = self._world.settings.pace.store_ms
         delay_ms = max(0, life.storage_back_ms - self._world.now_ms)
         delay_ms += self._world.between(store_ms) if store_ms else 0
         if not delay_ms:

@@ -93,7 +93,8 @@ class Life:
         self.paused = False
         self.woken_ms = self.world.now_ms
         self.world.trace(self.name, "wakes")
-        backlog, self._backlog = self._backlog, []
+        backlog = self._backlog
+        self._backlog = []
         for call, arguments in backlog:
             self.after(self.world.between((0, 3)), call, *arguments)
 
@@ -117,7 +118,8 @@ class End:
     def attach(self, on_message: Deliver, on_lost: Lost) -> None:
         """Set the receive callbacks. Messages that arrive before the first call are queued."""
         first = self._on_message is None
-        self._on_message, self._on_lost = on_message, on_lost
+        self._on_message = on_message
+        self._on_lost = on_lost
         if first:
             for _ in range(len(self._queue)):
                 self.life.after(0, self._deliver)
@@ -294,8 +296,10 @@ class Network:
             return
         if not life.alive:
             return
-        mine, theirs = End(self, life), End(self, listener[0])
-        mine.peer, theirs.peer = theirs, mine
+        mine = End(self, life)
+        theirs = End(self, listener[0])
+        mine.peer = theirs
+        theirs.peer = mine
         listener[0].run(listener[1], theirs)
         self._pass(host, life.host, life.run, on_open, mine)
 

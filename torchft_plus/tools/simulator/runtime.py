@@ -53,7 +53,9 @@ class SimulatedRuntime(Runtime):
         replica: Replica,
         system: System,
     ) -> None:
-        self._cluster, self._group, self._life = cluster, group, life
+        self._cluster = cluster
+        self._group = group
+        self._life = life
         self._store: Any = store if settings.group_world_size > 1 else None
         super().__init__(
             cast(Any, Backend(cluster.collectives, life)), settings, cast(Any, replica), cast(Any, system)
@@ -81,7 +83,9 @@ class SimulatedRuntime(Runtime):
         leader = _WatchedLeader(
             *common, f"{self._life.host}:2/secret", self._progress, self._system, self.timeouts
         )
-        leader.cluster, leader.group, leader.tree = self._cluster, self._group, self._life.world.settings.tree
+        leader.cluster = self._cluster
+        leader.group = self._group
+        leader.tree = self._life.world.settings.tree
         leader.limit_floor_ms = self._life.world.settings.limit_floor_ms
         return leader
 
@@ -111,7 +115,8 @@ class _WatchedLeader(LeaderControlThread):
         super()._on_report(rank, frame)
 
     def _carry_out(self, effects: list[Effect]) -> None:
-        cluster, group = self.cluster, self.group
+        cluster = self.cluster
+        group = self.group
         if group.alive and self.core is not None and effects:
             group.core = self.core
             self.core.validate()

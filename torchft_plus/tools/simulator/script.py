@@ -43,7 +43,8 @@ class Script:
         return {value for _, value, _ in self._shown} | {float(tensor[0]) for tensor in self._tensors}
 
     def _start(self, tensor: torch.Tensor) -> None:
-        work, settled = self._recorded.start(tensor), Event(self._life)
+        work = self._recorded.start(tensor)
+        settled = Event(self._life)
         # Replace the work's only threading primitive. Waiting on a real event would block the whole simulation.
         if vars(work)["_settled"].is_set():
             settled.set()

@@ -193,7 +193,8 @@ def _with_hangs(settings: Settings) -> Settings:
 
 def _with_long_pauses(settings: Settings) -> Settings:
     """Inject only pauses. All limits are a twentieth of their defaults, so they relate as in a real run."""
-    random, groups = Random(f"pauses {settings.seed}"), min(settings.groups, 3)
+    random = Random(f"pauses {settings.seed}")
+    groups = min(settings.groups, 3)
     kind: dict[str, Any] = random.choice(
         (
             {},
@@ -285,7 +286,8 @@ def _with_constant_batch(settings: Settings) -> Settings:
         audit_every=random.choice((0, 1, 4)),
     )
     batch.balance = random.random() < 0.8
-    batch.proves, batch.proves_idle = settings.seed % 5 > 0, settings.seed % 5 == 1
+    batch.proves = settings.seed % 5 > 0
+    batch.proves_idle = settings.seed % 5 == 1
     if random.random() < 0.5:
         first = random.randint(1, 12)
         slow = (f"replica_{random.randrange(settings.groups)}", first, first + random.randint(5, 40), 4.0)
@@ -297,7 +299,8 @@ def _with_constant_batch(settings: Settings) -> Settings:
     if (
         random.random() < 0.25
     ):  # The groups wait for each other. Failed fetches leave a micro-batch without a holder.
-        batch, moments = pb.BatchPolicy(shards=settings.groups, wait=True), ("transfer", *moments[3:])
+        batch = pb.BatchPolicy(shards=settings.groups, wait=True)
+        moments = ("transfer", *moments[3:])
         settings = settings.but(bad_transfer_chance=0.3, min_replica_size=settings.groups)
     return settings.but(
         batch=batch, window=0, compute_ms=compute_ms, moments=moments, aimed_chance=0.5, faults=12

@@ -49,7 +49,8 @@ class Simulation:
     @contextmanager
     def running(self) -> Generator[None]:
         """Start the groups, and terminate all processes on exit. Logging is disabled, because the trace has more detail."""
-        world, silenced = self.world, logging.root.manager.disable
+        world = self.world
+        silenced = logging.root.manager.disable
         for index in range(world.settings.groups):
             world.scheduler.after(world.between((0, 100)), self.launcher.start, f"replica_{index}")
         logging.disable()
@@ -72,8 +73,11 @@ class Simulation:
 
         Raise Violation if a promise is violated or the groups do not recover.
         """
-        world, quorums, steps = self.world, self.cluster.quorums, self.cluster.steps
-        faults, chaos_ms = Faults(self.cluster, self.launcher), world.settings.chaos_ms
+        world = self.world
+        quorums = self.cluster.quorums
+        steps = self.cluster.steps
+        faults = Faults(self.cluster, self.launcher)
+        chaos_ms = world.settings.chaos_ms
         with self.running():
             faults.plan()
             world.scheduler.run(chaos_ms)

@@ -33,7 +33,9 @@ class System:
         on_exit: Callable[[str, int], None],
         directory: Directory,
     ) -> None:
-        self._network, self._life, self._on_exit = network, life, on_exit
+        self._network = network
+        self._life = life
+        self._on_exit = on_exit
         self._loop = EventLoop(life)
         self.now_s = life.now_s
         self.condition = partial(Condition, life)
@@ -138,7 +140,8 @@ class Dialer:
     def __init__(
         self, network: Network, life: Life, loop: EventLoop, address: str, security: Security
     ) -> None:
-        self.now_s, self.uniform = life.now_s, life.world.random.uniform
+        self.now_s = life.now_s
+        self.uniform = life.world.random.uniform
         self.dialled = address
         self.open = partial(Stream, network, life, loop)
 

@@ -37,7 +37,8 @@ class TorchftGroup(Processes):
             await asyncio.sleep(PAUSE_S)
 
     async def _train(self) -> None:
-        world, me = self.world, pb.QuorumMember(replica_id=self._name, address=self.host, world_size=1)
+        world = self.world
+        me = pb.QuorumMember(replica_id=self._name, address=self.host, world_size=1)
         while True:
             answer = await self._call(b"Quorum", pb.LighthouseQuorumRequest(requester=me))
             if answer is not None:

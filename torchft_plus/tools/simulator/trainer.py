@@ -32,7 +32,8 @@ class Trainer:
     def __init__(
         self, cluster: Cluster, life: Life, view: RankView, runtime: Runtime, barrier: Callable[[str], None]
     ) -> None:
-        self.view, self.runtime = view, runtime
+        self.view = view
+        self.runtime = runtime
         self.stall_ms = 0
         """Extra compute time for the next step."""
         self.hangs_in = ""
@@ -47,11 +48,16 @@ class Trainer:
         """The step that the script discards and computes again."""
         self.wrong_digest = 0
         """The digest that this rank reports in an audit. The correct one is 0."""
-        self._cluster, self._world, self._life, self._barrier = cluster, cluster.world, life, barrier
+        self._cluster = cluster
+        self._world = cluster.world
+        self._life = life
+        self._barrier = barrier
         self._flaw = "changed code" if cluster.steps.canaries.get(view.group.process) else ""
         self._is_forgetful: bool | None = None
         """Whether this process lacks state that the script has not registered. None before it is first in sync."""
-        self._loop, self._core, self._replica = runtime.loop, view.core, view.replica
+        self._loop = runtime.loop
+        self._core = view.core
+        self._replica = view.replica
         settings = self._settings = cluster.world.settings
         self._schedule = Schedule(settings.fragments * max(1, settings.window), settings.fragments)
         pinned = int(view.group.process.replica_id.rpartition("_")[2]) if settings.batch.wait else None
@@ -65,7 +71,8 @@ class Trainer:
 
         A standby passes ``await_order``, which blocks until takeover.
         """
-        runtime, windowed = self.runtime, self._settings.window > 0
+        runtime = self.runtime
+        windowed = self._settings.window > 0
         if disk_head is not None:
             self._core.restore(disk_head)
             self.view.took_every_step = False
@@ -88,7 +95,8 @@ class Trainer:
         while True:
             self._step()
             if self.busy_ms:
-                busy_ms, self.busy_ms = self.busy_ms, 0
+                busy_ms = self.busy_ms
+                self.busy_ms = 0
                 self._loop.busy(self.activity)
                 sleep(self._life, busy_ms)
                 use_storage(self._life)
@@ -102,13 +110,15 @@ class Trainer:
             self._cluster.liveness.saved(core.head)
 
     def _step(self) -> None:
-        runtime, script = self.runtime, Script(self._life, self.runtime.recorded)
+        runtime = self.runtime
+        script = Script(self._life, self.runtime.recorded)
         self._maybe_hang("loader")
         use_storage(self._life)
         runtime.touch("start")
         caught_up = self._open()
         runtime.touch("compute")
-        self._gradients.own, self._gradients.spikes = None, 0
+        self._gradients.own = None
+        self._gradients.spikes = 0
         if self._settings.batch.shards:
             self._audit()
             self._compare()
@@ -158,7 +168,8 @@ class Trainer:
 
     def _compare(self) -> None:
         """Take part in a proof. Results have some noise, and a process that has lost hidden state computes others."""
-        core, world = self._core, self._world
+        core = self._core
+        world = self._world
         if self._is_forgetful is None and not core.catching_up:
             self._is_forgetful = (
                 core.head.step > 0 and self.view.group.process in self._cluster.steps.forgetful
@@ -180,7 +191,8 @@ class Trainer:
 
     def _compute_microbatches(self, microbatches: tuple[int, ...]) -> None:
         """Compute ``microbatches`` as ``ConstantBatch`` does, with one token in each."""
-        gradients, replica = self._gradients, self._replica
+        gradients = self._gradients
+        replica = self._replica
         batches = () if gradients.own is None else gradients.own.batches
         batches += tuple(
             (str(microbatch), replica.positions.get(str(microbatch), 0)) for microbatch in microbatches
@@ -202,7 +214,9 @@ class Trainer:
 
     def _open(self) -> bool:
         """Begin a step. Return True if the group has just caught up."""
-        core, healing, since_ms = self._core, self.runtime.healing, self._life.now_ms
+        core = self._core
+        healing = self.runtime.healing
+        since_ms = self._life.now_ms
         healing.raise_if_failing_repeatedly()
         self.view.took_every_step &= not core.catching_up
         if core.leaving and self._loop.try_to_leave(self._settings.timeouts.shutdown_ms):
@@ -229,11 +243,14 @@ class Trainer:
         return fetched is not None
 
     def _compute(self, caught_up: bool) -> None:
-        stall_ms, self.stall_ms = self.stall_ms, 0
+        stall_ms = self.stall_ms
+        self.stall_ms = 0
         self._forward(stall_ms)
         weight = self._rest_of_window(caught_up)
         self._cluster.steps.stands(self.view)
-        name, gradients, replica = self.view.group.process.replica_id, self._gradients, self._replica
+        name = self.view.group.process.replica_id
+        gradients = self._gradients
+        replica = self._replica
         fragment = self._schedule.fragment(self._core.head.step)
         gradients.own = Gradient(((name, replica.positions.get(name, 0)),), replica.content, fragment)
         self._maybe_spike(name)
@@ -244,7 +261,8 @@ class Trainer:
 
     def _maybe_spike(self, name: str) -> None:
         """Make the gradient of the current batch of ``name`` huge, because of the data or of this host."""
-        world, steps = self._world, self._cluster.steps
+        world = self._world
+        steps = self._cluster.steps
         if not (chance := self._settings.spike_chance):
             return
         end = (name, self._replica.positions.get(name, 0) + 1)
@@ -271,7 +289,8 @@ class Trainer:
                 "M32", f"{self._life.name} runs its group's collectives beside a transfer of state"
             )
         self._maybe_hang("forward")
-        pace, step = self._settings.pace, self._core.head.step + 1
+        pace = self._settings.pace
+        step = self._core.head.step + 1
         compute_ms = self._world.between(pace.compute_ms)
         for name, first, last, factor in pace.slowdowns:
             if name == self.view.group.process.replica_id and first <= step <= last:
@@ -308,11 +327,13 @@ class Trainer:
             if outcome.applied:
                 self._maybe_hang("optimizer")
                 sleep(self._life, self._world.between(self._settings.pace.apply_ms))
-                replica.content, replica.updates = next_content(replica.content, result), replica.updates + 1
+                replica.content = next_content(replica.content, result)
+                replica.updates = replica.updates + 1
         replica.positions.update(outcome.positions)
 
     def _saved(self, head: Head, state: State) -> None:
-        folder, saved = self._cluster.folder_of(self.view.group.process.replica_id), self._cluster.checkpoints
+        folder = self._cluster.folder_of(self.view.group.process.replica_id)
+        saved = self._cluster.checkpoints
         if isinstance(self.runtime.control_thread, LeaderControlThread) and (
             folder not in saved or saved[folder][0].order < head.order
         ):

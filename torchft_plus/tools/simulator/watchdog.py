@@ -20,7 +20,8 @@ class Watchdog:
     """Kills a group that stays out of the quorum while another one runs, and any hung group at the long limit."""
 
     def __init__(self, world: World, groups: Callable[[], Iterable[Processes]]) -> None:
-        self._world, self._groups = world, groups
+        self._world = world
+        self._groups = groups
         self._health: defaultdict[Process, IncarnationHealth] = defaultdict(IncarnationHealth)
         settings = world.settings
         timeout_ms = settings.timeouts.timeout_ms

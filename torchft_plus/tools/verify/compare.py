@@ -15,7 +15,8 @@ Curve = list[tuple[float, float]]
 """(step, value), in the order of logging."""
 
 _CHUNK = 1 << 22
-_TOLERANCE, _CURVE_TOLERANCE = 1e-6, 1e-5
+_TOLERANCE = 1e-6
+_CURVE_TOLERANCE = 1e-5
 _SMALL = 1e-2
 """A tensor below this share of its peers' size is measured against that share. Some hold nothing but rounding errors."""
 _MOMENTS = ("exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer", "square_avg")
@@ -80,7 +81,8 @@ def _compare_values(
         yield Difference(file, key, "order", "has the same names in another order", tolerance=math.inf)
     items = {item for keys in reordered.values() for item in keys}
     for key in (key for key in {**ours, **theirs} if key not in items):
-        own, other = ours.get(key), theirs.get(key)
+        own = ours.get(key)
+        other = theirs.get(key)
         if key not in ours or key not in theirs:
             yield Difference(file, key, "value", "is missing" if key in ours else "is new")
         elif isinstance(own, torch.Tensor) and isinstance(other, torch.Tensor):
@@ -101,7 +103,8 @@ def _compare_values(
         elif type(own) is not type(other) or own != other:
             yield Difference(file, key, "value", f"is {_describe(other)} instead of {_describe(own)}")
 
-    squares, counts = defaultdict[str, float](float), defaultdict[str, int](int)
+    squares = defaultdict[str, float](float)
+    counts = defaultdict[str, int](int)
     for key, tensor, _, norm in measured:
         if tensor.numel() > 1:  # A scalar is usually a count.
             squares[_family(key)] += norm * norm
@@ -138,7 +141,8 @@ def _reordered(ours: Mapping[str, object], theirs: Mapping[str, object]) -> dict
 def _compare_curves(
     file: str, key: str, ours: Curve, theirs: Curve, last_kill: float
 ) -> Iterator[Difference]:
-    expected, logged = _by_step(ours), _by_step(theirs)
+    expected = _by_step(ours)
+    logged = _by_step(theirs)
     if extra := [step for step in logged if step not in expected]:
         yield Difference(file, key, "points", f"has {len(extra)} new points, the first at step {extra[0]:g}")
     if missing := [step for step in expected if len(logged.get(step, ())) < len(expected[step])]:
@@ -188,7 +192,8 @@ def _norms(ours: torch.Tensor, theirs: torch.Tensor) -> tuple[float, float]:
         if not (finite := own.isfinite() & other.isfinite()).all():
             if not ((own == other) | (own.isnan() & other.isnan()) | finite).all():
                 return math.inf, 1.0
-            own, other = own[finite], other[finite]
+            own = own[finite]
+            other = other[finite]
         for place, values in enumerate((own - other, own, other)):
             sums[place] += float(values.abs().square().sum())
     return math.sqrt(sums[0]), math.sqrt(max(sums[1:]))

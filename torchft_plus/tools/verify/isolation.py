@@ -17,11 +17,18 @@ from pathlib import Path
 
 from lighthouse.common import ownership
 
-_NEW_MOUNTS, _NEW_USERS = 0x20000, 0x10000000
-_BIND, _RECURSIVE, _PRIVATE = 0x1000, 0x4000, 0x40000
-_MOUNT_SETATTR, _AT_CWD, _AT_RECURSIVE, _READ_ONLY = 442, -100, 0x8000, 1
+_NEW_MOUNTS = 0x20000
+_NEW_USERS = 0x10000000
+_BIND = 0x1000
+_RECURSIVE = 0x4000
+_PRIVATE = 0x40000
+_MOUNT_SETATTR = 442
+_AT_CWD = -100
+_AT_RECURSIVE = 0x8000
+_READ_ONLY = 1
 _KERNEL = (Path("/proc"), Path("/sys"), Path("/dev"))
-_SHARED_MEMORY, _SOCKETS = Path("/dev/shm"), Path("/run")
+_SHARED_MEMORY = Path("/dev/shm")
+_SOCKETS = Path("/run")
 _SAFE_TYPES = frozenset(
     [
         "btrfs",
@@ -59,7 +66,8 @@ def enter(layers: Path, shared: Path, hidden: Sequence[Path], wanted: Sequence[P
     Raises:
         OSError: this machine does not allow it.
     """
-    folder, folders = os.getcwd(), [path for path in hidden if path.is_dir()]
+    folder = os.getcwd()
+    folders = [path for path in hidden if path.is_dir()]
     view = _View(layers, hidden, [path for path in wanted if path.is_dir()], _unshare())
     view.mirror(Path("/"))
     for path in (*folders, shared):
@@ -76,7 +84,8 @@ def enter(layers: Path, shared: Path, hidden: Sequence[Path], wanted: Sequence[P
 def written(layers: Path) -> Iterator[tuple[Path, Path]]:
     """Yield each file or link that was written in the view: its path there, and where it is stored."""
     for layer in sorted(layers.glob("*/source")):
-        source, upper = Path(os.fsdecode(layer.read_bytes())), layer.with_name("upper")
+        source = Path(os.fsdecode(layer.read_bytes()))
+        upper = layer.with_name("upper")
         for parent, folders, names in os.walk(upper):
             for path in (Path(parent, name) for name in (*folders, *names)):
                 if path.is_symlink() or path.is_file():
@@ -93,7 +102,9 @@ def remove(layers: Path) -> None:
 
 class _View:
     def __init__(self, layers: Path, hidden: Sequence[Path], wanted: Sequence[Path], options: str) -> None:
-        self._layers, self._wanted, self._options = layers, wanted, options
+        self._layers = layers
+        self._wanted = wanted
+        self._options = options
         self._hidden = [path for path in hidden if not any(folder in path.parents for folder in hidden)]
         self.root = layers / "root"
         self.root.mkdir(parents=True)
@@ -170,7 +181,8 @@ class _View:
     def _overlay(self, source: Path, lower: Path) -> None:
         self._count += 1
         layer = self._layers / str(self._count)
-        upper, work = layer / "upper", layer / "work"
+        upper = layer / "upper"
+        work = layer / "work"
         upper.mkdir(parents=True)
         work.mkdir()
         for path in (*self._wanted, *(hidden.parent for hidden in self._hidden if os.path.lexists(hidden))):
@@ -189,7 +201,8 @@ class _View:
         (layer / "source").write_bytes(os.fsencode(source))
 
     def _read_only(self, source: Path) -> None:
-        target, attributes = self.inside(source), struct.pack("4Q", _READ_ONLY, 0, 0, 0)
+        target = self.inside(source)
+        attributes = struct.pack("4Q", _READ_ONLY, 0, 0, 0)
         _mount(source, target, flags=_BIND | _RECURSIVE)
         arguments = (
             _AT_CWD,
@@ -221,7 +234,9 @@ def _mount_and_type(line: bytes) -> tuple[Path, str]:
 
 def _unshare() -> str:
     """Enter a mount namespace, within a user namespace if that takes privileges. Return the options for overlays."""
-    user, group, options = os.geteuid(), os.getegid(), "index=off,metacopy=off"
+    user = os.geteuid()
+    group = os.getegid()
+    options = "index=off,metacopy=off"
     if _libc.unshare(_NEW_MOUNTS) != 0:
         _check(_libc.unshare(_NEW_USERS | _NEW_MOUNTS), "creating a user namespace")
         for name, text in (

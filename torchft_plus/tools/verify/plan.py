@@ -13,7 +13,8 @@ from collections.abc import Sequence
 from torchft_plus.core.process.verify_orders import ALL, Kill
 from torchft_plus.tools.verify.record import Record
 
-LEAST_GAP, GAP = 6, 12
+LEAST_GAP = 6
+GAP = 12
 """Steps from one kill to the next. A group needs about five to return."""
 _LEAD_OF_ALL = 4
 """Steps from the kill of all groups to the next. It waits two steps for an autosave, and the groups return together."""
@@ -34,7 +35,8 @@ def plan_kills(groups: Sequence[str], record: Record, written_s: Sequence[float]
         record: the undisturbed run.
         written_s: the modification times of the checkpoint files that it has left.
     """
-    first, last = record.first_step, record.last_step
+    first = record.first_step
+    last = record.last_step
     gap = max(LEAST_GAP, min(GAP, (last - first) // (len(groups) + 1)))
     length = gap * len(groups)
     periodic = [step for step in map(record.step_at, written_s) if first + length < step < last - 1]

@@ -36,7 +36,9 @@ _STEP_KEYS = (
     "epoch",
 )
 _MOST_TEXT_BYTES = 1 << 28
-_ZIP_START, _ZIP_END, _ZIP_END_BYTES = b"PK\x03\x04", b"PK\x05\x06", 22
+_ZIP_START = b"PK\x03\x04"
+_ZIP_END = b"PK\x05\x06"
+_ZIP_END_BYTES = 22
 _DTYPES = {
     "BOOL": torch.bool,
     "BF16": torch.bfloat16,
@@ -97,7 +99,9 @@ def _reader_of(path: Path) -> Callable[[Path], Contents] | None:
 
 def _flatten(value: object, key: str = "") -> Iterator[tuple[str, object]]:
     if isinstance(value, _Inert):
-        parts, value.parts = value.parts, []  # Objects may refer to each other.
+        # Objects may refer to each other.
+        parts = value.parts
+        value.parts = []
         found = _flatten(parts[0] if len(parts) == 1 else parts, key)
         yield from ((name, attribute) for name, attribute in found if isinstance(attribute, torch.Tensor))
     elif isinstance(value, Mapping | list | tuple):
@@ -128,11 +132,9 @@ def _safetensors(path: Path) -> Contents:
     values: dict[str, object] = {}
     for key, entry in json.loads(data[8:start]).items():
         if key != "__metadata__":
-            dtype, count, offset = (
-                _DTYPES[entry["dtype"]],
-                math.prod(entry["shape"]),
-                entry["data_offsets"][0],
-            )
+            dtype = _DTYPES[entry["dtype"]]
+            count = math.prod(entry["shape"])
+            offset = entry["data_offsets"][0]
             flat = (
                 torch.frombuffer(data, dtype=dtype, count=count, offset=start + offset)
                 if count
@@ -166,7 +168,9 @@ def _torch(path: Path) -> Contents:
 
 def _distributed(path: Path) -> Contents:
     """A file of torch.distributed.checkpoint is a series of ``torch.save`` archives."""
-    data, names, start = _mapped(path), chunk_names(path), 0
+    data = _mapped(path)
+    names = chunk_names(path)
+    start = 0
     values: dict[str, object] = {}
     while start < len(data):
         end = start

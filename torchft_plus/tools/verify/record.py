@@ -106,7 +106,8 @@ class Record:
 
 def record_of(events: Iterable[Event]) -> Record:
     """Return the facts that the event logs hold. ``events`` are in time order."""
-    record, sizes = Record(), dict[int, int]()
+    record = Record()
+    sizes = dict[int, int]()
     saves: dict[tuple[str, int, str], Save] = {}
     due: set[tuple[int, bool]] = set()
     for event in events:

@@ -10,7 +10,8 @@ from lighthouse.history.event import Event
 from torchft_plus.core.launch.faults.chaos import Injection
 from torchft_plus.core.process.verify_orders import ALL, Marks
 
-_LOOK_EVERY_S, _PROGRESS_EVERY_S = 0.1, 30.0
+_LOOK_EVERY_S = 0.1
+_PROGRESS_EVERY_S = 30.0
 
 
 class TrialObserver:
@@ -24,10 +25,15 @@ class TrialObserver:
 
     def __init__(self, marks: Marks, groups: Sequence[str], say: Callable[[str], None]) -> None:
         self.finished = ""
-        self._marks, self._groups, self._say, self._kills = marks, groups, say, marks.orders().kills
-        self._failures, self._exits = Counter[str](), Counter[str]()
+        self._marks = marks
+        self._groups = groups
+        self._say = say
+        self._kills = marks.orders().kills
+        self._failures = Counter[str]()
+        self._exits = Counter[str]()
         self._said: set[str] = set()
-        self._step, self._look_at_s = 0, 0.0
+        self._step = 0
+        self._look_at_s = 0.0
         self._progress_at_s: float | None = None
 
     def feed(self, event: Event, now_s: float) -> None:

@@ -28,7 +28,9 @@ _MARGIN = 10
 """A difference of up to this many times the control's is attributed to rounding."""
 _CLEAR = 1e-2
 """An unexplained difference below this may still be a rare rounding event, such as a ReLU that has switched."""
-_NOISY_WEIGHTS, _NOISY_TENSOR, _NOISY_NUMBER = 0.05, 0.5, 0.02
+_NOISY_WEIGHTS = 0.05
+_NOISY_TENSOR = 0.5
+_NOISY_NUMBER = 0.02
 """A control that differs by more than these shows that the runs cannot be compared."""
 _SAME_WEIGHTS = 1e-3
 """Trained weights count as the same if they differ by less than this share of what training has changed."""
@@ -168,7 +170,8 @@ def needs_control(evidence: Evidence) -> bool:
 
 def judge(evidence: Evidence) -> VerifyVerdict:
     """Return the verdict. ``evidence`` has a control if ``needs_control`` says so."""
-    killed, notes = evidence.killed, _not_covered(evidence)
+    killed = evidence.killed
+    notes = _not_covered(evidence)
     if killed.failure:
         if not killed.landed:
             return VerifyVerdict(
@@ -233,7 +236,8 @@ def with_stock(
     verdict: VerifyVerdict, findings: Findings, against_stock: Comparison, evidence: Evidence
 ) -> VerifyVerdict:
     """Add the comparison with the stock job. ``evidence`` has a control if there are ``suspect_weights``."""
-    differences, notes = list(findings.differences), [*verdict.not_covered, *findings.not_covered]
+    differences = list(findings.differences)
+    notes = [*verdict.not_covered, *findings.not_covered]
     if findings.weights_are_comparable:
         differences += _unexplained(suspect_weights(against_stock, evidence.tolerance), evidence)[0]
     if differences:
@@ -260,7 +264,8 @@ def with_stock(
 
 
 def _judge_coverage(evidence: Evidence, notes: list[str], varying: list[Difference]) -> VerifyVerdict:
-    comparison, killed = evidence.comparison, evidence.killed
+    comparison = evidence.comparison
+    killed = evidence.killed
     returned = {landed.group for landed in killed.landed if landed.returned}
     if len(evidence.groups) == 1 and ALL in returned:
         returned.update(evidence.groups)
@@ -310,7 +315,8 @@ def _started_over(killed: Record) -> bool:
 def _judge_control(evidence: Evidence, notes: list[str]) -> VerifyVerdict | None:
     if evidence.control is None:
         return None
-    undisturbed, control = evidence.undisturbed, evidence.control
+    undisturbed = evidence.undisturbed
+    control = evidence.control
     limit = 0.0 if _is_exact(evidence) else _NOISY_TENSOR
     noisy = [
         difference
@@ -335,7 +341,8 @@ def _judge_control(evidence: Evidence, notes: list[str]) -> VerifyVerdict | None
 def _elastic(evidence: Evidence, notes: list[str]) -> VerifyVerdict:
     steps = count_of(evidence.killed.short_steps, "sync" if evidence.killed.windowed else "step")
     if evidence.killed.windowed:
-        cause, advice = "DiLoCo and LocalSGD continue without a group that is down", []
+        cause = "DiLoCo and LocalSGD continue without a group that is down"
+        advice = []
     else:
         cause = 'with batch="elastic" or short steps, the batches of a group that is down are skipped'
         advice = [f"{_FIX_ELASTIC} Then verify again: this difference can hide others."]
@@ -364,7 +371,8 @@ def _beyond_tolerance(evidence: Evidence) -> list[Difference]:
         if difference.size > max(difference.tolerance, evidence.tolerance)
         or (difference.kind == "tensor" and _is_exact(evidence))
     ]
-    expected, taken = evidence.undisturbed.last_step, evidence.killed.last_step
+    expected = evidence.undisturbed.last_step
+    taken = evidence.killed.last_step
     if expected != taken:
         found.insert(0, Difference("the run", "", "value", f"ends after step {taken} instead of {expected}"))
     return found
@@ -442,7 +450,9 @@ def _advice(differences: list[Difference], evidence: Evidence) -> list[str]:
 
 
 def _not_covered(evidence: Evidence) -> list[str]:
-    undisturbed, killed, comparison = evidence.undisturbed, evidence.killed, evidence.comparison
+    undisturbed = evidence.undisturbed
+    killed = evidence.killed
+    comparison = evidence.comparison
     notes: list[str] = []
     if undisturbed.first_step:
         notes.append(

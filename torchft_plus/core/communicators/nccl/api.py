@@ -14,7 +14,8 @@ import torch
 from lighthouse.common.deadlines import collectives
 from torchft_plus.core.device.runtime import is_rocm, torch_library
 
-SUCCESS, IN_PROGRESS = 0, 7
+SUCCESS = 0
+IN_PROGRESS = 7
 SHRINK_ABORT = 1
 UNDEFINED = -(2**31)
 DTYPES = {

@@ -130,7 +130,8 @@ class NcclBackend:
         return [communicator for communicator in old if communicator.claim()]
 
     def _build(self, spec: CommunicatorSpec, old: list[NcclCommunicator]) -> NcclCommunicator:
-        build, started_s = Build(spec, self._settings, old), time.monotonic()
+        build = Build(spec, self._settings, old)
+        started_s = time.monotonic()
         purpose = "a link test" if spec.is_test else f"quorum {spec.quorum_id}"
         subject = f"the {self.name} communicator of {purpose}"
         try:
@@ -228,7 +229,8 @@ class NcclBackend:
 
 def make(name: str) -> NcclBackend:
     """Create the backend for the current device, using the libraries that torch has loaded. Raises like ``prepare``."""
-    nccl, device = prepare(name), torch.device("cuda", torch.cuda.current_device())
+    nccl = prepare(name)
+    device = torch.device("cuda", torch.cuda.current_device())
     note_training_thread()
     shortage = queue_shortage(os.environ)
     settings = NcclSettings(

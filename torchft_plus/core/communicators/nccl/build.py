@@ -162,13 +162,16 @@ class Build:
 
     def _join(self, plan: BuildPlan, parent: Handle | None) -> None:
         """Start an init or a grow. Rank 0 creates the unique id through which members without a parent connect."""
-        nccl, size, rank = self._settings.nccl, self._spec.world_size, self._spec.rank
+        nccl = self._settings.nccl
+        size = self._spec.world_size
+        rank = self._spec.rank
         if rank == 0:
             self._own_id = nccl.unique_id() if parent is None else self._id_for_growth(parent)
             self._rendezvous.put("id", self._own_id)
         # Old members wait for it too, because ncclCommGrow would block until it is made.
         unique_id = UniqueId.from_buffer_copy(self._receive("id", 0))
-        pointer, config = byref(self._new.pointer), byref(self._config)
+        pointer = byref(self._new.pointer)
+        config = byref(self._config)
         if plan.way == "init":
             self._call(self._new, "CommInitRankConfig", pointer, size, unique_id, rank, config)
         elif parent is None:

@@ -76,7 +76,8 @@ class Calls:
         return [call for peer, part in enumerate(self._parts(parts)) for call in self.recv(part, peer)]
 
     def all_to_all(self, outputs: Tensor | Sequence[Tensor], inputs: Tensor | Sequence[Tensor]) -> list[Call]:
-        outputs, inputs = self._parts(outputs), self._parts(inputs)
+        outputs = self._parts(outputs)
+        inputs = self._parts(inputs)
         _check_fit(outputs[self._rank], inputs[self._rank])
         return self.send_each(inputs) + self.recv_each(outputs)
 

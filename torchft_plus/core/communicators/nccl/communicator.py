@@ -114,7 +114,8 @@ class NcclCommunicator(Communicator):
         """See ``StateLink``. Returns or raises CommunicatorError only once the kernel has ended."""
         calls = [call for tensor, rank in sends for call in self._calls.send(tensor, rank)]
         calls += [call for tensor, rank in receives for call in self._calls.recv(tensor, rank)]
-        has_ended, end_s = threading.Event(), time.monotonic() + collectives.EXCHANGE.s
+        has_ended = threading.Event()
+        end_s = time.monotonic() + collectives.EXCHANGE.s
         operation = self._start(calls)
         operation.add_done_callback(has_ended.set)
         while not has_ended.wait(_LOOK_S):
@@ -173,7 +174,8 @@ class NcclCommunicator(Communicator):
 
     def _stop(self) -> None:
         with self._changed:
-            unposted, self._queued = self._queued, deque()
+            unposted = self._queued
+            self._queued = deque()
             self._changed.notify_all()
         self._broken.set()
         for task in unposted:
@@ -241,7 +243,8 @@ class NcclCommunicator(Communicator):
 
     def _post(self, task: _Task) -> None:
         """Post a task. Return once its kernel is on the stream or the communicator has failed."""
-        nccl, handle = self._settings.nccl, self.handle
+        nccl = self._settings.nccl
+        handle = self.handle
 
         def post() -> None:
             if self.error is not None:
@@ -321,7 +324,8 @@ class NcclCommunicator(Communicator):
 
     def _stop_kernels(self) -> None:
         """Stop running kernels by a revoke if possible, else by an abort. An idle communicator stays intact, so it can grow."""
-        handle, watch = self.handle, Stopwatch()
+        handle = self.handle
+        watch = Stopwatch()
         grace_s = self._settings.grace_ms / 1000 if "revoke" in self._settings.features else 0
         reported = False
         while self._in_library():
@@ -358,7 +362,8 @@ class NcclCommunicator(Communicator):
 
         RCCL's revoke does not itself wait for queued kernels before it clears the flag that stops them.
         """
-        settings, watch = self._settings, Stopwatch()
+        settings = self._settings
+        watch = Stopwatch()
         seen_running_s: dict[_Task, float] = {}
         while not self.quiet.wait(_LOOK_S):
             if (now_s := watch.tick()) >= settings.abort_timeout_ms / 1000:
@@ -372,7 +377,8 @@ class NcclCommunicator(Communicator):
 
     def _end_process_if_stuck(self) -> None:
         """End the process if a kernel survives its abort. One that waits for its inputs is left to the trainer's timeout."""
-        limit_ms, stuck = self._settings.stuck_timeout_ms, False
+        limit_ms = self._settings.stuck_timeout_ms
+        stuck = False
         while not stuck:
             started = [task for task in self._in_library() if task.started]
             if wait_excluding_pauses(self.quiet.wait, limit_ms / 1000):

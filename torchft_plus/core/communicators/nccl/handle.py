@@ -77,7 +77,8 @@ class Handle:
             NcclError: As in ``poll``, or ``cancelled`` returned a true value.
         """
         # A query that is already under way may return a stale result, so wait for the one after it.
-        enough, pause_s = self._successes + 2, 0.0
+        enough = self._successes + 2
+        pause_s = 0.0
         while self._successes < enough and not self.poll():
             if cancelled():
                 raise NcclError("the operation was cancelled")
@@ -150,7 +151,8 @@ class Handle:
             try:
                 yield entered
             except NcclError as error:
-                self.state, self._failure = HandleState.FAILED, str(error)
+                self.state = HandleState.FAILED
+                self._failure = str(error)
                 raise
         finally:
             if entered:

@@ -48,6 +48,7 @@ def connect(backend: Any, spec: CommunicatorSpec) -> None:
                 raise CommunicatorTimeout(f"replica rank {rank} did not arrive within {timeout_ms} ms", rank)
         handles.append(handle.decode())
     options = _c10d.ReconfigureOptions()
-    options.uuid, options.handles = UUID, handles
+    options.uuid = UUID
+    options.handles = handles
     options.timeout = timedelta(seconds=max(_POLL_S, end_s - time.monotonic()))
     backend.reconfigure(options).wait()

@@ -113,6 +113,7 @@ def make(name: str) -> TorchNcclBackend:
 
 def _unconnected(store: dist.Store, rank: int, size: int) -> Any:
     options = _c10d.ProcessGroupNCCL2.Options()
-    options.enable_reconfigure, options._timeout = True, _NEVER
+    options.enable_reconfigure = True
+    options._timeout = _NEVER
     options.config.max_ctas = max_ctas(os.environ)
     return _c10d.ProcessGroupNCCL2(store, rank, size, options)

@@ -40,7 +40,8 @@ class Contents(NamedTuple):
 
 def contents_of(batch: object) -> Contents:
     """Hash ``batch``."""
-    labels, signals = xxhash.xxh3_64(), xxhash.xxh3_64()
+    labels = xxhash.xxh3_64()
+    signals = xxhash.xxh3_64()
     for is_signal, part in _parts(batch, 0):
         (signals if is_signal else labels).update(_bytes(part))
     return Contents(labels.intdigest(), signals.intdigest())

@@ -93,7 +93,8 @@ class JobTerms(StepObserver):
         return {}
 
     def step_committed(self, outcome: StepOutcome, notes: Mapping[str, float]) -> None:
-        self._has_offered, self._must_correct = True, False
+        self._has_offered = True
+        self._must_correct = False
         offers: list[tuple[int, int, Terms]] = job_of(self._manager).step.notes.offered(self._key)
         founders = {rank: terms for rank, role, terms in offers if role == _Role.FOUNDS}
         for rank, role, terms in offers:

@@ -31,7 +31,8 @@ class BackgroundOpener:
         self, open_reader: Callable[[int, int], object] | None, stride: int, openings: Openings | None = None
     ) -> None:
         self._openings = openings or Openings()
-        self._open_reader, self._max_lag = open_reader, MAX_LAG * stride
+        self._open_reader = open_reader
+        self._max_lag = MAX_LAG * stride
         self._thread: threading.Thread | None = None
         self._failure: Exception | None = None
         self._failures = 0
@@ -83,7 +84,8 @@ class BackgroundOpener:
     def wait(self) -> None:
         """Wait for the helper thread. ``busy_timeout`` limits the wait."""
         self.join()
-        self._thread, self.running = None, {}
+        self._thread = None
+        self.running = {}
         if self._failure is None:
             self._failures = 0
             return

@@ -98,9 +98,16 @@ class CheckedReader:
         iterate: Callable[[int], AbstractContextManager[Iterator[Any]]] | None = None,
         renew: Callable[[], tuple[Any, Any]] | None = None,
     ) -> None:
-        self._loader, self._name, self._emit, self._saver = loader, name, emit, saver
-        self._epochs, self._identify, self._iterate, self._renew = epochs, identify, iterate, renew
-        self._note_every, self._state_every = max(note_every, check_every), state_every
+        self._loader = loader
+        self._name = name
+        self._emit = emit
+        self._saver = saver
+        self._epochs = epochs
+        self._identify = identify
+        self._iterate = iterate
+        self._renew = renew
+        self._note_every = max(note_every, check_every)
+        self._state_every = state_every
         self._check_every = check_every
         self._lag = max(CHECKED_BATCHES, 4 * getattr(loader, "num_workers", 0))
         self._streams = HuggingFaceStreams(loader)
@@ -149,7 +156,8 @@ class CheckedReader:
     def state_dict(self, position: int) -> dict[str, Any]:
         """Return what is needed to seek to ``position``, which must be committed or about to be."""
         check = self._settle(position)
-        reference, start = self._reference, self._epoch_start
+        reference = self._reference
+        start = self._epoch_start
         saved = {"position": reference.position, "epoch": reference.epoch, "state": reference.state}
         if check is None and reference is _BEGINNING:
             # torch.distributed.checkpoint uses this as its template, and refuses keys that an older checkpoint lacks.
@@ -303,7 +311,8 @@ class CheckedReader:
         """Return the place from which to read to ``position``, and the check that the batches since must give."""
         if position < self._reference.position:
             self._reference = self._epoch_start = _BEGINNING
-            self._places, self._checks = [], {}
+            self._places = []
+            self._checks = {}
         check = self._settle(position)
         if check is not None and check[0] <= self._reference.position:
             check = None
@@ -353,7 +362,8 @@ class CheckedReader:
                     if difference & (bits or 0):
                         return False
                     same = self._labels_vary and not difference & LABEL_BITS
-                    self._digest, self._places = check[1], []
+                    self._digest = check[1]
+                    self._places = []
                     self._match = Match.LABELS if same else Match.NONE
                     if same:
                         logger.info(
@@ -363,7 +373,8 @@ class CheckedReader:
                 self._checks[check[0]] = check[1]
             if self.position == position:
                 return same
-            first, before = firsts.get(self.position), self._digest
+            first = firsts.get(self.position)
+            before = self._digest
             if next(self, None) is None:
                 return False
             if first is not None and (first ^ (self._digest - before)) & (bits or 0):
@@ -392,7 +403,8 @@ class CheckedReader:
 
     def _open_at(self, place: _Place) -> None:
         self.close()
-        self._places, self._checks = [], {}
+        self._places = []
+        self._checks = {}
         if self._is_used and self._renew is not None:
             self._loader, self._saver = self._renew()
             self._streams = HuggingFaceStreams(self._loader)

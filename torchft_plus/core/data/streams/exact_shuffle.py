@@ -125,10 +125,12 @@ class ExactShuffle(BufferShuffledExamplesIterable):
             state["anchor"] = {"input": of_input, "generator": None, "held": [0, 0], "yielded": 0}
         run = _Run(self.ex_iterable, self.generator, state["anchor"], items)
         stage: Any = copy.copy(self)
-        stage.generator, stage.ex_iterable = run.generator, run
+        stage.generator = run.generator
+        stage.ex_iterable = run
         for item in map(run.take, stock(stage)):
             if run.yielded > state["yielded"]:
-                state["anchor"], state["yielded"] = run.anchor, run.yielded
+                state["anchor"] = run.anchor
+                state["yielded"] = run.yielded
                 yield item
 
 
@@ -190,7 +192,8 @@ class _Run:
     def __init__(
         self, source: Any, generator: Any, anchor: dict[str, Any] | None, items: type[_Rows]
     ) -> None:
-        self._source, self._items = source, items
+        self._source = source
+        self._items = items
         self.anchor = anchor
         """The newest anchor whose rows have all been yielded. None stands for the start of the stream."""
         self.yielded: int = anchor["yielded"] if anchor else 0
@@ -210,7 +213,8 @@ class _Run:
         self.generator = _Watched(self._random, self._before_draw)
 
     def __iter__(self) -> Iterator[Any]:
-        items, inputs = self._items, self._items.of(self._source)
+        items = self._items
+        inputs = self._items.of(self._source)
         first = list(itertools.islice(inputs, 1))
         if first and self.anchor is not None and any(self.anchor["held"]):
             # The stock stage draws as soon as its buffer is full, so only the last item may have several rows.
@@ -252,14 +256,16 @@ class _Run:
                     "yielded": self.yielded,
                 }
             )
-            self._mark, self._since_anchor = self._mark + 1, 0
+            self._mark = self._mark + 1
+            self._since_anchor = 0
 
 
 class _Watched:
     """A NumPy generator that calls ``before_draw`` before each use. The stock stage copies its generator, but not this."""
 
     def __init__(self, generator: Any, before_draw: Callable[[], None]) -> None:
-        self._generator, self._before_draw = generator, before_draw
+        self._generator = generator
+        self._before_draw = before_draw
 
     def __deepcopy__(self, memo: object) -> _Watched:
         return self

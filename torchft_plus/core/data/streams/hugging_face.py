@@ -57,7 +57,8 @@ class HuggingFaceStreams:
 
     def batch_read(self) -> None:
         """Clear the loaded state of streams that have started, since a dataset may loop over them by itself."""
-        unread, self._unread = self._unread, []
+        unread = self._unread
+        self._unread = []
         for stream, before in unread:
             if stream.state_dict() == before:
                 self._unread.append((stream, before))
@@ -66,7 +67,8 @@ class HuggingFaceStreams:
 
     def epoch_ended(self) -> None:
         """Clear the loaded state of the remaining streams."""
-        unread, self._unread = self._unread, []
+        unread = self._unread
+        self._unread = []
         for stream, _ in unread:
             stream.load_state_dict({})
 

@@ -24,14 +24,16 @@ _RANK_PREFIX = re.compile(r"^\[rank\d+\]: ?")
 def explaining_lines(lines: Sequence[str], status: int) -> list[str]:
     """Return a process's last ``lines`` up to the one that best explains its exit status: a few, or a whole traceback."""
     end = next((n for n, line in enumerate(lines) if line.startswith("nanobind: leaked")), len(lines))
-    found, in_traceback = end, False
+    found = end
+    in_traceback = False
     for number, line in enumerate(_RANK_PREFIX.sub("", line) for line in lines[:end]):
         if line.startswith("Traceback (most recent call last)"):
             in_traceback = status in (1, exit_status.REFUSED)
         elif (in_traceback and line[:1].strip()) or (line.startswith(_OURS) and status in _OUR_STATUSES):
             # A wrapper only reports that its child has failed.
             is_explained = found < end and _FAILED_CHILD.match(line) is not None
-            found, in_traceback = found if is_explained else number + 1, False
+            found = found if is_explained else number + 1
+            in_traceback = False
     first = max(0, found - _SHOWN_LINES)
     while first and _RANK_PREFIX.sub("", lines[first]).startswith("  "):
         first -= 1

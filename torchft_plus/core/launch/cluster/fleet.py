@@ -206,7 +206,8 @@ class LocalFleet:
         if is_wildcard(lighthouse):
             host, port = parse_address(lighthouse)
             lighthouse = join_address("::1" if ":" in host else "127.0.0.1", port)
-        self._agent.lighthouse_address, self._agent.calm = lighthouse, calm
+        self._agent.lighthouse_address = lighthouse
+        self._agent.calm = calm
         self._notices.poll(now_s)
         incarnations = [
             (self._host_of[state.incarnation], state)

@@ -18,7 +18,8 @@ from torchft_plus.core.launch.cluster.incarnations import Incarnations
 from torchft_plus.core.launch.policy.interface import HostLost, HostUp
 from torchft_plus.pb import host_pb2 as pb
 
-FIRST_BACKOFF_S, LONGEST_BACKOFF_S = 30.0, 600.0
+FIRST_BACKOFF_S = 30.0
+LONGEST_BACKOFF_S = 600.0
 
 
 @dataclass(slots=True)
@@ -49,8 +50,11 @@ class HostChecks:
         log: EventLog,
         decide: Callable[[HostUp | HostLost, float], None],
     ) -> None:
-        self._options, self._fleet, self._incarnations = options, fleet, incarnations
-        self._log, self._decide = log, decide
+        self._options = options
+        self._fleet = fleet
+        self._incarnations = incarnations
+        self._log = log
+        self._decide = decide
         self._checks: dict[str, _Check] = {}
 
     def take(self, event: HostUp | HostLost, now_s: float) -> None:
@@ -64,7 +68,8 @@ class HostChecks:
     def begin(self, host: str, now_s: float) -> None:
         """Run the command on ``host``."""
         check = self._checks.setdefault(host, _Check(now_s))
-        check.id, check.due_s = uuid.uuid4().hex, now_s + deadlines.HOST_CHECK_ANSWER.s
+        check.id = uuid.uuid4().hex
+        check.due_s = now_s + deadlines.HOST_CHECK_ANSWER.s
         self.repeat(host)
 
     def repeat(self, host: str) -> None:
@@ -83,7 +88,8 @@ class HostChecks:
             return
         self._log.emit("host_check", host=host, passed=not result.failure, reason=result.failure)
         if result.failure:
-            check.id, check.due_s = "", now_s + check.retry_s
+            check.id = ""
+            check.due_s = now_s + check.retry_s
             check.retry_s = min(2 * check.retry_s, LONGEST_BACKOFF_S)
             self._decide(HostLost(host), now_s)
         else:

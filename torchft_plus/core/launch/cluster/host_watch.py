@@ -37,8 +37,11 @@ class HostWatch:
         log: EventLog,
         decide: Callable[[HostUp | HostLost, float], None],
     ) -> None:
-        self._incarnations, self._log, self._decide = incarnations, log, decide
-        self._fleet, self._is_local = fleet, run.launch.is_local
+        self._incarnations = incarnations
+        self._log = log
+        self._decide = decide
+        self._fleet = fleet
+        self._is_local = run.launch.is_local
         # Rule L5 allows one percent for clocks that drift.
         self._silence_limits = SilenceLimits(
             run.launch.cluster.host_start_s,
@@ -88,7 +91,8 @@ class HostWatch:
             part = incarnation.parts.get(host)
             if host in incarnation.lost or (part is not None and part.gone):
                 continue
-            self._blocked[host], self._is_up[host] = incarnation.id, False
+            self._blocked[host] = incarnation.id
+            self._is_up[host] = False
             # A process with a pending SIGKILL runs no more of its code.
             certain = part is not None and host not in self._fleet.silences(now_s)
             reason = f"a rank of {incarnation.replica_id} is still there {deadlines.KILLED_RANK.s:g} s after SIGKILL"

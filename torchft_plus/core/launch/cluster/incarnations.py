@@ -131,7 +131,9 @@ class Incarnations:
         self.predecessors: dict[str, Incarnation] = {}
         """The incarnations that a successor has replaced, until they have exited."""
         self._index = {name: index for index, name in enumerate(replica_ids)}
-        self._fleet, self._log, self._report_exit = fleet, log, report_exit
+        self._fleet = fleet
+        self._log = log
+        self._report_exit = report_exit
         self._version_for = version_for
         self._all: dict[str, Incarnation] = {}
         self._changed: dict[Incarnation, None] = {}
@@ -206,9 +208,12 @@ class Incarnations:
 
     def promote_successor(self, replica_id: str) -> None:
         """Make the successor the current incarnation. The previous one exits by itself, or by ``kill_predecessor``."""
-        new, old = self.successors.pop(replica_id), self.current[replica_id]
-        self.current[replica_id], self.predecessors[replica_id] = new, old
-        new.number, self._changed[new] = old.number + 1, None
+        new = self.successors.pop(replica_id)
+        old = self.current[replica_id]
+        self.current[replica_id] = new
+        self.predecessors[replica_id] = old
+        new.number = old.number + 1
+        self._changed[new] = None
         self._announce(new)
         self._send(new, pb.HostOrder(begin=pb.BeginIncarnation(incarnation=new.id, number=new.number)))
 
@@ -260,7 +265,8 @@ class Incarnations:
         return new_incarnation(next((known.id for known in self.current.values()), None))
 
     def _succeed(self, incarnation: Incarnation) -> None:
-        old, self.current[incarnation.replica_id] = self.current.get(incarnation.replica_id), incarnation
+        old = self.current.get(incarnation.replica_id)
+        self.current[incarnation.replica_id] = incarnation
         incarnation.number = 1 if old is None else old.number + 1
         if old is not None:
             self._discard(old)
@@ -288,7 +294,8 @@ class Incarnations:
         self._start_on(incarnation, 0)
 
     def _start_on(self, incarnation: Incarnation, host_rank: int) -> None:
-        host, order = incarnation.hosts[host_rank], pb.HostOrder(start=incarnation.start)
+        host = incarnation.hosts[host_rank]
+        order = pb.HostOrder(start=incarnation.start)
         order.start.host_rank, order.start.slot = host_rank, self._fleet.slot_of(host)
         order.start.number = incarnation.number
         self._fleet.send(host, order)
@@ -313,7 +320,8 @@ class Incarnations:
             if not state.gone:
                 self._fleet.send(host, pb.HostOrder(discard=state.incarnation))
             return
-        incarnation.parts[host], self._changed[incarnation] = state, None
+        incarnation.parts[host] = state
+        self._changed[incarnation] = None
         if incarnation.start is not None and host == incarnation.hosts[0]:
             self._start_the_rest(incarnation, state.master_port)
         self._announce(incarnation)
@@ -352,7 +360,8 @@ class Incarnations:
 
     def runs(self, host: str, replica_id: str) -> bool:
         """Return whether ``host`` runs part of the group's current incarnation. Also True for a name that has none."""
-        incarnation, successor = self.current.get(replica_id), self.successors.get(replica_id)
+        incarnation = self.current.get(replica_id)
+        successor = self.successors.get(replica_id)
         if successor is not None and host in successor.hosts:
             return True
         return incarnation is None or (host in incarnation.hosts and host not in incarnation.lost)

@@ -32,7 +32,8 @@ _OWNER_FILE = "launcher.id"
 """Distinguishes launchers that share an address, for example behind a Kubernetes Service."""
 _OWNER_POLL_S = 1.0
 OWN_LOGS = ("launcher", "lighthouse")
-_FIRST_BACKOFF_S, _LONGEST_BACKOFF_S = 1.0, 60.0
+_FIRST_BACKOFF_S = 1.0
+_LONGEST_BACKOFF_S = 60.0
 
 
 class Superseded(RuntimeError):
@@ -134,7 +135,8 @@ class RemoteFleet:
                 f"there are {len(self.hosts)} hosts, but the workers' hosts + launch.replicas x hosts_per_replica +"
                 f" spare_hosts is {wanted}: request more hosts, or lower these keys."
             )
-        self._backend, self._folder = backend, folder
+        self._backend = backend
+        self._folder = folder
         self._silence_s = max(4 * REPORT_EVERY_S, run.fault_tolerance.timeouts.heartbeat_timeout_ms / 1000)
         self._server = AgentServer(_bind(run, folder), security)
         self.own_host = _own_host(run, backend)
@@ -185,7 +187,8 @@ class RemoteFleet:
             for agent in self._agents.values():
                 agent.heard_s = now_s
             return updates
-        self._state.lighthouse, self._state.calm = lighthouse, calm
+        self._state.lighthouse = lighthouse
+        self._state.calm = calm
         if self._leave_by_s is None and (address := self._successors.poll(now_s)) is not None:
             raise Superseded(f"The launcher at {address} has taken this run over.")
         received = self._server.take()
@@ -357,9 +360,11 @@ class RemoteFleet:
             names = frozenset(state.incarnation for state in report.incarnations)
             updates.hosts.append(Arrival(host, names, agent.hello.pid, agent.certain, agent.has_arrived))
             agent.has_arrived = True
-            agent.certain, agent.delay_s = True, _FIRST_BACKOFF_S
+            agent.certain = True
+            agent.delay_s = _FIRST_BACKOFF_S
         if report.HasField("hello") or now_s - agent.answered_s >= REPORT_EVERY_S / 2:
-            agent.answered_s, self._state.lines_taken = now_s, agent.receipt.lines
+            agent.answered_s = now_s
+            self._state.lines_taken = agent.receipt.lines
             stream.send(pb.HostOrder(state=self._state))
 
     def _has_come_too_late(self, agent: _Agent, report: pb.HostReport) -> bool:
@@ -394,7 +399,9 @@ class RemoteFleet:
             agent.has_arrived = False
             agent.certain &= agent.hello.machine == hello.machine
             agent.lines_taken, agent.receipt, agent.clock = 0, _Receipt(), ClockOffset()
-        agent.stream, agent.hello, self._host_of[stream] = stream, hello, hello.host
+        agent.stream = stream
+        agent.hello = hello
+        self._host_of[stream] = hello.host
         agent.note_instance()
 
     def _must_wait(self, hello: pb.HostHello, agent: _Agent, now_s: float) -> bool:

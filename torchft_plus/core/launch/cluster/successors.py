@@ -19,7 +19,9 @@ class SuccessorWatch:
     """
 
     def __init__(self, incarnations: Incarnations, progress: RunProgress, exit_s: float) -> None:
-        self._incarnations, self._progress, self._exit_s = incarnations, progress, exit_s
+        self._incarnations = incarnations
+        self._progress = progress
+        self._exit_s = exit_s
         self._until_s: dict[str, float] = {}
 
     def poll(self, now_s: float) -> Iterator[PolicyEvent]:

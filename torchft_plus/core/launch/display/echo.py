@@ -48,7 +48,9 @@ class Echo:
     """
 
     def __init__(self, folder: Path, is_local: bool, show: Callable[[str], None]) -> None:
-        self._folder, self._is_local, self._show = folder, is_local, show
+        self._folder = folder
+        self._is_local = is_local
+        self._show = show
         self._logs: dict[str, Path] = {}
         self._first_group = ""
         self._followed = ""

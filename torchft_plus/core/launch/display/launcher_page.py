@@ -16,7 +16,8 @@ from lighthouse.page.listener import DashboardListener
 from lighthouse.server.daemon import require_guard
 from torchft_plus.core.config import ConfigError
 
-_EVERY_S, _PAUSE = 0.5, 20
+_EVERY_S = 0.5
+_PAUSE = 20
 
 
 class LauncherPage:
@@ -27,7 +28,8 @@ class LauncherPage:
     """
 
     def __init__(self, bind: str, job_id: str, security: Security) -> None:
-        self._job_id, self._due_s = job_id, 0.0
+        self._job_id = job_id
+        self._due_s = 0.0
         self._history = RunHistory()
         self._report = report_of(self._history, job_id)
         self._stop: concurrent.futures.Future[None] = concurrent.futures.Future()

@@ -133,7 +133,8 @@ def message_of(
         case "away":
             return f"{who} is {event.text('activity')}: the other groups continue without it if they can"
         case "nonfinite":
-            step, times = event.integer("step"), event.integer("in_a_row")
+            step = event.integer("step")
+            times = event.integer("in_a_row")
             return f"{who}: gradients of {unit.name(step)} are not finite, so its batch is dropped ({times} in a row)"
         case "warning" | "not_saved" | "spike":
             return f"{who}: {event.text('text')}"
@@ -163,7 +164,9 @@ def _exit_message(event: Event) -> str | None:
 
 
 def _worker_message(event: Event) -> str | None:
-    name, state, last_line = f"worker {event.text('name')}", event.text("state"), event.text("last_line")
+    name = f"worker {event.text('name')}"
+    state = event.text("state")
+    last_line = event.text("last_line")
     if failure := event.text("failure"):
         return f"{name} {failure}{' and is given up' * (state == 'given_up')}{f': {last_line}' * bool(last_line)}"
     if state == "starting" and event.integer("life") > 1:
@@ -181,7 +184,8 @@ def _member_names(members: object) -> str:
 
 
 def _notes(history: RunHistory) -> list[str]:
-    progress, left_s = history.progress, history.eta_s(time.time())
+    progress = history.progress
+    left_s = history.eta_s(time.time())
     notes = [f"{progress.skips} skipped"] if progress.skips else []
     notes += [f"{name} is slow ({percent(share)} of a step)" for name, share in history.charts.slow().items()]
     return notes + ([] if not left_s else [f"{duration(left_s)} left"])
@@ -261,7 +265,8 @@ class View:
         self._announcer = Announcer()
         self._announced_at = 0.0
         self._skipped_step = 0
-        self._slowdown, self._programs = Slowdown(), Programs()
+        self._slowdown = Slowdown()
+        self._programs = Programs()
         self._nodes = Nodes()
         self._scheduler_messages = SchedulerMessages(self._nodes)
         self._suspects = Suspects(self._nodes)
@@ -345,7 +350,8 @@ class View:
 
     def refresh(self, history: RunHistory) -> None:
         """Announce new reservations about the model and update the status, unless that was done very recently."""
-        now, progress = time.monotonic(), history.progress
+        now = time.monotonic()
+        progress = history.progress
         if self.page is not None:
             self.page.refresh(history, now)
         if now - self._announced_at >= _REFRESH_EVERY_S:

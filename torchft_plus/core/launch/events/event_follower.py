@@ -49,7 +49,8 @@ class EventFollower:
     def __init__(
         self, folder: Path, environment: Mapping[str, str] = os.environ, has_ranks: bool = True
     ) -> None:
-        self._folder, self._limit_bytes = folder, limit_of(environment)
+        self._folder = folder
+        self._limit_bytes = limit_of(environment)
         name = f"torchft-plus-events-{uuid.uuid4().hex}"
         self.environment = {**environment, event_link.VARIABLE: f"{name}:{folder}"}
         """The environment for child processes, with which their events come here."""
@@ -67,7 +68,8 @@ class EventFollower:
 
     def open_log(self, log: str, process: str) -> EventLog:
         """Return a log for this process's own events. The next ``read`` includes them."""
-        events, file = EventLog(None, process), self._file(log)
+        events = EventLog(None, process)
+        file = self._file(log)
 
         def take(line: bytes) -> None:
             self._own_lines.append((log, line.rstrip()))
@@ -177,7 +179,8 @@ class _File(QueuedLog):
         note_size: Callable[[int], None],
     ) -> None:
         super().__init__(path, limit_bytes, io_queue)
-        self._report, self._note_size = report, note_size
+        self._report = report
+        self._note_size = note_size
 
     def _describe(self, gap: Gap) -> bytes:
         return event_line(self.path.stem, "dropped", lines=gap.lines, unseen=0)

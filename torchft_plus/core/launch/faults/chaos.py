@@ -172,7 +172,8 @@ class ChaosSchedule:
         if chaos.target in self._for_workers:
             if not (choices := selected(chaos.target, self._running_workers())):
                 return None
-            group, rank = entry.draw.choice(choices), ""
+            group = entry.draw.choice(choices)
+            rank = ""
         elif is_drawn(group):
             if len(training) < 2 or not (choices := selected(group, sorted(training))):
                 return None

@@ -112,7 +112,9 @@ class ChaosPlan:
     def __init__(self, options: PlanOptions, replica_ids: Sequence[str], ranks: int) -> None:
         self.finished = ""
         self.trials: list[Trial] = []
-        self._options, self._groups, self._ranks = options, frozenset(replica_ids), ranks
+        self._options = options
+        self._groups = frozenset(replica_ids)
+        self._ranks = ranks
         self._draw = random.Random(options.seed)
         self._kinds = self._in_rounds()
         self._open: Trial | None = None
@@ -167,7 +169,8 @@ class ChaosPlan:
             number += 1
 
     def _apply(self, name: str, now_s: float) -> list[Injection]:
-        kind, for_s = KINDS[name], self._options.for_s
+        kind = KINDS[name]
+        for_s = self._options.for_s
         group = "lighthouse" if name in OF_LIGHTHOUSE else self._draw.choice(self._options.targets)
         rank = self._draw.randrange(self._ranks) if name in _OF_ONE_RANK else None
         fault = Injection(kind.action, group, rank, self._step, for_s)
@@ -197,16 +200,19 @@ class ChaosPlan:
 
     def _watch(self, trial: Trial, now_s: float, is_calm: bool) -> list[Injection]:
         if self._resume is not None and now_s >= trial.passes_at_s:
-            resume, self._resume = self._resume, None
+            resume = self._resume
+            self._resume = None
             return [resume]
         kind = KINDS[trial.kind]
         if is_calm and trial.back >= self._groups:
-            trial.seconds, self._open = now_s - trial.at_s, None
+            trial.seconds = now_s - trial.at_s
+            self._open = None
             trial.wrong += ["a group was restarted"] * (kind.restarts is False and "restart" in trial.seen)
         elif now_s >= trial.passes_at_s + RECOVERY_S + kind.hangs * self._options.watchdog_s:
             missing = ", ".join(sorted(self._groups - trial.back)) + " did not recover"
             trial.wrong.append(
                 missing if self._took_effect(trial) else f"there was no {kind.evidence or 'restart'}"
             )
-            self._open, self.finished = None, "The run is stopped, because it did not recover from a fault."
+            self._open = None
+            self.finished = "The run is stopped, because it did not recover from a fault."
         return []

@@ -82,7 +82,8 @@ class FaultInjector:
                 )
 
     def _hit_group(self, injection: Injection, incarnation: Incarnation) -> None:
-        action, rank = injection.action, injection.rank
+        action = injection.action
+        rank = injection.rank
         self._state.is_saved = False
         # The exits that follow must neither use up a restart budget, nor pass for the end of the group's work.
         incarnation.injected |= action in SIGNALS or injection.ends_target

@@ -8,7 +8,8 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import NamedTuple
 
-_FLAGS, _PF_FORKNOEXEC = 6, 0x40
+_FLAGS = 6
+_PF_FORKNOEXEC = 0x40
 """The position after the command name in /proc/PID/stat (proc(5): field 9), and one of its bits."""
 BACKGROUND_DISCOUNT = 256
 """What other threads than the trainer's read counts this many times less, because collectors of metrics never stop reading."""
@@ -28,7 +29,8 @@ def measure(leaders: Collection[int], trainers: Collection[int]) -> Measurement:
     move, so heartbeats hardly show in it. ``is_stopped`` means that a signal has stopped one of ``trainers`` or ``leaders``.
     The main threads of these processes and of their loader workers count in full, and all others with ``BACKGROUND_DISCOUNT``.
     """
-    moved_bytes, is_stopped = 0, False
+    moved_bytes = 0
+    is_stopped = False
     for pid in filter(str.isdecimal, os.listdir("/proc")):
         with contextlib.suppress(
             OSError, KeyError, ValueError

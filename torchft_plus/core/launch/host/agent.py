@@ -68,7 +68,10 @@ class HostAgent:
         """The address that new ranks get. Starts wait until there is one."""
         self.calm = True
         """Whether no group is recovering, so that starting a new zygote would slow none down."""
-        self._run, self._folder, self._environment, self._events = run, folder, dict(environment), events
+        self._run = run
+        self._folder = folder
+        self._environment = dict(environment)
+        self._events = events
         traits = run.launch.cluster.traits
         if run.launch.patch_trainers and traits.shares_run_folder:
             self._environment[DEFAULT_AUTOSAVE_VARIABLE] = str((run_folder or folder).absolute() / "autosave")
@@ -226,7 +229,8 @@ class HostAgent:
                 if not child.reaped
             }
         )
-        held, self._held = self._held, []
+        held = self._held
+        self._held = []
         for order in held:
             self.execute(order)
         self._oom_kills.poll(child for running in self._incarnations.values() for child in running.children())
@@ -278,13 +282,15 @@ class HostAgent:
             master_host=order.master_host,
             is_canary=order.canary if order.version else None,
         )
-        count, replica_id = self._run.launch.ranks_per_host, self._run.all_replica_ids[order.replica_index]
+        count = self._run.launch.ranks_per_host
+        replica_id = self._run.all_replica_ids[order.replica_index]
         numbers = range(order.host_rank * count, (order.host_rank + 1) * count)
         logs = {number: self._folder / "logs" / f"{replica_id}.{number}.log" for number in numbers}
         incarnation = self._incarnations[order.incarnation] = HostIncarnation(
             order.incarnation, place.master_port, logs, self._oom_kills
         )
-        before, self._version_of[order.incarnation] = self._incarnations.get(order.predecessor), order.version
+        before = self._incarnations.get(order.predecessor)
+        self._version_of[order.incarnation] = order.version
         try:
             program = self._program(order.version)
         except ConfigError as error:

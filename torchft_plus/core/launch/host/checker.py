@@ -43,7 +43,9 @@ class Checker:
     """
 
     def __init__(self, run: RunFile, logs: Path, environment: Mapping[str, str]) -> None:
-        self._run, self._logs, self._environment = run, logs, environment
+        self._run = run
+        self._logs = logs
+        self._environment = environment
         self._running: dict[str, _Running] = {}
         self._stuck: list[ChildProcess] = []
         """Killed commands that have not gone yet, as happens with a hung driver."""

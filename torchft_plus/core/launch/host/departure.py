@@ -10,7 +10,10 @@ import signal
 
 from lighthouse.common.deadlines import launcher as deadlines
 
-LEFT, ORPHANED, REFUSED, DUPLICATE = 0, 1, 2, 3
+LEFT = 0
+ORPHANED = 1
+REFUSED = 2
+DUPLICATE = 3
 """The agent's exit statuses."""
 SIGNALLED = 128 + signal.SIGTERM
 """The exit status after SIGTERM or SIGUSR1."""

@@ -45,7 +45,8 @@ class HostIncarnation:
         self.id = incarnation
         self.ranks: dict[int, Rank] = {}
         self.discarded = self._terminated = False
-        self._master_port, self._logs = master_port, logs
+        self._master_port = master_port
+        self._logs = logs
         self._oom_kills = oom_kills
         self._unready: set[int] = set()
         self._stands_by = False
@@ -66,7 +67,8 @@ class HostIncarnation:
 
     def add(self, number: int, rank: Rank, stands_by: bool) -> None:
         """Add a newly started rank."""
-        self.ranks[number], self._stands_by = rank, stands_by
+        self.ranks[number] = rank
+        self._stands_by = stands_by
         if stands_by:
             self._unready.add(number)
         elif self._heading:

@@ -55,7 +55,8 @@ SILENCE_S = deadlines.SILENT_LAUNCHER.s
 KEPT_LINES = 200_000
 """Number of events that are buffered for an unreachable launcher. Older ones are dropped and counted."""
 _BYTES_IN_A_REPORT = 1 << 20
-_POLL_MS, _COMPLAIN_EVERY_S = 10, 30.0
+_POLL_MS = 10
+_COMPLAIN_EVERY_S = 30.0
 REPLACED = "another agent has replaced it"
 """The launcher's reason for dismissing an agent whose host has a newer one."""
 BEING_DELETED = "its pod is being deleted"
@@ -121,7 +122,8 @@ class _Service:
         self, run: RunFile, folder: Path, host: str, launcher: str, environment: Mapping[str, str]
     ) -> None:
         (folder / "events").mkdir(mode=0o750, parents=True, exist_ok=True)
-        self._run, self._launcher = run, launcher
+        self._run = run
+        self._launcher = launcher
         bind = run.launch.env.get(BIND_VARIABLE, environment.get(BIND_VARIABLE))
         self._own_address = numeric(bind) if bind else ""
         self._security: Security = run.security.resolve(environment)
@@ -298,7 +300,9 @@ class _Service:
         """Carry out the pending orders. Return True if the launcher has just answered on a new stream."""
         was_open = self._sent_lines is not None
         while self._uplink is not None and not self._uplink.orders.empty():
-            order, self._heard_s, self._was_heard = self._uplink.orders.get(), now_s, True
+            order = self._uplink.orders.get()
+            self._heard_s = now_s
+            self._was_heard = True
             self._silence_s = SILENCE_S
             if order.HasField("state"):
                 self._take_state(order.state)
@@ -313,7 +317,8 @@ class _Service:
 
     def _take_state(self, state: pb.LauncherState) -> None:
         assert self._uplink is not None and self._uplink.route is not None
-        self._agent.calm, address = state.calm, state.lighthouse
+        self._agent.calm = state.calm
+        address = state.lighthouse
         self._departure.on_admission()
         self._mark_admitted()
         if state.run_folder:
@@ -341,7 +346,8 @@ class _Service:
     def _publish(self, address: str) -> None:
         try:
             publish(self._address_file, address)
-            self._agent.lighthouse_address, self._lighthouse = f"{IN_FILE}{self._address_file}", address
+            self._agent.lighthouse_address = f"{IN_FILE}{self._address_file}"
+            self._lighthouse = address
         except OSError:
             self._agent.lighthouse_address = address
 
@@ -351,16 +357,19 @@ class _Service:
         count = min(len(self._lines), self._read_lines - self._sent_lines)
         if not (count or incarnations or all_incarnations or now_s - self._reported_s >= REPORT_EVERY_S):
             return
-        report, size_bytes = pb.HostReport(first_line=self._read_lines - count), 0
+        report = pb.HostReport(first_line=self._read_lines - count)
+        size_bytes = 0
         for line in reversed(list(itertools.islice(reversed(self._lines), count))):
             if size_bytes > _BYTES_IN_A_REPORT:
                 report.sent_s = time.time()
                 self._uplink.send(report)
-                report, size_bytes = pb.HostReport(first_line=report.first_line + len(report.lines)), 0
+                report = pb.HostReport(first_line=report.first_line + len(report.lines))
+                size_bytes = 0
             report.lines.append(line)
             size_bytes += len(line.line)
         report.MergeFrom(
             pb.HostReport(incarnations=incarnations, all_incarnations=all_incarnations, sent_s=time.time())
         )
         self._uplink.send(report)
-        self._sent_lines, self._reported_s = self._read_lines, now_s
+        self._sent_lines = self._read_lines
+        self._reported_s = now_s

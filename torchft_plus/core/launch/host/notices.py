@@ -42,7 +42,9 @@ class NoticeWatch:
     def __init__(
         self, run: RunFile, hosts: Sequence[str], logs: Path, environment: Mapping[str, str], events: EventLog
     ) -> None:
-        self._options, self._log, self._events = run.launch.restarts, logs / "notice_command.log", events
+        self._options = run.launch.restarts
+        self._log = logs / "notice_command.log"
+        self._events = events
         self._environment = common_environment(environment, run)
         self._polls = {host: _Poll() for host in hosts}
         self._is_signalled = self._is_closed = False
@@ -53,20 +55,23 @@ class NoticeWatch:
 
     def poll(self, now_s: float) -> None:
         """Log new notices, and start or kill the command. Never blocks."""
-        is_signalled, self._is_signalled = self._is_signalled, False
+        is_signalled = self._is_signalled
+        self._is_signalled = False
         if is_signalled:
             for host in self._polls:
                 self._events.emit("notice", host=host, seconds=self._options.notice_s)
         if self._options.notice_command and not self._is_closed:
             for host, host_poll in self._polls.items():
                 if host_poll.child is not None and host_poll.child.reap():
-                    child, host_poll.child = host_poll.child, None
+                    child = host_poll.child
+                    host_poll.child = None
                     host_poll.next_s = now_s + max(
                         self._options.notice_every_s, self._judge(host, host_poll, child)
                     )
                 elif now_s >= host_poll.next_s and host_poll.child is not None:
                     host_poll.child.signal(signal.SIGKILL)
-                    host_poll.next_s, host_poll.limit_s = math.inf, 2 * host_poll.limit_s
+                    host_poll.next_s = math.inf
+                    host_poll.limit_s = 2 * host_poll.limit_s
                 elif now_s >= host_poll.next_s:
                     command = with_own_python(self._options.notice_command)
                     host_poll.child = ChildProcess(
@@ -84,7 +89,8 @@ class NoticeWatch:
 
     def _judge(self, host: str, poll: _Poll, child: ChildProcess) -> float:
         """Log the result of a command that has ended. Return the seconds of its notice, or 0."""
-        status, last_line = child.exit_status(), "".join(child.last_lines(1)).strip()
+        status = child.exit_status()
+        last_line = "".join(child.last_lines(1)).strip()
         if status in (0, NO_NOTICE):
             poll.limit_s = deadlines.NOTICE_COMMAND.s
         if status == 0:

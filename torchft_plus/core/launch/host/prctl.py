@@ -7,7 +7,9 @@ import ctypes
 import os
 import signal
 
-_SET_PDEATHSIG, _SET_NAME, _SET_CHILD_SUBREAPER = 1, 15, 36
+_SET_PDEATHSIG = 1
+_SET_NAME = 15
+_SET_CHILD_SUBREAPER = 36
 _SET_PTRACER = 0x59616D61
 _ARGUMENTS = slice(45, 47)
 """Positions after the command name in /proc/PID/stat (proc(5): fields 48 and 49)."""

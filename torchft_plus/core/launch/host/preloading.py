@@ -30,7 +30,8 @@ def repeat_imports(imports: Imports, blocker: Callable[[], str | None]) -> tuple
     for index, (name, file) in enumerate(imports.modules):
         if name in sys.modules:
             continue
-        threads, read = set(os.listdir("/proc/self/task")), set[str]()
+        threads = set(os.listdir("/proc/self/task"))
+        read = set[str]()
         try:
             with _noting_variables(read):
                 preload([name])

@@ -20,7 +20,9 @@ from torchft_plus.core.launch.host.output import Output
 from torchft_plus.core.process.pidfd import open_pidfd
 
 PF_EXITING = 0x4
-_FLAGS, _EXIT_CODE = 6, 49  # positions after the command name in /proc/PID/stat (proc(5): fields 9 and 52)
+# positions after the command name in /proc/PID/stat (proc(5): fields 9 and 52)
+_FLAGS = 6
+_EXIT_CODE = 49
 _THREADS = 17
 _PENDING_SIGNALS = 28
 _KILLED = (-signal.SIGKILL, 128 + signal.SIGKILL)

@@ -24,9 +24,11 @@ class Program:
         log: Path,
         on_change: Callable[[int, str, str], None],
     ) -> None:
-        self.run, self.command = run, rank_command(run)
+        self.run = run
+        self.command = rank_command(run)
         self.zygote: ZygoteProcess | WarmStarts | None = None
-        common, arguments = common_environment(environment, run), python_arguments(self.command)
+        common = common_environment(environment, run)
+        arguments = python_arguments(self.command)
         if run.launch.patch_trainers:
             arguments = arguments or script_arguments(self.command, common.get("PATH"))
         if run.launch.zygote and arguments:

@@ -35,7 +35,8 @@ from torchft_plus.core.process.own_stacks import SIGNAL, Threads, package_homes,
 
 ANSWER_S = deadlines.STACK_ANSWER.s
 """A rank that has not answered within this time is taken to hold the GIL."""
-_DUMP_S, _PY_SPY_S = deadlines.STACK_ANSWER.s, deadlines.PY_SPY.s
+_DUMP_S = deadlines.STACK_ANSWER.s
+_PY_SPY_S = deadlines.PY_SPY.s
 _DUMP_PAUSE_S = 0.2
 
 
@@ -151,7 +152,8 @@ class StackReader:
         """Close all sockets."""
         if self._listener is not None:
             self._listener.close()
-        self._listener, self._readings = None, []
+        self._listener = None
+        self._readings = []
         self.poll(())
 
 
@@ -178,7 +180,8 @@ def _read(name: RankName, child: ChildProcess, link: _Link | None) -> tuple[Stac
             threads, main = _spy(pid, child)
         except ValueError as error:
             return Stack((name,), state=state, note=printable(f"{why}{error}")), ""
-        training, state = training or main, RUNNING if state == UNREAD else state
+        training = training or main
+        state = RUNNING if state == UNREAD else state
     stack = stack_from(name, threads, training, said.get("homes") or package_homes(), state)
     child.output.add(f"--- stacks at {time.strftime('%F %T')}\n{traceback_text(threads, training)}\n---\n")
     if not stack.frames:
@@ -188,7 +191,8 @@ def _read(name: RankName, child: ChildProcess, link: _Link | None) -> tuple[Stac
 
 def _ask(link: _Link) -> tuple[Threads, str]:
     """Ask the rank's thread, and then faulthandler. Return the threads and the rank's state."""
-    request, link.text = uuid.uuid4().hex, ""
+    request = uuid.uuid4().hex
+    link.text = ""
     link.socket.send(f"{request}\n".encode(), socket.MSG_NOSIGNAL)
     end_s = time.monotonic() + ANSWER_S
     while link.said.get("request") != request and link.receive(end_s - time.monotonic()):

@@ -38,7 +38,8 @@ class WarmStarts:
     """
 
     def __init__(self, make: Callable[[bytes | None], ZygoteProcess]) -> None:
-        self._make, self._first = make, make(None)
+        self._make = make
+        self._first = make(None)
         self._second: ZygoteProcess | None = None
         self._second_due_s = 0.0
         """When the second zygote may start. A very short run is spared its imports."""
@@ -97,5 +98,6 @@ class WarmStarts:
             self._second = None
         elif 0 < len(report) < imported.MOST_BYTES and self._second is None and self._attempts_left:
             self._attempts_left -= 1
-            self._second, self._second_due_s = self._make(report), now_s + deadlines.FIRST_STEPS.s
+            self._second = self._make(report)
+            self._second_due_s = now_s + deadlines.FIRST_STEPS.s
         return True

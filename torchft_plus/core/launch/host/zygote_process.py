@@ -18,7 +18,8 @@ from torchft_plus.core.process import imported
 IMPORT_DEADLINE_S = deadlines.ZYGOTE_IMPORTS.s
 """Imports from a shared file system may take minutes."""
 FORK_DEADLINE_S = deadlines.FORK.s
-_FIRST_BACKOFF_S, _LONGEST_BACKOFF_S = 1.0, 60.0
+_FIRST_BACKOFF_S = 1.0
+_LONGEST_BACKOFF_S = 60.0
 _FORK_SAFE = {
     # Without this, pyarrow starts a thread when it is imported.
     "JE_ARROW_MALLOC_CONF": "background_thread:false",
@@ -58,7 +59,8 @@ class ZygoteProcess:
             *arguments,
         ]
         self._environment = _FORK_SAFE | dict(environment)
-        self._log, self._on_change = log, on_change
+        self._log = log
+        self._on_change = on_change
         self._child: ChildProcess | None = None
         self._retired: ChildProcess | None = None
         """The zygote, if it has named fewer imports and is ending, so that another can begin with those."""
@@ -146,7 +148,8 @@ class ZygoteProcess:
             self._ready = True
             self._on_change(child.pid, "ready", "")
         elif answer:
-            self._imports, self._due_s = answer, now_s
+            self._imports = answer
+            self._due_s = now_s
             self._kill()
             self._retired = child
         elif now_s >= self._due_s:
@@ -159,7 +162,8 @@ class ZygoteProcess:
         elif self.importing and status != -signal.SIGKILL:  # The same imports would fail again.
             self._give_up(child, "".join(child.last_lines(1)) or f"it exited with status {status}")
         elif self._due_s is not None:
-            self._due_s, self._delay_s = now_s + self._delay_s, min(2 * self._delay_s, _LONGEST_BACKOFF_S)
+            self._due_s = now_s + self._delay_s
+            self._delay_s = min(2 * self._delay_s, _LONGEST_BACKOFF_S)
             self._on_change(child.pid, "lost", f"it exited with status {status}")
         self._kill()
         self._child = None
@@ -173,4 +177,5 @@ class ZygoteProcess:
             self._channel.close()
         if self._child is not None:
             self._child.signal(signal.SIGKILL)
-        self._channel, self._ready = None, False
+        self._channel = None
+        self._ready = False

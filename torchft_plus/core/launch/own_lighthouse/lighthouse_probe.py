@@ -36,7 +36,9 @@ class LighthouseProbe:
         timeouts: Timeouts,
         now_s: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._address, self._job_id, self._security = address, job_id, security
+        self._address = address
+        self._job_id = job_id
+        self._security = security
         self._now_s = now_s
         self._heartbeat_timeout_ms = timeouts.heartbeat_timeout_ms
         self.patience_s = max(_SHORTEST_PATIENCE_S, timeouts.timeout_ms / 4000)
@@ -102,7 +104,8 @@ class LighthouseProbe:
             self._failed_s = (first_s, began_s) if isinstance(error, LighthouseUnreachable) else None
             self._heard = (float("-inf"), frozenset())
             return
-        self._failed_s, self.excused_until_s = None, 0.0
+        self._failed_s = None
+        self.excused_until_s = 0.0
         if asks:
             peers = (peer for job in reply.jobs for peer in job.peers)
             heard = (

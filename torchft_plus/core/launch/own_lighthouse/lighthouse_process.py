@@ -14,13 +14,15 @@ from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.host.ports import PortPicker
 from torchft_plus.core.launch.host.process import ChildProcess
 
-_FIRST_BACKOFF_S, _LONGEST_BACKOFF_S = 0.05, 5.0
+_FIRST_BACKOFF_S = 0.05
+_LONGEST_BACKOFF_S = 5.0
 _WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
 def quorum_arguments(run: RunFile) -> list[str]:
     """Return the Lighthouse flags that follow from the run file, wherever the Lighthouse runs."""
-    table, fault_tolerance = run.lighthouse, run.fault_tolerance
+    table = run.lighthouse
+    fault_tolerance = run.fault_tolerance
     return [
         f"--min-replicas={table.min_replicas or fault_tolerance.min_replica_size}",
         f"--expected-replicas={run.launch.replicas}",
@@ -97,7 +99,8 @@ class LighthouseProcess:
         if event.kind != "listening":
             return
         host, port = parse_address(self._bind)
-        self.address, self.listens_at = join_address(_WILDCARDS.get(host, host), port), self._bind
+        self.address = join_address(_WILDCARDS.get(host, host), port)
+        self.listens_at = self._bind
         self._delay_s = _FIRST_BACKOFF_S
 
     def poll(self, now_s: float) -> int | None:

@@ -55,7 +55,8 @@ class LighthouseReporter:
         self._orders: deque[pb.ScaleOrder] = deque()
         self._known_orders: set[str] = set()
         """The ids in the last reply. The Lighthouse repeats an order until it has the answer."""
-        self._pending, self._closing = threading.Event(), threading.Event()
+        self._pending = threading.Event()
+        self._closing = threading.Event()
         self._thread = threading.Thread(target=self._deliver_all, name="lighthouse-reporter", daemon=True)
         self._thread.start()
 
@@ -124,10 +125,8 @@ class LighthouseReporter:
                 logger.error("The Lighthouse refused the launcher's order: %s", error)
             self._own_orders.popleft()
         if address and (self._events or self._lasting):
-            events, lasting = (
-                [self._events.popleft() for _ in range(len(self._events))],
-                self._lasting.values(),
-            )
+            events = [self._events.popleft() for _ in range(len(self._events))]
+            lasting = self._lasting.values()
             lines = [
                 line_of(event) for event in (*lasting, *(queued for queued in events if queued.kind != "run"))
             ]

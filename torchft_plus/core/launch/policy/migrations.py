@@ -42,7 +42,9 @@ class Migrations:
     """
 
     def __init__(self, placement: Placement, limits: Limits, do: Callable[[PolicyEffect], None]) -> None:
-        self._placement, self._limits, self._do = placement, limits, do
+        self._placement = placement
+        self._limits = limits
+        self._do = do
         self._timeout_ms = round(1000 * limits.restarts.successor_timeout_s)
         self.is_active = False
         """False if ``review`` has nothing to do."""
@@ -59,7 +61,8 @@ class Migrations:
 
     def resume(self) -> None:
         """Call after an earlier launcher's groups and hosts have been restored."""
-        groups, hosts = self._placement.groups.values(), self._placement.hosts.values()
+        groups = self._placement.groups.values()
+        hosts = self._placement.hosts.values()
         self.is_active = any(
             group.successor_hosts or group.incarnation.departs(Departure.SAVES) for group in groups
         ) or any(host.notice_ms is not None for host in hosts)
@@ -74,7 +77,8 @@ class Migrations:
 
     def drain(self, order: DrainWanted, now_ms: int) -> None:
         """Start a successor if that is possible. After a refusal, the Lighthouse drains the group at once."""
-        group, text = self._placement.groups.get(order.replica_id), ""
+        group = self._placement.groups.get(order.replica_id)
+        text = ""
         if group is not None and group.successor_hosts:
             group.incarnation.drain_after_successor()
             text = "its successor has already been started"
@@ -95,9 +99,11 @@ class Migrations:
         host = self._placement.hosts.get(event.host)
         if host is None or (host.notice_ms is not None and host.notice_ms <= now_ms + event.within_ms):
             return None
-        host.notice_ms, host.half_time_ms = now_ms + event.within_ms, now_ms + event.within_ms // 2
+        host.notice_ms = now_ms + event.within_ms
+        host.half_time_ms = now_ms + event.within_ms // 2
         host.spared_ms = host.notice_ms + min(event.within_ms, MOST_OVERTIME_MS)
-        host.free_from_ms, self.is_active = max(host.free_from_ms, host.spared_ms), True
+        host.free_from_ms = max(host.free_from_ms, host.spared_ms)
+        self.is_active = True
         if (group := self._placement.group_on(host)) is not None:
             self._log(group, "notice", f"must leave {host.label} within {event.within_ms / 1000:g} s")
         return group
@@ -122,8 +128,11 @@ class Migrations:
             group.vacated.append((old, new, reason if is_drained or old.notice_ms is not None else ""))
             if not is_drained:
                 self._placement.give_back(old, now_ms + self._limits.busy_timeout_ms)
-        group.hosts, group.successor_hosts, group.successor_until_ms = group.successor_hosts, [], None
-        group.suspect, group.failures = group.hosts[0], 0
+        group.hosts = group.successor_hosts
+        group.successor_hosts = []
+        group.successor_until_ms = None
+        group.suspect = group.hosts[0]
+        group.failures = 0
 
     def release(self, group: SupervisedGroup, now_ms: int) -> None:
         """Free the hosts of a predecessor that has exited. A backend may now replace them."""
@@ -136,7 +145,8 @@ class Migrations:
 
     def review(self, now_ms: int, is_ending: bool) -> list[SupervisedGroup]:
         """Apply all rules to the current state. Return the groups that must now be asked to leave."""
-        groups, hosts = self._placement.groups.values(), self._placement.hosts.values()
+        groups = self._placement.groups.values()
+        hosts = self._placement.hosts.values()
         for host in hosts:
             if host.spared_ms is not None and (now_ms >= host.spared_ms or host.state is HostState.LOST):
                 host.notice_ms = host.half_time_ms = host.spared_ms = None
@@ -210,7 +220,8 @@ class Migrations:
         )
 
     def _start(self, group: SupervisedGroup, now_ms: int) -> None:
-        group.successor_hosts, group.successor_until_ms = self._placement.reserve(), now_ms + self._timeout_ms
+        group.successor_hosts = self._placement.reserve()
+        group.successor_until_ms = now_ms + self._timeout_ms
         self.is_active = True
         self._do(StartSuccessor(group.replica_id, tuple(host.name for host in group.successor_hosts)))
         self._log(group, "started", f"gets a successor on {labels_of(group.successor_hosts)}")
@@ -220,7 +231,8 @@ class Migrations:
         self._log(group, "failed", f"has lost its successor: {why}")
         for host in group.successor_hosts:
             self._placement.give_back(host, now_ms)
-        group.successor_hosts, group.successor_until_ms = [], None
+        group.successor_hosts = []
+        group.successor_until_ms = None
 
     def _log(self, group: SupervisedGroup, state: str, text: str) -> None:
         name = group.replica_id

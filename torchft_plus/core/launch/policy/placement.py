@@ -81,7 +81,8 @@ class Placement:
             budget = Budget(options.max_group_failures, self.window_ms)
             self.groups[name] = SupervisedGroup(name, own, budget, own[0] if own else self._nowhere)
             if name in idle:
-                self.groups[name].phase, self.groups[name].until_ms = Phase.IDLE, None
+                self.groups[name].phase = Phase.IDLE
+                self.groups[name].until_ms = None
         self._spares = SpareHosts(free, self.window_ms)
 
     def save(self, offset_ms: int) -> Snapshot:
@@ -244,7 +245,8 @@ class Placement:
         """Replace all hosts of a slow group with spares, if there still are enough, and exclude them for a time."""
         if not self.has_room(now_ms):
             return [Say(f"{group.replica_id} returns to its hosts, because the spares are no longer free.")]
-        old, group.moved_for_speed = list(group.hosts), True
+        old = list(group.hosts)
+        group.moved_for_speed = True
         moves = [self._exchange(group, host, "is slow") for host in old]
         for host in old:
             self._spares.exclude(host, now_ms)
@@ -293,7 +295,8 @@ class Placement:
             return []
         old = group.suspect
         moved = self._exchange(group, old, why)
-        group.failures, group.moved = 0, True
+        group.failures = 0
+        group.moved = True
         how_long = (
             "permanently" if self._miscomputes(old) else f"for {self._spares.exclude(old, now_ms) / 1000:g} s"
         )

@@ -156,7 +156,8 @@ class RestartPolicy:
         self._placement = Placement(replica_ids, hosts, limits, running or {}, idle)
         self.groups = self._placement.groups
         for name in running or ():
-            self.groups[name].phase, self.groups[name].until_ms = Phase.RUNNING, None
+            self.groups[name].phase = Phase.RUNNING
+            self.groups[name].until_ms = None
         self._budget = Budget(self._options.max_run_failures, self._placement.window_ms)
         self._ranks = ranks_per_replica
         self._host_wait_ms = round(1000 * self._options.host_wait_s)
@@ -459,7 +460,10 @@ class RestartPolicy:
             group.has_trained = True
             group.forget_faults()
             group.end_outage()
-            group.failures, group.moved, group.refused, group.is_new = 0, False, False, False
+            group.failures = 0
+            group.moved = False
+            group.refused = False
+            group.is_new = False
             if self._ending:
                 self._grant_grace(group)  # The group may have more data than the one that finished first.
             else:
@@ -492,7 +496,8 @@ class RestartPolicy:
                 self._ask_to_leave(group, keeps_standby=True)  # It may have to finish a long step and save.
             elif self._status or group.phase is not Phase.STOPPING:
                 self._ask_to_end(group)
-        self._ending, self._stop_reason = True, reason
+        self._ending = True
+        self._stop_reason = reason
 
     def _left_with_state(self, group: SupervisedGroup) -> None:
         """Give the last holder of the state the full time for its save, however long its last step has taken."""
@@ -532,7 +537,8 @@ class RestartPolicy:
 
     def _begin_incarnation(self, group: SupervisedGroup) -> None:
         if self._may_promote(group):
-            group.has_standby, group.standby_failures = False, 0
+            group.has_standby = False
+            group.standby_failures = 0
             self._effects.append(Promote(group.replica_id))
         else:
             self._effects.append(Start(group.replica_id, group.host_names))
@@ -574,7 +580,8 @@ class RestartPolicy:
 
     def _refusal(self, order: Scale, added: list[SupervisedGroup], changes: bool) -> str:
         """Return why the order cannot be carried out, or "" if it can."""
-        count, least = order.replicas, max(order.least, self._limits.min_replicas)
+        count = order.replicas
+        least = max(order.least, self._limits.min_replicas)
         if self._ending:
             return "the run is ending"
         if count > len(self.groups):
@@ -603,7 +610,10 @@ class RestartPolicy:
             group.forget_faults()
             group.end_outage()
             group.incarnation = SupervisedIncarnation()
-            group.failures, group.moved, group.moved_for_speed, group.is_new = 0, False, False, True
+            group.failures = 0
+            group.moved = False
+            group.moved_for_speed = False
+            group.is_new = True
             self._enter(group, Phase.WAITING, 0)
 
     def _remove(self, group: SupervisedGroup, is_needless: bool) -> None:
@@ -642,7 +652,9 @@ class RestartPolicy:
     def _make_idle(self, group: SupervisedGroup) -> None:
         self._enter(group, Phase.IDLE)
         self._effects += [Forget(group.replica_id), *self._placement.vacate(group, self._now_ms)]
-        group.incarnation, group.failures, group.slow_note = SupervisedIncarnation(), 0, ""
+        group.incarnation = SupervisedIncarnation()
+        group.failures = 0
+        group.slow_note = ""
         self._place_waiting()
 
     def _slow(self, group: SupervisedGroup, event: Slow) -> None:
@@ -847,7 +859,8 @@ class RestartPolicy:
     def _prepare(self, group: SupervisedGroup, starts: bool) -> None:
         self._kill_standby(group)
         if starts:
-            group.has_standby, group.standby_failures = True, 0
+            group.has_standby = True
+            group.standby_failures = 0
             self._effects.append(StartStandby(group.replica_id, group.host_names))
 
     def _may_promote(self, group: SupervisedGroup) -> bool:
@@ -954,7 +967,8 @@ class RestartPolicy:
 
     def _delay_ms(self, group: SupervisedGroup) -> int:
         """The first failure since the group's last progress costs no delay, unless its budget is used up."""
-        options, excess = self._options, max(group.failures - 1, group.budget.excess)
+        options = self._options
+        excess = max(group.failures - 1, group.budget.excess)
         if not excess:
             return 0
         delay_ms = min(doubled(options.restart_delay_ms, excess - 1), options.restart_delay_max_ms)
@@ -1076,7 +1090,9 @@ class RestartPolicy:
 
     def _end_overdue(self, group: SupervisedGroup) -> None:
         """Kill a group that should have exited by now."""
-        name, incarnation, grace_s = group.replica_id, group.incarnation, self._limits.stop_grace_ms / 1000
+        name = group.replica_id
+        incarnation = group.incarnation
+        grace_s = self._limits.stop_grace_ms / 1000
         missing = set(range(self._ranks)) - incarnation.ended_ranks.keys()
         if not missing:
             self._effects.append(
@@ -1164,7 +1180,8 @@ class RestartPolicy:
         ):
             self._end_training()
         self._review_migrations()
-        effects, self._effects = self._effects, []
+        effects = self._effects
+        self._effects = []
         phases = {group.phase for group in self.groups.values()}
         if self._ended or not phases.issubset(ENDED):
             return effects

@@ -74,7 +74,9 @@ class Rollout:
 
     def begin(self, target: int, audits: bool, timeout_s: float, now_s: float) -> list[Action]:
         """Start an update."""
-        self.target, self.audits, self.timeout_s = target, audits, timeout_s
+        self.target = target
+        self.audits = audits
+        self.timeout_s = timeout_s
         self._enter("canary", now_s)
         return [Report("started", f"Updating from version {self.stable} to version {target}.")]
 
@@ -123,10 +125,12 @@ class Rollout:
         """Return what to do now. At least ``least`` groups keep training."""
         if not self.stage:
             return []
-        wanted, moving = self.stable if self.stage == "reverting" else self.target, groups.get(self.moving)
+        wanted = self.stable if self.stage == "reverting" else self.target
+        moving = groups.get(self.moving)
         left = [name for name, group in groups.items() if {group.version, group.successor} - {0, wanted}]
         if moving is not None and moving.trains and self.moving not in left:
-            name, was_canary = self.moving, self.stage == "canary"
+            name = self.moving
+            was_canary = self.stage == "canary"
             self._enter("rolling" if was_canary else self.stage, now_s)
             return [Report("passed" if was_canary else "replaced", f"{name} trains on version {wanted}.")]
         if self.stage == "reverting" and (untried := [name for name in left if groups[name].is_on_trial]):
@@ -162,7 +166,8 @@ class Rollout:
         return [Retire(self.moving)]
 
     def _end(self) -> list[Action]:
-        stage, self.stage = self.stage, ""
+        stage = self.stage
+        self.stage = ""
         if stage == "reverting":
             return [
                 Report(

@@ -30,7 +30,8 @@ def save_fields(record: Any, offset_ms: int) -> Snapshot:
 def restore_fields(record: Any, saved: Snapshot, offset_ms: int) -> None:
     """Restore the fields that ``save_fields`` returned. A field that is missing in ``saved`` keeps its value."""
     for name in save_fields(record, 0).keys() & saved.keys():
-        value, budget = saved[name], getattr(record, name)
+        value = saved[name]
+        budget = getattr(record, name)
         if isinstance(budget, Budget):
             budget.restore(value, offset_ms)
         else:

@@ -54,8 +54,13 @@ class Updater:
         emit: Callable[..., None],
         after_events: Callable[[Callable[[], None]], None],
     ) -> None:
-        self._folder, self._least, self._history = folder, least, history
-        self._policy, self._incarnations, self._decide, self._emit = policy, incarnations, decide, emit
+        self._folder = folder
+        self._least = least
+        self._history = history
+        self._policy = policy
+        self._incarnations = incarnations
+        self._decide = decide
+        self._emit = emit
         self._saved = versions.read(folder / versions.STATE) or {}
         self._rollout = Rollout(**self._saved)
         self._crashes = Crashes(window_s)
@@ -128,7 +133,8 @@ class Updater:
 
     def tick(self, now_s: float) -> None:
         """Take a request, and advance the update."""
-        rollout, now_ms = self._rollout, int(1000 * now_s)
+        rollout = self._rollout
+        now_ms = int(1000 * now_s)
         if (request := self._requests.poll(now_s)) is not None:
             self._begin(request, now_ms)
         if rollout.stage and self._policy.is_ending:
@@ -155,10 +161,12 @@ class Updater:
         return max(1, self._least, self._history.min_replica_size, self._history.needed_groups)
 
     def _groups(self, now_ms: int) -> dict[str, GroupState]:
-        progress, found = self._history.progress, dict[str, GroupState]()
+        progress = self._history.progress
+        found = dict[str, GroupState]()
         out_of_sync = progress.out_of_sync
         for name, group in self._policy.groups.items():
-            incarnation, standby = self._incarnations.current.get(name), self._incarnations.standbys.get(name)
+            incarnation = self._incarnations.current.get(name)
+            standby = self._incarnations.standbys.get(name)
             successor = self._incarnations.successors.get(name)
             if group.is_live and incarnation is not None and name in progress.replicas:
                 # After an adoption, a standby that is ordered before the agents have reconnected would count as lost.
@@ -208,7 +216,8 @@ class Updater:
         )
 
     def _refusal(self, now_ms: int) -> str:
-        least, count = self._least_groups(), sum(group.is_live for group in self._policy.groups.values())
+        least = self._least_groups()
+        count = sum(group.is_live for group in self._policy.groups.values())
         if self._policy.is_ending:
             return "the run is ending"
         if self._rollout.stage:

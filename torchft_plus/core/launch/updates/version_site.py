@@ -264,7 +264,8 @@ def _start_script() -> None:
     path = sys.argv[0]
     if not getattr(sys.flags, "safe_path", False):
         sys.path[0] = os.path.dirname(os.path.realpath(path))
-    loader, main = SourceFileLoader("__main__", path), ModuleType("__main__")
+    loader = SourceFileLoader("__main__", path)
+    main = ModuleType("__main__")
     vars(main).update(__file__=path, __loader__=loader)
     sys.modules["__main__"] = main
     exec(compile(loader.get_data(path), path, "exec", dont_inherit=True), vars(main))

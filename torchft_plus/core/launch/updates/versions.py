@@ -26,8 +26,11 @@ from torchft_plus.core.launch.updates.program import entry_point, option_without
 from torchft_plus.core.process import version
 
 FOLDER = "versions"
-PROGRAM, RUN_FILE, STATUS = "program.json", "run.toml", "status.json"
-REQUEST, STATE = "request.json", "state.json"
+PROGRAM = "program.json"
+RUN_FILE = "run.toml"
+STATUS = "status.json"
+REQUEST = "request.json"
+STATE = "state.json"
 FORMAT = 2
 """The command of a version of format 1 runs a copy in ``N/code``. It is started like any other."""
 _PYTHON_SCRIPT = re.compile(rb"#!(.*python|/bin/sh\n'''exec' .*python)")
@@ -40,7 +43,8 @@ def create(versions: Path, number: int, run: RunFile) -> None:
     Raises:
         ConfigError: the command is not Python's, or the copy cannot be made.
     """
-    folder, launch = versions / str(number), run.launch
+    folder = versions / str(number)
+    launch = run.launch
     module_command = (
         "python",
         "-m",
@@ -135,7 +139,8 @@ def run_of(versions: Path, number: int, run: RunFile) -> RunFile:
         raise ConfigError(
             f"{path} cannot be read: with launch.copy_code, all hosts must share the run folder."
         )
-    command, preload = tuple(saved["command"]), tuple(saved["preload"])
+    command = tuple(saved["command"])
+    preload = tuple(saved["preload"])
     return replace(run, launch=replace(run.launch, command=command, env=saved["env"], preload=preload))
 
 

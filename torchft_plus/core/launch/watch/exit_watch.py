@@ -117,7 +117,8 @@ class ExitWatch:
 
     def _log_exit(self, incarnation: Incarnation, exit_: pb.RankExit, cause: str) -> None:
         launch = self._state.run.launch
-        status, host = exit_.status, incarnation.hosts[exit_.rank // launch.ranks_per_host]
+        status = exit_.status
+        host = incarnation.hosts[exit_.rank // launch.ranks_per_host]
         is_failure = (
             is_crash_while_leaving(max(status, 0), signal_name(status))
             if incarnation.stop_requested or self._state.history.gave_up
@@ -160,7 +161,8 @@ class ExitWatch:
 
     def _fault_of(self, incarnation: Incarnation, exit_: pb.RankExit, description: str) -> Fault | None:
         """Return the program's own fault that explains this exit, if there is one."""
-        progress, policy = self._state.history.progress, self._state.policy
+        progress = self._state.history.progress
+        policy = self._state.policy
         replica = progress.replicas[incarnation.replica_id]
         has_manager = replica.logged_incarnation == incarnation.id
         has_left = replica.done is False and not any(error.kind == "fatal" for error in incarnation.errors)

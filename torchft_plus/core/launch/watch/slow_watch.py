@@ -69,7 +69,8 @@ class SlowWatch:
 
     def poll(self, history: RunHistory, is_calm: bool, now_s: float) -> Slow | None:
         """Return the slowest group that is due. Nothing is judged during a recovery, which slows the donors down."""
-        charts, step = history.charts, history.progress.step
+        charts = history.charts
+        step = history.progress.step
         if now_s < self._due_s or self._is_balanced or not (is_calm and charts.recent):
             return None
         self._due_s = now_s + _EVERY_S

@@ -58,7 +58,10 @@ class StackCollector:
         log: EventLog,
         run: RunFile,
     ) -> None:
-        self._fleet, self._incarnations, self._progress, self._log = fleet, incarnations, progress, log
+        self._fleet = fleet
+        self._incarnations = incarnations
+        self._progress = progress
+        self._log = log
         self._ranks_per_host = run.launch.ranks_per_host
         busy_limit_ms = max(run.fault_tolerance.busy_timeout_ms, run.fault_tolerance.timeout_ms)
         self._triggers = StackTriggers(self._is_alive, busy_limit_ms / 1000)
@@ -97,10 +100,8 @@ class StackCollector:
         self._conclude_due(math.inf)
 
     def _is_alive(self, replica_id: str, incarnation_id: str) -> bool:
-        incarnation, replica = (
-            self._incarnations.current.get(replica_id),
-            self._progress.replicas.get(replica_id),
-        )
+        incarnation = self._incarnations.current.get(replica_id)
+        replica = self._progress.replicas.get(replica_id)
         if incarnation is None or incarnation.id != incarnation_id or replica is None or replica.exited:
             return False
         return not (incarnation.failed or incarnation.is_gone or incarnation.ending == "SIGKILL")

@@ -36,7 +36,8 @@ class StackTriggers:
     """
 
     def __init__(self, is_alive: Callable[[str, str], bool], busy_limit_s: float) -> None:
-        self._is_alive, self._busy_s = is_alive, BUSY_SHARE * busy_limit_s
+        self._is_alive = is_alive
+        self._busy_s = BUSY_SHARE * busy_limit_s
         self._busy: dict[str, Trigger] = {}
         """The groups that are in a ``busy`` or ``phase`` block."""
         self._stuck: dict[str, tuple[str, ...]] = {}
@@ -55,7 +56,8 @@ class StackTriggers:
 
     def feed(self, event: Event, step: int, now_s: float) -> Trigger | None:
         """Process an event, and return a trigger that cannot wait. ``step`` is the run's last committed step."""
-        group, kind = event.subject, event.kind
+        group = event.subject
+        kind = event.kind
         ranks = tuple(f"{group}.{rank}" for rank in event.texts("ranks"))
         overdue = f"step {event.integer('step') + 1} is overdue"
         if kind in ("busy", "phase", "commit", "exit", "end", "spawn"):
@@ -107,7 +109,8 @@ class StackTriggers:
         self._stuck.pop(trigger.replica_id, None)
 
     def _accuse(self, trigger: Trigger, ranks: tuple[str, ...], step: int) -> Trigger | None:
-        group, self._step = trigger.replica_id, step
+        group = trigger.replica_id
+        self._step = step
         self._stuck[group] = ranks or self._stuck.get(group, (group,))
         if group in self._explained:
             return None

@@ -29,7 +29,8 @@ from torchft_plus.core.launch.policy.restart_policy import RestartPolicy
 from torchft_plus.core.launch.policy.scaling import names_of
 from torchft_plus.pb import host_pb2 as pb
 
-LOOK_S, LONGEST_LOOK_S = 0.1, 1.0
+LOOK_S = 0.1
+LONGEST_LOOK_S = 1.0
 """The time between two looks grows with the number of groups, by a millisecond for each."""
 MEASURE_EVERY_S = 1.0
 MOVED_BYTES = 16 << 10
@@ -41,7 +42,8 @@ _OWN_TIMEOUT = "the timeout of the script's process group"
 
 def hang_limits(run: RunFile) -> HangLimits:
     """Return the watchdog's limits, with the defaults that follow from the run's timeouts."""
-    table, options = run.fault_tolerance, run.launch.restarts
+    table = run.fault_tolerance
+    options = run.launch.restarts
     busy_ms = max(table.busy_timeout_ms, table.timeout_ms)
     return HangLimits(
         table.timeout_ms if options.evicted_timeout_s is None else round(1000 * options.evicted_timeout_s),
@@ -97,8 +99,13 @@ class Watchdog:
         is_stock_job: bool = False,
     ) -> None:
         self._is_stock_job = is_stock_job
-        self._history, self._policy, self._incarnations, self._fleet = history, policy, incarnations, fleet
-        self._probe, self._job_end, self._warn = probe, job_end, warn
+        self._history = history
+        self._policy = policy
+        self._incarnations = incarnations
+        self._fleet = fleet
+        self._probe = probe
+        self._job_end = job_end
+        self._warn = warn
         self._limits = hang_limits(run)
         self._follows_script = run.launch.restarts.hang_timeout_s is None
         self._clocks = HangClocks(self._limits)
@@ -116,12 +123,16 @@ class Watchdog:
         every_s = min(LOOK_S + len(self._watched) / 1000, LONGEST_LOOK_S)
         if now_s - self._looked_s < every_s:
             return []
-        self._looked_s, before, self._watched = now_s, self._watched, {}
+        self._looked_s = now_s
+        before = self._watched
+        self._watched = {}
         # Nothing is known about a group on an unreachable host. ``HostWatch`` decides its fate.
-        silent, running = self._fleet.silences(now_s), dict[str, Incarnation]()
+        silent = self._fleet.silences(now_s)
+        running = dict[str, Incarnation]()
         observation: dict[str, HangObservation] = {}
         for name, incarnation in self._incarnations.current.items():
-            group, replica = self._policy.groups[name], self._history.progress.replicas.get(name)
+            group = self._policy.groups[name]
+            replica = self._history.progress.replicas.get(name)
             if group.phase in ACTIVE and replica and not any(host in silent for host in incarnation.hosts):
                 running[incarnation.id] = incarnation
                 self._watched[incarnation.id] = before.get(incarnation.id) or _Watched(
@@ -153,12 +164,17 @@ class Watchdog:
     def _observation_of(
         self, incarnation: Incarnation, group: SupervisedGroup, replica: ReplicaProgress, now_s: float
     ) -> HangObservation:
-        health, watched, progress = replica.health, self._watched[incarnation.id], self._history.progress
+        health = replica.health
+        watched = self._watched[incarnation.id]
+        progress = self._history.progress
         if health.signs != watched.signs:
-            watched.signs, watched.signed_s = health.signs, now_s
-            watched.measured_s, watched.moved_bytes = 0.0, None
+            watched.signs = health.signs
+            watched.signed_s = now_s
+            watched.measured_s = 0.0
+            watched.moved_bytes = None
         is_at_end = self._job_end.is_at_end(incarnation)
-        moves, was_starting = watched.moves, watched.is_starting
+        moves = watched.moves
+        was_starting = watched.is_starting
         if now_s - watched.signed_s >= MEASURE_EVERY_S and (is_at_end or self._clocks.runs(incarnation.id)):
             self._measure(incarnation, watched, now_s)
         observation = HangObservation(
@@ -225,12 +241,14 @@ class Watchdog:
             watched.moves += any(
                 moved_bytes[host] - old >= MOVED_BYTES for host, old in watched.moved_bytes.items()
             )
-        watched.moved_bytes, watched.measured_s = moved_bytes if watched.measured_s else None, now_s
+        watched.moved_bytes = moved_bytes if watched.measured_s else None
+        watched.measured_s = now_s
         for host in incarnation.hosts:
             self._fleet.send(host, pb.HostOrder(measure=incarnation.id))
 
     def _watch_standstill(self, observation: Mapping[str, HangObservation], now_s: float) -> None:
-        still_s, limit_s = self._clocks.standstill_ms / 1000, self._limits.hang_ms / 1000
+        still_s = self._clocks.standstill_ms / 1000
+        limit_s = self._limits.hang_ms / 1000
         is_due = still_s >= min(self._quiet_s, limit_s / 2 or self._quiet_s)
         if is_due and not self._has_warned:
             limit = f"launch.hang_timeout_s = {limit_s:g}"
@@ -273,7 +291,8 @@ class Watchdog:
             )
 
     def _condemn(self, incarnation: Incarnation, overrun: Overrun) -> Hung:
-        seconds, busy = f"{overrun.limit_ms / 1000:g} s", " plus busy_timeout_ms" * overrun.was_working
+        seconds = f"{overrun.limit_ms / 1000:g} s"
+        busy = " plus busy_timeout_ms" * overrun.was_working
         is_starting = self._watched[incarnation.id].is_starting
         what = "has created no Manager, and has" if is_starting and not self._is_stock_job else "has"
         key = _OWN_TIMEOUT if overrun.is_own else "launch.hang_timeout_s"

@@ -38,7 +38,8 @@ def serve_store(host: str, timeout_ms: int) -> tuple[TCPStore, str]:
     """
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listener = socket.create_server((host, 0), family=family, backlog=socket.SOMAXCONN)
-    port, timeout = listener.getsockname()[1], timedelta(milliseconds=timeout_ms)
+    port = listener.getsockname()[1]
+    timeout = timedelta(milliseconds=timeout_ms)
     store = TCPStore(
         host,
         port,
@@ -109,10 +110,12 @@ class CommunicatorBuilder:
         """Build the communicator of a quorum in the background; the communicator before it is retired."""
         with self._lock:
             self._wanted = command.quorum_id
-            old, self._communicator = self._communicator, None
+            old = self._communicator
+            self._communicator = None
             self._cancelled.set()
             cancelled = self._cancelled = threading.Event()
-            prepared, rendezvous = self._take_prepared(), self._begin(command)
+            prepared = self._take_prepared()
+            rendezvous = self._begin(command)
         if old is not None:
             old.retire()
         if command.prepared_id:
@@ -127,7 +130,8 @@ class CommunicatorBuilder:
     def prepare(self, command: pb.ConfigureCommand) -> None:
         """Build a communicator in the background that a later ``configure`` may use. The current one stays in use."""
         with self._lock:
-            prepared, rendezvous = self._take_prepared(), self._begin(command)
+            prepared = self._take_prepared()
+            rendezvous = self._begin(command)
             cancelled = self._preparation_cancelled = threading.Event()
         if prepared is not None:
             prepared.retire()
@@ -184,7 +188,8 @@ class CommunicatorBuilder:
         with self._lock:
             self._fenced = self._wanted
             self._cancelled.set()
-            communicator, self._communicator = self._communicator, None
+            communicator = self._communicator
+            self._communicator = None
             prepared = self._take_prepared()
         threads = [*self._threads, *self.link_tester.close()]
         for retiring in filter(None, (communicator, prepared)):
@@ -194,7 +199,8 @@ class CommunicatorBuilder:
 
     def _take_prepared(self) -> Communicator | None:
         self._preparation_cancelled.set()
-        prepared, self._prepared = self._prepared, None
+        prepared = self._prepared
+        self._prepared = None
         return prepared
 
     def _begin(self, command: pb.ConfigureCommand) -> MeshRendezvous:
@@ -272,7 +278,8 @@ class CommunicatorBuilder:
     def _build(
         self, command: pb.ConfigureCommand, create: Callable[[], Communicator], cancelled: threading.Event
     ) -> None:
-        failure, peer_rank = "", -1
+        failure = ""
+        peer_rank = -1
         try:
             communicator = create()
             with self._lock:
@@ -284,7 +291,8 @@ class CommunicatorBuilder:
                 communicator.retire()
                 return
         except CommunicatorError as error:
-            failure, peer_rank = str(error), -1 if error.peer_rank is None else error.peer_rank
+            failure = str(error)
+            peer_rank = -1 if error.peer_rank is None else error.peer_rank
         except (DistError, RuntimeError, OSError, ValueError) as error:
             # The store's host may have died between the quorum and now: an ordinary fault of this quorum.
             failure = f"store at {command.store_address.partition('/')[0]}: {error}"

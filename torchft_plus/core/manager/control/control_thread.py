@@ -78,7 +78,8 @@ class ControlThread(ABC):
             RuntimeError: If they do not connect in time.
         """
         self._thread = self._system.spawn("torchft_plus-agent", self._thread_main)
-        settings, limit_s = self._settings, deadlines.RANKS_MEET.s
+        settings = self._settings
+        limit_s = deadlines.RANKS_MEET.s
         # The thread applies the deadline.
         while not self._ready.wait(settings.timeouts.timeout_ms / 2000):
             logger.warning(
@@ -195,7 +196,8 @@ class ControlThread(ABC):
         if not self._system.outlives_group(message):
             self.group_lost(message)
         assert self._stop is not None
-        self._graceful, self.lost = False, message
+        self._graceful = False
+        self.lost = message
         self._stop.set()
         # The training thread may wait for a reduction or for a command, so both are ended, for every quorum.
         self._dispatcher.deliver(pb.Command(abort=pb.AbortCommand(quorum_id=MAX_NUMBER, reason=message)))
@@ -249,7 +251,8 @@ class RankControlThread(ControlThread):
         timeouts: SharedTimeouts | None = None,
     ) -> None:
         super().__init__(settings, dispatcher, events, system, timeouts)
-        self._store, self._progress = store, progress
+        self._store = store
+        self._progress = progress
         self._closing = False
         self._failed = False
         """Whether the leader has ended the group with an error."""
@@ -298,8 +301,10 @@ class RankControlThread(ControlThread):
 
     async def _open(self) -> None:
         """Connect to the leader. The store may hold the previous incarnation's address, or one an outsider wrote."""
-        loop, limit_s = asyncio.get_running_loop(), deadlines.RANKS_MEET.s
-        end_s, refusals = loop.time() + limit_s, RejectedCallers(logger, "a leader")
+        loop = asyncio.get_running_loop()
+        limit_s = deadlines.RANKS_MEET.s
+        end_s = loop.time() + limit_s
+        refusals = RejectedCallers(logger, "a leader")
         problem = "it has not created its Manager"
         while loop.time() < end_s:
             if address := await loop.run_in_executor(None, self._stored_address):

@@ -80,7 +80,8 @@ class Dispatcher:
         elif body == "timeout":
             sent = command.timeout
             timeouts = Timeouts(sent.timeout_ms, sent.outage_limit_ms, sent.heartbeat_override_ms or None)
-            self._timeouts.current, self._server.stall_ms = timeouts, timeouts.transfer_stall_ms
+            self._timeouts.current = timeouts
+            self._server.stall_ms = timeouts.transfer_stall_ms
         elif body == "pin":
             head = to_head(command.pin.head)
             if command.pin.on:

@@ -166,7 +166,8 @@ class FrameConnection(asyncio.Protocol):
 
     def take_early(self) -> list[Message]:
         """The frames kept since ``keep_early``."""
-        early, self._early = self._early, []
+        early = self._early
+        self._early = []
         return early
 
     def close(self) -> None:

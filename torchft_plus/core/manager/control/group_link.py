@@ -165,7 +165,8 @@ class LeaderHub:
             connection.close()
             return
         rank = hello.group_rank
-        self._ranks[rank], self._by_connection[connection] = connection, rank
+        self._ranks[rank] = connection
+        self._by_connection[connection] = rank
         connection.on_frame = self._frame
         self._watches[rank] = _Watch(
             connection,

@@ -97,7 +97,9 @@ class FrameServer:
                 await asyncio.sleep(_ACCEPT_PAUSE_S)
 
     async def _admit(self, caller: socket.socket, host: str) -> None:
-        loop, connection, proof = asyncio.get_running_loop(), self._factory(), None
+        loop = asyncio.get_running_loop()
+        connection = self._factory()
+        proof = None
         try:
             async with asyncio.timeout(HANDSHAKE_DEADLINE_S):
                 await loop.connect_accepted_socket(lambda: connection, caller, ssl=self._tls)

@@ -153,7 +153,8 @@ class LeaderControlThread(ControlThread):
 
     def set_head(self, head: Head, disk_head: Head | None) -> None:
         """Set the group's head and checkpoint before its first step (training thread, before any report)."""
-        self._head, self._disk_head = head, disk_head
+        self._head = head
+        self._disk_head = disk_head
 
     def take_over(self) -> None:
         """Request a quorum for this standby, after its predecessor has died (any thread)."""
@@ -177,7 +178,9 @@ class LeaderControlThread(ControlThread):
         if self.alive or self._client is None:
             return
         self._relay.add(0, self._unsent.take())
-        settings, sent, rest = self._settings, self._relay.last_sent(), self._relay.take_rest()
+        settings = self._settings
+        sent = self._relay.last_sent()
+        rest = self._relay.take_rest()
         place = (settings.lighthouse_address, settings.job_id)
         try:
             tell_events_of(
@@ -224,7 +227,8 @@ class LeaderControlThread(ControlThread):
         self._log_address()
         if self._store is None:
             return
-        address, limit = await self._hub.listen(settings.bind_host), deadlines.RANKS_MEET
+        address = await self._hub.listen(settings.bind_host)
+        limit = deadlines.RANKS_MEET
         for _ in range(limit.ms // RENDEZVOUS_POLL_MS):
             self._store.set(settings.leader_key, address)  # Any client of the store can overwrite it.
             if not await self._hub.wait_complete(RENDEZVOUS_POLL_MS):
@@ -372,9 +376,11 @@ class LeaderControlThread(ControlThread):
 
     def _adopt(self, limits: Limits) -> None:
         """Adopt the Lighthouse's timeouts. It judges all members by them, so they override the local settings."""
-        given, timeouts = self._settings, limits.timeouts
+        given = self._settings
+        timeouts = limits.timeouts
         for name in ("timeout_ms", "outage_limit_ms"):
-            own, theirs = getattr(self._timeouts.current, name), getattr(timeouts, name)
+            own = getattr(self._timeouts.current, name)
+            theirs = getattr(timeouts, name)
             if own != theirs:
                 self._warn(
                     f"{name} is {own} here and {theirs} at the Lighthouse, which overrides it (--{name})"
@@ -385,7 +391,8 @@ class LeaderControlThread(ControlThread):
                 f"min_replica_size is {given.min_replica_size} here and min_replicas {limits.min_replicas} at the Lighthouse:"
                 f" this group takes no step with fewer than {max(given.min_replica_size, limits.min_replicas)} groups"
             )
-        self._timeouts.current, self._min_replicas = timeouts, limits.min_replicas
+        self._timeouts.current = timeouts
+        self._min_replicas = limits.min_replicas
         if self.core is not None:
             self.core.timeouts = timeouts
         command = pb.TimeoutCommand(
@@ -483,7 +490,8 @@ class LeaderControlThread(ControlThread):
 
     async def _probe(self, probe: Probe) -> None:
         """Tell the Lighthouse which members this evicted group can connect to (rule L8)."""
-        timeout_ms, security = self._mesh_timeout_ms(), self._settings.security
+        timeout_ms = self._mesh_timeout_ms()
+        security = self._settings.security
         results = await asyncio.gather(
             *(can_reach(member.address, timeout_ms, security, self._system) for member in probe.members)
         )
@@ -741,7 +749,8 @@ class LeaderControlThread(ControlThread):
 
     def _new_mesh(self, quorum: Quorum, topology: Topology, on_frame: OnFrame, on_lost: OnLost) -> Mesh:
         relay = Relay(topology, self._timeouts.current.vote_ms)
-        silence_limit_ms, security = self._timeouts.current.heartbeat_timeout_ms, self._settings.security
+        silence_limit_ms = self._timeouts.current.heartbeat_timeout_ms
+        security = self._settings.security
         return Mesh(quorum, relay, on_frame, on_lost, silence_limit_ms, security, self._system)
 
     def _hello(self, core: StepCore, quorum_id: int, prepared_id: int = 0) -> pb.PeerHello:
@@ -764,7 +773,8 @@ class LeaderControlThread(ControlThread):
         return hello
 
     async def _build_mesh(self, mesh: Mesh, prepared_id: int) -> None:
-        core, quorum = self.core, mesh.quorum
+        core = self.core
+        quorum = mesh.quorum
         assert core is not None
         hello = self._hello(core, quorum.id, prepared_id)
         try:

@@ -129,7 +129,8 @@ class PeerService:
         )
         # The caller may have adopted the quorum first, and may send frames before this leader claims the connection.
         connection.keep_early()
-        self._waiting[key], self._hellos[key] = connection, hello
+        self._waiting[key] = connection
+        self._hellos[key] = hello
         if arrival is not None and not arrival.done():
             arrival.set_result(None)
 
@@ -192,14 +193,16 @@ class Mesh:
             MeshError: If a member refuses the connection, or does not connect within ``timeout_ms``.
         """
         self._validator = FrameValidator(self._relay.topology, hello)
-        hellos, end_s = {self.rank: hello}, self._loop.time() + timeout_ms / 1000
+        hellos = {self.rank: hello}
+        end_s = self._loop.time() + timeout_ms / 1000
         tasks = {
             rank: asyncio.create_task(
                 self._call(rank, hello) if rank < self.rank else self._answer(rank, service, hello)
             )
             for rank in self._relay.topology.beyond
         }
-        self._attempts, self._overdue_s = dict(tasks), end_s - timeout_ms / 2000
+        self._attempts = dict(tasks)
+        self._overdue_s = end_s - timeout_ms / 2000
         if tasks:
             try:
                 done, pending = await asyncio.wait(
@@ -241,7 +244,8 @@ class Mesh:
         Each is returned once. The first fault ends a quorum for all members, so without these the Lighthouse would
         learn of one failed link only, and could not tell which end of it is cut off (rule L8).
         """
-        attempts, self._attempts = self._attempts, {}
+        attempts = self._attempts
+        self._attempts = {}
         overdue = self._loop.time() >= self._overdue_s
         return [
             self._name(rank)
@@ -284,7 +288,8 @@ class Mesh:
 
     async def _answer(self, rank: int, service: PeerService, hello: pb.PeerHello) -> pb.PeerHello:
         connection, theirs = await service.take(self.quorum.id, self.quorum.members[rank].process)
-        connection.on_frame, connection.on_lost = self._frame, self._lost
+        connection.on_frame = self._frame
+        connection.on_lost = self._lost
         self._add(rank, connection)
         self._validator.check_hello(theirs)
         self._greet(rank, connection, hello)
@@ -312,7 +317,8 @@ class Mesh:
         self._ranks[connection] = rank
 
     def _frame(self, connection: FrameConnection, message: Message) -> None:
-        rank, frame = self._ranks.get(connection), cast(pb.PeerFrame, message)
+        rank = self._ranks.get(connection)
+        frame = cast(pb.PeerFrame, message)
         if rank is None or self._closed:
             return
         try:

@@ -36,9 +36,13 @@ class ThreadWatch:
         timeouts: SharedTimeouts,
         now_s: Callable[[], float],
     ) -> None:
-        self._declared, self._core = declared, core
-        self._mailbox, self._timeouts, self._now_s = mailbox, timeouts, now_s
-        self._place, self._since_s = (0, 0), now_s()
+        self._declared = declared
+        self._core = core
+        self._mailbox = mailbox
+        self._timeouts = timeouts
+        self._now_s = now_s
+        self._place = (0, 0)
+        self._since_s = now_s()
         self._corrected = False
         self._corrections = 0
         """Added to the thread's counter, because a change of phase is progress."""
@@ -49,9 +53,11 @@ class ThreadWatch:
     def sample(self) -> Progress:
         """Return the thread's progress."""
         (phase, counter), core = self._declared(), self._core()
-        waits, now_s = self._mailbox.wait_edges, self._now_s()
+        waits = self._mailbox.wait_edges
+        now_s = self._now_s()
         if (counter, waits) != self._place:
-            self._place, self._since_s = (counter, waits), now_s
+            self._place = (counter, waits)
+            self._since_s = now_s
         # Posting again after a quorum change is brief, and must not look like the end of the wait for a hung group.
         is_long = 1000 * (now_s - self._since_s) >= 2 * self._timeouts.current.heartbeat_interval_ms
         # An even count means that the thread is not inside ``Mailbox.wait``, whatever phase it has declared.

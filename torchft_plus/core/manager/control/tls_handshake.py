@@ -36,7 +36,8 @@ class _ServerContext(ssl.SSLContext):
 
     def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *rest: Any, **more: Any) -> Any:
         handshake: Any = super().wrap_bio(incoming, outgoing, *rest, **more)
-        handshake.outgoing, handshake.refusals = outgoing, self.refusals
+        handshake.outgoing = outgoing
+        handshake.refusals = self.refusals
         return handshake
 
 

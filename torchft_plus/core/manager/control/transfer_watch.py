@@ -23,7 +23,9 @@ class TransferWatch:
         communicator: Callable[[], Communicator | None],
         fetched: Callable[[], int],
     ) -> None:
-        self._step, self._communicator, self._fetched = step, communicator, fetched
+        self._step = step
+        self._communicator = communicator
+        self._fetched = fetched
         self._last = (0, 0, 0, 0)
         """The step, the quorum id and the two counters at the last sample."""
 
@@ -31,7 +33,8 @@ class TransferWatch:
         """Return a report if data has moved since the last sample. Steps shorter than the interval cause none (P8)."""
         communicator = self._communicator()
         quorum_id, moved = (communicator.spec.quorum_id, communicator.progress()) if communicator else (0, 0)
-        step, fetched = self._step(), self._fetched()
+        step = self._step()
+        fetched = self._fetched()
         last_step, last_quorum_id, last_moved, last_fetched = self._last
         self._last = (step, quorum_id, moved, fetched)
         # The counters of two communicators cannot be compared.

@@ -47,7 +47,8 @@ class _Reporter:
 
     def end(self, reason: str | None) -> None:
         """See ``process_end.Ending``."""
-        error, code = process_end.unhandled_exception(), self.exit_code
+        error = process_end.unhandled_exception()
+        code = self.exit_code
         if error is not None and reason is not None:
             self._report(_status_after(error), reason)
         elif isinstance(code, int):
@@ -67,7 +68,8 @@ def emit_after_shutdown(settings: Settings, kind: str, **fields: Any) -> None:
     """Append an event to this rank's log and send it to the Lighthouse, without a Manager."""
     if succession.overlaps():
         return
-    name, lines = f"{settings.replica_id}.{settings.group_rank}", list[bytes]()
+    name = f"{settings.replica_id}.{settings.group_rank}"
+    lines = list[bytes]()
     events = RankEvents.from_environment(name, name)
     events.share = lines.append
     events.emit(kind, **fields)

@@ -38,17 +38,21 @@ from torchft_plus.core.state.model.registry import StateRegistry
 
 logger = get_logger("core.manager.injected.faults", former="manager.injected.faults")
 
-LOSS, SLOW_BYTES_PER_S, CLOCK_JUMP_S = 0.1, 250_000, 3_600.0
+LOSS = 0.1
+SLOW_BYTES_PER_S = 250_000
+CLOCK_JUMP_S = 3_600.0
 SPIKE = 10_000.0
 _SWEEP_EVERY_S = 0.01
-_ATTACH_FILTER, _DETACH_FILTER, _MAX_PACING_RATE = 26, 27, 47  # socket(7)
-_LOAD_WORD, _JUMP_IF_ABOVE, _RETURN, _RANDOM, _ALL = (
-    0x20,
-    0x25,
-    0x06,
-    0xFFFFF000 + 56,
-    0xFFFFFFFF,
-)  # linux/filter.h
+# socket(7)
+_ATTACH_FILTER = 26
+_DETACH_FILTER = 27
+_MAX_PACING_RATE = 47
+# linux/filter.h
+_LOAD_WORD = 0x20
+_JUMP_IF_ABOVE = 0x25
+_RETURN = 0x06
+_RANDOM = 0xFFFFF000 + 56
+_ALL = 0xFFFFFFFF
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +72,8 @@ class Slowdown:
     """Stretches each computation of the training thread by ``factor``, for ``for_s`` seconds."""
 
     def __init__(self, for_s: float, factor: float) -> None:
-        self._until_s, self._factor = time.monotonic() + for_s, factor
+        self._until_s = time.monotonic() + for_s
+        self._factor = factor
         self._began_s: float | None = None
 
     def next_phase(self, phase: str | None) -> None:
@@ -221,7 +226,8 @@ def _fail_communicator(for_s: float) -> None:
 
 def _corrupt(for_s: float) -> None:
     """Corrupt the checksum of the next piece of state that this rank sends within ``for_s`` seconds."""
-    right, spent = session.trailer, threading.Event()
+    right = session.trailer
+    spent = threading.Event()
 
     def trailer(checksum: bytes) -> bytes:
         damaged = checksum if spent.is_set() else bytes(255 - byte for byte in checksum)

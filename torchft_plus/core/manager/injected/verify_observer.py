@@ -33,7 +33,8 @@ from torchft_plus.core.process.verify_orders import ALL, AUTOSAVE, VARIABLE, Mar
 from torchft_plus.core.state.model.registry import StateRegistry
 
 _POLL_S = 0.02
-_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.25, 30.0
+_FIRST_PAUSE_S = 0.25
+_LONGEST_PAUSE_S = 30.0
 _STEPS_OF_A_SPARE = 3
 _CUT_NOTICE_STEPS = 2
 """All groups see a mark that was put this many steps earlier, because they commit steps together."""
@@ -69,8 +70,12 @@ class _VerifyObserver(StepObserver):
     stage = Stage.ORDERS
 
     def __init__(self, manager: _Manager, job: JobServices, marks: Marks) -> None:
-        self._manager, self._job, self._marks, self._orders = manager, job, marks, marks.orders()
-        self._name, self._is_leader = job.settings.replica_id, job.settings.group_rank == 0
+        self._manager = manager
+        self._job = job
+        self._marks = marks
+        self._orders = marks.orders()
+        self._name = job.settings.replica_id
+        self._is_leader = job.settings.group_rank == 0
         self._began: tuple[int, float] | None = None
         """The step and the time at which this process began to train."""
         self._steps_in_sync = 0
@@ -153,7 +158,9 @@ class _VerifyObserver(StepObserver):
     def _mark_own(self, what: str) -> None:
         if not self._is_leader or (absent := self._absent()) is None:
             return
-        name, victim, step = f"{what}-{absent[0]}", absent[1]["group"], self._manager.current_step()
+        name = f"{what}-{absent[0]}"
+        victim = absent[1]["group"]
+        step = self._manager.current_step()
         if victim == ALL:
             self._marks.put(f"{name}-{self._name}")
         if victim == self._name or len(self._marks.names(f"{name}-")) == self._orders.groups:
@@ -188,7 +195,8 @@ class _VerifyObserver(StepObserver):
 
     def _die_with_all(self) -> None:
         """If that is due, wait for the writer to kill all ranks at once. Otherwise one might restart beside a survivor."""
-        marks, settings = self._marks, self._job.settings
+        marks = self._marks
+        settings = self._job.settings
         pending = (
             number
             for number, kill in enumerate(self._orders.kills)
@@ -197,7 +205,8 @@ class _VerifyObserver(StepObserver):
         number = next(pending, None)
         if number is None or self._manager.current_step() < marks.get(f"due-{number}"):
             return
-        prefix, autosave = f"doomed-{number}-", self._job.saves.automatic
+        prefix = f"doomed-{number}-"
+        autosave = self._job.saves.automatic
         marks.put(f"{prefix}{self._name}-{settings.group_rank}", os.getpgrp())
         if not (self._is_leader and self._job.writer.role.is_writer_group):
             self._wait(lambda: False)
@@ -223,7 +232,8 @@ class _VerifyObserver(StepObserver):
                     sys.addaudithook(lambda event, _: self._die_in_save() if event == "os.rename" else None)
 
     def _die_in_save(self) -> None:
-        number, self._in_save = self._in_save, None
+        number = self._in_save
+        self._in_save = None
         if number is not None:
             self._die(number)
 
@@ -244,7 +254,8 @@ class _VerifyObserver(StepObserver):
         if self._orders.groups > 1 and (is_awaited or mark["group"] == ALL):
             self._wait(lambda: self._marks.has(f"ready-{number}"))
             pause_s = self._pauses.get(number, _FIRST_PAUSE_S)
-            self._pauses[number], end_s = min(2 * pause_s, _LONGEST_PAUSE_S), time.monotonic() + pause_s
+            self._pauses[number] = min(2 * pause_s, _LONGEST_PAUSE_S)
+            end_s = time.monotonic() + pause_s
             self._wait(lambda: time.monotonic() >= end_s or self._marks.has(f"returned-{number}"))
 
     def _wait(self, is_over: Callable[[], bool]) -> None:

@@ -244,7 +244,9 @@ class Checkpoints:
 
     def step_finished(self) -> None:
         """Call on all ranks after a step's election, before its update. A new writer writes the saves that are missing."""
-        role, pending, self._pending = self._role, self._pending, []
+        role = self._role
+        pending = self._pending
+        self._pending = []
         # The earlier saves are not the final ones, and their callbacks may hold much memory.
         self._repeatable = [save for save in self._repeatable if save.call.head == role.head]
         self._skipped = [save for save in self._skipped if save.call.head == role.head]
@@ -267,8 +269,10 @@ class Checkpoints:
         Returns:
             The error to raise, if such a save has failed in every group and this was the last to try.
         """
-        self.stands_by, self._pending = False, []
-        skipped, self._skipped = self._skipped, []
+        self.stands_by = False
+        self._pending = []
+        skipped = self._skipped
+        self._skipped = []
         has_raised = not isinstance(sys.exception(), SystemExit | None)
         if skipped and has_raised and not self._group.all_ranks_are_between_steps(self._status.is_in_step):
             skipped = []
@@ -277,7 +281,8 @@ class Checkpoints:
             for earlier in skipped:
                 earlier.call.make_last()
                 self._repeat(earlier)
-        repeatable, self._repeatable = self._repeatable, []
+        repeatable = self._repeatable
+        self._repeatable = []
         if not hold or not self._role.holds_state:
             return None
         error = None
@@ -296,7 +301,8 @@ class Checkpoints:
 
     def await_background(self) -> None:
         """Wait for the writes that continue in the background, for at most ``busy_timeout`` each."""
-        running, self._in_background = self._in_background, []
+        running = self._in_background
+        self._in_background = []
         for call in running:
             if not call.reported.is_set():
                 with self._writer.busy("saving"):
@@ -412,7 +418,8 @@ class Checkpoints:
 
     @contextlib.contextmanager
     def _saving(self, call: _Call) -> Generator[RunningSave]:
-        request, role = call.request, self._role
+        request = call.request
+        role = self._role
         writes = self._writer.is_writer_group or (request.every_group and role.holds_state)
         if not writes and role.holds_state and role.head is not None and not role.is_leaving:
             self._emit("save_due", call, writer=role.writer)
@@ -443,7 +450,9 @@ class Checkpoints:
         )
         save.restore_point = restore_point
         save.committed = lambda: self._log_as_saved(call, save)
-        call.failure, call.error, call.logged_as_saved = "", None, False
+        call.failure = ""
+        call.error = None
+        call.logged_as_saved = False
         call.is_own = True
         self._emit("saving", call)
         self._mark(call, "reached")

@@ -14,7 +14,9 @@ import torch
 from torchft_plus.compat.record_encoding import NOTE_PREFIX, StepOffer, offers_in
 from torchft_plus.core.manager.protocol.control_blocks import LOSS_SUM, LOSS_WEIGHT, script_scalars
 
-_SUM, _COUNT, _ADDED = "sum ", "count ", "added "
+_SUM = "sum "
+_COUNT = "count "
+_ADDED = "added "
 
 
 class Notes:

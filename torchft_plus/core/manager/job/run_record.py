@@ -96,7 +96,8 @@ class RankRecord:
         if EPOCHS_SOURCE not in self._state.sources:
             # The state must not refer back to itself through this object, or its tensors would outlive the Manager.
             parts = self.epochs, self._companions
-            get, set = functools.partial(_get_sent, *parts), functools.partial(_set_sent, *parts)
+            get = functools.partial(_get_sent, *parts)
+            set = functools.partial(_set_sent, *parts)
             self._state.register_values(EPOCHS_SOURCE, get, set, shared=False)
 
 

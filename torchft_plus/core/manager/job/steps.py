@@ -62,7 +62,8 @@ def iterate_steps(
     while (stop is None or manager.current_step() < stop) and not is_cut_off():
         if not manager.in_step:
             manager.start_step()  # A group that is catching up jumps to the run's step here.
-        step, before = manager.current_step(), manager.last_outcome
+        step = manager.current_step()
+        before = manager.last_outcome
         if stop is not None and step >= stop:
             return
         if seed is not None:

@@ -112,7 +112,8 @@ def rebalance(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork]) -> Rebalanci
 def _members(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork]) -> tuple[list[_Member], set[int]]:
     """Return the members with their assumed costs, and the micro-batches that none holds."""
     members = [_Member(entry.replica_rank, entry, entry.shards[:], entry.cost_us) for entry in work]
-    free, most = set(range(policy.shards)), policy.max_micro_batches or policy.shards
+    free = set(range(policy.shards))
+    most = policy.max_micro_batches or policy.shards
     # A micro-batch that was computed again for a member that abstained stays with the member whose gradient counted.
     for member in sorted(members, key=lambda member: member.work.abstains):
         if len(member.held) > most or not free.issuperset(member.held):
@@ -122,8 +123,10 @@ def _members(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork]) -> tuple[list
     if not (working := [member for member in measured if member.held] or measured):
         return members, free
     median = sorted(working, key=lambda member: member.measured_us)[(len(working) - 1) // 2]
-    typical_us, assigned = median.measured_us, len(median.held)
-    least_us, common = _NOISE_US / max(1, assigned), _margin(median) + _LEAST_GAIN
+    typical_us = median.measured_us
+    assigned = len(median.held)
+    least_us = _NOISE_US / max(1, assigned)
+    common = _margin(median) + _LEAST_GAIN
     for member in measured:
         if (difference_us := abs(member.measured_us - typical_us)) <= least_us or member.is_untried:
             continue
@@ -131,7 +134,8 @@ def _members(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork]) -> tuple[list
         # Hysteresis: it takes a larger difference to lose an even share than to stay without one.
         limit = margin + common if abs(len(member.held) - assigned) <= 1 else margin
         if difference_us > limit * min(member.measured_us, typical_us):
-            member.cost, member.spread = member.measured_us / typical_us, 1 + margin
+            member.cost = member.measured_us / typical_us
+            member.spread = 1 + margin
     return members, free
 
 

@@ -123,7 +123,9 @@ def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
     scalars: dict[str, float] = {}
     positions: dict[str, int] = {}
     failed: list[int] = []
-    total_weight, contributors = 0.0, 0  # Python's sum() rounds differently since 3.12.
+    # Python's sum() rounds differently since 3.12.
+    total_weight = 0.0
+    contributors = 0
     replaced = stale = abstained = change_wanted = trial = has_joiners = spiked = False
     # This is one loop because it runs in every step with cold caches, where each call is expensive.
     for at, block in enumerate(blocks):
@@ -134,7 +136,8 @@ def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
         trial |= block.returned
         spiked |= block.spiked
         has_joiners |= block.fetch_failed or block.HasField("fetching")
-        weight, finite = block.weight, block.finite
+        weight = block.weight
+        finite = block.finite
         if weight > 0:
             contributing.append(block)
             total_weight += weight

@@ -94,7 +94,8 @@ class Outbox:
 
     def take(self) -> list[Effect]:
         """Remove and return the effects so far."""
-        effects, self._effects = self._effects, []
+        effects = self._effects
+        self._effects = []
         return effects
 
 

@@ -46,7 +46,8 @@ class FrameValidator:
             raise WireError(f"a name in its hello has more than {MAX_NAME_CHARS} characters")
         if max(map(len, [hello.store_address, *hello.state_addresses])) > MAX_TEXT_CHARS:
             raise WireError(f"an address in its hello has more than {MAX_TEXT_CHARS} characters")
-        found, needed = len(hello.state_addresses), len(self._group_ranks)
+        found = len(hello.state_addresses)
+        needed = len(self._group_ranks)
         if found != needed and hello.layout_digest == self._layout_digest:
             raise WireError(f"its hello has {found} state addresses for {needed} ranks")
 
@@ -115,7 +116,9 @@ class FrameValidator:
                     raise WireError(f"a cohort of its tally has {field.name} in the wrong part")
         for state in own.reader_states[:]:
             _check_group_rank(state.group_rank, self._group_ranks)
-        ranks, weight, heaviest = total.ranks[:], total.weight, total.heaviest
+        ranks = total.ranks[:]
+        weight = total.weight
+        heaviest = total.heaviest
         _check_work(common, [])
         _check_work(own, ranks)
         _check_weight(heaviest)

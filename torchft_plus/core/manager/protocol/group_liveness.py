@@ -104,7 +104,8 @@ class GroupLiveness:
         In a quorum, the progress of any rank counts. Outside of one, all working ranks must have moved, so that an
         evicted group does not return while one of them is still stuck.
         """
-        ranks, behind = self.ranks, self.ranks.furthest_behind()
+        ranks = self.ranks
+        behind = self.ranks.furthest_behind()
         phase = self._phase(behind)
         working = phase not in (*WAITING_PHASES, BUSY, AWAY, FINISHED)
         # The reported counter stands still only for a working group outside a quorum, of which a rank is stuck (F67).
@@ -140,7 +141,8 @@ class GroupLiveness:
 
     def staying_holder_committed(self, quorum_ends: bool) -> None:
         """Let a drained group leave if the quorum ends with this step, or else ask to end it with the next."""
-        self.change_wanted, self.relieved = True, quorum_ends
+        self.change_wanted = True
+        self.relieved = quorum_ends
 
     def enter_quorum(self, others_hold: bool, alone: bool) -> None:
         """Decide whether a leaving group asks to end the quorum that it has just adopted.
@@ -221,7 +223,8 @@ class Stopwatch:
             longest_ms: The most that the interval since the last sample may add.
         """
         if place != self._place:
-            self._place, self._total_ms = place, 0
+            self._place = place
+            self._total_ms = 0
         elif holds and self._looked_ms is not None:
             self._total_ms += min(now_ms - self._looked_ms, longest_ms)
         self._looked_ms = now_ms if holds else None

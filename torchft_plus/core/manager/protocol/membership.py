@@ -106,7 +106,8 @@ class Membership:
 
     def position(self) -> Position:
         """Return the position to report in a hello or quorum request."""
-        replica, progress = self._replica, self._liveness.progress(self.in_force())
+        replica = self._replica
+        progress = self._liveness.progress(self.in_force())
         return Position(
             self.fenced_id, replica.head, replica.voted, replica.in_sync, replica.disk_head, progress
         )
@@ -215,7 +216,8 @@ class Membership:
             return
         self.unconfigured.discard(rank)
         if not self.unconfigured:
-            self.quorum_status, self.configuring_since_ms = QuorumStatus.READY, None
+            self.quorum_status = QuorumStatus.READY
+            self.configuring_since_ms = None
             self.has_built |= len(self.names) > 1
 
     # --- the way of a joiner's state (rule M32) ---
@@ -348,7 +350,8 @@ class Membership:
         """End this process's membership permanently. The caller must notify the ranks."""
         self._out.note(f"ended: {reason}")
         self.stop_acting(reason)
-        self.quorum_status, self.end_reason = QuorumStatus.ENDED, reason
+        self.quorum_status = QuorumStatus.ENDED
+        self.end_reason = reason
 
     def leave(self, reason: str) -> None:
         """Leave the run gracefully."""

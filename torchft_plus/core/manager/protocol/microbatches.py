@@ -104,7 +104,9 @@ def cover(
         unproven: Members that get no top-up, and are excluded if they have micro-batches.
     """
     counted: dict[int, Sequence[int]] = {}
-    taken, excluded, dropped = set[int](), set[int](), set[int]()
+    taken = set[int]()
+    excluded = set[int]()
+    dropped = set[int]()
     for entry in work:
         if entry.abstains:
             # A batch that is dropped would give the same result in any group, so it is not topped up (F27).

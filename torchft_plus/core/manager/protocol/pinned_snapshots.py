@@ -38,7 +38,8 @@ class PinnedSnapshots:
         By the time the joiners' quorum forms, a training thread may already be in the next step, blocked at a point
         where it cannot serve the state.
         """
-        before, self._expected = self._expected, head
+        before = self._expected
+        self._expected = head
         if head == before:
             return
         if before is not None and before not in self._kept:

@@ -182,7 +182,8 @@ def _has_result(proof: pb.Proof, microbatch: int) -> bool:
 
 
 def _compare(own: InSyncMember, witnesses: Sequence[InSyncMember], rules: Rules) -> Finding:
-    proof, witness = own.work.proof, witnesses[0]
+    proof = own.work.proof
+    witness = witnesses[0]
     theirs = witness.work.proof.results[0]
     found = Finding(
         Outcome.PENDING,
@@ -199,7 +200,8 @@ def _compare(own: InSyncMember, witnesses: Sequence[InSyncMember], rules: Rules)
 
 
 def _outcome(proof: pb.Proof, theirs: pb.TurnResult, found: Finding, rules: Rules) -> Outcome:
-    results, is_first = proof.results, proof.need != pb.Proof.DIFFERED
+    results = proof.results
+    is_first = proof.need != pb.Proof.DIFFERED
     if not math.isfinite(found.gradient.distance + found.buffers.distance):
         return Outcome.DIFFERS
     if found.exceeds_spread and reads_other_data(results, theirs):

@@ -76,7 +76,8 @@ class ProofGate:
     """Follows this group's proof from step to step."""
 
     def __init__(self, replica: Replica, out: Outbox) -> None:
-        self._replica, self._out = replica, out
+        self._replica = replica
+        self._out = out
         self._tries = 0
         """The committed steps since the group's return in which it has computed a micro-batch for a comparison."""
         self._first: _FirstDifference | None = None
@@ -84,22 +85,27 @@ class ProofGate:
 
     def fill(self, block: pb.ControlBlock, reports: Sequence[pb.RankPosted]) -> None:
         """Add this group's need and results to its ``block``, which has its work."""
-        need, first = self._replica.proof_need, reports[0].proof
+        need = self._replica.proof_need
+        first = reports[0].proof
         if need == pb.Proof.NONE and not first.results:
             return
         proof = block.work[0].proof
-        proof.need, proof.tries, proof.shard = need, self._tries, first.shard
+        proof.need = need
+        proof.tries = self._tries
+        proof.shard = first.shard
         proof.results.extend(map(_merged, zip(*(report.proof.results for report in reports), strict=False)))
         if self._first is not None:
             proof.one_sided.extend(self._first.one_sided)
         block.unproven = need != pb.Proof.NONE
         if need in (pb.Proof.RETURNED, pb.Proof.DIFFERED):
             # A gradient that is not finite may be wrong too, so the others compute its micro-batches.
-            block.finite, block.work[0].dropped = True, False
+            block.finite = True
+            block.work[0].dropped = False
 
     def committed(self, finding: Finding, own: pb.Proof, names: Sequence[str], witness: str) -> None:
         """Apply the ``finding`` on this group of the round that is committed."""
-        outcome, step = finding.outcome, self._replica.head.step
+        outcome = finding.outcome
+        step = self._replica.head.step
         self._tries += bool(own.results)
         if outcome is Outcome.PENDING:
             return
@@ -110,7 +116,8 @@ class ProofGate:
             self._replica.proof_need = pb.Proof.DIFFERED
             self._first = _first_difference(finding, own, f"in step {step} {text}")
         else:
-            self._replica.proof_need, self._tries = pb.Proof.NONE, 0
+            self._replica.proof_need = pb.Proof.NONE
+            self._tries = 0
         if outcome is not Outcome.EXEMPT:
             self._log(finding, step, witness)
         if outcome in _DOUBTS:
@@ -190,7 +197,9 @@ def _describe(finding: Finding, own: pb.Proof, names: Sequence[str], witness: st
     """Describe the earliest part of the computation that differs from the witness's, and its effect."""
     if finding.witness is None:
         return ""
-    ours, theirs, gap = own.results[0], finding.witness.proof.results[0], finding.gradient
+    ours = own.results[0]
+    theirs = finding.witness.proof.results[0]
+    gap = finding.gradient
     if not gap.is_too_large:
         effect = f"its buffers differ by {_percent(finding.buffers.distance)}"
     elif math.isfinite(gap.distance):

@@ -177,7 +177,8 @@ class RankCore:
 
     def validate(self) -> None:
         """Raise AssertionError if the state breaks an invariant."""
-        step, phase = self._step, self.phase
+        step = self._step
+        phase = self.phase
         assert phase is RankPhase.BETWEEN_STEPS or not (self.catching_up and step.weight), (
             "a joiner has no weight"
         )
@@ -188,7 +189,8 @@ class RankCore:
         body = str(command.WhichOneof("body"))
         self._decision_log.append((body, self.head.step))
         if body == "commit":
-            self.head, self._round = to_head(command.commit.head), 0
+            self.head = to_head(command.commit.head)
+            self._round = 0
             self.leaving, self.digest_slices = command.commit.leaving, command.commit.digest_slices
             if self.batch.shards:
                 self.microbatches, self.coming = (
@@ -218,16 +220,19 @@ class RankCore:
         elif body == "retry":
             self._round = command.retry.attempt.round
             if command.retry.rejected:
-                self.catching_up, self.unverified = True, False
+                self.catching_up = True
+                self.unverified = False
                 # The gradients came from a wrong state, so the batch must not be dropped as non-finite.
-                self._step.weight, self._step.finite = 0.0, True
+                self._step.weight = 0.0
+                self._step.finite = True
                 self.abstain("this group's replayed state was rejected")
             if command.retry.abstains:
                 self.abstain("another rank of this group abstains")
             if command.retry.top_up:
                 # The step is open again. The script adds these micro-batches to the gradients that it has (rule M13).
                 self._step.top_up += tuple(command.retry.top_up)
-                self.phase, self._step.posted = RankPhase.COMPUTING, None
+                self.phase = RankPhase.COMPUTING
+                self._step.posted = None
         elif body == "check":
             self._round = command.check.attempt.round
             # A check round reduces nothing, so it counts as posted (rule M15).
@@ -236,10 +241,15 @@ class RankCore:
             self.unverified = self.check_may_come = self.check_comes = False
             self.catching_up = True
             self.head, self.join_epoch = to_head(command.join.head), command.join.epoch
-            self.phase, self._reported_fetch, self.microbatches = RankPhase.BETWEEN_STEPS, None, ()
-            self.coming, self.proof, self._audits_canary = (), None, False
+            self.phase = RankPhase.BETWEEN_STEPS
+            self._reported_fetch = None
+            self.microbatches = ()
+            self.coming = ()
+            self.proof = None
+            self._audits_canary = False
         elif body == "boundary":
-            self.catching_up, self._reported_fetch = not command.boundary.replay, None
+            self.catching_up = not command.boundary.replay
+            self._reported_fetch = None
             self.unverified = command.boundary.unverified
             self.coming = tuple(command.boundary.coming)
             if self.catching_up:
@@ -262,7 +272,8 @@ class RankCore:
 
     def use_constant_batch(self, policy: pb.BatchPolicy, pinned: int | None = None) -> None:
         """Train with a constant batch (rule M13). Call before the first step. ``policy.wait`` needs a ``pinned`` micro-batch."""
-        self.batch, self._pinned = policy, pinned
+        self.batch = policy
+        self._pinned = pinned
 
     def end(self) -> None:
         """Record that all ranks of the group end here, so no final command needs to be awaited."""
@@ -340,7 +351,8 @@ class RankCore:
             state_wanted: Whether a joiner is waiting for the head's state.
             now_ms: Monotonic time.
         """
-        step, serve = self._step, state_wanted and not self.catching_up
+        step = self._step
+        serve = state_wanted and not self.catching_up
         effects = self._end_wait() if ended is None else []
         if ended is None and not serve:
             step.look_ms = None
@@ -366,7 +378,8 @@ class RankCore:
 
     def communicator_broke(self, failure: str, peer_rank: int | None) -> list[RankEffect]:
         """Report a failure of the adopted quorum's communicator. A posted attempt's operations report it instead."""
-        step, attempt = self._step, (self.quorum_id, self._round)
+        step = self._step
+        attempt = (self.quorum_id, self._round)
         if attempt in (step.posted, step.reported_broken):
             return []
         step.reported_broken = attempt
@@ -398,7 +411,8 @@ class RankCore:
             step.reposts = report.reposts  # The leader counts the later ones.
         if step.weight > 0 and step.abstention is None and not report.finite:
             self.abstain("this group's gradients are not finite", finite=False)
-        step.posted, step.begun_on = (self.quorum_id, self._round), self.quorum_id
+        step.posted = (self.quorum_id, self._round)
+        step.begun_on = self.quorum_id
         report.attempt.CopyFrom(self._attempt(self.quorum_id))
         report.abstains = step.abstention is not None
         # Data posted before an abstention makes the round stale. The next round posts zeros.
@@ -423,7 +437,8 @@ class RankCore:
         return [frame]
 
     def _end_wait(self) -> list[RankEffect]:
-        waiting, self._step.reported_wait = self._step.reported_wait, None
+        waiting = self._step.reported_wait
+        self._step.reported_wait = None
         if waiting is None:
             return []
         waiting.over = True

@@ -101,7 +101,8 @@ class Relay:
         topology = self.topology
         if not topology.is_tree:
             return [Write(topology.beyond, frame)]
-        body, own = frame.WhichOneof("body"), 1 << topology.rank
+        body = frame.WhichOneof("body")
+        own = 1 << topology.rank
         if body == "block":
             block = frame.block
             # This member has received and forwarded everything of the earlier rounds, so they can be dropped.
@@ -195,7 +196,8 @@ class Relay:
             here.posted |= int.from_bytes(progress.posted)
             here.working |= int.from_bytes(progress.working)
             if not here.watched:
-                here.watched, here.due_ms = True, now_ms
+                here.watched = True
+                here.due_ms = now_ms
         return self._add_yes(key, int.from_bytes(progress.yes) & speaks_for, now_ms)
 
     def _add_yes(self, key: Key, ranks: int, now_ms: int) -> list[RelayEffect]:
@@ -223,8 +225,10 @@ class Relay:
         return [write for key, here in self._rounds.items() if here.yes for write in self._flush(key)]
 
     def _flush(self, key: Key) -> list[RelayEffect]:
-        here, writes = self._rounds[key], list[RelayEffect]()
-        here.watched, here.due_ms = True, None
+        here = self._rounds[key]
+        writes = list[RelayEffect]()
+        here.watched = True
+        here.due_ms = None
         for edge, side in self._this_side.items():
             known = (here.posted & side, here.working & side, here.yes & side)
             if here.sent.get(edge) != known and here.yes != self.topology.everybody:

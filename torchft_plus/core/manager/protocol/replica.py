@@ -119,8 +119,12 @@ class Replica:
         """Become a joiner at ``base``: the ranks drop their step and their saved gradients."""
         self._out.note(f"joins at step {base.step} of quorum {base.quorum_id}, was at {self.head}")
         self._miss(base.step - self.head.step)
-        self.sync, self.head, self.base = Sync.FETCHING, base, base
-        self.at_boundary, self.returned_at, self.arriving = {}, None, True
+        self.sync = Sync.FETCHING
+        self.head = base
+        self.base = base
+        self.at_boundary = {}
+        self.returned_at = None
+        self.arriving = True
         self.transport = TransportKind.OPEN
         self._joins += 1
         self._out.tell(pb.Command(join=pb.JoinCommand(head=from_head(base), epoch=self._joins)))
@@ -130,7 +134,9 @@ class Replica:
         """Move to ``head``, whose step was committed with this group's vote."""
         if not self.computes:
             self._miss(1)
-        self.head, self.open_vote, self.arriving = head, None, False
+        self.head = head
+        self.open_vote = None
+        self.arriving = False
 
     def _miss(self, steps: int) -> None:
         if steps > 0 and not self._condemned:
@@ -206,7 +212,8 @@ class Replica:
         self.at_boundary = {}
         if not replay:
             return
-        base, self.base = self.base, None
+        base = self.base
+        self.base = None
         if base is not None and same_head(base, self.head):
             self.accept()
             # The first own update goes on trial (rule M17), except for the initial state, and in a repair by the sentinel.
@@ -217,7 +224,9 @@ class Replica:
 
     def accept(self) -> None:
         """Mark the group as in sync: its state is known to match the head."""
-        self.sync, self.suspect, self.was_rejected = Sync.IN_SYNC, None, False
+        self.sync = Sync.IN_SYNC
+        self.suspect = None
+        self.was_rejected = False
         self.tried_with = frozenset()
         self._out.note(f"in sync at step {self.head.step}")
         unproven = {"unproven": True} if self.is_unproven else {}
@@ -225,5 +234,6 @@ class Replica:
 
     def reject(self) -> None:
         """The replayed state has failed its check: fetch again at the next head, without a replay."""
-        self.sync, self.was_rejected = Sync.NEEDS_BASE, True
+        self.sync = Sync.NEEDS_BASE
+        self.was_rejected = True
         self._out.note(f"its replay up to step {self.head.step} is rejected")

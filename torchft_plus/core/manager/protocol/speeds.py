@@ -23,7 +23,8 @@ _CHANGES = ((2, 1.6), (4, 1.25))
 """The speed has changed if this many consecutive steps differ from the usual time by this factor."""
 _SETTLED = 6
 """After this many such steps, the earlier ones are forgotten."""
-FIRST_RETRY_STEPS, LAST_RETRY_STEPS = 2, 256
+FIRST_RETRY_STEPS = 2
+LAST_RETRY_STEPS = 256
 """An idle group asks to be measured again after this many steps. The wait doubles while the group stays slow.
 
 An idle group is not measured, and two slow steps can make it idle. Recoveries cause such steps, so the first wait is short.
@@ -51,20 +52,23 @@ class CostEstimate:
         """Record a step in which the group had no micro-batches. ``is_spare``: the quorum has more members than may compute."""
         if is_spare:
             self._retry_steps = max(self._retry_steps, _SPARE_RETRY_STEPS)
-        self._idle_steps, self._working_steps = self._idle_steps + 1, 0
+        self._idle_steps = self._idle_steps + 1
+        self._working_steps = 0
 
     def add(self, cost_us: int) -> None:
         """Record a step in which a micro-batch took ``cost_us`` on average."""
         if self._idle_steps >= self._retry_steps and self._usual_us:
             self._retry_steps = min(2 * self._retry_steps, LAST_RETRY_STEPS)
             self._best_us = 0  # If the group is still slow, its former speed is no reason for further trials.
-        self._idle_steps, self._working_steps = 0, self._working_steps + 1
+        self._idle_steps = 0
+        self._working_steps = self._working_steps + 1
         if self._working_steps == _RECOVERED_STEPS:
             self._retry_steps = FIRST_RETRY_STEPS
         if not self._warm:
             self._warm = True  # The first micro-batches include compilation.
             return
-        usual_us, unusual = self._usual_us, self._unusual
+        usual_us = self._usual_us
+        unusual = self._unusual
         is_unusual = usual_us and _factor(cost_us, usual_us) >= _CHANGES[-1][1]
         # The series of unusual steps has broken off, so they were outliers and no change of speed.
         if unusual and not (is_unusual and (cost_us > usual_us) == (unusual[0] > usual_us)):
@@ -82,11 +86,13 @@ class CostEstimate:
         """Add the estimate to ``work``, if there is one."""
         if not (usual_us := self._usual_us):
             return
-        work.cost_us, work.samples = usual_us, len(self._history)
+        work.cost_us = usual_us
+        work.samples = len(self._history)
         for steps, factor in _CHANGES:
             last = self._unusual[-steps:]
             if len(last) == steps and all(_factor(time_us, usual_us) >= factor for time_us in last):
-                work.cost_us, work.samples = median_low(self._unusual), len(self._unusual)
+                work.cost_us = median_low(self._unusual)
+                work.samples = len(self._unusual)
         work.best_us = min(self._best_us or usual_us, usual_us)
         work.retry = self._idle_steps >= self._retry_steps
 
@@ -111,7 +117,9 @@ class SpeedEstimator:
     def fill(self, block: pb.ControlBlock, reports: Sequence[pb.RankPosted], members: int) -> None:
         """Add the group's speed to its ``block``, in a quorum of ``members``. Only the first attempt at a step is measured."""
         if block.step != self._step:
-            self._step, self._report, self.fields = block.step, None, {}
+            self._step = block.step
+            self._report = None
+            self.fields = {}
             self._measure(block, reports, members)
         if self._report is not None:
             block.speeds.append(self._report)
@@ -127,10 +135,12 @@ class SpeedEstimator:
                     )
 
     def _measure(self, block: pb.ControlBlock, reports: Sequence[pb.RankPosted], members: int) -> None:
-        group, first = self._group, reports[0]
+        group = self._group
+        first = reports[0]
         if not first.own_us:
             return
-        own_us, units = max([report.own_us for report in reports]), 1
+        own_us = max([report.own_us for report in reports])
+        units = 1
         self.fields["own_s"] = own_us / 1e6
         if group.batch.shards or group.windowed:
             self.fields["units"] = units = first.inner_steps or len(first.shards)

@@ -27,7 +27,8 @@ class SpikeGate:
     """Remembers, across the rounds and quorums of a step, whether this group's gradient has been left out."""
 
     def __init__(self, group: GroupInfo, out: Outbox) -> None:
-        self._group, self._out = group, out
+        self._group = group
+        self._out = out
         self.dropped_in_a_row = 0
         """Consecutive steps in which this group's batch was dropped."""
         self._first: tuple[float, float] | None = None
@@ -85,7 +86,8 @@ class SpikeGate:
 
     def judge(self, blocks: Sequence[pb.ControlBlock], coverage: Coverage | None) -> SpikeResult | None:
         """Return the verdict on a round that could otherwise be voted on, or None if it has no norms."""
-        group, policy = self._group, self._group.batch
+        group = self._group
+        policy = self._group.batch
         return judge_norms(
             blocks,
             group.spike_factor,
@@ -104,7 +106,8 @@ class SpikeGate:
     def conclude(self, verdict: SpikeResult | None, block: pb.ControlBlock, rank: int) -> str:
         """Log this group's spike, if it had one in the step of its last ``block``. Return the description or ""."""
         if block.spiked:
-            verdict, self.dropped_in_a_row = self._left_out, self.dropped_in_a_row + 1
+            verdict = self._left_out
+            self.dropped_in_a_row = self.dropped_in_a_row + 1
         elif block.weight > 0:
             self.dropped_in_a_row = 0
         if verdict is None:

@@ -65,7 +65,8 @@ def judge_norms(
     """
     measured: list[pb.GroupNorm] = []
     suspects: list[pb.GroupNorm] = []
-    history, heaviest = blocks[0].history, 0.0
+    history = blocks[0].history
+    heaviest = 0.0
     for block in blocks:
         if block.history.steps > history.steps:
             history = block.history
@@ -100,7 +101,8 @@ def judge_norms(
     elif suspects:
         # The suspect's host is blamed only if others have computed all its data, and have found no spike in it.
         is_host = is_covered and not outliers and _is_refuted(suspects[0], measured)
-        action, outliers = Action.RECOMPUTED if is_host else Action.SKIPPED, suspects
+        action = Action.RECOMPUTED if is_host else Action.SKIPPED
+        outliers = suspects
     elif recomputes:
         helpers = sum(not entry.abstains for block in blocks for entry in block.work) - 1
         is_one_group = len({outlier.replica_rank for outlier in outliers}) == 1
@@ -125,7 +127,9 @@ def _is_refuted(suspect: pb.GroupNorm, measured: Sequence[pb.GroupNorm]) -> bool
 
 
 def _after(history: pb.NormHistory, norm: float, in_a_row: int) -> pb.NormHistory:
-    steps, peak, earlier_peak = history.steps, history.peak, history.earlier_peak
+    steps = history.steps
+    peak = history.peak
+    earlier_peak = history.earlier_peak
     if steps % PERIOD == 0:
         peak, earlier_peak = 0.0, peak
     return pb.NormHistory(

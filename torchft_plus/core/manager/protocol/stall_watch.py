@@ -54,7 +54,10 @@ class StallWatch:
     def __init__(
         self, member: Membership, replica: Replica, liveness: GroupLiveness, voting: Voting, out: Outbox
     ) -> None:
-        self._member, self._replica, self._liveness, self._out = member, replica, liveness, out
+        self._member = member
+        self._replica = replica
+        self._liveness = liveness
+        self._out = out
         self._voting = voting
         self._common = CommonWork(voting.attempt.step)
         self._limit = StepLimit(member.group.limit_floor_ms)
@@ -78,7 +81,9 @@ class StallWatch:
 
     def sample(self, attempt: Attempt, timeouts: Timeouts, now_ms: int) -> None:
         """Take a sample. Call once per heartbeat interval."""
-        member, replica, ranks = self._member, self._replica, self._liveness.ranks
+        member = self._member
+        replica = self._replica
+        ranks = self._liveness.ranks
         self.follow_work(timeouts, now_ms)
         self._watch_slow_work(attempt, timeouts, now_ms)
         progress = member.position().progress
@@ -115,7 +120,8 @@ class StallWatch:
 
     def follow_work(self, timeouts: Timeouts, now_ms: int) -> None:
         """Note what the group is doing, and tell the others how long its earlier work in this step has taken."""
-        common, member = self._work_of_step(), self._member
+        common = self._work_of_step()
+        member = self._member
         if (name := self._present_work()) != common.running:
             common.change_to(name, now_ms, self._least_reported_ms(common.running, timeouts))
         if member.in_force() and member.hellos:
@@ -141,7 +147,8 @@ class StallWatch:
         return self._common
 
     def _present_work(self) -> str | None:
-        liveness, attempt = self._liveness, self._voting.attempt
+        liveness = self._liveness
+        attempt = self._voting.attempt
         # The others wait for a phase in any case.
         if liveness.phases or liveness.away or not self._replica.in_sync:
             return None
@@ -196,7 +203,8 @@ class StallWatch:
         return liveness.slow_work in kinds and not is_declared
 
     def _report(self, progress: Progress, limit_ms: int) -> None:
-        step, behind = self._replica.head.step, self._liveness.ranks.furthest_behind()
+        step = self._replica.head.step
+        behind = self._liveness.ranks.furthest_behind()
         what = f"{_named(behind)} made no progress" if behind else "this group has waited for other groups"
         reason = f"{what} for {limit_ms / 1000:g} s after step {step}"
         # The group's phase then hides what the stalled rank is doing.
@@ -221,7 +229,8 @@ class StallWatch:
         group = self._member.group
         if group.early_eviction != "auto":
             return group.early_eviction == "always"
-        batch, others = group.batch, len(self._member.names) - 1
+        batch = group.batch
+        others = len(self._member.names) - 1
         # The others must have room for the whole batch, or an eviction would change the result (rule M20).
         capacity = batch.max_micro_batches * min(others, batch.active_groups or others)
         return batch.shards > 0 and batch.top_up and (not batch.max_micro_batches or capacity >= batch.shards)

@@ -76,7 +76,8 @@ class StepCore:
 
         The time of the acknowledgement would be unsafe, because it may have waited in a socket during a pause.
         """
-        self._out, watch = Outbox(), DivergenceMonitor()
+        self._out = Outbox()
+        watch = DivergenceMonitor()
         self._pinned_snapshots = PinnedSnapshots(self._out)
         self._liveness = GroupLiveness(group.group_world_size)
         self._replica = Replica(head, disk_head, group.has_state, self._out, group.batch.proves)
@@ -89,7 +90,9 @@ class StepCore:
         self._last_window = LastWindow(group.stop_grace_ms)
         self._polls: dict[int, pb.RankPoll] = {}
         """The unanswered poll of each group rank."""
-        self._stalled, self._lingering, self._replaying = Stopwatch(), Stopwatch(), Stopwatch()
+        self._stalled = Stopwatch()
+        self._lingering = Stopwatch()
+        self._replaying = Stopwatch()
         """How long the group has hung (M9), only waited although it should leave (M10), and replayed one step (M16)."""
         self._look_ms: int | None = None
         """When to check next whether a group that was asked to leave is only waiting."""
@@ -191,7 +194,9 @@ class StepCore:
 
     def validate(self) -> None:
         """Raise AssertionError if the state breaks an invariant."""
-        attempt, member, voted = self._voting.attempt, self._member, self.voted
+        attempt = self._voting.attempt
+        member = self._member
+        voted = self.voted
         assert attempt.step == self.head.step + 1, "the attempt is for the step after the head"
         assert not voted or voted == Vote(attempt.step, member.quorum.id), "a vote is for the attempt"
         assert not voted or len(attempt.done) == self.group.group_world_size, (
@@ -214,7 +219,8 @@ class StepCore:
 
     def form(self, quorum: Quorum, now_ms: int) -> list[Effect]:
         """Adopt a quorum (rule M5)."""
-        member, rank = self._member, quorum.rank_of(self.group.process)
+        member = self._member
+        rank = quorum.rank_of(self.group.process)
         # An id at or below the fenced one may still arrive after the request that has replaced it (F9).
         if rank is None or quorum.id <= max(member.fenced_id, member.quorum.id) or self.ended is not None:
             return []
@@ -258,7 +264,8 @@ class StepCore:
 
     def revoke(self, quorum_id: int, now: bool, reason: str) -> list[Effect]:
         """Handle the Lighthouse's request to end a quorum, ``now`` or at the next boundary (rule M4)."""
-        member, attempt = self._member, self._voting.attempt
+        member = self._member
+        attempt = self._voting.attempt
         if quorum_id <= member.fenced_id:
             if member.quorum.id <= member.fenced_id:
                 member.request()  # The Lighthouse may have lost the request.
@@ -316,7 +323,8 @@ class StepCore:
 
     def peer_frame(self, quorum_id: int, rank: int, frame: pb.PeerFrame, now_ms: int) -> list[Effect]:
         """Handle a frame from the leader of replica ``rank``."""
-        member, body = self._member, frame.WhichOneof("body")
+        member = self._member
+        body = frame.WhichOneof("body")
         if quorum_id != member.quorum.id:
             return []
         if body == "fenced":
@@ -401,7 +409,8 @@ class StepCore:
             # The other ranks may be blocked in a collective with this one, and never reach the end of their step.
             for group_rank in [rank] if self._liveness.activities else range(self.group.group_world_size):
                 self._set_ready(group_rank)
-        attempt, ended = self._voting.attempt, None if report.over else report.operations
+        attempt = self._voting.attempt
+        ended = None if report.over else report.operations
         if self._voting.is_current(report.attempt) and attempt.scripts.get(rank) != ended:
             attempt.note_script(rank, ended, now_ms)
             if not report.over:
@@ -577,7 +586,8 @@ class StepCore:
 
     def _leave_if_unneeded(self) -> list[Effect]:
         """Let a drained group leave at once if the run cannot depend on its state."""
-        liveness, member = self._liveness, self._member
+        liveness = self._liveness
+        member = self._member
         if liveness.drained and liveness.intent is Intent.STAYING and self.ended is None:
             # A holder that only waits must stay: the group that it waits for may hang (F70).
             is_passed_over = member.was_left_out and (liveness.away or self._stalls.is_stuck)
@@ -612,7 +622,8 @@ class StepCore:
         """Act on the deadlines that have passed."""
         self._step_aside(now_ms)
         self._extend_for_phase(now_ms)
-        member, attempt = self._member, self._voting.attempt
+        member = self._member
+        attempt = self._voting.attempt
         if member.in_force() and _is_due(self._build_ends_ms(), now_ms):
             self._give_up_build()
         if member.in_force() and _is_due(self._attempt_ends_ms(), now_ms):
@@ -660,7 +671,8 @@ class StepCore:
         return self._voting.attempt.deadline_ms(self.timeouts, self.group.busy_timeout_ms)
 
     def _give_up_build(self) -> None:
-        member, limit_ms = self._member, self._build_ms()
+        member = self._member
+        limit_ms = self._build_ms()
         # A longer limit (rule M28) would not help if the mesh is missing, or if a rank is paused.
         if member.hellos and not self._liveness.ranks.silent:
             self._build_limit.expire(self.timeouts)
@@ -683,7 +695,8 @@ class StepCore:
 
     def _watch_hang(self, now_ms: int) -> None:
         """End a hung group, so that it can be replaced (rule M9)."""
-        attempt, progress = self._voting.attempt, self._liveness.progress(self.in_force())
+        attempt = self._voting.attempt
+        progress = self._liveness.progress(self.in_force())
         # Some ranks have posted, and wait for the rest.
         rank_missing = self.in_force() and bool(attempt.posted) and attempt.phase is Phase.COMPUTING
         stalled = rank_missing or progress.phase not in (*WAITING_PHASES, FINISHED)
@@ -710,7 +723,8 @@ class StepCore:
 
     def _hang_limit_ms(self) -> int | None:
         """Return how long this group may hang before it ends itself, or None if it leaves that to the watchdog."""
-        member, heard = self._member, self._voting.attempt.heard
+        member = self._member
+        heard = self._voting.attempt.heard
         busy_ms = max(self.group.busy_timeout_ms, self.timeouts.timeout_ms)
         # While this group may be the last holder and has not left, the shorter limit would destroy the state (P14).
         holder_waits = self.in_force() and bool(heard.working & heard.posted or heard.ended)
@@ -725,7 +739,8 @@ class StepCore:
 
         The limit is below the other groups' deadline, so that they are still connected when the fence arrives.
         """
-        replaying, limit_ms = self._liveness.replaying, self.timeouts.timeout_ms * 3 // 4
+        replaying = self._liveness.replaying
+        limit_ms = self.timeouts.timeout_ms * 3 // 4
         # Each replayed step gets a new number, so the stopwatch restarts when the slowest rank advances.
         oldest = min(replaying.values(), default=None)
         # A compilation or a paused rank explains a long step (rules M20, M27).
@@ -765,7 +780,8 @@ class StepCore:
         """
         if not self._liveness.activities or not self.in_force():
             return
-        attempt, activity = self._voting.attempt, self._liveness.activity
+        attempt = self._voting.attempt
+        activity = self._liveness.activity
         self._voting.watch_round()
         if self._liveness.phases or self._stalls.is_in_common_work(now_ms):
             attempt.awaited_ms = None  # The grace time begins afterwards (rule M31).

@@ -28,10 +28,8 @@ class Succession:
         """Let a predecessor leave after two commits in a row with a successor that is ready. The first announces that."""
         if self._other is None or self.is_successor:
             return
-        was_ready, liveness.successor_is_ready = (
-            liveness.successor_is_ready,
-            is_ready(_block(blocks, self._other)),
-        )
+        was_ready = liveness.successor_is_ready
+        liveness.successor_is_ready = is_ready(_block(blocks, self._other))
         if liveness.successor_is_ready:
             liveness.staying_holder_committed(quorum_ends=was_ready)
 

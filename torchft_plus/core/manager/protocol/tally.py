@@ -16,7 +16,8 @@ _ADDED = ("scalars", "positions", "reader_states", "work", "speeds", "norms")
 def tally_of(block: pb.ControlBlock, rank: int) -> pb.PeerTally:
     """The tally of one member."""
     tally = pb.PeerTally(step=block.step, round=block.round)
-    cohort, common = tally.cohorts.add(), pb.ControlBlock()
+    cohort = tally.cohorts.add()
+    common = pb.ControlBlock()
     common.CopyFrom(block)
     for name in _ADDED:
         common.ClearField(name)
@@ -41,21 +42,21 @@ def add(tally: pb.PeerTally, others: Sequence[pb.PeerTally]) -> None:
     """Add ``others`` to ``tally``, in their order."""
     known = {cohort.common: cohort for cohort in tally.cohorts}
     for cohort in (cohort for other in others for cohort in other.cohorts):
-        common, more = cohort.common, cohort.total
+        common = cohort.common
+        more = cohort.total
         if (into := known.get(common)) is None:
             into = known[common] = tally.cohorts.add(common=common)
         # Serialized messages are merged by joining them, so a relay need not parse these.
         into.own += cohort.own
         total = into.total
-        weight, heaviest, scalars = (
-            total.weight + more.weight,
-            max(total.heaviest, more.heaviest),
-            total.scalars,
-        )
+        weight = total.weight + more.weight
+        heaviest = max(total.heaviest, more.heaviest)
+        scalars = total.scalars
         sums = [(name, scalars[name] + value) for name, value in more.scalars.items()]
         # This appends the ranks, but overwrites the numbers, so their sums are computed before and set after.
         total.MergeFrom(more)
-        total.weight, total.heaviest = weight, heaviest
+        total.weight = weight
+        total.heaviest = heaviest
         for name, value in sums:
             scalars[name] = value
 

@@ -63,7 +63,8 @@ class Topology:
         return (1 << rank) + sum(map(self._subtree, self._children(rank)))
 
     def _hops(self, other: int) -> int:
-        own, hops = self.rank, 0
+        own = self.rank
+        hops = 0
         while own != other:
             # In heap order the higher rank is never an ancestor of the lower, so it moves up to its parent.
             own, other, hops = min(own, other), (max(own, other) - 1) // self._fan_out, hops + 1

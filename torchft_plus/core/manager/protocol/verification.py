@@ -53,7 +53,8 @@ def verify(blocks: Sequence[pb.ControlBlock]) -> Verification:
 
 def differing_items(reports: Sequence[pb.RankPosted], blocks: Sequence[pb.ControlBlock]) -> list[str]:
     """Return the names of the parts in this group's ``reports`` whose digest no holder has."""
-    holders, items = _holders(blocks), dict[str, None]()
+    holders = _holders(blocks)
+    items = dict[str, None]()
     if holders:
         for rank, report in enumerate(reports):
             known = {

@@ -117,7 +117,8 @@ class Voting:
 
     def move_to(self, base: Head) -> None:
         """Resolve the step in flight by the next quorum's base: repeat, commit or abandon it (rule M5)."""
-        replica, open_vote = self._replica, self._replica.open_vote
+        replica = self._replica
+        open_vote = self._replica.open_vote
         # The outcome of an open vote is unknown until here. The base says whether any member has committed it (F1, L4).
         if replica.must_start_over:
             self._join(base)
@@ -178,7 +179,8 @@ class Voting:
 
     def peer_gone(self, rank: int, lost: str | None) -> None:
         """Handle a neighbour that has fenced (``lost`` is None), or whose connection broke for the reason ``lost``."""
-        member, yes = self._member, self.attempt.heard.yes
+        member = self._member
+        yes = self.attempt.heard.yes
         if self.attempt.phase is Phase.VOTED and not member.topology.beyond[rank] & ~yes:
             # All votes from behind that neighbour are here, and the remaining ones may still commit the step.
             return
@@ -192,7 +194,8 @@ class Voting:
 
     def hear_verdict(self, fenced: pb.PeerFenced) -> None:
         """Apply the verdicts in a peer's fence. The peer may have had all blocks of a round before this group."""
-        member, watch = self._member, self._watch
+        member = self._member
+        watch = self._watch
         self._replica.exact_recovery |= fenced.exact_recovery
         ends = fenced.ends and member.quorum_status is not QuorumStatus.ENDED
         # In a tree the verdict has to be passed on, but only once.
@@ -210,7 +213,8 @@ class Voting:
 
     def watch_round(self) -> None:
         """Request immediate updates on which members have posted. A tree sends them only on request (rule M12)."""
-        attempt, member = self.attempt, self._member
+        attempt = self.attempt
+        member = self._member
         if member.topology.is_tree and member.hellos and not attempt.watched:
             attempt.watched = True
             member.send(
@@ -219,7 +223,8 @@ class Voting:
 
     def only_newcomers_wait(self) -> bool:
         """Return True if members wait in this attempt, and none of them has contributed to the last commit."""
-        heard, members = self.attempt.heard, self._member.quorum.members
+        heard = self.attempt.heard
+        members = self._member.quorum.members
         ranks = {rank for rank in range(len(members)) if heard.posted >> rank & 1}
         ranks |= {rank for rank, _ in heard.ended}
         if not ranks or self._last_commit is None:
@@ -238,7 +243,8 @@ class Voting:
 
     def advance(self, now_ms: int, may_decide: bool) -> None:
         """Advance the attempt as far as possible. Votes and commits happen only if ``may_decide`` is set."""
-        attempt, ranks = self.attempt, self._group.group_world_size
+        attempt = self.attempt
+        ranks = self._group.group_world_size
         if len(attempt.posted) == ranks and attempt.phase is Phase.COMPUTING:
             self._send_block(now_ms)
         # During an outage the block may still be sent, since it decides nothing (rule M8).
@@ -252,12 +258,18 @@ class Voting:
 
     def _send_block(self, now_ms: int) -> None:
         """Send the group's control block, once all ranks have posted (rule M1)."""
-        attempt, replica, member = self.attempt, self._replica, self._member
+        attempt = self.attempt
+        replica = self._replica
+        member = self._member
         reports = [attempt.posted[rank] for rank in sorted(attempt.posted)]
         weights: list[float] = []
         positions: dict[str, int] = {}
         reader_states: list[pb.ReaderState] = []
-        finite, abstains, stale, replaced, compares = True, False, False, False, False
+        finite = True
+        abstains = False
+        stale = False
+        replaced = False
+        compares = False
         for report in reports:  # One loop, for the same reason as in ``summarise``.
             weights.append(report.weight)
             positions |= to_dict(report.positions)
@@ -269,7 +281,8 @@ class Voting:
             compares |= bool(report.digest_slices or report.evidence.options) and not report.warns
         if member.succession.is_successor:
             # Its predecessor trains on the same batch, which must not count twice (rule M26, F76).
-            positions, abstains = {}, abstains or any(weights)
+            positions = {}
+            abstains = abstains or any(weights)
         if not compares:
             replica.returned_at = None  # This run tolerates replicas that differ.
         returned = replica.returned_at is not None
@@ -322,7 +335,8 @@ class Voting:
                 self._proof.fill(block, reports)
         self._speed.fill(block, reports, member.topology.members)
         self._gate.fill(block, reports, member.rank)
-        attempt.phase, attempt.since_ms = Phase.POSTED, now_ms
+        attempt.phase = Phase.POSTED
+        attempt.since_ms = now_ms
         attempt.heard.add_block(member.rank, block, member.topology.members)
         member.send(pb.PeerFrame(block=block))
         if self._group.windowed:
@@ -330,7 +344,8 @@ class Voting:
 
     def _vote(self, blocks: list[pb.ControlBlock], now_ms: int) -> None:
         """Check the complete round, record the vote, and only then send the yes (rule M2)."""
-        attempt, member = self.attempt, self._member
+        attempt = self.attempt
+        member = self._member
         # Every member runs these checks on the same blocks, so all reach the same conclusion without another message.
         mismatched = wrong_head(blocks, self._replica.head)
         if mismatched is not None:
@@ -343,7 +358,8 @@ class Voting:
             return
         if any(block.unverified or block.on_trial for block in blocks) and not self._verify(blocks):
             return
-        summary, coverage = summarise(blocks), self._cover(blocks) if self._group.batch.shards else None
+        summary = summarise(blocks)
+        coverage = self._cover(blocks) if self._group.batch.shards else None
         if not member.in_force():
             return  # The audit has ended this group.
         # Which micro-batches are missing depends on the assignment, so a short step would not be exact (rule M13).
@@ -370,7 +386,8 @@ class Voting:
                 norms = norms._replace(action=spikes.Action.SKIPPED)
             # The next quorum request must report every yes that may have been sent (F2).
             self._replica.open_vote = OpenVote(Vote(attempt.step, member.quorum.id), summary, coverage, norms)
-            attempt.phase, attempt.since_ms = Phase.VOTED, now_ms
+            attempt.phase = Phase.VOTED
+            attempt.since_ms = now_ms
             attempt.heard.yes |= 1 << member.rank
             vote = pb.PeerVote(quorum_id=member.quorum.id, step=attempt.step, round=attempt.round)
             member.send(pb.PeerFrame(vote=vote))
@@ -435,7 +452,8 @@ class Voting:
         Returns:
             True if all have passed. Otherwise the next round has begun: to get the digests, or to drop a gradient.
         """
-        attempt, replica = self.attempt, self._replica
+        attempt = self.attempt
+        replica = self._replica
         on_trial = attempt.heard.blocks[self._member.rank].on_trial
         # The first round with such a member has no digests yet.
         if not attempt.checks:
@@ -444,7 +462,8 @@ class Voting:
                 attempt=self._next_round(), max_digests=max_digests, with_names=replica.unverified or on_trial
             )
             # Nothing is reduced again, so the operations of the round before still count.
-            self.attempt.checks, self.attempt.done = True, attempt.done
+            self.attempt.checks = True
+            self.attempt.done = attempt.done
             self._out.tell(pb.Command(check=check))
             return False
         result = verify(blocks)
@@ -473,7 +492,9 @@ class Voting:
 
     def _cover(self, blocks: list[pb.ControlBlock]) -> Coverage:
         """Return the micro-batch coverage of a complete round, after applying its audit, if any (rules M13, M14)."""
-        member, policy, step = self._member, self._group.batch, self.attempt.step
+        member = self._member
+        policy = self._group.batch
+        step = self.attempt.step
         work = sorted(
             (entry for block in blocks for entry in block.work), key=lambda entry: entry.replica_rank
         )
@@ -563,7 +584,8 @@ class Voting:
 
     def _own_proof(self, finding: proof.Finding) -> tuple[pb.Proof, Sequence[str], str]:
         """Return this group's results, the names of its parameters, and the name of its witness."""
-        attempt, member = self.attempt, self._member
+        attempt = self.attempt
+        member = self._member
         witness = "" if finding.witness is None else member.names[finding.witness.replica_rank]
         return attempt.heard.blocks[member.rank].work[0].proof, attempt.posted[0].proof_names, witness
 
@@ -579,7 +601,8 @@ class Voting:
             self._doubt_audit()
         if own is not None and own.admits:
             # The audit has shown what a proof would (rule M29).
-            self._is_canary, self._replica.proof_need = False, pb.Proof.NONE
+            self._is_canary = False
+            self._replica.proof_need = pb.Proof.NONE
             self._out.emit(
                 "audit", step=step, groups=sum(bool(entry.fingerprints) for entry in work), distrusted=[]
             )
@@ -634,7 +657,8 @@ class Voting:
 
     def _compare_replicas(self, blocks: list[pb.ControlBlock]) -> Action:
         """Get the sentinel's verdict on a complete round, and act on it (P11)."""
-        member, step = self._member, self._replica.head.step
+        member = self._member
+        step = self._replica.head.step
         finding, events = self._watch.examine(for_verdict(blocks), member.names, step, member.missed_steps)
         for kind, fields in events:
             self._out.emit(kind, **fields)
@@ -674,7 +698,9 @@ class Voting:
             self._liveness.staying_holder_committed(open_vote.summary.change_wanted)
         self._member.succession.committed(heard.complete or (), self._liveness)
         self._commit(open_vote)
-        member, summary, head = self._member, open_vote.summary, self._replica.head
+        member = self._member
+        summary = open_vote.summary
+        head = self._replica.head
         if summary.hopeless:
             reason = self._nonfinite_message(", ".join(member.names[rank] for rank in summary.nonfinite))
             fix = "resume from a checkpoint with a lower learning rate or other data"
@@ -738,7 +764,8 @@ class Voting:
         )
         sharing: dict[str, object] = {}
         if coverage:
-            command.micro_batches, command.audits_canary = coverage.covered, coverage.audits_canary
+            command.micro_batches = coverage.covered
+            command.audits_canary = coverage.audits_canary
             command.shards.extend(assignment.get(self._member.rank, ()))
             if not coverage.postponed.isdisjoint(command.shards):
                 # This group computes in the next step what this one has lacked. That data may be what stalled it (rule M20).
@@ -766,7 +793,8 @@ class Voting:
             on_trial |= self._replica.is_unproven
             sharing |= {"version": self._group.version, "on_trial": on_trial}
         self._follow_fetches(head, summary)
-        states, ranks = summary.reader_states, self._group.group_world_size
+        states = summary.reader_states
+        ranks = self._group.group_world_size
         self._out.add(
             TellEach(commits(command, states, ranks)) if states else Tell(pb.Command(commit=command))
         )
@@ -796,7 +824,8 @@ class Voting:
 
     def _follow_moves(self, coverage: Coverage, command: pb.CommitCommand) -> None:
         """Announce the micro-batches that this group is about to read, and log those that it gets now because of its speed."""
-        rank, names = self._member.rank, self._member.names
+        rank = self._member.rank
+        names = self._member.names
         command.coming.extend(move.microbatch for move in coverage.announced if move.target == rank)
         if moves := [move for move in coverage.moved if move.target == rank]:
             sources = sorted({names[move.source] for move in moves})
@@ -805,7 +834,8 @@ class Voting:
 
     def first_microbatches(self) -> list[int]:
         """Return the micro-batches that will probably be announced first to this joiner, which has the state (rule M13)."""
-        member, policy = self._member, self._group.batch
+        member = self._member
+        policy = self._group.batch
         successors = member.succession.successors
         # A canary begins with an audit, and a successor with its predecessor's micro-batches.
         if not (policy.balance and policy.opens_ahead) or self._is_canary or member.rank in successors:
@@ -821,7 +851,8 @@ class Voting:
 
     def _follow_proofs(self, coverage: Coverage, command: pb.CommitCommand) -> None:
         """Conclude this group's proof, and tell its ranks about their part in the next one."""
-        rank, order = self._member.rank, coverage.next_proof
+        rank = self._member.rank
+        order = coverage.next_proof
         if (finding := coverage.proofs.get(rank)) is not None:
             self._proof.committed(finding, *self._own_proof(finding))
         if order is not None and (rank == order.witness or rank in order.repeats):

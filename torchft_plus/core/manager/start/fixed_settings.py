@@ -37,7 +37,8 @@ logger = get_logger("core.manager.start.fixed_settings", former="manager.start.f
 
 FORMAT = 1
 _LAYOUT = "layout"
-_NAMED, _MOST_CHARS = 4, 80
+_NAMED = 4
+_MOST_CHARS = 80
 _as_built: weakref.WeakKeyDictionary[object, dict[str, str]] = weakref.WeakKeyDictionary()
 """The values of the optimizers and schedulers that have since loaded a checkpoint."""
 _originals: weakref.WeakKeyDictionary[object, list[dict[str, Any]]] = weakref.WeakKeyDictionary()

@@ -90,7 +90,8 @@ def _refuse_unregistered(job: JobServices) -> None:
 def _ready_report(job: JobServices, runtime: Runtime) -> pb.RankReady:
     """Build the report of what all replicas must have in common. Call once everything is registered."""
     # The digest reads the whole state. Skip it if the group will fetch the state, because it is never compared.
-    initial_digest, batch = job.state.digest() if runtime.has_state else "", runtime.loop.core.batch
+    initial_digest = job.state.digest() if runtime.has_state else ""
+    batch = runtime.loop.core.batch
     if initial_digest:
         initial_digest += "".join(observer.initial_digest() for observer in job.parts.observers)
     parts = [f"{name}={value}" for name, value in sorted(job.state.signature().items())]

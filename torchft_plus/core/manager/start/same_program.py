@@ -31,7 +31,8 @@ def check(settings: Settings) -> None:
         return
     if not (folder := os.environ.get(FINGERPRINTS_VARIABLE) or os.environ.get(ENVIRONMENT_VARIABLE)):
         raise SettingsError(f"{_KEY} needs a folder that all groups share: set {ENVIRONMENT_VARIABLE}")
-    own, path = fingerprint(), Path(folder, f"program.{settings.version}.json")
+    own = fingerprint()
+    path = Path(folder, f"program.{settings.version}.json")
     try:
         first = _first(path, own)
     except (OSError, ValueError) as error:
@@ -69,7 +70,8 @@ def _pieces(parts: Mapping[str, str]) -> Iterator[dict[str, str]]:
     for name, value in parts.items():
         if piece and size + len(json.dumps({name: value})) > _EVENT_BYTES:
             yield piece
-            piece, size = {}, 0
+            piece = {}
+            size = 0
         piece[name] = value
         size += len(json.dumps({name: value}))
     yield piece

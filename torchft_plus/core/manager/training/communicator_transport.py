@@ -73,7 +73,8 @@ class CommunicatorTransport:
 
     def start(self, why_not: str, is_forced: bool) -> None:
         """Set what the settings and the backend allow. Call before the rank reports that it is ready."""
-        self.why_not, self._is_forced = why_not, is_forced
+        self.why_not = why_not
+        self._is_forced = is_forced
         self._update_offer()
 
     def set_obstacle(self, obstacle: str) -> None:
@@ -129,7 +130,8 @@ class CommunicatorTransport:
 
     def _send(self, quorum: pb.ConfigureCommand, communicator: Communicator) -> None:
         become_helper("state")
-        head, receivers = to_head(quorum.base), list(quorum.receivers)
+        head = to_head(quorum.base)
+        receivers = list(quorum.receivers)
         attempt = pb.Attempt(quorum_id=quorum.quorum_id, step=head.step + 1)
 
         def send() -> None:

@@ -35,7 +35,8 @@ class ExactStep:
     """
 
     def __init__(self, attached: Sequence[AttachedReduction], ranks: int) -> None:
-        self._attached, self._ranks = attached, ranks
+        self._attached = attached
+        self._ranks = ranks
         self._weights: list[float] = []
         self._norms: dict[int, tuple[torch.Tensor, float]] = {}
         """The norm of this rank's mean gradient, and its weight, for each micro-batch of the running step."""
@@ -48,7 +49,9 @@ class ExactStep:
         Raises:
             UnsupportedLoopError: failures could change the result of this run.
         """
-        self._weights, self._norms, self.numbers = [], {}, {}
+        self._weights = []
+        self._norms = {}
+        self.numbers = {}
         if not policy.shards:
             raise UnsupportedLoopError(f"{conflicts.ELASTIC.message}: {_LOOPS}")
         if policy.max_micro_batches or not (policy.top_up or policy.wait):
@@ -105,7 +108,8 @@ class ExactStep:
 
     def totals(self, total_weight: float, sums: Mapping[str, float]) -> tuple[float, dict[str, float]]:
         """Return the total weight and the scalars of a commit, with exact sums in place of the quorum's."""
-        scalars, bins = dict[str, float](), defaultdict[str, dict[str, float]](dict)
+        scalars = dict[str, float]()
+        bins = defaultdict[str, dict[str, float]](dict)
         for key, value in sums.items():
             if key.startswith(_PREFIX):
                 number, _, name = key.removeprefix(_PREFIX).partition(":")

@@ -112,12 +112,15 @@ class Fetcher:
             route: None for a download.
         """
         with self._lock:
-            self._donors, self._siblings = donors, siblings
+            self._donors = donors
+            self._siblings = siblings
             if self._head == head:
                 return
             before = [thread for thread in self._threads if thread.is_alive()]
             self._cancel.set()
-            self._head, self.report, self.failed = head, None, False
+            self._head = head
+            self.report = None
+            self.failed = False
             cancel = self._cancel = self._system.event()
             self._why = why
             run = partial(self._download, head, cancel, before)
@@ -168,7 +171,8 @@ class Fetcher:
                 donors = list(self._donors)
                 # Another try can help only if a new quorum has named other donors meanwhile (F31).
                 if donors == tried or not is_alone:
-                    self._head, self.failed = None, True
+                    self._head = None
+                    self.failed = True
                     break
             tried = donors
             for addresses in _networks(donors):
@@ -190,7 +194,8 @@ class Fetcher:
                     reason = f"{error} (the stall limit was {limit_s:g} s: raise timeout_ms to start with a longer one)"
                     self._patience = min(2 * self._patience, _MAX_PATIENCE)
                 except DigestError as error:
-                    reason, self._has_seen_damage = str(error), True
+                    reason = str(error)
+                    self._has_seen_damage = True
                 except Exception as error:  # noqa: BLE001 - Report even a GPU OOM, or other groups wait.
                     reason = str(error) if isinstance(error, StateError) else repr(error)
                 logger.warning("could not fetch the state of step %d: %s", head.step, reason)
@@ -224,7 +229,8 @@ class Fetcher:
             nonlocal logged_s
             self.share = done_bytes / max(1, size_bytes)
             if (now_s := self._system.now_s()) - logged_s >= PROGRESS_EVERY_S:
-                logged_s, seconds = now_s, now_s - began_s
+                logged_s = now_s
+                seconds = now_s - began_s
                 self._events.emit(
                     "fetching", step=head.step, done_bytes=done_bytes, size_bytes=size_bytes, seconds=seconds
                 )

@@ -58,7 +58,8 @@ class GlobalGenerators:
 
     def caught_up(self, step: int) -> None:
         """Take over the received states, unless the group has replayed past them."""
-        received, self._received = self._received, {}
+        received = self._received
+        self._received = {}
         for name, generator in _generators().items():
             theirs = received.get(name)
             if theirs and (theirs["step"], theirs["seed"]) == (step, str(generator.initial_seed())):

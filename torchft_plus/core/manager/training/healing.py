@@ -154,7 +154,8 @@ class Healing:
 
     def _record_is_full(self) -> None:
         """Choose between the rest of the download and the communicator. The other groups wait for either."""
-        share, quorum = self._fetcher.share, self._loop.core.quorum
+        share = self._fetcher.share
+        quorum = self._loop.core.quorum
         what = f"the recorded steps have filled catch_up_max_mb with {share:.0%} of the state received"
         if quorum is not None and quorum.could_receive and share < GIVE_UP_SHARE:
             self._overflowed = True

@@ -21,7 +21,8 @@ class Pace:
         """Record a call of ``start_step``."""
         if self._began is not None:
             self.spare_ms = 1000 * max(0.0, now - self._began - self._computed_s)
-        self._began, self._computed_s = now, 0.0
+        self._began = now
+        self._computed_s = 0.0
 
     def compute_begins(self, now: float) -> None:
         """Record the start of forward and backward."""

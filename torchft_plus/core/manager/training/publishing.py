@@ -23,7 +23,8 @@ class Publishing:
     """
 
     def __init__(self, runtime: Runtime, is_applied: Callable[[], bool]) -> None:
-        self._runtime, self._is_applied = runtime, is_applied
+        self._runtime = runtime
+        self._is_applied = is_applied
         self._publishers: dict[str, Publisher] = {}
         self._caught_up_step: int | None = None
         """The step of the state that this group last received from others, or of the skipped steps after it."""

@@ -126,7 +126,8 @@ class Readers:
             return False
         if self._failure is not None:
             raise self._failure
-        plans, before = self._plans(), self._sought_at
+        plans = self._plans()
+        before = self._sought_at
         if plans and successor_step is not None:
             self._sought_at = successor_step
             if before is not None and successor_step - before <= SHORT_SEEK_STEPS:

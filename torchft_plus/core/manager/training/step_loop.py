@@ -187,7 +187,8 @@ class StepLoop:
                 arrived = self._fetcher.report is not None
                 if arrived:
                     make_room()
-                fetch_ended, ready = arrived or self._fetcher.failed, has_data() and arrived
+                fetch_ended = arrived or self._fetcher.failed
+                ready = has_data() and arrived
                 if fetch_ended or not wait_for_state():
                     # The other groups wait for the last replay, so an impatient rank first replays ahead.
                     fetched = ready and (patient or self._catch_up.nearly_in_sync)
@@ -379,7 +380,8 @@ class StepLoop:
                 self._carry_out(self.core.waits(self._recorded.awaited(), wanted, int(1000 * self._now_s())))
                 deadline_ms = self.core.deadline_ms()
             except Exception as error:  # noqa: BLE001 - finish() raises it on the training thread.
-                self._retry_failure, deadline_ms = error, None
+                self._retry_failure = error
+                deadline_ms = None
                 self._recorded.give_up()
         self._recorded.deliver()
         return deadline_ms
@@ -427,7 +429,8 @@ class StepLoop:
         end_ms = 1000 * self._now_s() + timeout_ms
         while True:
             # Both are read before the queue. So no wake-up is lost, and no command from before a rank's end is missed.
-            mark, finished_rank = self._mailbox.mark(), self._mailbox.finished_rank
+            mark = self._mailbox.mark()
+            finished_rank = self._mailbox.finished_rank
             command = self._mailbox.take_first(*only) if only else self._mailbox.take()
             yield command
             if command is None:
@@ -503,12 +506,15 @@ class StepLoop:
 
     def _post(self, communicator: Communicator) -> None:
         operations: list[Operation] = []
-        stale, finite, norm = False, True, 0.0
+        stale = False
+        finite = True
+        norm = 0.0
         for reduction in self.reductions:
             part = reduction.post(communicator)
             operations += part.operations
             # Stale data is posted again, so it is no reason to drop the batch.
-            stale, finite = stale or part.stale, finite and (part.finite or part.stale)
+            stale = stale or part.stale
+            finite = finite and (part.finite or part.stale)
             norm = math.hypot(norm, part.norm)
         report = pb.RankPosted(
             stale=stale,
@@ -558,7 +564,8 @@ class StepLoop:
             digests = self._whole.digests(self.core.head, command.check.max_digests)
             self._carry_out(self.core.digested(digests, command.check.with_names))
         elif body == "donors":
-            donors, transport = command.donors, self.transport
+            donors = command.donors
+            transport = self.transport
             self._fetcher.start(
                 to_head(donors.head),
                 list(donors.addresses),
@@ -585,7 +592,8 @@ class StepLoop:
             # Free a shard kept from the last incarnation. A fetch would use it up, but a group that resumed from a
             # checkpoint made none.
             kept.forget()
-        total_weight, scalars = command.total_weight, to_dict(command.scalars)
+        total_weight = command.total_weight
+        scalars = to_dict(command.scalars)
         if self.exact is not None:
             total_weight, scalars = self.exact.totals(total_weight, scalars)
         if command.skip:

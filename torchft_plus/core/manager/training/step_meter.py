@@ -34,7 +34,9 @@ class StepMeter:
         self._since_s = now_s - script_waited_s
         if self._paused_s is not None:
             self._paused_s = now_s
-        self.waited_s, self.compute_s, self.inner_steps = 0.0, 0.0, 0
+        self.waited_s = 0.0
+        self.compute_s = 0.0
+        self.inner_steps = 0
 
     def discard(self) -> None:
         """Do not report the running step, because it includes a recovery."""

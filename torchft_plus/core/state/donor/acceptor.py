@@ -69,8 +69,10 @@ class Acceptor:
         open_session: Callable[[Stream], Session],
         stall_ms: Callable[[], int],
     ) -> None:
-        self._listeners, self._security = listeners, security
-        self._open_session, self._stall_ms = open_session, stall_ms
+        self._listeners = listeners
+        self._security = security
+        self._open_session = open_session
+        self._stall_ms = stall_ms
         self._lock = threading.Lock()
         self._connections: dict[threading.Thread, Stream] = {}
         self._readers: set[Stream] = set()
@@ -153,7 +155,8 @@ class Acceptor:
 
     def _admit(self, stream: Stream) -> bool:
         """Run the TLS handshake, if any. Returns False if it fails or if only one side uses TLS."""
-        tls, offered = self._security.tls, stream.first_byte() == TLS_HANDSHAKE
+        tls = self._security.tls
+        offered = stream.first_byte() == TLS_HANDSHAKE
         if tls is not None and offered:
             return _handshake(stream, tls, self._refusals)
         if offered:
@@ -184,7 +187,8 @@ class Acceptor:
 
     def _let_in(self, stream: Stream, challenger: Challenger, request: Request) -> bool:
         """Give the connection a reader slot if this request authenticates it. Responds with 401 if it does not."""
-        security, proof = self._security, None
+        security = self._security
+        proof = None
         if request.path == LOGIN_PATH:
             proof = challenger.verify(request.query.get("response", ""))
             allowed = proof is not None

@@ -53,7 +53,8 @@ class Relay:
     def publish(self, offer: Offer) -> None:
         """Start serving a download."""
         with self._changed:
-            self._head, self._offer = offer.plan.manifest.head, offer
+            self._head = offer.plan.manifest.head
+            self._offer = offer
             self._changed.notify_all()
 
     def advance(self) -> None:
@@ -63,11 +64,13 @@ class Relay:
 
     def drain(self, stall_s: float, cancel: threading.Event) -> None:
         """Wait until all readers have disconnected, or none has made a request for ``stall_s``."""
-        seen, deadline = -1, 0.0
+        seen = -1
+        deadline = 0.0
         with self._changed:
             while (offer := self._offer) and offer.readers and not cancel.is_set():
                 if offer.requests != seen:
-                    seen, deadline = offer.requests, time.monotonic() + stall_s
+                    seen = offer.requests
+                    deadline = time.monotonic() + stall_s
                 elif time.monotonic() >= deadline:
                     return
                 self._changed.wait(_POLL_S)
@@ -140,7 +143,9 @@ class RelaySession:
     """
 
     def __init__(self, stream: Stream, relay: Relay, inner: Session) -> None:
-        self._stream, self._relay, self._inner = stream, relay, inner
+        self._stream = stream
+        self._relay = relay
+        self._inner = inner
         self._staging = SendStaging()
 
     def close(self) -> None:
@@ -176,7 +181,8 @@ class RelaySession:
         for piece in pieces:
             spans = offer.plan._spans(*piece)  # pyright: ignore[reportPrivateUsage]
             # No event is needed: a copy from the GPU follows the copy to it on the same stream.
-            memory, checksum = self._staging.begin(spans, ()).wait(), xxhash.xxh3_128()
+            memory = self._staging.begin(spans, ()).wait()
+            checksum = xxhash.xxh3_128()
             HttpChannel(self._stream).send(ahead, memory, checksum.update)
             ahead = trailer(checksum.digest() if self._relay.serves(offer) else TORN)
         self._stream.write([ahead])

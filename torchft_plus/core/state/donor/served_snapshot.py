@@ -102,7 +102,9 @@ class ServedSnapshot:
             head_name(head), self._segments, snapshot.entries, self.needs, changed, block
         )
         self._holds: list[Hold] = []
-        self._values, self._trees, self._signature = snapshot.values, snapshot.trees, signature
+        self._values = snapshot.values
+        self._trees = snapshot.trees
+        self._signature = signature
         self._moves = dict(moves or {})
         self._attributes = snapshot.attributes
         self._header: bytes | None = None

@@ -105,7 +105,8 @@ class StateServer(SnapshotStore):
 
     @stall_ms.setter
     def stall_ms(self, stall_ms: int) -> None:
-        self._stall_ms, self._linger = stall_ms, _LINGER_STALLS * stall_ms / 1000
+        self._stall_ms = stall_ms
+        self._linger = _LINGER_STALLS * stall_ms / 1000
 
     def close(self) -> None:
         """Stop serving and join all threads. Must not be called from one of the server's own threads."""

@@ -70,7 +70,9 @@ class ReaderSession:
     """
 
     def __init__(self, stream: Stream, store: SnapshotStore, transport: PieceTransport | None) -> None:
-        self._stream, self._store, self._transport = stream, store, transport
+        self._stream = stream
+        self._store = store
+        self._transport = transport
         self._channels: dict[str, PieceChannel] = {"http": HttpChannel(stream)}
         self._staging = SendStaging()
 
@@ -148,7 +150,8 @@ class ReaderSession:
         elif reader is None:
             raise HttpError(400, "a release must name its reader: add ?reader=NAME")
         else:
-            start, end = request.integer("start"), request.integer("end")
+            start = request.integer("start")
+            end = request.integer("end")
             with self._store.changed:
                 snapshot.release(reader, start, end)
             send_body(self._stream, b"", "text/plain", request)
@@ -180,11 +183,13 @@ class ReaderSession:
 
     def _send_pieces(self, request: Request, snapshot: ServedSnapshot) -> bool:
         """Send pieces with their checksums. Returns False if the response was cut short."""
-        first, last = request.integer("first"), request.integer("last")
+        first = request.integer("first")
+        last = request.integer("last")
         if not first < last <= -(-snapshot.size_bytes // PIECE_BYTES):
             raise HttpError(416, f"the version has no pieces {first} <= i < {last}")
         whole_end = min(last * PIECE_BYTES, snapshot.size_bytes)
-        start, end = request.integer("start", first * PIECE_BYTES), request.integer("end", whole_end)
+        start = request.integer("start", first * PIECE_BYTES)
+        end = request.integer("end", whole_end)
         if not (start < end <= whole_end and (start // PIECE_BYTES, -(-end // PIECE_BYTES)) == (first, last)):
             raise HttpError(416, f"start must lie in piece {first}, and end after it in piece {last - 1}")
         channel = self._channels.get(request.query.get("via", "http"))

@@ -96,7 +96,8 @@ class SnapshotMemory:
             data = gather([segment_entry.local for _, segment_entry in entries[segment.first : segment.last]])
             copied = segment.is_batch or not is_plain_memory(entry.local)
             if entry.changes_in_forward and not copied:
-                data, copied = data.clone(), True
+                data = data.clone()
+                copied = True
             self._memory.append(Bytes(data))
             self._copied.append(copied)
         self._written = written(memory.tensor for memory in self._memory if memory is not None)
@@ -319,7 +320,8 @@ class SnapshotMemory:
     def _needed(self, batch: Iterable[int]) -> dict[int, torch.Tensor]:
         needed: dict[int, torch.Tensor] = {}
         for index in batch:
-            memory, segment = self._memory[index], self._segments[index]
+            memory = self._memory[index]
+            segment = self._segments[index]
             if memory is None or self._copied[index] or not self._needs(segment.offset, segment.end):
                 continue
             if self._is_lost(index):
@@ -341,5 +343,6 @@ class SnapshotMemory:
             if self._is_lost(index):
                 self._lose(index)
             else:
-                self._memory[index], self._copied[index] = Bytes(kept), True
+                self._memory[index] = Bytes(kept)
+                self._copied[index] = True
                 self._copied_bytes += len(kept)

@@ -321,7 +321,8 @@ class SnapshotStore:
 
     def _take_prefaulted(self) -> torch.Tensor | None:
         """Stop prefaulting and return the block, because the readers and the step now need the CPU."""
-        prefaulted, self._prefaulted = self._prefaulted, None
+        prefaulted = self._prefaulted
+        self._prefaulted = None
         if prefaulted is None:
             return None
         prefaulted.stop()

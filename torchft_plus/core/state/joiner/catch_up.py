@@ -95,7 +95,8 @@ class _Copier:
 
     def finish(self) -> None:
         """Complete the copies to the host."""
-        pending, self._pending = self._pending, []
+        pending = self._pending
+        self._pending = []
         if pending:
             targets, sources = zip(*pending, strict=True)
             copy_through_ring(targets, sources, written(sources))

@@ -195,7 +195,8 @@ class DonorConnection(Connection):
                 raise
             if previous_trailer:
                 yield _settle(staging, _piece_result(sent, before))
-            previous_trailer, before = [memoryview(sent)], checksum
+            previous_trailer = [memoryview(sent)]
+            before = checksum
         self._stream.read_into(previous_trailer)
         yield _settle(staging, _piece_result(sent, before))
 

@@ -133,7 +133,8 @@ def fetch_state(
         host_ranks=_siblings,
         hashes_once=_hashes_once,
     )
-    cancel, relay = cancel or threading.Event(), relay_of(registry)
+    cancel = cancel or threading.Event()
+    relay = relay_of(registry)
     try:
         report = fetch.run(cancel)
         relay.drain(transfer_stall_ms / 1000, cancel)  # A replay would change what the siblings still read.
@@ -197,7 +198,8 @@ class _Fetch:
         hashes_once: bool,
     ) -> None:
         self._hashes_once = hashes_once
-        self._host_ranks, self._relay = host_ranks, relay_of(registry)
+        self._host_ranks = host_ranks
+        self._relay = relay_of(registry)
         self._sibling_bytes = 0
         self._patience = patience
         self._stalled_donors: set[str] = set()
@@ -206,9 +208,15 @@ class _Fetch:
         self.width = connections * len(donors)
         self.stopped = False
         self.on_bytes = on_bytes
-        self._registry, self._head, self._donors = registry, head, donors
-        self._stall_ms, self._wait_ms, self._connections = stall_ms, wait_ms, connections
-        self._on_progress, self._security, self._transport = on_progress, security, transport
+        self._registry = registry
+        self._head = head
+        self._donors = donors
+        self._stall_ms = stall_ms
+        self._wait_ms = wait_ms
+        self._connections = connections
+        self._on_progress = on_progress
+        self._security = security
+        self._transport = transport
         self._reader = uuid.uuid4().hex
         self._choice = DonorChoice(donors, min(self.stall_s / 4, CHOICE_GRACE_S))
         self._changed = threading.Condition()
@@ -240,7 +248,8 @@ class _Fetch:
             failure = StalledError if self._stalled_donors else StateError
             raise failure(self._why_not(cancel.is_set()))
         assert self._load is not None
-        plan, stripes = self._load.plan, self._load.stripes
+        plan = self._load.plan
+        stripes = self._load.stripes
         plan.finish()
         if plan.state_digest() != plan.manifest.state_digest:
             raise DigestError(

@@ -160,7 +160,8 @@ class FetchWorker:
         asked = list(self._asked)
         if not asked:
             return 0, 0.0, 0.0
-        received_bytes, seconds = self._received_bytes, time.monotonic() - self._started
+        received_bytes = self._received_bytes
+        seconds = time.monotonic() - self._started
         owed_bytes = sum(end - start for start, end in (self._stripes.span(*request) for request in asked))
         return max(1, owed_bytes - received_bytes), received_bytes / max(seconds, 1e-9), seconds
 
@@ -206,7 +207,8 @@ class FetchWorker:
         return min(most_pieces, int(_LEAST_SECONDS * pieces_per_s)), most_pieces
 
     def _begin_to_wait(self) -> None:
-        self._started, self._received_bytes = time.monotonic(), 0
+        self._started = time.monotonic()
+        self._received_bytes = 0
 
     def _received(self, count: int) -> None:
         self._received_bytes += count

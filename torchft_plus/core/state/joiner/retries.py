@@ -9,7 +9,8 @@ from torchft_plus.core.state.joiner.donor_connection import DonorRefusal
 from torchft_plus.core.state.transport.http import BrokenOff
 
 MAX_FAILURES = 2
-_FIRST_PAUSE_S, _LAST_PAUSE_S = 0.05, 1.0
+_FIRST_PAUSE_S = 0.05
+_LAST_PAUSE_S = 1.0
 _NOT_YET = 503
 _UNREACHABLE = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.ENETDOWN, errno.EHOSTDOWN)
 
@@ -32,7 +33,9 @@ class Retries:
 
     def succeeded(self) -> None:
         """Reset the counters, because the donor provided data."""
-        self._since, self._broken, self._own = None, 0, 0
+        self._since = None
+        self._broken = 0
+        self._own = 0
 
     def failed(self, error: Exception, now: float) -> float | None:
         """Record a failure.

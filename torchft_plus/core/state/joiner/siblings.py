@@ -50,7 +50,9 @@ def take_blocks(
     the first that this rank has met or is. So no two ranks wait for each other, even if they have met different siblings or
     already hold different tensors. A piece with bytes that are not shared always comes from this rank's donors.
     """
-    shared, own, ring = RangeSet(), ranks[0], sorted(ranks)
+    shared = RangeSet()
+    own = ranks[0]
+    ring = sorted(ranks)
     owners = [
         next(rank for rank in ring[first:] + ring[:first] if rank == own or rank in met)
         for first in range(len(ring))

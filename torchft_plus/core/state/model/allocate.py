@@ -92,7 +92,8 @@ def arrange(spec: TensorSpec, received: torch.Tensor, base: Callable[[str], torc
     else:
         arranged = with_strides(local, spec.strides)
     if arranged is not local and isinstance(received, DTensor):
-        shape, placements = tuple(received.shape), placement_names(received) or ()
+        shape = tuple(received.shape)
+        placements = placement_names(received) or ()
         received = as_dtensor(arranged, spec.name, placements, shape, [received], received.stride())
     elif arranged is not local:
         received = arranged

@@ -152,9 +152,11 @@ class ChangedAttributes:
         self.modules.remember_starts()
         self._flags.hooks = self.modules.hooks()
         self._resumed_weights = self._guarded_weights()
-        loaded, self._loaded = self._loaded, _Changes()
+        loaded = self._loaded
+        self._loaded = _Changes()
         for key, (was, now) in loaded.changed.items():
-            own, before = self.modules.read(key), self._before_load.get(key)
+            own = self.modules.read(key)
+            before = self._before_load.get(key)
             # ``before`` is None if the load could not set the attribute, for example because its module came later.
             if own == was and (after_set_up or before is None):
                 self.modules.write(key, now)
@@ -266,7 +268,8 @@ class ChangedAttributes:
 
     def _learn(self) -> None:
         """Count the changes since the last look, which is less than a step ago."""
-        before, now = self._last_look, self._look()
+        before = self._last_look
+        now = self._look()
         self._last_look = now
         if before is None:
             return
@@ -397,7 +400,8 @@ class ChangedAttributes:
             is_known = key not in withheld and (changes.has_modes or not is_mode(key))
             if is_known and value and self._initial[key] and key not in changes.changed:
                 self.modules.write(key, self._initial[key])
-        self._received, self._declined = {}, {}
+        self._received = {}
+        self._declined = {}
         for key, (was, now) in changes.changed.items():
             began_alike = self._initial.get(key, self.modules.initial(key)) == was
             if key not in withheld and began_alike and self.modules.write(key, now):
@@ -405,7 +409,8 @@ class ChangedAttributes:
                 self._received[key] = now
             else:
                 self._declined[key] = ABSENT if now == was else now
-        self._at_boundary, self._last_look = {}, None
+        self._at_boundary = {}
+        self._last_look = None
         self._flags.seen |= self._received
         self._warn(
             [
@@ -440,7 +445,8 @@ class ChangedAttributes:
 
     def take_unrestored(self) -> list[str]:
         """Return a description of the changes that could not be restored since the last call."""
-        unreported, self._unreported = self._unreported, []
+        unreported = self._unreported
+        self._unreported = []
         return unreported
 
     def _read_carried(self, key: str) -> str | None:

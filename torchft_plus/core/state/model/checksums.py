@@ -22,8 +22,10 @@ from torchft_plus.core.state.model.segments import Segment
 
 PROBE_BYTES = 64 << 10
 _PROBE_HASH_BYTES = 4
-_HOST_RANGE_BYTES, _DEVICE_RANGE_BYTES = 4 << 20, 64 << 20
-_MOST_THREADS, _LEAST_BYTES_A_THREAD = 4, 16 << 20
+_HOST_RANGE_BYTES = 4 << 20
+_DEVICE_RANGE_BYTES = 64 << 20
+_MOST_THREADS = 4
+_LEAST_BYTES_A_THREAD = 16 << 20
 
 Range = tuple[int, int, int]
 """The index of a segment, and the bytes ``[first, last)`` within it."""
@@ -83,7 +85,8 @@ class Hasher:
         """Wait once for each accelerator, and return the hashes of all ranges."""
         while self._queued:
             queued = self._queued.popitem()[1]
-            sums, start = torch.cat(list(queued.values())).cpu().numpy(), 0
+            sums = torch.cat(list(queued.values())).cpu().numpy()
+            start = 0
             for key, part in queued.items():
                 self._hashes[key] = xxhash.xxh3_128_digest(sums[start : start + len(part)].tobytes())
                 start += len(part)

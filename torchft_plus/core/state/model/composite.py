@@ -53,7 +53,8 @@ def sparse_from(
     parts: dict[str, torch.Tensor], layout: torch.layout, shape: list[int], coalesced: bool
 ) -> torch.Tensor:
     """Inverse of ``parts_of`` for a sparse tensor. Indices are checked, since they come from another process."""
-    indices, values = parts["indices"], parts["values"]
+    indices = parts["indices"]
+    values = parts["values"]
     if layout is torch.sparse_coo:
         return torch.sparse_coo_tensor(indices, values, shape, is_coalesced=coalesced, check_invariants=True)
     return torch.sparse_compressed_tensor(

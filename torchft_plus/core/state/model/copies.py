@@ -28,7 +28,8 @@ def batches(
             batch_bytes + size_bytes > (most_bytes or _BATCH_BYTES) or len(batch) == _BATCH_TENSORS
         ):
             yield tuple(batch)
-            batch, batch_bytes = [], 0
+            batch = []
+            batch_bytes = 0
         batch.append(index)
         batch_bytes += size_bytes
     if batch:

@@ -98,7 +98,8 @@ def digests_from_sums(parts: Sequence[torch.Tensor]) -> list[int]:
 def chunk_sums(data: torch.Tensor, lane: int = 0) -> torch.Tensor:
     """Return an int64 sum for each chunk of a 1-D uint8 tensor. Each ``lane`` has its own table of factors."""
     words_count, tail_bytes = divmod(len(data), WORD_BYTES)
-    body, table = data[: words_count * WORD_BYTES], _table(data.device, lane)
+    body = data[: words_count * WORD_BYTES]
+    table = _table(data.device, lane)
     if body.storage_offset() % WORD_BYTES:
         body = body.clone()  # unaligned memory cannot be viewed as int32
     sums = _chunk_sums(body.view(torch.int32), table)

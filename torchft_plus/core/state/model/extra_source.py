@@ -38,7 +38,8 @@ class ExtraStateSource(StateDictSource):
         self.scope.packages = frozenset[str]().union(
             *(packages_of(type(holder.module)) for holder in holders.values())
         )
-        self._holders, self._wanted = holders, wanted
+        self._holders = holders
+        self._wanted = wanted
         self._active: set[str] = set()
         """Holders that have returned an entry. The others only rename keys, and are not queried in every step."""
         self._kept: Captured | None = None
@@ -69,7 +70,8 @@ class ExtraStateSource(StateDictSource):
         """Keep a copy, unless ``has_changed`` has just made it."""
         if not self._fresh:
             self._keep()
-        self._frozen, self._fresh = True, False
+        self._frozen = True
+        self._fresh = False
 
     def step_ends(self) -> None:
         """Make ``capture`` read from the modules again instead of from the copy."""
@@ -81,8 +83,10 @@ class ExtraStateSource(StateDictSource):
         Raises:
             StateError: An entry changes, and its module has no code to load it.
         """
-        before, now = self._kept, self._keep()
-        self._frozen, self._fresh = False, True
+        before = self._kept
+        now = self._keep()
+        self._frozen = False
+        self._fresh = True
         if self.shared and before is not None and before is not now and not self._changes:
             changed = [prefix for prefix in self._active if not self._same(prefix, before, now)]
             for prefix in changed:
@@ -128,7 +132,9 @@ class ExtraStateSource(StateDictSource):
             others = {key: value for key, value in holder.get().items() if not self._wanted(prefix + key)}
             holder.load(others | entries)
             self._active.add(prefix)
-        self._kept, self._frozen, self._fresh = None, False, False
+        self._kept = None
+        self._frozen = False
+        self._fresh = False
 
     def obstacle_to_catch_up(self) -> str | None:
         """Return None: ``Movement`` reports the obstacle once the entries change."""

@@ -109,8 +109,11 @@ class LoadPlan:
         Returns:
             The byte ranges of the data that were filled, in order.
         """
-        segments, specs, theirs = self._segments, self.manifest.tensors, self.manifest.checksums
-        held, self._held = {**self._held, **kept}, {}
+        segments = self._segments
+        specs = self.manifest.tensors
+        theirs = self.manifest.checksums
+        held = {**self._held, **kept}
+        self._held = {}
         sources: dict[int, list[torch.Tensor]] = {}
         if theirs:
             for index in shared_indices(segments):
@@ -119,7 +122,8 @@ class LoadPlan:
                     sources[index] = [held[spec.name] for spec in own]
 
         def fill(index: int) -> torch.Tensor:
-            data, memory = gather(sources[index]), self._memory[index].tensor
+            data = gather(sources[index])
+            memory = self._memory[index].tensor
             return memory if data.data_ptr() == memory.data_ptr() else memory.copy_(data)
 
         for event in self._ready:
@@ -132,7 +136,8 @@ class LoadPlan:
 
     def finish(self) -> None:
         """Record that all bytes have been received, verified and copied to their destination."""
-        self._complete, self._held = True, {}
+        self._complete = True
+        self._held = {}
 
     def state_digest(self, on_bytes: Callable[[int], None] = lambda count: None) -> str:
         """Return the digest of the received state, to compare with the manifest's. Call after ``finish``."""
@@ -156,7 +161,8 @@ class LoadPlan:
             raise StateError("the state was not received completely and cannot be applied")
         specs = self.manifest.tensors
         while self._bounced:
-            segment, memory = self._segments[index := self._bounced.pop()], self._memory[index]
+            segment = self._segments[index := self._bounced.pop()]
+            memory = self._memory[index]
             pairs = zip(
                 self._targets[segment.first : segment.last], specs[segment.first : segment.last], strict=True
             )

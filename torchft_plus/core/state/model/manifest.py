@@ -329,7 +329,8 @@ def _parse_tensor(entry: Any) -> TensorSpec:
         requires_grad=entry.get("requires_grad") is True,
         is_parameter=entry.get("is_parameter") is True,
     )
-    global_shape, placements = entry.get("global_shape"), entry.get("placements")
+    global_shape = entry.get("global_shape")
+    placements = entry.get("placements")
     if global_shape is None or placements is None:
         return spec
     if not isinstance(placements, list) or not all(isinstance(placement, str) for placement in placements):

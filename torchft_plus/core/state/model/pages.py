@@ -10,7 +10,8 @@ from collections.abc import Callable
 
 import torch
 
-_MADV_HUGEPAGE, _MADV_POPULATE_WRITE = 14, 23
+_MADV_HUGEPAGE = 14
+_MADV_POPULATE_WRITE = 23
 """Linux's numbers. The second is available since 5.14."""
 _LEAST_HUGE_BYTES = 4 << 20
 """Twice a huge page, so that one lies within the tensor."""
@@ -29,7 +30,8 @@ def with_huge_pages(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def _advise(start: int, end: int, advice: int) -> bool:
-    first, madvise = start // mmap.PAGESIZE * mmap.PAGESIZE, _madvise()
+    first = start // mmap.PAGESIZE * mmap.PAGESIZE
+    madvise = _madvise()
     return madvise is not None and madvise(first, end - first, advice) == 0
 
 

@@ -334,7 +334,8 @@ class StateRegistry:
                 )
             if source.name in self._sources:
                 raise StateError(f"state named {source.name!r} is registered already: choose another name")
-            source.scope.tensors, source.scope.registering = self._parameters, True
+            source.scope.tensors = self._parameters
+            source.scope.registering = True
             source.capture()  # fail now if the state could not be sent later
             source.scope.registering = False
         self._checks = 0
@@ -474,7 +475,8 @@ class StateRegistry:
         kept = {(tensor.data_ptr(), tensor.shape): (tensor, copy) for tensor, copy in self.kept_at_boundary()}
         if not (kept or moved or self.movement.within_step):
             return snapshot
-        unseen, modified = dict(kept), set(moved)
+        unseen = dict(kept)
+        modified = set(moved)
         entries: list[tuple[str, CapturedTensor]] = []
         for name, entry in snapshot.entries:
             key = (entry.local.data_ptr(), entry.local.shape)

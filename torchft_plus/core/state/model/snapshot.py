@@ -38,7 +38,8 @@ class Snapshot:
         views = find_views({name: entry.local for name, entry in self.entries}, self._rank_as_base)
         for name, entry in self.entries:
             local = entry.local
-            size_bytes, is_plain = local.nbytes, type(entry.tensor) is torch.Tensor
+            size_bytes = local.nbytes
+            is_plain = type(entry.tensor) is torch.Tensor
             placements = None if is_plain else placement_names(entry.tensor)
             specs.append(
                 TensorSpec(
@@ -68,5 +69,6 @@ class Snapshot:
 
 def manifest_order(entry: tuple[str, CapturedTensor]) -> tuple[bool, str]:
     """Return the sort key that orders a named tensor in the manifest."""
-    name, local = entry[0], entry[1].local
+    name = entry[0]
+    local = entry[1].local
     return local.nbytes % CACHE_LINE_BYTES != 0, name

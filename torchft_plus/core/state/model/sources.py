@@ -26,7 +26,9 @@ from torchft_plus.core.state.model.values import DecodeTensor, Json, Scope, deco
 # Optimizer options that select an implementation. Implementations may round differently, so all replicas must use the
 # same.
 IMPLEMENTATION_FLAGS = ("foreach", "fused", "capturable", "differentiable")
-_STATE_DICT, _OTHERS, _OPTIONS = "state_dict", "others", "options"
+_STATE_DICT = "state_dict"
+_OTHERS = "others"
+_OPTIONS = "options"
 """Keys of an optimizer's tree, besides the indices of its parameters."""
 
 
@@ -329,7 +331,8 @@ class OptimizerSource(StateSource):
 
     def _all(self) -> dict[str, Optimizer]:
         """Return this optimizer and those that it wraps (ZeRO, SAM, Lookahead), by the prefix of their keys."""
-        found, pending = {"": self.optimizer}, [("", self.optimizer)]
+        found = {"": self.optimizer}
+        pending = [("", self.optimizer)]
         while pending:
             prefix, outer = pending.pop()
             for key, value in vars(outer).items():
@@ -592,7 +595,8 @@ class ValuesSource(StateSource):
         self, name: str, get: Callable[[], object], set_: Callable[[Any], object], *, shared: bool
     ) -> None:
         super().__init__(name, shared=shared)
-        self._get, self._set = get, set_
+        self._get = get
+        self._set = set_
         self.callables = (get, set_)
 
     def capture(self) -> Captured:
@@ -662,7 +666,8 @@ class StateDictSource(StateSource):
     ) -> None:
         super().__init__(name, shared=shared)
         self._local = local
-        self._save, self._load = save, load
+        self._save = save
+        self._load = load
         self.callables = (save, load)
         self._changes_in_forward = changes_in_forward
 

@@ -151,7 +151,8 @@ class SendStaging:
             if isinstance(part, memoryview):
                 views.append(part)
                 continue
-            stream, host = buffer.stream(part.device, ()), next(places)
+            stream = buffer.stream(part.device, ())
+            host = next(places)
             stream.follow(written)
             stream.copy(host, part)
             views.append(host.numpy().data)
@@ -184,7 +185,8 @@ def copy_through_ring(
     ring = deque(_Buffer() for _ in range(RING_BUFFERS))
 
     def copy(batch: tuple[int, ...]) -> None:
-        buffer, there = ring.pop(), [parts[index][1] for index in batch]
+        buffer = ring.pop()
+        there = [parts[index][1] for index in batch]
         places = buffer.reserve(there)
         for place, source in zip(places, there, strict=True):
             buffer.stream(source.device, written).copy(place, source)

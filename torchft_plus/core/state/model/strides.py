@@ -20,7 +20,8 @@ def unusual_strides(local: torch.Tensor) -> tuple[int, ...] | None:
 
 
 def _dense(shape: Sequence[int], order: Sequence[int]) -> tuple[int, ...]:
-    strides, step = [0] * len(shape), 1
+    strides = [0] * len(shape)
+    step = 1
     for dimension in reversed(order):
         strides[dimension], step = step, step * shape[dimension]
     return tuple(strides)
@@ -67,13 +68,18 @@ def find_views(tensors: Mapping[str, torch.Tensor], rank: Callable[[str], int]) 
             continue
         extents: list[tuple[int, int, bool, int, str]] = []
         for name, tensor in group:
-            start, elements = tensor.data_ptr(), span(tensor.shape, tensor.stride())
+            start = tensor.data_ptr()
+            elements = span(tensor.shape, tensor.stride())
             end = start + elements * tensor.element_size()
             extents.append((start, -end, elements != tensor.numel(), rank(name), name))
-        base, base_start, base_end = "", 0, 0
+        base = ""
+        base_start = 0
+        base_end = 0
         for start, negative_end, has_gaps, _, name in sorted(extents):
             if -negative_end <= base_end:
                 views[name] = (base, start - base_start)
             elif not has_gaps:
-                base, base_start, base_end = name, start, -negative_end
+                base = name
+                base_start = start
+                base_end = -negative_end
     return views

@@ -149,7 +149,9 @@ def encode(
 
 class _Encoder:
     def __init__(self, encode_tensor: EncodeTensor, scope: Scope, objects: dict[str, Any] | None) -> None:
-        self._encode_tensor, self._scope, self._objects = encode_tensor, scope, objects
+        self._encode_tensor = encode_tensor
+        self._scope = scope
+        self._objects = objects
         self._paths = {id(known): path for path, known in (objects or {}).items()}
 
     def encode(self, value: Any, path: str, depth: int) -> Json:
@@ -311,7 +313,8 @@ class _Encoder:
         }
 
     def _tensor(self, tensor: torch.Tensor, path: str, depth: int) -> Json:
-        kind, parts = type(tensor), parts_of(tensor)
+        kind = type(tensor)
+        parts = parts_of(tensor)
         if parts is None:
             plain = self._encode_tensor(path, tensor)
             if kind in (torch.Tensor, nn.Parameter, DTensor):
@@ -447,7 +450,8 @@ def decode(
 
 class _Decoder:
     def __init__(self, decode_tensor: DecodeTensor | None, scope: Scope, objects: dict[str, Any]) -> None:
-        self._decode_tensor, self._scope = decode_tensor, scope
+        self._decode_tensor = decode_tensor
+        self._scope = scope
         self._unused = objects
         """The receiver's own objects that have not been used as a decoding target yet."""
         self._decoded: dict[str, Any] = {}
@@ -617,10 +621,12 @@ class _Decoder:
     def _tensor(self, node: dict[str, Any], path: str, depth: int) -> torch.Tensor:
         if node[_TAG] == "dtensor":
             local = self._as_tensor(node["local"], path, depth)
-            shape, placements = tuple(node["shape"]), tuple(node["placements"])
+            shape = tuple(node["shape"])
+            placements = tuple(node["placements"])
             tensor = as_dtensor(local, path, placements, shape, self._scope.tensors(), tuple(node["strides"]))
         elif node[_TAG] == "sparse":
-            parts, layout = self._parts(node, path, depth), _CONSTANTS[node["layout"]]
+            parts = self._parts(node, path, depth)
+            layout = _CONSTANTS[node["layout"]]
             tensor = sparse_from(parts, cast("torch.layout", layout), node["shape"], node["coalesced"])
         else:
             kind: Any = classes.find_class(node["class"], path)
@@ -631,7 +637,8 @@ class _Decoder:
                 return tensor if type(tensor) is kind else tensor.as_subclass(kind)
             decoder = _Decoder(self._decode_tensor, _with_package(self._scope, kind), {})
             context = decoder.decode(node["context"], f"{path}/context", depth)
-            parts, shape = self._parts(node, path, depth), torch.Size(node["shape"])
+            parts = self._parts(node, path, depth)
+            shape = torch.Size(node["shape"])
             tensor = cast("Any", kind).__tensor_unflatten__(parts, context, shape, tuple(node["strides"]))
         return tensor.requires_grad_() if node["requires_grad"] and not tensor.requires_grad else tensor
 

@@ -242,7 +242,8 @@ class WatchedModules:
 
     def write(self, key: str, text: str) -> bool:
         """Set an attribute, and return whether that was possible."""
-        own, value = self.read(key), json.loads(text)
+        own = self.read(key)
+        value = json.loads(text)
         if own == text:
             return True
         if key in self._parameters:

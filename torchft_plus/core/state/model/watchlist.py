@@ -96,7 +96,8 @@ class RegisteredTensors:
     def _list_all(self) -> None:
         names: list[str] = []
         fixed: dict[str, torch.Tensor] = {}
-        self._slots, self._others = [], []
+        self._slots = []
+        self._others = []
         declared: set[str] = set()
         for source in self._sources.values():
             if isinstance(source, ModuleSource):
@@ -133,7 +134,8 @@ class RegisteredTensors:
         kept = {_storage(tensor) for tensor in self.kept()}
 
         def kind(name: str, tensor: torch.Tensor) -> Kind:
-            storage, source = _storage(tensor), name.partition("/")[0]
+            storage = _storage(tensor)
+            source = name.partition("/")[0]
             if storage in stepped or source in optimizers:
                 return Kind.STEPPED
             if storage in kept:

@@ -27,7 +27,8 @@ from urllib.parse import parse_qsl, urlsplit
 from lighthouse.common.deadlines import state as deadlines
 from torchft_plus.core.state.model.memory import CACHE_LINE_BYTES
 
-CHALLENGE_PATH, LOGIN_PATH = "/v1/challenge", "/v1/login"
+CHALLENGE_PATH = "/v1/challenge"
+LOGIN_PATH = "/v1/login"
 """Endpoints for the ``lighthouse.common.challenge`` handshake, with the donor's address as the service name."""
 MAX_HEAD_BYTES = 16 << 10
 CHECKSUM_HEADER = "Body-XXH3-128"
@@ -148,7 +149,8 @@ def parse_range(text: str | None, size_bytes: int) -> tuple[int, int] | None:
     if match is None or not (match[1] or match[2]):
         raise HttpError(416, "Range must be one range, bytes=FIRST-LAST")
     if not match[1]:
-        start, end = max(0, size_bytes - int(match[2])), size_bytes
+        start = max(0, size_bytes - int(match[2]))
+        end = size_bytes
     else:
         start = int(match[1])
         end = min(size_bytes, int(match[2]) + 1) if match[2] else size_bytes
@@ -260,7 +262,8 @@ class _Pace:
             return
         if self._bytes < LEAST_BYTES_A_TIMEOUT:
             raise TooSlow(f"only {self._bytes} bytes were transferred")
-        self._started, self._bytes = now, 0
+        self._started = now
+        self._bytes = 0
 
 
 class Stream:

@@ -86,12 +86,16 @@ def _deal(segments: Sequence[Segment], orders: Sequence[list[Row]], first_round:
     """Append the segments to the orders, one part to each donor in turn. Return the number of the next round."""
     round_bytes = min(_ROUND_BYTES, sum(segment.size_bytes for segment in segments))
     part_bytes = -(-round_bytes // (len(orders) * _ALIGNMENT_BYTES)) * _ALIGNMENT_BYTES
-    part, left_bytes, left_rows = 0, part_bytes, _ROWS_OF_A_DONOR
+    part = 0
+    left_bytes = part_bytes
+    left_rows = _ROWS_OF_A_DONOR
     for segment in segments:
         start = segment.offset
         while start < segment.end:
             if not left_bytes or not left_rows:
-                part, left_bytes, left_rows = part + 1, part_bytes, _ROWS_OF_A_DONOR
+                part = part + 1
+                left_bytes = part_bytes
+                left_rows = _ROWS_OF_A_DONOR
             end = min(segment.end, start + left_bytes)
             orders[part % len(orders)].append(Row(first_round + part // len(orders), start, end))
             left_bytes -= end - start

@@ -65,7 +65,8 @@ class _Agent:
 
     def __init__(self, serves: bool) -> None:
         config = _nixl.nixlAgentConfig()
-        config.useProgThread, config.pthrDelay = serves, _IDLE_US
+        config.useProgThread = serves
+        config.pthrDelay = _IDLE_US
         self.lock = threading.Lock()
         self._rings: list[Any] = []
         """They live as long as the agent, because an abandoned read may still write to one."""
@@ -91,7 +92,8 @@ class _Agent:
 
 class _Channel:
     def __init__(self, stream: Stream, agent: _Agent, slots: int, peer: bytes = b"") -> None:
-        self._stream, self._peer = stream, peer
+        self._stream = stream
+        self._peer = peer
         self._agent: Any = agent
         self._ring = agent.new_ring(slots)
         self._sent = 0

@@ -139,7 +139,8 @@ class Stripes:
         """Return the index of the next wanted range that overlaps ``within``, and the overlap."""
         for low, high in within:
             for index in reversed(range(len(self._wanted))):
-                first, last = max(low, self._wanted[index][0]), min(high, self._wanted[index][1])
+                first = max(low, self._wanted[index][0])
+                last = min(high, self._wanted[index][1])
                 if first < last:
                     return index, first, last
         return None

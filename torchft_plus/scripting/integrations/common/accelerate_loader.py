@@ -22,7 +22,9 @@ class DeviceStep:
     """A ``Step`` whose batches are on the device. It forwards ``epoch``, ``add``, ``sums`` and ``outcome``."""
 
     def __init__(self, step: Step, batches: Iterator[Any], guard: StepCounterGuard) -> None:
-        self._step, self._batches, self._guard = step, batches, guard
+        self._step = step
+        self._batches = batches
+        self._guard = guard
         self.is_weighed = False
         """Whether the script has called ``weigh``, so that its losses must not be divided by the accumulation."""
 
@@ -128,9 +130,11 @@ class TrainingLoader:
         self.in_use = False
 
     def _batches(self) -> Generator[Any]:
-        manager, is_empty = self._job.manager, True
+        manager = self._job.manager
+        is_empty = True
         for batch in self._job.batches():
-            is_empty, outcome = False, manager.last_outcome
+            is_empty = False
+            outcome = manager.last_outcome
             yield self._hooks.place(batch)
             if manager.last_outcome is outcome and self._loader.ends_step:
                 raise DataLoopError(

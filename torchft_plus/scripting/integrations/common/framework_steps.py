@@ -168,7 +168,8 @@ class FrameworkLoader(StepLoader):
         **options: Any,
     ) -> None:
         self._hooks = hooks
-        self._splits_turns, self._filler_epoch = splits_turns, -1
+        self._splits_turns = splits_turns
+        self._filler_epoch = -1
         self._assigned: Sequence[int] = ()
         """The indices of this group's micro-batches in the running step."""
         self._read_early: dict[int, list[Any]] = {}

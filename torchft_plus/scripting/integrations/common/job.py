@@ -58,7 +58,8 @@ from torchft_plus.scripting.watch.stock_size import stock_groups
 logger = get_logger("scripting.integrations.common.job", former="integrations.common.job")
 
 T = TypeVar("T")
-_STOP, _DECISIONS = "stop", "decisions"
+_STOP = "stop"
+_DECISIONS = "decisions"
 INTERRUPTED = "interrupted_evaluation"
 """The entry of a checkpoint's progress that says how to repeat the evaluation within which it was saved."""
 SAME_LAYOUT = (
@@ -102,7 +103,8 @@ class Job:
         self.services, self.storage = job_of(self.manager), Storage(self.manager)
         self.services.peers.report_presence()
         self.folders = SharedFolders(self.services, self.storage.warn)
-        self._owns_manager, self._token = manager is None, object()
+        self._owns_manager = manager is None
+        self._token = object()
         self.models: list[DistributedDataParallel] = []
         self.loader: StepLoader | None = None
         self.running_rank: int | None = None
@@ -230,7 +232,8 @@ class Job:
 
         if likely_blocker and not (blocker or _is_chosen(batch) or _needs_constant()):
             blocker = likely_blocker
-        mode, self._blocker = self._mode(batch, default_batch, blocker), blocker
+        mode = self._mode(batch, default_batch, blocker)
+        self._blocker = blocker
         try:
             if mode == "elastic":
                 split()
@@ -287,7 +290,8 @@ class Job:
         mode = resolve_batch({"batch": batch}, os.environ, default).batch or default
         fallback: BatchMode = "wait"
         if job_of(self.manager).step.calls.policy.shards:
-            blocker, fallback = "a Manager with FIXED_WITH_SPARES", "elastic"
+            blocker = "a Manager with FIXED_WITH_SPARES"
+            fallback = "elastic"
         if mode != "constant" or not blocker:
             return mode
         if _is_chosen(batch):
@@ -399,7 +403,8 @@ class Job:
         self, name: str, save: Callable[[], object], load: Callable[[Any], object]
     ) -> BoundarySource:
         """Register state that the script's own code updates. It may differ between the groups, so it is not compared."""
-        state, name = self.manager.state, self.manager.script_state.unused_name(name)
+        state = self.manager.state
+        name = self.manager.script_state.unused_name(name)
         source = BoundarySource(f"{name} state", save, load)
         register_source(state, source)
         # This makes a restarted group fetch the state before it takes part. A replay would leave it some steps behind.
@@ -473,20 +478,23 @@ class Job:
 
     def after_backward(self) -> None:
         """Adopt the decisions that came with the step."""
-        outcome, notes = self.manager.last_outcome, job_of(self.manager).step.notes
+        outcome = self.manager.last_outcome
+        notes = job_of(self.manager).step.notes
         if self.manager.in_step or outcome is None:
             raise SettingsError(
                 "the last backward of a step did not finish it: compute the loss with the prepared model, and run "
                 "forwards that get no backward under torch.no_grad()"
             )
         self.after_vote()
-        was_up_to_date, self.up_to_date = self.up_to_date, not (outcome.refused or outcome.catching_up)
+        was_up_to_date = self.up_to_date
+        self.up_to_date = not (outcome.refused or outcome.catching_up)
         if outcome.refused:
             self._held.hold(self.manager.state)
             return
         self.folders.follow()
         if notes.chosen(_STOP) or self.services.end.is_cut_off():
-            self.stopping, self._stop_requested = True, False
+            self.stopping = True
+            self._stop_requested = False
         if offered := notes.chosen(_DECISIONS):
             self._decisions = offered
         if (offered or not was_up_to_date) and self._decisions != "null":
@@ -558,7 +566,8 @@ class Job:
             OSError: a save of the last step has failed in every group.
             GracefulExit: training ended before this group had caught up, so the script must not use its weights.
         """
-        complete, self.finished = self.holds_state, True
+        complete = self.holds_state
+        self.finished = True
         if not complete:
             self.manager.shutdown()
             logger.warning("training ended before this group had caught up, so it exits without a model")

@@ -42,7 +42,10 @@ class LateWriter:
         steps: str = "accelerator.completed_steps",
         register: str = "accelerator.register_for_checkpointing()",
     ) -> None:
-        self._job, self._guard, self._steps, self._register = job, guard, steps, register
+        self._job = job
+        self._guard = guard
+        self._steps = steps
+        self._register = register
         self._told: set[str] = set()
         self._logged_counts: set[int] = set()
         """The first values of the wrong counter that the script has logged at."""
@@ -68,7 +71,8 @@ class LateWriter:
 
     def folder_for(self, asked: Path) -> Path:
         """Return where to save the checkpoint that the script wants in ``asked``. The same on all ranks of the group."""
-        step, label = self._job.manager.current_step(), _LAST_NUMBER.search(asked.name)
+        step = self._job.manager.current_step()
+        label = _LAST_NUMBER.search(asked.name)
         if label is None or not self._guard.has_missed_steps:
             return asked
         is_counter = self._is_named_by_counter(asked)

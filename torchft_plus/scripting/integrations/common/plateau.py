@@ -35,7 +35,8 @@ class Plateaus(StepObserver):
     stage = Stage.FRAMEWORK
 
     def __init__(self, manager: Manager) -> None:
-        self._manager, self._notes = manager, job_of(manager).step.notes
+        self._manager = manager
+        self._notes = job_of(manager).step.notes
         self.optimizers: list[torch.optim.Optimizer] = []
         """The job's optimizers."""
         self.schedulers: list[Any] = []
@@ -51,7 +52,8 @@ class Plateaus(StepObserver):
         self.schedulers = list(dict.fromkeys([*self.schedulers, *found, *self._greedy_schedulers()]))
         if not self.schedulers:
             return
-        state, unused_name = self._manager.state, self._manager.script_state.unused_name
+        state = self._manager.state
+        unused_name = self._manager.script_state.unused_name
         for scheduler in self.schedulers:
             if is_saved_directly(state.sources.values(), scheduler):
                 continue

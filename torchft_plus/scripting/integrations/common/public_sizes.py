@@ -210,7 +210,8 @@ class PublicSizes:
         """Adopt the run's number of groups, which a checkpoint may have changed, and report through ``warn`` from now on."""
         if not self.is_enabled:
             return
-        sizes, devices = self._users["size"], self._users["devices"]
+        sizes = self._users["size"]
+        devices = self._users["devices"]
         if sizes and groups != self.groups:
             warn(
                 f"{_name(sizes[0])} has used the world size of {self.groups} groups, but the checkpoint was saved with "

@@ -90,7 +90,8 @@ class SharedFolders:
             self._choice.folders = self._services.step.notes.chosen(_KEY)
         if self._choice.folders is None:
             return
-        pending, self._pending = self._pending, []
+        pending = self._pending
+        self._pending = []
         for setting, folder in zip(pending, self._choice.folders, strict=False):
             if folder and os.path.realpath(folder) != os.path.realpath(setting.folder):
                 self._replace(setting, folder)

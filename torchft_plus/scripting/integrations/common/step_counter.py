@@ -19,7 +19,8 @@ from torchft_plus.scripting.torchft_api.manager import Manager
 
 logger = get_logger("scripting.integrations.common.step_counter", former="integrations.common.step_counter")
 
-_MISCOUNTS, _FINISHED = "miscounts", "finished"
+_MISCOUNTS = "miscounts"
+_FINISHED = "finished"
 _FIX = "end the loop on accelerator.completed_steps, or with set_trigger() and check_trigger()"
 _TELL_THE_STEP = ("current_step", "last_commit", "head", "progress", "state_dict", "batches_committed")
 _RESUME = ("load_checkpoint", "load_progress", "load_state_dict")
@@ -40,7 +41,9 @@ class StepCounterGuard:
     """
 
     def __init__(self, manager: Manager, fix: str = _FIX, has_registered: bool = False) -> None:
-        self._manager, self._notes, self._fix = manager, job_of(manager).step.notes, fix
+        self._manager = manager
+        self._notes = job_of(manager).step.notes
+        self._fix = fix
         self.reads_step = False
         """The script has read the run's step."""
         self.knows_step = False
@@ -101,7 +104,8 @@ class StepCounterGuard:
                 self._notes.add(_FINISHED)
                 for _ in batches:
                     pass
-            self.counted, self.finished = manager.current_step(), True
+            self.counted = manager.current_step()
+            self.finished = True
             self._warn()
 
     def refuse_to_continue(self) -> None:

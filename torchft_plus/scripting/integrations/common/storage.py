@@ -35,7 +35,8 @@ class Storage:
     """The saves and loads of one rank."""
 
     def __init__(self, manager: Manager) -> None:
-        self._manager, self._services = manager, job_of(manager)
+        self._manager = manager
+        self._services = job_of(manager)
         self.active = False
         """A save or load is running. Only this group may be in it, so the framework's barriers must not wait for others."""
         self.from_peers = False
@@ -46,7 +47,8 @@ class Storage:
     @contextmanager
     def within_group(self) -> Generator[None]:
         """Set ``active`` within the block."""
-        before, self.active = self.active, True
+        before = self.active
+        self.active = True
         try:
             yield
         finally:
@@ -137,7 +139,8 @@ class Storage:
 
     def staging(self, target: Path) -> Staging:
         """Return this group's hidden place for a save in ``target``. Rank 0 also removes what dead writers have left."""
-        settings, head = self._services.settings, self._manager.last_commit()
+        settings = self._services.settings
+        head = self._manager.last_commit()
         staging = Staging(target, settings.replica_id, f"{head.step} {head.quorum_id}")
         if settings.group_rank == 0:
             staging.sweep(settings.busy_timeout_ms / 1000)

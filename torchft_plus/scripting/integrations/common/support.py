@@ -36,8 +36,10 @@ def check_version(package: str) -> None:
 
 def warn_if_untested(package: str) -> None:
     """Log a warning if ``package`` is older or newer than the tested releases."""
-    version, newest = importlib.metadata.version(package), TESTED[package]
-    release, oldest = numbers(version)[:2], OLDEST.get(package, newest)
+    version = importlib.metadata.version(package)
+    newest = TESTED[package]
+    release = numbers(version)[:2]
+    oldest = OLDEST.get(package, newest)
     if not oldest <= release <= newest:
         relation, limit = ("newer", newest) if release > newest else ("older", oldest)
         logger.warning(

@@ -24,7 +24,8 @@ class TrackerArguments(StepObserver):
 
     def __init__(self, manager: Manager) -> None:
         services = job_of(manager)
-        self._notes, self._is_leader = services.step.notes, services.settings.group_rank == 0
+        self._notes = services.step.notes
+        self._is_leader = services.settings.group_rank == 0
         self._own: dict[str, Any] | None = None
         self._offers = False
         self._shared = {"arguments": ""}
@@ -34,7 +35,8 @@ class TrackerArguments(StepObserver):
 
     def set(self, arguments: dict[str, Any], is_main: bool) -> None:
         """Call with the keyword arguments of this process's ``init_trackers``."""
-        self._own, self._offers = arguments, is_main
+        self._own = arguments
+        self._offers = is_main
 
     def get(self) -> dict[str, Any] | None:
         """Return this process's arguments, or else the main process's, or None."""

@@ -79,7 +79,8 @@ def loading_through(load_part: Callable[[str, Callable[[], object]], object]) ->
 
 def refuse_other_ranks(accelerator: Any, folder: Path) -> None:
     """Raise CheckpointMismatch if the complete checkpoint in ``folder`` has the partitions of another number of ranks."""
-    plugin, ranks = accelerator.deepspeed_plugin, accelerator.state.num_processes
+    plugin = accelerator.deepspeed_plugin
+    ranks = accelerator.state.num_processes
     if plugin is None or plugin.deepspeed_config.get("checkpoint", {}).get("load_universal"):
         return
     saved = len({path.name for path in folder.glob("*/*zero_pp_rank_*_optim_states.pt")})
@@ -100,7 +101,9 @@ class _Replica(StepObserver):
 
     def __init__(self, job: Job, engine: Any) -> None:
         _refuse_features(job, engine)
-        self._job, self._engine, manager = job, engine, job.manager
+        self._job = job
+        self._engine = engine
+        manager = job.manager
         self._partitions = partitions_of(engine)
         self._stand_ins = [nn.Parameter(weight.detach()) for weight in self._partitions.weights]
         self._has_new_gradient = False
@@ -130,7 +133,8 @@ class _Replica(StepObserver):
         )
 
     def first_start(self) -> None:
-        job, engine = self._job, self._engine
+        job = self._job
+        engine = self._engine
         self._warm_up_guard.remove()
         refuse(
             {
@@ -175,7 +179,8 @@ class _Replica(StepObserver):
 
     def _update(self) -> None:
         """Step the engine with the averages, if the step was committed. DeepSpeed clips them."""
-        manager, self._awaits_update = self._job.manager, False
+        manager = self._job.manager
+        self._awaits_update = False
         gradients = [stand_in.grad for stand_in in self._stand_ins if stand_in.grad is not None]
         for stand_in in self._stand_ins:
             stand_in.grad = None

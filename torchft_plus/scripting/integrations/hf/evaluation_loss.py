@@ -144,7 +144,8 @@ class _Evaluation:
 
     def _padded(self, last: Batch, batches: int) -> tuple[Batch, list[float]]:
         """Return the short last batch as Accelerate fills it with the first samples, and the tokens of the rest of its round."""
-        trainer, loader = self._trainer, self._loader.base_dataloader
+        trainer = self._trainer
+        loader = self._loader.base_dataloader
         size = trainer.args.eval_batch_size
 
         def read(number: int) -> Any:

@@ -38,7 +38,8 @@ class _Watched(torch.Tensor):
     @untraced
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         with torch._C.DisableTorchFunctionSubclass():  # pyright: ignore[reportPrivateUsage]
-            result, name = func(*args, **(kwargs or {})), getattr(func, "__name__", "")
+            result = func(*args, **(kwargs or {}))
+            name = getattr(func, "__name__", "")
             if name in _MOVES:
                 is_copy = isinstance(result, torch.Tensor) and isinstance(args[0], cls)
                 return cls.of(result) if is_copy else result
@@ -75,7 +76,8 @@ class TokenWeights:
     """
 
     def __init__(self, trainer: Any, warn: Callable[[str], object]) -> None:
-        self._trainer, self._warn = trainer, warn
+        self._trainer = trainer
+        self._warn = warn
         self._tokens: float | None = None
         """The group's tokens in the running accumulation, or None if Trainer does not count them over the ranks."""
         self._groups = 1
@@ -88,7 +90,8 @@ class TokenWeights:
         Raises:
             SettingsError: the backward bypasses the accelerator.
         """
-        self._tokens, self._groups = None, groups
+        self._tokens = None
+        self._groups = groups
         if items is None or not self._trainer.args.average_tokens_across_devices:
             return training_step(items)
         self._tokens = float(items)
@@ -115,7 +118,8 @@ class TokenWeights:
         """
         if self._tokens is None or self._form is not None:
             return
-        by_tokens, by_world_size = _Watched.was_used, self._factor.is_trainers()
+        by_tokens = _Watched.was_used
+        by_world_size = self._factor.is_trainers()
         # Losses that ignore the tokens use the world size to average what they have gathered from this group.
         if by_tokens and not by_world_size and self._groups > 1:
             by_world_size = self._factor.is_in(loss)

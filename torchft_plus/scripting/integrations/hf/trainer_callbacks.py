@@ -102,7 +102,8 @@ class Callbacks(CallbackHandler):
             return self._dispatch(event, args, state, control, **kwargs)
 
     def _dispatch(self, event: str, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
-        job, manager = self._job, self._job.manager
+        job = self._job
+        manager = self._job.manager
         if event == "on_prediction_step":
             evaluations_of(manager).between_batches()
         elif event == "on_save":

@@ -47,7 +47,8 @@ class TrainerLoaders:
         """Return the loader before Accelerate has prepared it."""
         if self._unsplit is not None:
             return self._unsplit
-        trainer, place = self._trainer, self._home
+        trainer = self._trainer
+        place = self._home
         mode = resolve_batch({"batch": trainer._given_batch}, os.environ, "constant").batch
         if mode == "elastic" or trainer._own_split:  # The result is split among the groups afterwards.
             place = trainer.manager.ranks.rank, trainer.manager.ranks.size

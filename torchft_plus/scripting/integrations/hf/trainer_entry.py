@@ -22,7 +22,8 @@ def stock_entry(trainer: Any, loader: StepLoader, folder: Path, steps_per_epoch:
     Raises:
         CheckpointMismatch: the checkpoint shows that its steps had another size.
     """
-    state, args = trainer.state, trainer.args
+    state = trainer.state
+    args = trainer.args
     epoch, steps = divmod(state.global_step, steps_per_epoch)
     batches = steps * loader.accumulate
     is_sized = has_length(cast("Any", loader))

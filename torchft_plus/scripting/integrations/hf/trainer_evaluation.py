@@ -94,7 +94,8 @@ def _evaluate(
         return loop(loader, *args, **options)
     name, metrics = f"{options.get('metric_key_prefix', 'eval')}_loss", dict[str, float]()
     named: dict[str, Any] = options_of(loader.base_dataloader) | {"persistent_workers": False}
-    drop_last, size = trainer.args.dataloader_drop_last, trainer.args.eval_batch_size
+    drop_last = trainer.args.dataloader_drop_last
+    size = trainer.args.eval_batch_size
 
     def loss_of(part: int) -> float:
         subset = Subset(loader.dataset, [index for indices in parts[part] for index in indices])

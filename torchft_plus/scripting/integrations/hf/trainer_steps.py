@@ -38,7 +38,10 @@ class TrainerSteps:
         train_on: Callable[[Any, Any, Any], torch.Tensor],
         scale: Callable[[], tuple[float | None, int]],
     ) -> None:
-        self._trainer, self._job, self._train_on, self._scale = trainer, job, train_on, scale
+        self._trainer = trainer
+        self._job = job
+        self._train_on = train_on
+        self._scale = scale
         self._collect = trainer.get_batch_samples
         self._count_tokens = take_over_counts(trainer)
         self._steps: Iterator[FrameworkStep] = iter(())
@@ -86,9 +89,12 @@ class TrainerSteps:
         Trainer also makes this call for batches that other groups compute. This group's last batch of the accumulation waits for
         the last call, in which Trainer lets the gradients be reduced.
         """
-        step, state, loss = self.step, self._trainer.state, 0.0
+        step = self.step
+        state = self._trainer.state
+        loss = 0.0
         assert step is not None
-        place, self._calls = self._calls, self._calls + 1
+        place = self._calls
+        self._calls = self._calls + 1
         is_last = self._calls == len(step.accumulation)
         if not is_last and (step.index != place or step.ends_accumulation):
             return torch.full((), loss, device=self._trainer.args.device)
@@ -154,7 +160,9 @@ class TrainerSteps:
             self._compute(step, model, batches[step.index], items)
 
     def _compute(self, step: FrameworkStep, model: Any, inputs: Any, items: Any) -> None:
-        trainer, state, self._is_weighed = self._trainer, self._trainer.state, False
+        trainer = self._trainer
+        state = self._trainer.state
+        self._is_weighed = False
         with self._watching:
             loss = self._train_on(model, inputs, items)
         if self._gradient_readers:
@@ -163,10 +171,8 @@ class TrainerSteps:
                 f"are averaged only after the last one of a step. {_FIX}"
             )
         tokens, factor = self._scale()
-        weight, totals = (
-            1.0 if tokens is None else tokens,
-            {name: getattr(state, name) for name in self._totals},
-        )
+        weight = 1.0 if tokens is None else tokens
+        totals = {name: getattr(state, name) for name in self._totals}
         self._count_tokens(inputs)  # It sums over the group's ranks.
         input_tokens = state.num_input_tokens_seen - totals["num_input_tokens_seen"]
         vars(state).update(totals)

@@ -7,7 +7,8 @@ from typing import Any
 
 from torchft_plus.scripting.torchft_api.manager import Manager
 
-_TOKENS, _FLOS = "num_input_tokens_seen", "total_flos"
+_TOKENS = "num_input_tokens_seen"
+_FLOS = "total_flos"
 
 
 class CountedOnce:
@@ -18,7 +19,8 @@ class CountedOnce:
         self._last: tuple[object, Any] | None = None
 
     def __call__(self, inputs: Any) -> Any:
-        last, self._last = self._last, None
+        last = self._last
+        self._last = None
         if last is not None and last[0] is inputs:
             return last[1]
         self._last = inputs, self._count(inputs)
@@ -45,7 +47,9 @@ class JobTotals:
     """
 
     def __init__(self, manager: Manager, trainer: Any) -> None:
-        self._manager, self._state, self._ranks = manager, trainer.state, trainer.args.world_size
+        self._manager = manager
+        self._state = trainer.state
+        self._ranks = trainer.args.world_size
         self._count_tokens = take_over_counts(trainer)
         self._count_flos = trainer.floating_point_ops
         state = trainer.state
@@ -71,7 +75,8 @@ class JobTotals:
 
     def step_finished(self) -> None:
         """Adopt the job's counts, or drop this group's if the step was refused."""
-        averages, outcome = self._manager.scalar_averages, self._manager.last_outcome
+        averages = self._manager.scalar_averages
+        outcome = self._manager.last_outcome
         if outcome is not None and not outcome.refused and _TOKENS in averages:
             tokens, flos = (
                 averages[name] + averages[f"added {name}"] * outcome.contributors for name in (_TOKENS, _FLOS)

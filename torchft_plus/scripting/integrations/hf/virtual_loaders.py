@@ -53,7 +53,8 @@ class ShuffleSeed:
     def propose(self, seed: int) -> None:
         """Use ``seed`` unless a checkpoint or the other groups have another. Call on all ranks."""
         first = int(self._job.services.group.exchange(str(seed))[0])
-        self.value, self._is_used = first if self.value is None else self.value, True
+        self.value = first if self.value is None else self.value
+        self._is_used = True
         self._job.manager.state.register_values(_SEED, lambda: str(self.value), self._set)
 
     def saved(self) -> dict[str, str]:
@@ -65,7 +66,8 @@ class ShuffleSeed:
         self._set(progress.get(_SEED, "0"))
 
     def _set(self, text: str) -> None:
-        before, self.value = self.value, int(text)
+        before = self.value
+        self.value = int(text)
         if before != self.value and isinstance(self._job.loader, FrameworkLoader):
             self._job.loader.order_changed()
 
@@ -95,8 +97,12 @@ class VirtualLoaders(Builder):
         shared: Callable[[], Iterable[object]],
     ) -> None:
         super().__init__(self._copy, _overrides(shared()))
-        self._job, self._config, self._seed, self._data_seed = job, config, seed, data_seed
-        self._shared, self._kept = shared, dict[int, object]()
+        self._job = job
+        self._config = config
+        self._seed = seed
+        self._data_seed = data_seed
+        self._shared = shared
+        self._kept = dict[int, object]()
         self._build: LoaderFunction
         self._build_own: LoaderFunction
         self._unread: Unread
@@ -173,7 +179,8 @@ class VirtualLoaders(Builder):
 
     def prepare(self, loader: Any, rank: int, ranks: int, slice_fn: Callable[..., Any] | None = None) -> Any:
         """Return what Accelerate's ``prepare_data_loader`` would yield on ``rank``, without its collectives."""
-        config, is_stream = self._config, isinstance(loader.dataset, IterableDataset)
+        config = self._config
+        is_stream = isinstance(loader.dataset, IterableDataset)
         dispatches = is_stream if config.dispatch_batches is None else config.dispatch_batches
         if type(getattr(loader, "batch_sampler", None)) is BatchSampler:
             # Accelerate replaces the sampler within it, and another rank may be reading it.
@@ -268,7 +275,8 @@ def _refuse_other_split(loader: Any, rank: int, ranks: int) -> None:
 def _epoch_takers(loader: Any) -> list[Any]:
     """Return the parts that learn the epoch. As under Accelerate, a sampler that does so hides the dataset."""
     dispatches = isinstance(loader, _Dispatched)
-    samplers, dataset = _samplers(loader.base_dataloader if dispatches else loader), loader.dataset
+    samplers = _samplers(loader.base_dataloader if dispatches else loader)
+    dataset = loader.dataset
     takers = [sampler for sampler in samplers if hasattr(sampler, "set_epoch")]
     if any(hasattr(sampler, "set_epoch") for sampler in samplers[1 if dispatches else 2 :]):
         return takers
@@ -305,7 +313,8 @@ class _ShardWithState(IterableDatasetShard):
         self._loaded = [state]
 
     def __iter__(self) -> Generator[Any]:
-        loaded, self._loaded = self._loaded, None
+        loaded = self._loaded
+        self._loaded = None
         if loaded is None:
             yield from super().__iter__()
             return
@@ -325,7 +334,9 @@ class _Dispatched(Dealt):
     """The batches of all ranks under ``dispatch_batches``, where rank 0 reads for all."""
 
     def __init__(self, loader: Any, ranks: int, drop_last: bool, cut: Callable[..., Any]) -> None:
-        self.base_dataloader, self._ranks, self._drop_last = loader, ranks, drop_last
+        self.base_dataloader = loader
+        self._ranks = ranks
+        self._drop_last = drop_last
         self._cut, self.dataset, self.batch_size = cut, loader.dataset, loader.batch_size
 
     def __len__(self) -> int:
@@ -350,5 +361,6 @@ class _Dispatched(Dealt):
 
         size, rest = divmod(find_batch_size(round) or 0, self._ranks)
         if rest and padding is not None and not self._drop_last:
-            round, size = concatenate([round, rows(padding(), 0, self._ranks)]), size + 1
+            round = concatenate([round, rows(padding(), 0, self._ranks)])
+            size = size + 1
         return recursively_apply(torch.clone, rows(round, rank * size, (rank + 1) * size))

@@ -28,14 +28,16 @@ class ZeroPartitions:
     """A rank of ZeRO stage 1, 2 or 3, without offloading."""
 
     def __init__(self, engine: Any) -> None:
-        self._engine, zero = engine, engine.optimizer
+        self._engine = engine
+        zero = engine.optimizer
         self.splits_weights: bool = engine.zero_optimization_partition_weights()
         """True for stage 3."""
         self._masters: list[torch.Tensor]
         self.weights: list[torch.Tensor]
         """The flat partitions of the trained weights, in the dtype of their gradients."""
         if self.splits_weights:
-            self._masters, self.weights = zero.fp32_partitioned_groups_flat, zero.fp16_partitioned_groups_flat
+            self._masters = zero.fp32_partitioned_groups_flat
+            self.weights = zero.fp16_partitioned_groups_flat
             self._clear_padding()
         else:
             self._masters = zero.single_partition_of_fp32_groups
@@ -47,7 +49,9 @@ class ZeroPartitions:
 
         DeepSpeed's step cannot be replayed, so the other groups wait while a restarted one downloads the state.
         """
-        engine, state, optimizer = self._engine, manager.state, self._engine.optimizer.optimizer
+        engine = self._engine
+        state = manager.state
+        optimizer = self._engine.optimizer.optimizer
         parameters = dict(engine.module.named_parameters())
         masters = {str(index): master for index, master in enumerate(self._masters)}
         manager.set_rank_local(parameters.values())  # DeepSpeed keeps the ranks of a group consistent.
@@ -198,7 +202,8 @@ class WholeParameters:
 
     def register(self, manager: Manager) -> None:
         """See ``ZeroPartitions``."""
-        engine, optimizer = self._engine, self._engine.basic_optimizer
+        engine = self._engine
+        optimizer = self._engine.basic_optimizer
         manager.set_rank_local(self._parameters.values())
         manager.state.register_tensors("model", lambda: self._parameters)
         manager.state.register_optimizer("optimizer", optimizer)
@@ -266,7 +271,11 @@ def _forget_bias_correction(optimizer: Any) -> None:
     calls ``pow``, which rounds differently, so the groups would diverge. A dummy update resets the cache.
     """
     if native := getattr(optimizer, "ds_opt_adam", None):
-        step, rate, betas, epsilon, decay = 0, 0.0, (0.0, 0.0), 1.0, 0.0
+        step = 0
+        rate = 0.0
+        betas = (0.0, 0.0)
+        epsilon = 1.0
+        decay = 0.0
         native.adam_update(optimizer.opt_id, step, rate, *betas, epsilon, decay, False, *torch.zeros(4, 1))
 
 

@@ -76,7 +76,8 @@ class Checkpointing(_Base):
 
     @property
     def _is_over(self) -> bool:
-        job, loader = self._job, self._loader
+        job = self._job
+        loader = self._loader
         return (
             job.finished or job.stopping or (loader is not None and job.manager.started and loader.is_over())
         )
@@ -127,7 +128,8 @@ class Checkpointing(_Base):
             for old in replaced:
                 self._remove(old)
 
-        name, last = str(filepath), self._is_over
+        name = str(filepath)
+        last = self._is_over
         is_replaced_later = is_best = False
         for index, saver in enumerate(self._savers):
             # A file's name, and whether it is among the best, may depend on a group's own training metrics.
@@ -135,7 +137,8 @@ class Checkpointing(_Base):
                 name = f"last checkpoint {index}"
                 is_replaced_later = True
             elif filepath == saver.best_model_path or filepath in saver.best_k_models:
-                name, last = f"checkpoint {index}", None if last and saver.monitor else last
+                name = f"checkpoint {index}"
+                last = None if last and saver.monitor else last
                 # The best checkpoint, and the target of a link, must exist.
                 is_replaced_later = not saver.monitor and saver.save_last != "link"
                 is_best = filepath == saver.best_model_path and saver.monitor not in (None, "step", "epoch")
@@ -195,7 +198,8 @@ class Checkpointing(_Base):
 
     def _remove(self, filepath: Any) -> None:
         self._job.services.saves.files.pruned(filepath)
-        remove, upload = partial(super().remove_checkpoint, filepath), self._upload
+        remove = partial(super().remove_checkpoint, filepath)
+        upload = self._upload
         if upload is not None:
             _after_uploads(self.checkpoint_io, lambda: upload.exception() or remove())
         elif (path := self._path_to_stage(filepath)) is not None and path.is_dir():
@@ -262,7 +266,8 @@ class Checkpointing(_Base):
 
     def _resume(self, start: Callable[..., None], path: Any = None, *args: Any, **kwargs: Any) -> None:
         """Load the named checkpoint or the newest intact one, or else rely on the other groups."""
-        connector, storage = self._trainer._checkpoint_connector, self._job.storage
+        connector = self._trainer._checkpoint_connector
+        storage = self._job.storage
         if self._fitting:
             self._job.note_start(self._trainer.lightning_module)
         own = self._own_checkpoints(path) if self._fitting else []
@@ -305,7 +310,8 @@ class Checkpointing(_Base):
 
     def _restore_model(self, restore: Callable[[], None]) -> None:
         """Load the weights of the chosen checkpoint and, if they fit, the run's progress."""
-        connector, fit_loop = self._trainer._checkpoint_connector, self._trainer.fit_loop
+        connector = self._trainer._checkpoint_connector
+        fit_loop = self._trainer.fit_loop
         checkpoint = connector._loaded_checkpoint
         if not (self._fitting and checkpoint):
             restore()
@@ -329,7 +335,9 @@ class Checkpointing(_Base):
 
     def _run_from_stock(self, run: Callable[[], None]) -> None:
         """Run the fit loop from a checkpoint that Lightning has written without this strategy."""
-        trainer, job, fit_loop = self._trainer, self._job, self._trainer.fit_loop
+        trainer = self._trainer
+        job = self._job
+        fit_loop = self._trainer.fit_loop
         is_stateful = bool(fit_loop._combined_loader_states_to_load)
         fit_loop._combined_loader_states_to_load = []  # They are those of rank 0's loader.
         fit_loop.setup_data()
@@ -398,6 +406,7 @@ def _after_uploads(io: Any, function: Callable[[], object]) -> Future[Any]:
 
 def _raise_error_of(io: Any) -> None:
     """Raise the plugin's error once. The plugin would raise it in every later save."""
-    error, io._error = io._error, None
+    error = io._error
+    io._error = None
     if error is not None:
         raise error

@@ -25,9 +25,12 @@ def stock_entry(trainer: Any, length: int | None, has_workers: bool, is_stateful
     Raises:
         CheckpointMismatch: the checkpoint's epochs had another length, or its next step would lack batches.
     """
-    fit_loop, path = trainer.fit_loop, trainer.ckpt_path
-    progress, limit = fit_loop.epoch_loop.batch_progress, trainer.num_training_batches
-    epoch, done = fit_loop.epoch_progress.current.processed, progress.current.processed
+    fit_loop = trainer.fit_loop
+    path = trainer.ckpt_path
+    progress = fit_loop.epoch_loop.batch_progress
+    limit = trainer.num_training_batches
+    epoch = fit_loop.epoch_progress.current.processed
+    done = progress.current.processed
     if length is not None and (done != limit if progress.is_last_batch else done >= limit):
         least = "" if progress.is_last_batch else "more than "
         raise CheckpointMismatch(

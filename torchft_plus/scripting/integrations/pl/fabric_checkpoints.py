@@ -29,7 +29,8 @@ class Checkpointing(_Base):
         self, path: Any, state: dict[str, Any], storage_options: Any = None, filter: Any = None
     ) -> None:
         """Save if this is the writer group. After the last step the others wait, and one takes over if it fails."""
-        storage, state = self._launched().storage, dict(state)
+        storage = self._launched().storage
+        state = dict(state)
         asked = local_path(path, "the path of fabric.save()")
         target = self._writer.folder_for(asked)
         is_plain = type(self.checkpoint_io) is self._package.fabric("plugins.io.TorchCheckpointIO")

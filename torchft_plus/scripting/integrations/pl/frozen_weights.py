@@ -12,7 +12,8 @@ import torch
 from torchft_plus.core.manager.training.outcome import UnsupportedLoopError
 from torchft_plus.core.reduce.local_tensors import local_part
 
-_PROBED_TENSORS, _PROBED_VALUES = 16, 256
+_PROBED_TENSORS = 16
+_PROBED_VALUES = 256
 _TRIAL_STEPS = 3
 """A teacher equals its student in the first step, so its updates show only later."""
 

@@ -56,7 +56,9 @@ class VirtualLoaders(_AsLightning):
 
     def __init__(self, trainer: Any, within_group: Callable[[], AbstractContextManager[None]]) -> None:
         super().__init__(self._copy)
-        self._trainer, self._within_group, self._package = trainer, within_group, package_of(trainer)
+        self._trainer = trainer
+        self._within_group = within_group
+        self._package = package_of(trainer)
         self._given: Any = None
         """The script's loader, before Lightning has added its sampler."""
         self._home = (0, 1)
@@ -90,7 +92,8 @@ class VirtualLoaders(_AsLightning):
         Raises:
             SettingsError: the loader can neither be copied nor be built again.
         """
-        given, trainer = self._given, self._trainer
+        given = self._given
+        trainer = self._trainer
         fix = "build its loader in train_dataloader(), and split it there by trainer.global_rank and trainer.world_size"
         kind = type(getattr(given, "dataset", given)).__name__
         problem = f"it is unknown how the training data, a {kind}, is split by rank: {fix}"
@@ -175,7 +178,8 @@ class VirtualLoaders(_AsLightning):
         return loader
 
     def _first(self, request: Callable[[], Any]) -> Any:
-        strategy, self._generators = self._trainer.strategy, generator_states()
+        strategy = self._trainer.strategy
+        self._generators = generator_states()
         self._home = home_rank(strategy.manager)
         place = self._home
         if self._is_elastic:
@@ -286,7 +290,8 @@ def _seed_workers_as(package: Any, loader: Any, rank: int) -> None:
 
 def _plain_sampler(loader: Any) -> Any:
     """Return torch's ``DistributedSampler`` if it alone chooses the batches, and otherwise None."""
-    sampler, batches = loader.sampler, loader.batch_sampler
+    sampler = loader.sampler
+    batches = loader.batch_sampler
     if batches is not None:
         is_plain = type(batches) is BatchSampler or type(batches).__module__.startswith("torchdata.")
         sampler = batches.sampler if is_plain else None

@@ -52,7 +52,8 @@ class _Logged:
             rank: the virtual rank.
             place: that of the last call's batch, if other groups compute some batches of the accumulation.
         """
-        values, reduction = torch.stack([value for value, _ in self.calls]), self.reduction
+        values = torch.stack([value for value, _ in self.calls])
+        reduction = self.reduction
         parts: dict[str, torch.Tensor | float] = {}
         if place is not None and (self.options["on_step"] or reduction in ("max", "min")):
             parts[f"at{rank}.{place}"] = values[-1]
@@ -90,7 +91,8 @@ class JobLogs:
     """Stands between ``LightningModule.log`` and the results of the training loop."""
 
     def __init__(self, results: Any, device: torch.device) -> None:
-        self._results, self._device = results, device
+        self._results = results
+        self._device = device
         self._logged: dict[str, _Logged] = {}
         self._size_of = package_of(results).pytorch("utilities.data.extract_batch_size")
 
@@ -149,7 +151,8 @@ class JobLogs:
             part, _, name = key.partition(" ")
             received.setdefault(name, {})[part] = value
         for name, logged in self._logged.items():
-            own, logged.own = logged.own or {}, None
+            own = logged.own or {}
+            logged.own = None
             sums = received.get(name) or {part: float(value) for part, value in own.items()}
             if sums and not step.outcome.refused:
                 self._log(logged, *logged.result(sums))
@@ -158,7 +161,8 @@ class JobLogs:
         for name, logged in self._logged.items():
             if logged.calls and step.counts:
                 place = None if step.is_whole_accumulation else logged.place
-                parts, options = logged.parts(step.virtual_rank, place), logged.options
+                parts = logged.parts(step.virtual_rank, place)
+                options = logged.options
                 logged.own = logged.own or parts
                 if step.virtual_rank == 0 or (options["sync_dist"] and not options["rank_zero_only"]):
                     step.add(**{f"{part} {name}": value for part, value in parts.items()})
@@ -166,7 +170,8 @@ class JobLogs:
 
     def _log(self, logged: _Logged, last: torch.Tensor | float, value: float, size: int) -> None:
         """Add ``value`` to the epoch, and show ``last`` as the step's value. Both are reduced already."""
-        results, options = self._results, logged.options | {"sync_dist_fn": _unchanged, "batch_size": size}
+        results = self._results
+        options = logged.options | {"sync_dist_fn": _unchanged, "batch_size": size}
         last = torch.as_tensor(last, device=self._device)
         added = torch.tensor(value, device=self._device) if options["on_epoch"] else last
         type(results).log(results, logged.fx, logged.name, added, **options)

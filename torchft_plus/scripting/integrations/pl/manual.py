@@ -102,8 +102,11 @@ class ManualLoop(TrainingLoader):
     def __init__(self, trainer: Any, job: Job, loader: BatchLoader) -> None:
         require(Feature.MANUAL_OPTIMIZATION)
         super().__init__(trainer, job, loader, None)
-        self._data, self._manager, self._model = loader, job.manager, job.models[0]
-        self._reducer, self._loop = self._model.reducer, trainer.fit_loop.epoch_loop
+        self._data = loader
+        self._manager = job.manager
+        self._model = job.models[0]
+        self._reducer = self._model.reducer
+        self._loop = trainer.fit_loop.epoch_loop
         self._reducer.stop_finite_check()  # The script's optimizers would apply the zeros of a skipped step.
         self._reducer.watch_gradients(self._gradient_arrives)
         self._parameters = [parameter for _, parameter in self._reducer.held_parameters()]
@@ -260,7 +263,8 @@ class ManualLoop(TrainingLoader):
         buffers = tuple(self._reducer.kept_buffers())
         with _keeping_versions(buffers):  # A later backward may use the graph of an earlier forward.
             is_applied = self._finish()
-        self._buffers, self._has_voted = [buffer.clone() for buffer in buffers], True
+        self._buffers = [buffer.clone() for buffer in buffers]
+        self._has_voted = True
         self._is_void = not is_applied or self._job.services.step.notes.total(_AGAIN) > 0
         if self._is_void:
             self._reducer.contribution.pause()
@@ -291,7 +295,8 @@ class ManualLoop(TrainingLoader):
     @contextmanager
     def _logging_once(self, logged: list[str]) -> Generator[None]:
         """Drop the calls of ``log`` that an earlier run of the batch has made, and those of a void one."""
-        results, repeated = self._loop._results, len(logged)
+        results = self._loop._results
+        repeated = len(logged)
 
         def log(fx: str, name: str, *args: Any, **kwargs: Any) -> None:
             nonlocal repeated
@@ -306,7 +311,9 @@ class ManualLoop(TrainingLoader):
     # --- the copy ---
 
     def _save(self) -> None:
-        self._skips, self._saved["copy"] = 0, None  # This frees the last one first.
+        # This frees the last one first.
+        self._skips = 0
+        self._saved["copy"] = None
         self._saved["copy"] = self._place() | {"state": copy_state(self._manager.state, _NOT_COPIED)}
 
     def _place(self) -> dict[str, Any]:
@@ -328,7 +335,8 @@ class ManualLoop(TrainingLoader):
         self._restore_counters()
 
     def _restore_counters(self) -> None:
-        copy, steps = self._saved["copy"], self._loop.manual_optimization.optim_step_progress.total
+        copy = self._saved["copy"]
+        steps = self._loop.manual_optimization.optim_step_progress.total
         steps.ready = steps.completed = copy["steps"]
         self._batches_done = copy["batches"]
 

@@ -161,7 +161,8 @@ class Launcher:
     """
 
     def __init__(self, inner: Any, around: Callable[[Callable[[], Any], Any, Any], Any]) -> None:
-        self._inner, self._around = inner, around
+        self._inner = inner
+        self._around = around
         self.is_interactive_compatible = inner is None or inner.is_interactive_compatible
 
     def launch(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

@@ -20,7 +20,8 @@ class Monitors:
     """Create it before the first step, under automatic optimization. It does nothing without such a scheduler."""
 
     def __init__(self, trainer: Any, job: Job) -> None:
-        self._trainer, self._job = trainer, job
+        self._trainer = trainer
+        self._job = job
         self._configs = [config for config in trainer.lr_scheduler_configs if config.reduce_on_plateau]
         self._updated: dict[str, int] = {}
         """For "step" and "epoch", the step after which Lightning has last updated the schedulers."""
@@ -48,7 +49,8 @@ class Monitors:
         """Return what ``resume`` needs, as entries of the checkpoint's progress."""
         if not self._configs:
             return {}
-        trainer, loop = self._trainer, self._trainer.fit_loop.epoch_loop
+        trainer = self._trainer
+        loop = self._trainer.fit_loop.epoch_loop
         counts = {"step": loop.batch_idx + 1}
         if loop._num_ready_batches_reached():
             counts["epoch"] = trainer.current_epoch + 1
@@ -70,7 +72,8 @@ class Monitors:
         self._updated = dict.fromkeys(("step", "epoch"), self._job.manager.current_step())
         if not (self._configs and progress and _KEY in progress):
             return
-        saved, metrics = progress[_KEY], self._trainer.callback_metrics
+        saved = progress[_KEY]
+        metrics = self._trainer.callback_metrics
         _set_numbers(metrics, saved["metrics"])
         for config in (candidate for index, candidate in enumerate(self._configs) if index in saved["due"]):
             if saved["evaluated"] and config.monitor in metrics:

@@ -51,7 +51,8 @@ class _OwnSampler:
 
         It stops once the script has set an epoch itself. From then on all calls are forwarded, so that the last one counts.
         """
-        loader, own = self._loader, self._own()
+        loader = self._loader
+        own = self._own()
         is_lightnings = epoch == self._trainer.current_epoch
         if is_lightnings:
             loader.set_epoch(epoch)
@@ -77,7 +78,10 @@ class TrainingLoader:
     def __init__(
         self, trainer: Any, job: Job, loader: StepLoader, constant_steps: LightningSteps | None
     ) -> None:
-        self._trainer, self._job, self._loader, self._constant_steps = trainer, job, loader, constant_steps
+        self._trainer = trainer
+        self._job = job
+        self._loader = loader
+        self._constant_steps = constant_steps
         self._draws_late = takes_iterator(trainer.lightning_module)
         """``training_step`` draws the batch, when Lightning has already counted it."""
         self._calls = package_of(trainer).calls
@@ -108,7 +112,8 @@ class TrainingLoader:
         return self._batches()
 
     def _batches(self) -> Iterator[Any]:
-        trainer, job = self._trainer, self._job
+        trainer = self._trainer
+        job = self._job
         epoch = trainer.current_epoch
         while self.locate():
             if epoch != (epoch := trainer.current_epoch):  # The hooks may set what depends on the epoch.
@@ -156,7 +161,8 @@ class TrainingLoader:
 
     def step_ended(self) -> None:
         """Tell Lightning if any virtual rank has ended the epoch, or undo the count of a refused step, which it is about to add."""
-        fit_loop, refused = self._trainer.fit_loop, self._job.refused
+        fit_loop = self._trainer.fit_loop
+        refused = self._job.refused
         loop = fit_loop.epoch_loop
         if refused:
             self._count(self._loader.batches_done)
@@ -191,10 +197,13 @@ class TrainingLoader:
 
     def _count(self, batches: int) -> None:
         """Set the counters to ``batches`` finished batches of the loader's epoch."""
-        fit_loop, epoch, steps = self._trainer.fit_loop, self._loader.epoch, self._steps()
+        fit_loop = self._trainer.fit_loop
+        epoch = self._loader.epoch
+        steps = self._steps()
         loop = fit_loop.epoch_loop
         self._count_epochs(epoch)
-        length, accumulate = self._trainer.num_training_batches, self._loader.accumulate
+        length = self._trainer.num_training_batches
+        accumulate = self._loader.accumulate
         total = steps * accumulate + batches % accumulate if length == math.inf else epoch * length + batches
         for tracker, count in (
             (loop.batch_progress.current, batches),

@@ -45,7 +45,8 @@ class LightningSteps:
     """
 
     def __init__(self, trainer: Any, warn: Callable[..., None]) -> None:
-        self._trainer, self._warn = trainer, warn
+        self._trainer = trainer
+        self._warn = warn
         self._logs = JobLogs(trainer.fit_loop.epoch_loop._results, trainer.strategy.root_device)
         self.step: FrameworkStep
         """The running step, or the last one."""
@@ -90,7 +91,8 @@ class LightningSteps:
 
     def batch_begins(self, batch: Any) -> None:
         """Call after the ``on_train_batch_start`` hooks. Once they have changed a batch, they get those of all virtual ranks."""
-        before, self._before_hooks = self._before_hooks, []
+        before = self._before_hooks
+        self._before_hooks = []
         if not self._hooked or self._hooks_change_batch:
             return
         if [(id(leaf), at) for leaf, at in before] != [(id(leaf), at) for leaf, at in _contents(batch)]:
@@ -175,8 +177,10 @@ class LightningSteps:
             self._frozen.further_accumulation_begins()
 
     def _loss_of(self, batch: Any) -> torch.Tensor:
-        trainer, index = self._trainer, self.step.first_batch + self.step.index
-        loop, call = trainer.fit_loop.epoch_loop, package_of(trainer).calls
+        trainer = self._trainer
+        index = self.step.first_batch + self.step.index
+        loop = trainer.fit_loop.epoch_loop
+        call = package_of(trainer).calls
         batch = trainer.precision_plugin.convert_input(batch)
         batch = trainer.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
         batch = trainer.strategy.batch_to_device(batch, dataloader_idx=0)

@@ -184,7 +184,8 @@ class FaultTolerant(Checkpointing):
             require(Feature.ASYNC_CHECKPOINTS, self._package.name)
         self._virtual = VirtualLoaders(trainer, lambda: self._job.storage.within_group())
         self._is_set_up = False
-        checkpoints, data = trainer._checkpoint_connector, trainer._data_connector
+        checkpoints = trainer._checkpoint_connector
+        data = trainer._data_connector
         checkpoints._select_ckpt_path = partial(
             self._select, type(checkpoints)._select_ckpt_path, checkpoints
         )
@@ -236,7 +237,9 @@ class FaultTolerant(Checkpointing):
         self._is_set_up = True
 
     def _check_settings(self) -> None:
-        trainer, module, limit = self._trainer, self.lightning_module, self._trainer.limit_train_batches
+        trainer = self._trainer
+        module = self.lightning_module
+        limit = self._trainer.limit_train_batches
         kinds = {kind.__name__ for callback in trainer.callbacks for kind in type(callback).__mro__}
         refuse(
             {
@@ -305,12 +308,15 @@ class FaultTolerant(Checkpointing):
         return self._loader
 
     def on_train_start(self) -> None:
-        trainer, job, loader = self._trainer, self._job, self._loader
+        trainer = self._trainer
+        job = self._job
+        loader = self._loader
         assert loader is not None
         self._splits_turns = (
             self._wants_split and self._constant_steps is not None and can_split_turns(trainer)
         )
-        batches, accumulate = trainer.num_training_batches, trainer.accumulate_grad_batches
+        batches = trainer.num_training_batches
+        accumulate = trainer.accumulate_grad_batches
         length = self._package.fabric("utilities.data.sized_len")(loader)
         is_cut = batches < (length or math.inf) and batches % accumulate
         refuse(
@@ -385,7 +391,8 @@ class FaultTolerant(Checkpointing):
 
     def _send_checkpointed_state(self) -> None:
         """Send the state of callbacks and the data module to a restarted group, as a checkpoint would restore it."""
-        trainer, apart = self._trainer, self._deciders() + self._callbacks("Timer")
+        trainer = self._trainer
+        apart = self._deciders() + self._callbacks("Timer")
         owners = [callback for callback in trainer.callbacks if callback not in apart]
         for owner in (*owners, trainer.datamodule):
             if owner is not None and self._package.is_overridden("state_dict", owner):
@@ -481,7 +488,8 @@ class FaultTolerant(Checkpointing):
             self._job.services.step.notes.add_loss(local_part(closure_loss.detach()), share)
             with self._job.micro_batch():
                 return super().backward(closure_loss, optimizer, *args, **kwargs)
-        precision, module = self.precision_plugin, self.lightning_module
+        precision = self.precision_plugin
+        module = self.lightning_module
 
         def run(loss: torch.Tensor) -> torch.Tensor:
             with self._job.micro_batch():  # Activation checkpointing repeats the forward here.
@@ -501,7 +509,8 @@ class FaultTolerant(Checkpointing):
             self._step_ended()
 
     def _step_ended(self) -> None:
-        trainer, job = self._trainer, self._job
+        trainer = self._trainer
+        job = self._job
         trainer.should_stop = job.stopping or (trainer.should_stop and self._trusts_stop)
         self._set_writing(self.is_global_zero)
         self._defer_stop()

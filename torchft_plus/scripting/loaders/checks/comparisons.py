@@ -44,7 +44,8 @@ class Comparisons(StepObserver):
         self._is_compared = True
 
     def notes(self) -> Mapping[str, float]:
-        source, notes = self._source(), self._job.step.notes
+        source = self._source()
+        notes = self._job.step.notes
         if source.repeated.unsent:
             notes.add(self._evidence)
             for evidence in source.repeated.unsent.values():

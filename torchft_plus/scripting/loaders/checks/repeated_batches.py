@@ -69,7 +69,8 @@ class RepeatedBatches:
         self, virtual_rank: int, epoch: int, number: int, indices: list[Any], in_workers: bool
     ) -> None:
         """Load a batch again, and report if the rank that is being opened may give other batches than it would have."""
-        known, reservations = self._known.get(virtual_rank), self._reservations
+        known = self._known.get(virtual_rank)
+        reservations = self._reservations
         if known is not None and (known.epoch, known.number) != (epoch, number):
             known = None
         if not reservations.is_repeatable or (known is None and in_workers):

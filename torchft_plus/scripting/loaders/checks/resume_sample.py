@@ -149,7 +149,8 @@ class ResumeSample:
         result = self._result(gradients, loss, ends_turn)
         if (expected := self.expected) is None:
             head = self._manager.head()
-            digest, batch = self._digests[microbatch], self._batches[microbatch]
+            digest = self._digests[microbatch]
+            batch = self._batches[microbatch]
             self._autosave.note_sample(
                 Sample(head.step, head.quorum_id, self._name, microbatch, digest, result, batch)
             )

@@ -30,7 +30,8 @@ class SameBatches(StepObserver):
     stage = Stage.DATA
 
     def __init__(self, job: JobServices, name: str) -> None:
-        self._job, self._key = job, f"batches of {name}"
+        self._job = job
+        self._key = f"batches of {name}"
         self._steps_left = _WATCHED_STEPS if job.settings.group_rank == 0 else 0
         self._common: set[int] = set()
         self._own: dict[int, int] = {}

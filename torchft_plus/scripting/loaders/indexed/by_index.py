@@ -134,20 +134,23 @@ class _Seeder:
         self.generators = PrivateGenerators(dataset=self._dataset, collate_fn=self._collate)
         self._indices: list[int] = []
         self._seed = 0
-        loader.collate_fn, loader.worker_init_fn = self.collate, self.start_worker
+        loader.collate_fn = self.collate
+        loader.worker_init_fn = self.start_worker
 
     def start_worker(self, worker: int) -> None:
         """Run the script's ``worker_init_fn``, which may create generators."""
         info = get_worker_info()
         assert info is not None
-        _Seeder.of_worker, self._dataset = self, info.dataset
+        _Seeder.of_worker = self
+        self._dataset = info.dataset
         self.generators = PrivateGenerators(dataset=self._dataset, collate_fn=self._collate)
         if self._start is not None:
             self._start(worker)
 
     def begin(self, indices: list[int], seed: int) -> list[int]:
         """Seed for the batch that torch loads next, and return ``indices``."""
-        self._indices, self._seed = indices, seed
+        self._indices = indices
+        self._seed = seed
         seed_all(seed)
         self.generators.begin(seed)
         return indices

@@ -89,7 +89,8 @@ class IndexRank:
     def _reads(
         self, epoch: int, start: int, stop: int | None, seed: int, repeated: RepeatedBatches
     ) -> Generator[Read]:
-        virtual_rank, given = self._virtual_rank, self._source.given
+        virtual_rank = self._virtual_rank
+        given = self._source.given
         is_undisturbed = (
             not start and epoch == self._epoch + 1 and (self._source.is_own or epoch > self._entry.epoch)
         )
@@ -133,7 +134,9 @@ class IndexRank:
 
     def _begin(self, epoch: int, start: int, seed: int, repeated: RepeatedBatches | None) -> None:
         """Bring the sampler to batch ``start`` of ``epoch``. This seeds the global generators."""
-        loaders, given, entry = self._loaders, self._source.given, self._entry
+        loaders = self._loaders
+        given = self._source.given
+        entry = self._entry
         needs_history = self._needs_history()
         for sampled in range(min(self._epoch + 1, epoch), epoch + 1):
             if needs_history:

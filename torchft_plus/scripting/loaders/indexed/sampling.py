@@ -47,7 +47,8 @@ def _later(
     while True:
         with generators_kept(*own):
             restore_generators(states)
-            chunk, states = list(itertools.islice(drawn, count)), generator_states(*own)
+            chunk = list(itertools.islice(drawn, count))
+            states = generator_states(*own)
         if not chunk:
             return
         yield from chunk
@@ -100,8 +101,10 @@ class Order:
     """
 
     def __init__(self, sampler: Iterable[Any], length: int, epoch: int) -> None:
-        self._length, self._epoch = length, epoch
-        self._rest, self._drawn = lazily(map(int, sampler), getattr(sampler, "generator", None)), array("q")
+        self._length = length
+        self._epoch = epoch
+        self._rest = lazily(map(int, sampler), getattr(sampler, "generator", None))
+        self._drawn = array("q")
         self._draw(_CHUNK)
 
     def __getitem__(self, places: torch.Tensor) -> torch.Tensor:

@@ -45,7 +45,8 @@ class AcrossEpochs(EpochSource):
 
     def read(self, virtual_rank: int, position: int) -> Iterator[Read]:
         epoch, start = divmod(position, self.period)
-        taken, size = self._taken(epoch), self._size(epoch)
+        taken = self._taken(epoch)
+        size = self._size(epoch)
         known_epoch, moved = self._moved.pop(virtual_rank, (-1, []))
         if known_epoch != epoch:
             # All at once: the virtual ranks may have a dataset in common, whose epoch the next read changes.
@@ -95,7 +96,8 @@ class AcrossEpochs(EpochSource):
 
     def _batches(self, virtual_rank: int, epoch: int, start: int) -> Iterator[Any]:
         """Yield the batches of the source's ``epoch`` from number ``start`` on."""
-        source, done = self._source, start
+        source = self._source
+        done = start
         position = source.positions_after(epoch * source.period, start, False)[source.name]
         for read in source.read(virtual_rank, position):
             done += 1

@@ -58,7 +58,8 @@ def virtual_group_of(
         )
     )
     for chooser in choosers:
-        best, usual = next(iter(free)), claims[chooser].virtual_group if chooser in claims else chooser
+        best = next(iter(free))
+        usual = claims[chooser].virtual_group if chooser in claims else chooser
         choice = usual if usual in free and virtual_groups[usual][:2] == virtual_groups[best][:2] else best
         if chooser == group:
             return choice

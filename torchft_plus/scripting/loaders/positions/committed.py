@@ -191,11 +191,13 @@ class CommittedData:
     def step_ended(self) -> None:
         """See ``DataOfSteps``."""
         if self._draw is not None:
-            self._last, self._draw = self._draw, None
+            self._last = self._draw
+            self._draw = None
 
     def plan_seek(self) -> Callable[[], None] | None:
         """See ``Reader``."""
-        place, held = self._place(self._manager.positions), self._ahead or self._draw or self._last
+        place = self._place(self._manager.positions)
+        held = self._ahead or self._draw or self._last
         if self._source.is_over(*place) or (
             held and not held.filler and (held.virtual_group, held.start) == place
         ):
@@ -220,7 +222,9 @@ class CommittedData:
 
     def _retry(self, place: tuple[int, int]) -> _Draw | None:
         """Return the draw that was read ahead or used in the previous step, if it is intact and starts at ``place``."""
-        last, self._last, self._ahead = self._ahead or self._last, None, None
+        last = self._ahead or self._last
+        self._last = None
+        self._ahead = None
         if last is None or last.filler or (last.virtual_group, last.start) != place:
             return None
         return last if last.is_intact() else None
@@ -253,7 +257,8 @@ class CommittedData:
                 self._names[virtual_group],
                 places,
             )
-        last, self._last = self._last, None
+        last = self._last
+        self._last = None
         if last is None or not last.is_intact():
             last = self._read(virtual_group, 0)
             self.close()

@@ -77,7 +77,8 @@ class GroupSamples:
         Raises:
             ValueError: the epoch of ``position`` has fewer samples left than there are ranks.
         """
-        size, whole = self.size(self.group), batch_size * self.ranks
+        size = self.size(self.group)
+        whole = batch_size * self.ranks
         while epochs is None or position < epochs * size:
             epoch_end = (position // size + 1) * size
             if epoch_end - position < self.ranks:
@@ -95,10 +96,13 @@ class GroupSamples:
         self, position: int, batch_size: int, epochs: int | None, rank: int = 0
     ) -> Iterator[list[int]]:
         """Yield, for each batch of ``parts``, the indices of the samples that ``rank`` reads."""
-        size, shown, order = self.size(self.group), -1, torch.empty(0, dtype=torch.int64)
+        size = self.size(self.group)
+        shown = -1
+        order = torch.empty(0, dtype=torch.int64)
         for part in self.parts(position, batch_size, epochs):
             epoch = part.start // size
             if epoch != shown:
-                shown, order = epoch, self.indices(epoch)
+                shown = epoch
+                order = self.indices(epoch)
             first = epoch * size
             yield order[part.start - first + rank : part.end - first : self.ranks].tolist()

@@ -67,7 +67,8 @@ class PrivateGenerators:
 
     def forget(self) -> None:
         """Search again before the next batch, because the script may have changed the objects."""
-        self._places, self._has_loaded = None, False
+        self._places = None
+        self._has_loaded = False
 
     def begin(self, seed: int) -> None:
         """Note the states, and seed the generators that are known to be used."""
@@ -84,7 +85,8 @@ class PrivateGenerators:
         All return to their states, because the script or a sampler may draw from them too.
         """
         if not self._has_loaded:
-            self._places, self._has_loaded = _search(self._roots), True
+            self._places = _search(self._roots)
+            self._has_loaded = True
         before = {id(seen.generator): seen for seen in self._before.values()}
         new: list[str] = []
         for path, generator in self._found().items():
@@ -97,7 +99,8 @@ class PrivateGenerators:
                 new.append(path)
         for seen in before.values():
             _set_state(*seen)
-        self._before, self._new = {}, set(new)
+        self._before = {}
+        self._new = set(new)
         return new
 
     def _found(self) -> dict[str, Any]:

@@ -161,7 +161,8 @@ class WithGenerators:
 
     def state_dict(self) -> Any:
         """Return the loader's own state if the stream draws from no global generator."""
-        state, drawn = self._loader.state_dict(), self._drawn()
+        state = self._loader.state_dict()
+        drawn = self._drawn()
         return {self._KEY: packed(drawn), "loader": state} if drawn else state
 
     def load_state_dict(self, state: Any) -> None:

@@ -49,7 +49,8 @@ class Rounds:
     """
 
     def __init__(self, read: Callable[[int], Iterator[Read]], committed: Callable[[], int]) -> None:
-        self._cursor, self._committed = Cursors(_OneRank(read)), committed
+        self._cursor = Cursors(_OneRank(read))
+        self._committed = committed
         self._read: dict[int, Read] = {}
         """The rounds by position."""
 

@@ -179,7 +179,8 @@ def split_of(loader: DataLoader[Any]) -> tuple[Split, dict[str, int]]:
         )
     batches: Any = loader.batch_sampler
     dataset: Any = loader.dataset
-    sampler, place = batches.sampler, dict[str, int]()
+    sampler = batches.sampler
+    place = dict[str, int]()
     taken: dict[str, Any] = {"batch_size": batches.batch_size, "drop_last": batches.drop_last}
     if getattr(type(sampler), "__iter__", None) is DistributedSampler.__iter__:
         taken |= {"shuffle": sampler.shuffle, "seed": sampler.seed, "pad": not sampler.drop_last}
@@ -239,7 +240,9 @@ class SplitSource(EpochSource):
         emit: Callable[..., None],
     ) -> None:
         samples = len(split.dataset if split.sampler is None else split.sampler)
-        self._split, self._seed, self._sets_dataset_epoch = split, seed, sets_dataset_epoch
+        self._split = split
+        self._seed = seed
+        self._sets_dataset_epoch = sets_dataset_epoch
         self._seeds_batches = seeds_batches
         self._plan = EpochPlan(samples, ranks, split.batch_size, split.drop_last, split.pad)
         if not samples or not self._plan.batches_left(0):
@@ -277,15 +280,19 @@ class SplitSource(EpochSource):
             return [next(reads).batch]
 
     def _read(self, virtual_rank: int, position: int, compares: bool) -> Generator[Read]:
-        split, plan, epoch = self._split, self._plan, position // self.period
+        split = self._split
+        plan = self._plan
+        epoch = position // self.period
         if virtual_rank not in self._loaders:
             self._loaders[virtual_rank] = IndexLoader(
                 split.dataset, split.options, self._reading.seeds_private
             )
-        loader, identity = self._loaders[virtual_rank], self._identity(virtual_rank)
+        loader = self._loaders[virtual_rank]
+        identity = self._identity(virtual_rank)
         with identity:
             self._tell_epoch(self.told_epochs.get(epoch, epoch))
-        order, start = self._order(epoch), self.batches_before(position)
+        order = self._order(epoch)
+        start = self.batches_before(position)
         if compares and self._reached.get(virtual_rank) != position:
             number = self.repeated.number_to_compare(virtual_rank, epoch, start)
             earlier = position - (start - number) * self.ranks * split.batch_size
@@ -364,7 +371,8 @@ class SplitSource(EpochSource):
         return order
 
     def _draw_order(self, epoch: int) -> torch.Tensor | Order:
-        sampler, seed = self._split.sampler, self._split.seed + epoch
+        sampler = self._split.sampler
+        seed = self._split.seed + epoch
         if sampler is None and self._split.shuffle:
             return torch.randperm(self.period, generator=torch.Generator().manual_seed(seed))
         if sampler is None:

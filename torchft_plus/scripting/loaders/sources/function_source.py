@@ -85,7 +85,8 @@ class FunctionSource(EpochSource):
                 "can be iterated in every epoch, such as a DataLoader"
             )
         self.name = self._name_for(first)
-        self.dataset, self.batch_size = getattr(first, "dataset", None), getattr(first, "batch_size", None)
+        self.dataset = getattr(first, "dataset", None)
+        self.batch_size = getattr(first, "batch_size", None)
         self.is_stream = not _has_indices(first)
         self._stream: Stream | None = None
         if self.is_stream:
@@ -125,7 +126,8 @@ class FunctionSource(EpochSource):
         return max(positions.get(self.name, 0), epochs_ended * self.period)
 
     def positions_after(self, start: int, count: int, ends_epoch: bool) -> dict[str, int]:
-        fields, committed = self._fields, self._manager.positions
+        fields = self._fields
+        committed = self._manager.positions
         epoch, done = divmod(start, self.period)
         positions = {self.name: start + count}
         if ends_epoch:
@@ -203,11 +205,10 @@ class FunctionSource(EpochSource):
         return own if self.is_stream else None
 
     def plan_seek(self, virtual_rank: int, position: int, near: int) -> Callable[[], None] | None:
-        own, place = (
-            self._stream_of(self._reading.home if self.is_read_once else virtual_rank),
-            self._place(position),
-        )
-        behind, before = own.behind(*place), self._behind
+        own = self._stream_of(self._reading.home if self.is_read_once else virtual_rank)
+        place = self._place(position)
+        behind = own.behind(*place)
+        before = self._behind
         # The run advances during a seek. The training thread reads the rest once that is short, or no longer shrinks.
         if behind is not None and (behind <= near or (before is not None and behind >= before)):
             return None

@@ -50,7 +50,8 @@ class Cursors:
     """
 
     def __init__(self, source: BatchSource, spans_epochs: bool = False) -> None:
-        self._source, self._spans_epochs = source, spans_epochs
+        self._source = source
+        self._spans_epochs = spans_epochs
         self._open: dict[int, _Cursor] = {}
 
     def is_at(self, virtual_rank: int, position: int) -> bool:

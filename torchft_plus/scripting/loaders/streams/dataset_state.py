@@ -94,21 +94,26 @@ class StreamLoader:
 
     def _pass(self) -> Generator[Any]:
         states: Sequence[Any] = self._loaded.get("streams") or [None] * max(1, self.num_workers)
-        skipped, self._round = self._loaded.get("batches", 0), []
+        skipped = self._loaded.get("batches", 0)
+        self._round = []
         if self.num_workers:
             self.base_dataloader.worker_init_fn = _LoadsState(self.worker_init_fn, states)
         with one_pass(self.base_dataloader) as batches:
             yield None
-            self._loaded, self._since_round = {}, 0
+            self._loaded = {}
+            self._since_round = 0
             self._round = [None if state is None else to_json(state) for state in states]
             yield from itertools.islice(self._noting(batches), skipped, None) if self.num_workers else batches
 
     def _noting(self, batches: Iterator[_WithState]) -> Iterator[Any]:
-        newest, previous = list(self._round), -1
+        newest = list(self._round)
+        previous = -1
         for batch, worker, state in batches:
             if worker <= previous:
-                self._round, self._since_round = list(newest), 0
-            newest[worker], previous = state, worker
+                self._round = list(newest)
+                self._since_round = 0
+            newest[worker] = state
+            previous = worker
             self._since_round += 1
             yield batch
 
@@ -145,7 +150,8 @@ class _AddsState:
     """The ``collate_fn`` of a worker."""
 
     def __init__(self, collate: Callable[[Any], Any]) -> None:
-        self._collate, self._encode = collate, _Encoder()
+        self._collate = collate
+        self._encode = _Encoder()
 
     def __call__(self, samples: Any) -> _WithState:
         info = get_worker_info()
@@ -157,7 +163,8 @@ class _LoadsState:
     """The ``worker_init_fn`` of a worker."""
 
     def __init__(self, start: Callable[[int], object] | None, states: Sequence[Any]) -> None:
-        self._start, self._states = start, states
+        self._start = start
+        self._states = states
 
     def __call__(self, worker: int) -> None:
         if self._start is not None:

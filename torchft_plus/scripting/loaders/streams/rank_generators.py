@@ -82,7 +82,8 @@ class RankGenerators:
 
     @contextmanager
     def _with_generators(self, epoch: int, repeats: bool) -> Generator[None]:
-        stream, loaders = self._stream, self._stream.loaders
+        stream = self._stream
+        loaders = self._stream.loaders
         stream.epoch_begins(epoch)
         with loaders.using(self._virtual_rank):
             if (changed := loaders.changes.assign_positions(epoch * EPOCH)) and not repeats:
@@ -110,7 +111,8 @@ class RankGenerators:
 
     def _generators_at(self, epoch: int, follows_on: bool) -> States:
         """Return the generators with which this rank begins ``epoch``. ``follows_on``: it has just ended the one before."""
-        stream, now = self._stream, get_states()
+        stream = self._stream
+        now = get_states()
         if shared := self.shared(epoch):
             return now | shared
         if self._began is not None and self._began.epoch == epoch:
@@ -137,7 +139,8 @@ class RankGenerators:
         version, text = self._field.read(self._stream.manager.reader_states)
         if not text or version // EPOCH != epoch:
             return {}
-        shared, draws = from_json(text)[1], self._stream.draws
+        shared = from_json(text)[1]
+        draws = self._stream.draws
         draws.all.update(shared["states"])
         draws.in_reads.update(shared["in_reads"])
         return unpacked(shared["states"])

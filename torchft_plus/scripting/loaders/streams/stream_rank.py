@@ -142,7 +142,8 @@ class StreamRank:
         """Return the states that the other groups lack, once the run has committed ``done`` batches of ``epoch``."""
         if self._loader is None or self._checked is None or self._loader.epoch != epoch:
             return {}
-        shared, base = self._stream.manager.reader_states, epoch * EPOCH
+        shared = self._stream.manager.reader_states
+        base = epoch * EPOCH
         # The reader counts from the start of its epoch, and the groups from the start of the run.
         states = {
             name: ReaderState(base + state.position, state.json)
@@ -223,7 +224,8 @@ class StreamRank:
         """Return the reader of ``epoch``, which knows the other groups' states up to ``start``."""
         if self._checked is None or self._loader is None or self._loader.epoch != epoch:
             self._checked = self._new_reader(epoch)
-        base, saved = epoch * EPOCH, self._stream.manager.reader_states.items()
+        base = epoch * EPOCH
+        saved = self._stream.manager.reader_states.items()
         self._checked.adopt(
             {name: (at - base, text) for name, (at, text) in saved if 0 <= at - base <= start}
         )
@@ -340,7 +342,8 @@ class StreamRank:
     def _items(
         self, loader: OpenedLoader, items: Iterator[Any], epoch: int, start: int, begun: States
     ) -> Iterator[Any]:
-        stream, is_dealt = self._stream, isinstance(loader.source.given, Dealt)
+        stream = self._stream
+        is_dealt = isinstance(loader.source.given, Dealt)
         for at in itertools.count(start):
             loader.source.before_batch(epoch * EPOCH + at)
             if self._helper == threading.get_ident():

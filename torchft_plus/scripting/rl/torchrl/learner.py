@@ -89,7 +89,9 @@ class Learner:
         plain = [optimizers] if isinstance(optimizers, torch.optim.Optimizer) else list(optimizers)
         delays = dict.fromkeys(plain, 1) | dict(delays or {})
         _check_optimizers(loss, plain, delays)
-        self.manager, self._max_norm, self._max_value = manager, max_norm, max_value
+        self.manager = manager
+        self._max_norm = max_norm
+        self._max_value = max_value
         self._settings = job_of(manager).settings
         # A loss module keeps its networks outside its submodules.
         self._moments = moments_in(
@@ -148,7 +150,8 @@ class Learner:
         self.begin()
         for optimizer, _ in self._optimizers:
             optimizer.zero_grad()
-        step, losses = manager.current_step() + 1, None
+        step = manager.current_step() + 1
+        losses = None
         merged = self._moments if step % self._round_updates == 0 else []
         sums = [moments.pending.to(self._device, copy=True) for moments in merged]
         for tensor in sums:
@@ -217,7 +220,8 @@ class Learner:
                 f"stop is {stop}, but an earlier loop over rounds() had stop={self._last_stop}, so this one would "
                 "train nothing: count stop from the start of the run"
             )
-        self._last_stop, self._round_updates = None, updates
+        self._last_stop = None
+        self._round_updates = updates
         yield from self._rounds(source, updates, stop, reseed)
         self._last_stop = stop
 
@@ -226,7 +230,9 @@ class Learner:
         batches = iter(source) if isinstance(source, Iterable) else iter(source, None)
         while stop is None or manager.current_step() < stop:
             may_act = self.begin()  # A restarted group jumps to the run's step here.
-            step, last, data = manager.current_step(), manager.last_outcome, None
+            step = manager.current_step()
+            last = manager.last_outcome
+            data = None
             if stop is not None and step >= stop:
                 return
             if may_act and (step % updates == 0 or last is None or last.skipped):
@@ -300,7 +306,8 @@ class Round:
 
     def updates(self) -> Iterator[int]:
         """Yield the committed step before each remaining update. Call ``Learner.update`` once in each iteration."""
-        manager, first = self._learner.manager, self._learner.manager.last_outcome
+        manager = self._learner.manager
+        first = self._learner.manager.last_outcome
         while manager.current_step() < self.end:
             if not self._learner.begin():
                 self.data = None
@@ -332,7 +339,8 @@ class _HeldTensors(nn.Module):
 
     def __init__(self, loss: LossModule, keys: Collection[str] | None) -> None:
         super().__init__()
-        self._call, self._keys = loss.__call__, keys
+        self._call = loss.__call__
+        self._keys = keys
         for name, parameter in loss.named_parameters():
             self.register_parameter(name.replace(".", ":"), parameter)
         # A network that shares layers with another holds their detached parameters as buffers.

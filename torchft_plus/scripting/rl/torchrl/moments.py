@@ -24,7 +24,9 @@ class SharedMoments(nn.Module):
 
     def __init__(self, size: int, key: str | tuple[str, ...] = "observation", eps: float = 1e-4) -> None:
         super().__init__()
-        self.size, self.key, self.eps = size, key, eps
+        self.size = size
+        self.key = key
+        self.eps = eps
         self.sums = torch.zeros(2 * size + 1, dtype=torch.float64, device="cpu")
         """The committed sums of the observations and of their squares, and their number."""
         self.pending = torch.zeros_like(self.sums)

@@ -36,7 +36,9 @@ class CommittedWeights(WeightSyncScheme):
         require(Feature.TORCHRL_WEIGHTS)
         super().__init__()
         self.reader: WeightReader | None = None
-        self._name, self._first_wait_s, self._options = name, first_wait_s, options
+        self._name = name
+        self._first_wait_s = first_wait_s
+        self._options = options
 
     @property
     def version(self) -> Version | None:
@@ -71,7 +73,8 @@ class CommittedWeights(WeightSyncScheme):
             raise TypeError(
                 f"CommittedWeights cannot update a {type(context).__name__}: use one Collector in each worker process"
             )
-        self.model_id, self.context = model_id, context
+        self.model_id = model_id
+        self.context = context
 
     def _setup_connection_and_weights_on_receiver_impl(self, *, worker_idx: int | None = None) -> None:
         model: Any = self.model

@@ -46,7 +46,9 @@ class _Replicated:
     """Stands in for a trainer's collector and its optimization stepper."""
 
     def __init__(self, trainer: Any, manager: Manager) -> None:
-        self.collector, self._trainer, self._manager = trainer.collector, trainer, manager
+        self.collector = trainer.collector
+        self._trainer = trainer
+        self._manager = manager
         _refuse_unsupported(trainer)
         self._frames = self.collector.frames_per_batch * trainer.frame_skip
         self._warm_batches = max(0, math.ceil(self.collector.init_random_frames / self._frames) - 1)
@@ -71,14 +73,16 @@ class _Replicated:
             **_optimization(trainer),
         )
         self._sets_priorities = isinstance(trainer.optimization_stepper, TD3OptimizationStepper)
-        self._sample, trainer._process_optim_batch_hook = trainer._process_optim_batch_hook, self._next_batch
+        self._sample = trainer._process_optim_batch_hook
+        trainer._process_optim_batch_hook = self._next_batch
         self._running: tuple[Round, Iterator[int]] | None = None
 
     def __getattr__(self, name: str) -> Any:
         return getattr(vars(self).get("collector"), name)
 
     def __iter__(self) -> Iterator[TensorDictBase]:
-        trainer, source = self._trainer, _Source(self.collector, self._catch_up)
+        trainer = self._trainer
+        source = _Source(self.collector, self._catch_up)
         if trainer.collected_frames:
             raise SettingsError(
                 "the trainer has loaded a checkpoint of its own or has trained before: resume with manager.load_checkpoint"
@@ -98,10 +102,12 @@ class _Replicated:
 
     def _catch_up(self) -> None:
         """Before collecting, bring the trainer's counters and its collector up to date if it has missed rounds."""
-        trainer, number = self._trainer, self._manager.current_step() // self._updates
+        trainer = self._trainer
+        number = self._manager.current_step() // self._updates
         if number and trainer.collected_frames != (frames := (self._warm_batches + number) * self._frames):
             missed = (frames - trainer.collected_frames) // self._frames
-            trainer.collected_frames, self.collector._frames = frames, frames // trainer.frame_skip
+            trainer.collected_frames = frames
+            self.collector._frames = frames // trainer.frame_skip
             for hook, arguments in trainer._post_steps_ops:
                 if isinstance(_stepped_by(hook), nn.Module):  # Exploration that is annealed with each batch.
                     for _ in range(missed - 1):
@@ -130,7 +136,8 @@ class _Replicated:
         return losses
 
     def _update(self, batch: TensorDictBase | None) -> TensorDictBase | None:
-        losses, outcome = self.learner.update(batch), self._manager.last_outcome
+        losses = self.learner.update(batch)
+        outcome = self._manager.last_outcome
         if outcome is not None and not outcome.refused:
             for scheduler, every in self._schedules:
                 if self._manager.current_step() % every == 0:
@@ -149,8 +156,10 @@ class _Source:
     """A collector as a function that calls ``before`` first."""
 
     def __init__(self, collector: Any, before: Callable[[], None]) -> None:
-        self._batches, self._before = iter(collector), before
-        self.set_seed, self.reset = collector.set_seed, collector.reset
+        self._batches = iter(collector)
+        self._before = before
+        self.set_seed = collector.set_seed
+        self.reset = collector.reset
 
     def __call__(self) -> TensorDictBase:
         self._before()
@@ -158,7 +167,8 @@ class _Source:
 
 
 def _refuse_unsupported(trainer: Any) -> None:
-    stepper, collector = trainer.optimization_stepper, trainer.collector
+    stepper = trainer.optimization_stepper
+    collector = trainer.collector
     known = (type(None), stock.DefaultOptimizationStepper, TD3OptimizationStepper)
     stages = (hooks for name, hooks in vars(trainer).items() if name.endswith("_ops"))
     hooks = [getattr(hook.__wrapped__, "__self__", hook.__wrapped__) for stage in stages for hook, _ in stage]
@@ -203,7 +213,8 @@ def _optimization(trainer: Any) -> dict[str, Any]:
 
 def _updates_per_epoch(trainer: Any) -> int:
     """Return ``optim_steps_per_batch``, or fewer if a pass over the replay buffer ends sooner."""
-    buffer, limits = trainer.replay_buffer, [trainer.optim_steps_per_batch]
+    buffer = trainer.replay_buffer
+    limits = [trainer.optim_steps_per_batch]
     if buffer is not None and isinstance(buffer.sampler, SamplerWithoutReplacement) and buffer.batch_size:
         whole, rest = divmod(buffer.storage.max_size, buffer.batch_size)
         limits.append(whole + bool(rest and not buffer.sampler.drop_last))

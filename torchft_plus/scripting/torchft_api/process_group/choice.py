@@ -50,7 +50,9 @@ class ChosenGroup(StepObserver):
         current: Callable[[], Communicator | None],
     ) -> None:
         pg = pg if pg is None or isinstance(pg, ProcessGroup) else _in_place_of(pg)
-        self._pg, self._optimized, self._current = pg, optimized, current
+        self._pg = pg
+        self._optimized = optimized
+        self._current = current
         self._expected = _expected_backend() if pg is None else pg.backend_name
         self._reduced: list[torch.device] = []
         self._backend: Backend | None = None

@@ -32,7 +32,8 @@ class ProcessGroupWrapper(ProcessGroup):
         if pg is None:
             raise ValueError("pg is None: pass the process group to be wrapped")
         self._pg = pg
-        self.backend_name, self._identity = pg.backend_name, pg._identity
+        self.backend_name = pg.backend_name
+        self._identity = pg._identity
 
     @property
     def parent(self) -> ProcessGroup:
@@ -182,7 +183,8 @@ class FakeProcessGroupWrapper(ProcessGroupWrapper):
     def take_error(self) -> Exception | None:
         """Return and clear the error passed to ``report_future_error``."""
         with self._lock:
-            error, self._pending = self._pending, None
+            error = self._pending
+            self._pending = None
             return error
 
     def backend(self) -> Backend:

@@ -60,7 +60,8 @@ class Registrable(Base):
             dist.Backend.register_backend(unique, lambda *_: self, devices=["cpu", "cuda"])
             # If the default group is bound to a device (always, with torch 2.16's NCCL), torch would look for a native backend.
             world: Any = dist.group.WORLD
-            device, world.bound_device_id = world.bound_device_id, None
+            device = world.bound_device_id
+            world.bound_device_id = None
             try:
                 # Only this rank creates the group, so no other rank may be required to take part.
                 dist.new_group(
@@ -83,4 +84,5 @@ class Registrable(Base):
             dist.destroy_process_group(self)
         elif not self._known_to_torch:
             _registry._unregister_process_group(self._registered_name)
-        self._registered_name, self._known_to_torch = "", False
+        self._registered_name = ""
+        self._known_to_torch = False

@@ -125,7 +125,8 @@ class ProcessGroup(Registrable):
         del group_rank, group_world_size, global_ranks
         self._last_quorum_id = self._last_quorum_id + 1 if quorum_id is None else quorum_id
         with self._communicator_lock:
-            old, owned = self._communicator, self._owned
+            old = self._communicator
+            owned = self._owned
         if old is not None and owned:
             old.retire()
         spec = CommunicatorSpec(
@@ -143,7 +144,8 @@ class ProcessGroup(Registrable):
     ) -> None:
         """Name this rank for messages and for its handle. ``group_rank`` and ``group_world_size`` are ignored."""
         del group_rank, group_world_size
-        self._identity.replica_id, self._identity.global_rank = replica_id, global_rank
+        self._identity.replica_id = replica_id
+        self._identity.global_rank = global_rank
 
     def get_reconfigure_handle(self) -> str:
         """Return the string that identifies this group in its peers' ``reconfigure``. The first call starts a TCP store."""
@@ -164,8 +166,10 @@ class ProcessGroup(Registrable):
 
     def _replace(self, communicator: Communicator | None, owned: bool) -> None:
         with self._communicator_lock:
-            old, old_owned = self._communicator, self._owned
-            self._communicator, self._owned = communicator, owned
+            old = self._communicator
+            old_owned = self._owned
+            self._communicator = communicator
+            self._owned = owned
         if old is not None and old_owned and old is not communicator:
             old.retire()
 
@@ -426,7 +430,8 @@ def reconfigure_with_store(
         store.set("uuid", str(secrets.randbits(63)))
     options = ReconfigureOptions()
     options.handles = [store.get(f"handle/{peer}").decode() for peer in range(world_size)]
-    options.uuid, options.timeout = int(store.get("uuid")), timeout
+    options.uuid = int(store.get("uuid"))
+    options.timeout = timeout
     pg.reconfigure(options).wait()
 
 

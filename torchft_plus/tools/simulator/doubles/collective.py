@@ -27,7 +27,8 @@ class Operation(PostedOperation):
 
     def __init__(self, gradient: Gradient | None, label: str, tensor: torch.Tensor | None) -> None:
         super().__init__()
-        self.gradient, self.tensor = gradient, tensor
+        self.gradient = gradient
+        self.tensor = tensor
         self.number = 0.0 if tensor is None else float(tensor[0])
         self.label = label
         """Identifies the reduction within its step. Communicators match operations by order, so they could mix two up."""
@@ -40,7 +41,9 @@ class Seat:
     _device = torch.device("cpu")
 
     def __init__(self, collective: Collective, life: Life, spec: CommunicatorSpec) -> None:
-        self.collective, self.life, self.spec = collective, life, spec
+        self.collective = collective
+        self.life = life
+        self.spec = spec
         self.error: CommunicatorError | None = None
         self.operations: list[Operation] = []
         self.slow: list[Operation] = []
@@ -211,7 +214,8 @@ class Collective:
         operation.finish()
 
     def _slowness_ms(self, seat: Seat, index: int) -> int:
-        world, chance = self._world, self._world.settings.slow_reduction_chance
+        world = self._world
+        chance = self._world.settings.slow_reduction_chance
         if not chance or world.calm or len(self.seats) == 1 or not world.chance(chance):
             return 0
         world.hit("a reduction is slow")
@@ -233,7 +237,8 @@ class Collective:
                 continue
             if other.life.paused or not other.life.alive:
                 return True
-            mine, theirs = seat.life.host, other.life.host
+            mine = seat.life.host
+            theirs = other.life.host
             if self._network.blocked(mine, theirs) or self._network.blocked(theirs, mine):
                 return True
         return False
@@ -268,7 +273,8 @@ class Backend:
     carries_state = True
 
     def __init__(self, collectives: Collectives, life: Life) -> None:
-        self._collectives, self._life = collectives, life
+        self._collectives = collectives
+        self._life = life
 
     def create(self, spec: CommunicatorSpec) -> Seat:
         if spec.is_test:

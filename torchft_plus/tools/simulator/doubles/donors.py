@@ -33,7 +33,9 @@ class Server:
 
     def publish(self, head: Head, update_follows: bool = False) -> None:
         """Record that the live state is at ``head``."""
-        self.published, self.changing, self.withdrawn = head, False, False
+        self.published = head
+        self.changing = False
+        self.withdrawn = False
         self._serve_point()
 
     def before_update(self) -> None:
@@ -90,7 +92,9 @@ class Directory:
     """All state servers, by address. ``on_transfer`` is called with each donor that begins to send."""
 
     def __init__(self, network: Network, on_transfer: Callable[[Life], None]) -> None:
-        self._network, self._world, self._on_transfer = network, network.world, on_transfer
+        self._network = network
+        self._world = network.world
+        self._on_transfer = on_transfer
         self._servers: dict[str, tuple[Life, Server]] = {}
 
     def add(self, life: Life, server: Server) -> None:
@@ -123,7 +127,8 @@ class Directory:
             digests = {holder: state_digest(snapshot) for holder, snapshot in held.items()}
             if digests[donor] != donor_choice.largest_set(digests, donors):
                 continue
-            life, updates = self._servers[donor][0], replica.updates
+            life = self._servers[donor][0]
+            updates = replica.updates
             replica.first_byte(head, state)
             self._on_transfer(life)
             transfer_ms = self._network.delay_ms(life.host, reader.host) + world.between(
@@ -160,7 +165,8 @@ class Directory:
         agreeing = [
             donor for donor in held if digests[donor] == donor_choice.largest_set(digests, list(donors))
         ]
-        state, updates = held[agreeing[0]], replica.updates
+        state = held[agreeing[0]]
+        updates = replica.updates
         replica.first_byte(head, state)
         seat = connect()
         senders = [seat.collective.seats[rank] for rank in donors.values()]
@@ -196,7 +202,8 @@ class Directory:
 
     def _manifest(self, reader: Life, donor: str, head: Head, cancel: Event) -> State | None:
         """Wait for a donor's snapshot for as long as it answers, without making it keep a copy."""
-        stall_ms, answered_ms = self._world.settings.timeouts.transfer_stall_ms, reader.now_ms
+        stall_ms = self._world.settings.timeouts.transfer_stall_ms
+        answered_ms = reader.now_ms
         wait_ms = self._world.delay_ms()
         while not cancel.wait(wait_ms / 1000) and reader.now_ms - answered_ms <= stall_ms:
             wait_ms = POLL_MS
@@ -219,12 +226,14 @@ class Directory:
         return True
 
     def _acquire(self, reader: Life, donor: str, head: Head, cancel: Event) -> State | None:
-        stall_ms, since_ms = self._world.settings.timeouts.transfer_stall_ms, reader.now_ms
+        stall_ms = self._world.settings.timeouts.transfer_stall_ms
+        since_ms = reader.now_ms
         slow = not self._world.calm and self._world.chance(self._world.settings.bad_transfer_chance / 2)
         # A donor whose first address stalls and whose second one is slow sends its manifest very late.
         wait_ms = self._world.between((0, 8 * stall_ms)) if slow else self._world.delay_ms()
         while not cancel.wait(wait_ms / 1000):
-            server, wait_ms = self._reach(reader, donor), POLL_MS
+            server = self._reach(reader, donor)
+            wait_ms = POLL_MS
             answer = None if server is None else server.acquire(head)
             if isinstance(answer, State):
                 return answer

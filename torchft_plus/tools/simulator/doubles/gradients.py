@@ -19,7 +19,8 @@ class Gradients:
         self._world = world
         self._dropped = dropped
         self._weight = 0.0
-        self._flaw, self._norm = "", 1.0
+        self._flaw = ""
+        self._norm = 1.0
         self._posted_on: Seat | None = None
         self.own: Gradient | None = None
         self.spikes = 0
@@ -31,14 +32,17 @@ class Gradients:
     def set_scale(self, exponent: int) -> None: ...
 
     def begin(self, communicator: Seat | None, weight: float) -> None:
-        self.begun_on, self._weight, self._posted_on = communicator, weight, None
+        self.begun_on = communicator
+        self._weight = weight
+        self._posted_on = None
 
     def has_posted(self) -> bool:
         return self._posted_on is not None
 
     def post(self, communicator: Seat) -> Posted:
         if self.operation is None or communicator is not self._posted_on:
-            own, draw = self.own if self._weight else None, self._world.random.random()
+            own = self.own if self._weight else None
+            draw = self._world.random.random()
             self._flaw = "" if self._world.calm or draw > 0.03 else "stale" if draw > 0.01 else "not finite"
             self._norm = 1.0 if own is None else 1 + SPIKE * self.spikes / len(own.batches)
             if own is not None and self.spikes:

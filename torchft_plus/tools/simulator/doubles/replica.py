@@ -55,7 +55,8 @@ class Replica:
 
     def first_byte(self, head: Head, state: State) -> None:
         """Record the arrival of the manifest. From now on, the fetch writes into the live tensors."""
-        self.content, self._manifest = TORN, (head, state)
+        self.content = TORN
+        self._manifest = (head, state)
         self._changed.notify_all()
         self.on_manifest()
 
@@ -71,13 +72,17 @@ class CatchUp:
     """Test double for ``CatchUp``. The "optimizer" of a recorded step is the tuple of its gradients."""
 
     def __init__(self, life: Life, replica: Replica, on_hang: Callable[[], None]) -> None:
-        self._life, self._replica, self._on_hang, self.max_bytes = life, replica, on_hang, 1
+        self._life = life
+        self._replica = replica
+        self._on_hang = on_hang
+        self.max_bytes = 1
         self.reset()
 
     def reset(self) -> None:
         self.base: Head | None = None
         self.values_taken = self.abandoned = self._loaded = self._wrong = False
-        self.applied_steps, self.peak = 0, (0, 0)
+        self.applied_steps = 0
+        self.peak = (0, 0)
         self._steps: list[tuple[Gradient, ...]] = []
 
     def begin(self, base: Head) -> None:
@@ -85,7 +90,8 @@ class CatchUp:
         self.base = base
 
     def abandon(self) -> None:
-        self.abandoned, self._steps = True, []
+        self.abandoned = True
+        self._steps = []
 
     def take_values(self, timeout_ms: int) -> bool:
         self.values_taken = self.values_taken or self._replica.load_positions(self.base, timeout_ms)
@@ -116,7 +122,9 @@ class CatchUp:
     def replay(self, received: Fetched, budget_ms: float | None, on_step: Callable[[], object]) -> bool:
         replica = self._replica
         if not self._loaded:
-            replica.content, replica.flips, self._loaded = received.state.content, received.state.flips, True
+            replica.content = received.state.content
+            replica.flips = received.state.flips
+            self._loaded = True
         count = len(self._steps) if budget_ms is None else LEAST_STEPS + int(budget_ms)
         for gradients in self._steps[:count]:
             on_step()

@@ -21,7 +21,8 @@ class Sentinel:
     """Test double for ``Sentinel``. A bit flip is an integer, which also determines its slice."""
 
     def __init__(self, life: Life, replica: Replica) -> None:
-        self._world, self._replica = life.world, replica
+        self._world = life.world
+        self._replica = replica
         self._digests: deque[pb.SliceDigest] = deque(maxlen=KEPT_DIGESTS)
         self._late: list[pb.SliceDigest] = []
         self._inspect: pb.SliceDigest | None = None

@@ -9,8 +9,10 @@ from torchft_plus.tools.simulator.world import World
 
 def check_batch(world: World, outcome: StepOutcome, result: tuple[Gradient, ...]) -> None:
     """Check that no micro-batch is counted twice, no group exceeds its limit, and top-ups fill the available capacity."""
-    policy, names = world.settings.batch, [name for gradient in result for name, _ in gradient.batches]
-    what, most = f"{outcome.head} commits {result}", policy.max_micro_batches or policy.shards
+    policy = world.settings.batch
+    names = [name for gradient in result for name, _ in gradient.batches]
+    what = f"{outcome.head} commits {result}"
+    most = policy.max_micro_batches or policy.shards
     if not len(set(names)) == len(names) == outcome.micro_batches:
         world.fail("P13", f"expected {outcome.micro_batches} distinct micro-batches, but {what}")
     if any(len(gradient.batches) > most for gradient in result):

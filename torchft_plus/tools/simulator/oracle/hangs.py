@@ -16,7 +16,8 @@ class HangOracle:
     """Compares the events of groups and Lighthouses with the hangs that were injected."""
 
     def __init__(self, world: World, quorums: QuorumOracle) -> None:
-        self._world, self._quorums = world, quorums
+        self._world = world
+        self._quorums = quorums
         self._timeouts: Counter[tuple[Process, Process]] = Counter()
         """How often the first process has timed out while it waited for the second, which was hung."""
         self._overdue: set[Process] = set()
@@ -50,7 +51,8 @@ class HangOracle:
             self._world.fail("M21", f"{group.process} leaves with the newest state, during a stall")
 
     def _check_exactly(self, writer: str, group: GroupView, kind: str, fields: Mapping[str, Any]) -> None:
-        process, hung = group.process, group.hung_ranks
+        process = group.process
+        hung = group.hung_ranks
         if writer == "lighthouse":
             if kind == "lost" and fields.get("stalled") and not hung:
                 self._world.fail("L6", f"{process} is evicted as stalled, but none of its ranks is hung")

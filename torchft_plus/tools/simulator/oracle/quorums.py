@@ -19,7 +19,8 @@ class QuorumOracle:
     """Tracks the valid lineage and checks every process against it."""
 
     def __init__(self, network: Network) -> None:
-        self._network, self.world = network, network.world
+        self._network = network
+        self.world = network.world
         self._lighthouse: LighthouseView | None = None
         """The Lighthouse that wrote to the store last."""
         self.groups: list[GroupView] = []
@@ -51,7 +52,8 @@ class QuorumOracle:
 
     def stored(self, lighthouse: LighthouseView, record: Record, before: Quorum | None) -> None:
         """Check a written record: ids increase, and each id names one quorum. ``before`` is the previous quorum."""
-        self._lighthouse, quorum = lighthouse, record.q_last
+        self._lighthouse = lighthouse
+        quorum = record.q_last
         if quorum is None:
             if self._last_id and not self.disk_lost:
                 self.world.fail("L1", f"quorum {self._last_id} is missing from the store")
@@ -82,7 +84,8 @@ class QuorumOracle:
             self._rewind(lighthouse, quorum)
         elif quorum.id > self._last_id:
             self.lineage = self._lineage_of[quorum.id]  # A member of a newer quorum returned in time (R2).
-        self._last_id, self.disk_lost = quorum.id, False
+        self._last_id = quorum.id
+        self.disk_lost = False
 
     def _check_members(self, lighthouse: LighthouseView, quorum: Quorum) -> None:
         """Check that replica ids are unique and that no member has been evicted."""
@@ -140,7 +143,8 @@ class QuorumOracle:
                 group.stranded = True
 
     def _check_base(self, lighthouse: LighthouseView, quorum: Quorum, before: Quorum | None) -> None:
-        base, chain = quorum.base, self.lineage
+        base = quorum.base
+        chain = self.lineage
         if chain.has(base) and base.step == chain.last_step:
             lost_steps = 0
             if quorum.reload:
@@ -221,7 +225,8 @@ class QuorumOracle:
                 if group.alive and core is not None and core.in_sync and lighthouse.counts(group.process):
                     self.world.fail("L5", f"{group.process} holds {core.head}, but: {text}")
         elif self._owed is not None:
-            lost_steps, said = self._owed[1], re.search(r"(\d+) steps are lost", text)
+            lost_steps = self._owed[1]
+            said = re.search(r"(\d+) steps are lost", text)
             if said is None or int(said[1]) > max(0, lost_steps):
                 self.world.fail("L5", f"{lost_steps} steps are lost, but: {text}")
             self._owed = None
@@ -286,7 +291,9 @@ class QuorumOracle:
 
     def _is_healthy(self, group: GroupView) -> bool:
         """Return True if the group has been reachable and fast for long enough to answer a ping."""
-        settings, network, life = self.world.settings, self._network, group.leader
+        settings = self.world.settings
+        network = self._network
+        life = group.leader
         limit_ms = settings.timeouts.heartbeat_timeout_ms
         slow_ms = settings.pace.slow_message_ms if settings.pace.slow_message_chance else 0
         answer_ms = 2 * max(slow_ms, settings.pace.delay_ms[1]) + settings.pace.settle_ms[1]

@@ -23,7 +23,8 @@ class SentinelOracle:
     """Checks that every divergence is detected and that no healthy group is reported as diverged."""
 
     def __init__(self, world: World, groups: list[GroupView]) -> None:
-        self._world, self._groups = world, groups
+        self._world = world
+        self._groups = groups
         self._diverged: set[GroupView] = set()
         """Groups that know they differ from the majority and have not started to recover."""
 
@@ -91,7 +92,9 @@ class SentinelOracle:
 
     def fetched(self, rank: RankView, fetched: Fetched) -> None:
         """Check that a joiner never loads the state of a minority of its donors."""
-        state, held, rank.unheeded_commits = fetched.state, fetched.donors_flips, 0
+        state = fetched.state
+        held = fetched.donors_flips
+        rank.unheeded_commits = 0
         if state.content.startswith(WRONG):
             self._world.fail("M15", f"{rank.name} has fetched a wrongly replayed state")
         if held and 2 * sum(flips == state.flips for flips in held) < len(held):

@@ -58,7 +58,9 @@ class StepOracle:
 
         An incorrect replay is allowed only in a group that does not report itself to the Lighthouse as a holder (M15).
         """
-        head, own, leader = rank.core.head, rank.replica.content, rank.group.core
+        head = rank.core.head
+        own = rank.replica.content
+        leader = rank.group.core
         if own.startswith(WRONG):
             if leader is not None and leader.in_sync:
                 self.world.fail("M15", f"{rank.name} counts as a holder of {head} after a wrong replay")
@@ -149,7 +151,8 @@ class StepOracle:
 
     def torchft_answered(self, caller: torchft_pb2.QuorumMember, quorum: torchft_pb2.Quorum) -> None:
         """Check what torchft's managers rely on: a quorum includes the caller, an id is unique, and a failure changes the id."""
-        name, names = caller.replica_id, [member.replica_id for member in quorum.participants]
+        name = caller.replica_id
+        names = [member.replica_id for member in quorum.participants]
         self.world.trace(name, "at step {} is in quorum {} of {}", caller.step, quorum.quorum_id, names)
         if caller not in quorum.participants or len(names) < self.world.settings.lighthouse.min_replicas:
             self.world.fail("L4", f"{name} at step {caller.step} is answered with {quorum}")
@@ -199,10 +202,8 @@ class StepOracle:
             self.world.fail("P1", f"the script saw a result other than the committed one: {what}")
 
     def _compare(self, rank: RankView, outcome: StepOutcome, result: tuple[Gradient, ...]) -> None:
-        key, contributions = (
-            key_of(outcome.head),
-            tuple(batch for contribution in result for batch in contribution.batches),
-        )
+        key = key_of(outcome.head)
+        contributions = tuple(batch for contribution in result for batch in contribution.batches)
         if key not in self._commits:
             self._check_accounts(outcome, contributions)
             self._count_calm(len(result) + self._spares(outcome))
@@ -214,7 +215,8 @@ class StepOracle:
             self.world.fail("P1", f"{rank.name}: {outcome.head} has {own}, others have {first}")
 
     def _spares(self, outcome: StepOutcome) -> int:
-        policy, members = self.world.settings.batch, self._quorums[outcome.head.quorum_id].groups
+        policy = self.world.settings.batch
+        members = self._quorums[outcome.head.quorum_id].groups
         return max(0, members - min(policy.shards or members, policy.active_groups or members))
 
     def _count_calm(self, groups: int) -> None:

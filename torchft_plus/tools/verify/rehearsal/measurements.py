@@ -136,7 +136,8 @@ class Measurements:
                 pass
 
     def _on_commit(self, event: Event) -> None:
-        group, fault = event.replica_id, self._fault
+        group = event.replica_id
+        fault = self._fault
         commit_s = event.time - self._committed_s[group] if group in self._committed_s else None
         self._committed_s[group] = event.time
         if fault is None:

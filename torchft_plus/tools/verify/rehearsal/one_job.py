@@ -17,7 +17,8 @@ from torchft_plus.core.process.verify_orders import STOCK_VARIABLE
 
 def variables(of_rank: Mapping[str, str], groups: int, port: str) -> dict[str, str]:
     """Return the variables that differ from those of the group's rank."""
-    ranks, per_host = int(of_rank["WORLD_SIZE"]), int(of_rank["LOCAL_WORLD_SIZE"])
+    ranks = int(of_rank["WORLD_SIZE"])
+    per_host = int(of_rank["LOCAL_WORLD_SIZE"])
     rank = int(of_rank["REPLICA_ID"].rpartition("_")[2]) * ranks + int(of_rank["RANK"])
     return {
         STOCK_VARIABLE: str(ranks),

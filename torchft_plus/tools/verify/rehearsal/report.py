@@ -47,7 +47,8 @@ def conclude(
     """Return the exit status and the report. ``summary`` is None if the Lighthouse did not start."""
     if stages.refusal:
         return Outcome.INCONCLUSIVE, f"Inconclusive: {stages.refusal}."
-    measured, limits = stages.measurements, _limits(run)
+    measured = stages.measurements
+    limits = _limits(run)
     near = [span for span, limit in limits.items() if measured.seconds.get(span, 0.0) > _NEAR * limit.seconds]
     outcome, verdict = _verdict(stages, summary)
     if outcome is Outcome.SAFE and near:
@@ -159,7 +160,8 @@ def _setting_rows(run: RunFile, measured: Measurements) -> list[tuple[str, ...]]
 
 
 def _cost_rows(measured: Measurements, stock: StockTiming) -> list[tuple[str, ...]]:
-    step_s, ours = usual_step_s(measured.steps_s), measured.memory
+    step_s = usual_step_s(measured.steps_s)
+    ours = measured.memory
     ratio = f" ({step_s / stock.step_s:.2f} x)" if step_s and stock.step_s else ""
     rows: list[tuple[str, ...]] = [
         ("cost", "this job", "stock job"),

@@ -85,7 +85,8 @@ class Stages:
         """Why the ``LINK_STAGES`` that had not passed were taken out of ``planned``, if they were."""
         self.measurements = Measurements()
         self._link = LinkTrial(groups, ranks, lighthouse_blocker)
-        self._groups, self._limit_s = groups, limit_s
+        self._groups = groups
+        self._limit_s = limit_s
         self._progress_s: float | None = None
         """When the stage began, or when a group last completed one of the steps that it requires."""
         self._doomed: set[str] = set()
@@ -187,7 +188,8 @@ class Stages:
         return self._steps[group] < (FIRST_STEPS if self._stage is Stage.TRAIN else _LATER_STEPS)
 
     def _on_commit(self, event: Event, now_s: float) -> None:
-        group, step = event.replica_id, event.integer("step")
+        group = event.replica_id
+        step = event.integer("step")
         is_new = group not in self._doomed
         self._last_step = max(self._last_step, step)
         if self._stage is Stage.LEAVE_OUT and group == self._link.victim and self._link.was_missed(now_s):

@@ -58,7 +58,8 @@ class Leaving:
             self._runtime.loop.drop_inputs()
 
     def _is_among_last(self) -> bool:
-        job, runtime = self._job, self._runtime
+        job = self._job
+        runtime = self._runtime
         if not (job.writer.role.committed and job.writer.role.holds_state):
             return False
         if runtime.mailbox.is_relieved and not runtime.mailbox.save_is_wanted:

@@ -28,7 +28,8 @@ class GroupExchange:
     """All ranks of a group must make the same calls in the same order. Each thread needs its own ``name``."""
 
     def __init__(self, runtime: Runtime, name: str = "job") -> None:
-        self._runtime, self._name = runtime, name
+        self._runtime = runtime
+        self._name = name
         self._store: dist.Store | None = None
         self._calls = 0
         self._place = 0.0
@@ -61,7 +62,8 @@ class GroupExchange:
         self._calls += 1
         topic = f"{self._name} {self._calls}"
         every_s = self._runtime.timeouts.current.timeout_ms / 2000
-        look_at_s, has_warned = time.monotonic() + every_s, False
+        look_at_s = time.monotonic() + every_s
+        has_warned = False
 
         def check(failure: str) -> None:
             nonlocal look_at_s, has_warned
@@ -103,7 +105,8 @@ class GroupExchange:
 
     def _collectives(self, limit_ms: int, check: Callable[[str], None]) -> WithinGroup:
         settings = self._runtime.settings
-        rank, ranks = settings.group_rank, settings.group_world_size
+        rank = settings.group_rank
+        ranks = settings.group_world_size
         return WithinGroup(self._connect(), rank, ranks, settings.bind_host, limit_ms, check)
 
     def _connect(self) -> dist.Store:
@@ -120,7 +123,8 @@ class GroupExchange:
         """After a ``failure`` the control thread gets time to notice a death, which it reports with the right exit status."""
         if not self.control_thread_runs:
             return
-        control_thread, end_s = self._runtime.control_thread, time.monotonic() + deadlines.CAUSE_OF_FAILURE.s
+        control_thread = self._runtime.control_thread
+        end_s = time.monotonic() + deadlines.CAUSE_OF_FAILURE.s
         while failure and not control_thread.lost and time.monotonic() < end_s:
             time.sleep(0.01)
         if control_thread.lost:

@@ -68,7 +68,8 @@ class GroupRanks(StepObserver):
     stage = Stage.LAYOUT
 
     def __init__(self, runtime: Runtime, exchange: GroupExchange) -> None:
-        self._runtime, self._exchange = runtime, exchange
+        self._runtime = runtime
+        self._exchange = exchange
         self.rank, self.size = runtime.settings.group_rank, runtime.settings.group_world_size
         self.reducer: GradientReducer | None = None
         """Any attached reducer, since all have the same weight. DiLoCo has none, and its ranks' weights are equal."""
@@ -181,7 +182,8 @@ class GroupRanks(StepObserver):
             reducer.scatter_rest()
 
     def _average(self) -> None:
-        group, averaged = self.collectives(), self._layout.averaged
+        group = self.collectives()
+        averaged = self._layout.averaged
         share = 1.0 if self.reducer is None else self.reducer.share
         has_gradient = [share > 0 and parameter.grad is not None for _, parameter in averaged]
         used = group.on_any_rank(has_gradient, averaged[0][1].device) if averaged else []

@@ -41,7 +41,8 @@ class BarrierClient:
     """
 
     def __init__(self, settings: Settings, before_exit: Callable[[], object] = lambda: None) -> None:
-        self._settings, self._before_exit = settings, before_exit
+        self._settings = settings
+        self._before_exit = before_exit
         self.current_report = BarrierReport(Process(settings.replica_id, settings.incarnation))
         self._changed = threading.Condition()
         self._wanted = self._sent = self._answered = 0
@@ -82,7 +83,8 @@ class BarrierClient:
             changes: fields of ``current_report``.
         """
         self.update(**changes)
-        limit_s, told = max(timeout_s, silence_s), False
+        limit_s = max(timeout_s, silence_s)
+        told = False
         with self._changed:
             wanted = self._wanted
             while self._answered < wanted:
@@ -103,7 +105,8 @@ class BarrierClient:
         with self._changed:
             self._closed = True
             self._changed.notify_all()
-            channel, thread = self._channel, self._thread
+            channel = self._channel
+            thread = self._thread
         if channel is not None:
             channel.close()
         if thread is not None:
@@ -159,7 +162,8 @@ class BarrierClient:
                 )
                 if self._channel is not channel:
                     return
-                self._sent, report = self._wanted, self.current_report
+                self._sent = self._wanted
+                report = self.current_report
             due_s = time.monotonic() + REPORT_EVERY_MS / 1000
             yield _request(self._settings.job_id, report).SerializeToString()
 
@@ -175,13 +179,15 @@ class BarrierClient:
             {**reply.results, **reply.texts},
         )
         with self._changed:
-            self._answered, self._answer = self._sent, answer
+            self._answered = self._sent
+            self._answer = answer
             self._unanswered_s = self._refused_s = 0.0
             self._changed.notify_all()
 
 
 def _request(job_id: str, report: BarrierReport) -> pb.BoardRequest:
-    head, work = report.head, report.work or Work("", 0)
+    head = report.head
+    work = report.work or Work("", 0)
     return pb.BoardRequest(
         job_id=job_id,
         process=wire.process_out(report.process),

@@ -40,7 +40,8 @@ from torchft_plus.core.manager.settings import Settings, SharedTimeouts
 
 logger = get_logger("core.manager.job.peers.meetings", former="manager.job.peers.meetings")
 
-_SHORTEST_POLL_S, _LONGEST_POLL_S = 0.005, 0.25
+_SHORTEST_POLL_S = 0.005
+_LONGEST_POLL_S = 0.25
 """The pause between two questions."""
 _BUSY_AFTER_MS = 1_000
 _KEPT_SAVES = 64
@@ -71,7 +72,10 @@ class Barriers:
         emit: Callable[..., None],
         busy: Callable[[str], AbstractContextManager[object]],
     ) -> None:
-        self._settings, self._timeouts, self._role, self._emit = settings, timeouts, role, emit
+        self._settings = settings
+        self._timeouts = timeouts
+        self._role = role
+        self._emit = emit
         self._busy = busy
         self._link = BarrierClient(settings, self._report_failed_start) if settings.group_rank == 0 else None
         self._head: Head | None = None
@@ -195,7 +199,8 @@ class Barriers:
 
         A group that is writing it, and has not left, is waited for.
         """
-        link, role = self._link, self._role
+        link = self._link
+        role = self._role
         if link is None:
             return False
         question = self._state() | {"head": role.head, "writer": "", "term": 0, "waits_for": OVERDUE + key}
@@ -275,8 +280,11 @@ class Barriers:
         A group that ``may_be_behind`` first gives those with a newer state the time to report.
         """
         role = self._role
-        role.is_leaving, role.term = True, 0
-        self._calls, self._marks, self._barrier_count = Counter(), {}, 1
+        role.is_leaving = True
+        role.term = 0
+        self._calls = Counter()
+        self._marks = {}
+        self._barrier_count = 1
         end_s = time.monotonic() + deadlines.OTHER_LEAVERS.s
         answer = self._ask_until(BARRIER, end_s)
         while may_be_behind and time.monotonic() < end_s:
@@ -350,13 +358,16 @@ class Barriers:
 
     def _wait(self, what: str, label: str) -> BarrierAction | None:
         """Return the barrier service's verdict, or None if there is none in time."""
-        link, role, timeouts = self._link, self._role, self._timeouts.current
+        link = self._link
+        role = self._role
+        timeouts = self._timeouts.current
         if link is None or not role.holds_state:
             return None
         limit_ms = self._settings.busy_timeout_ms
         if role.head is None:  # The barrier service reports an absent writer first.
             limit_ms = max(limit_ms, deadlines.FIRST_WRITER.ms + timeouts.timeout_ms)
-        began_s, told = time.monotonic(), False
+        began_s = time.monotonic()
+        told = False
         is_busy = what != WRITER_BARRIER  # The other waits are in a save, or outside training.
         with ExitStack() as stack:
             stack.callback(lambda: link.update(**self._state()))
@@ -369,7 +380,8 @@ class Barriers:
                 self._adopt(answer)
                 if answer.verdict is not BarrierAction.WAIT:
                     return answer.verdict
-                waited_ms, names = 1000 * (time.monotonic() - began_s), ", ".join(answer.awaited[:8])
+                waited_ms = 1000 * (time.monotonic() - began_s)
+                names = ", ".join(answer.awaited[:8])
                 if waited_ms >= limit_ms:
                     self._warn(
                         f"no longer waits for {names} in {label}: raise busy_timeout_ms to wait longer"
@@ -385,7 +397,8 @@ class Barriers:
 
     def _patience_s(self, what: str) -> tuple[float, float]:
         """Return how long to wait for a Lighthouse that refuses connections, and for one that is silent."""
-        timeouts, brief_s = self._timeouts.current, deadlines.WRITERS_REPORT.s
+        timeouts = self._timeouts.current
+        brief_s = deadlines.WRITERS_REPORT.s
         silence_s = deadlines.SILENCES * timeouts.timeout_ms / 1000
         if self._role.is_writer_group and self._role.is_leaving:
             # At worst another group repeats its save. Those others keep waiting, because they may have to write it.
@@ -413,12 +426,16 @@ class Barriers:
 
     def _follow_head(self) -> None:
         if self._head != self._role.head:
-            self._head, self._calls, self._marks, self._barrier_count = self._role.head, Counter(), {}, 0
+            self._head = self._role.head
+            self._calls = Counter()
+            self._marks = {}
+            self._barrier_count = 0
             self._passed = set()
 
     def _state(self, waits_for: str = "") -> dict[str, Any]:
         self._follow_head()
-        role, marks = self._role, self._marks
+        role = self._role
+        marks = self._marks
         return {
             "head": replace(role.head, digest=LEAVING) if role.head and role.is_leaving else role.head,
             "committed": role.committed,

@@ -10,7 +10,8 @@ from lighthouse.common.deadlines.ranks import SLOWEST_GROUP
 from lighthouse.core.barrier_service import Answer, BarrierAction
 from lighthouse.core.shared_work import Result
 
-_SHORTEST_POLL_S, _LONGEST_POLL_S = 0.02, 0.25
+_SHORTEST_POLL_S = 0.02
+_LONGEST_POLL_S = 0.25
 """The pause between two questions."""
 
 
@@ -26,7 +27,8 @@ class Parts:
     def __init__(
         self, count: int, ask: Callable[[Mapping[int, Result]], Answer | None], longest_s: float | None = None
     ) -> None:
-        self._count, self._ask = count, ask
+        self._count = count
+        self._ask = ask
         self._own: dict[int, Result] = {}
         self._others: dict[int, Result] = {}
         self.longest_s = longest_s

@@ -100,6 +100,8 @@ class WriterRole:
         self._last_bids = {
             name: bid for name, bid in {**self._last_bids, **bids}.items() if name in self.members
         }
-        self.head, self.committed, self.term = Head(head.step, head.quorum_id), committed, 0
+        self.head = Head(head.step, head.quorum_id)
+        self.committed = committed
+        self.term = 0
         # The barrier service knows one process for each name, so a successor leaves all writing to the others.
         self.holds_state = holds_state and not (quorum is not None and quorum.successor)

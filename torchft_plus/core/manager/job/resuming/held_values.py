@@ -40,7 +40,8 @@ class HeldValues:
 
     def release(self) -> None:
         """Forget the remembered values."""
-        self._values, self._restores = {}, []
+        self._values = {}
+        self._restores = []
 
 
 def _values(state: StateRegistry) -> dict[str, Json]:

@@ -86,7 +86,8 @@ def newest_usable(
     Raises:
         NoUsableCheckpoint: all candidates are damaged.
     """
-    damage, failure = "", None
+    damage = ""
+    failure = None
     for candidate in candidates:
         if damage:
             logger.error("%s: trying an older one", damage)
