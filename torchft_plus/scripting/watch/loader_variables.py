@@ -16,7 +16,7 @@ from torchft_plus.core.process.code_origin import is_library_code
 
 
 def watch_variables(changes: ScriptChanges) -> None:
-    """Let ``changes.date`` also name these changes."""
+    """Let ``changes.assign_positions`` also name these changes."""
     watch = _Variables(changes)
     if watch.values:
         changes.variables = watch

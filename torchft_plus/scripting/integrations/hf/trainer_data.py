@@ -38,7 +38,7 @@ class TrainerLoaders:
         self._generators: Any = None
         """The global generators before the first call, so that later calls make the same random split."""
         loaders.owners.append(trainer)
-        loaders.answers += [
+        loaders.overrides += [
             attribute(type(trainer.args), "process_index", Identity.rank),
             attribute(type(trainer.args), "world_size", Identity.world_size),
         ]
