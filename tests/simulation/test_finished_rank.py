@@ -48,7 +48,7 @@ def exits(monkeypatch) -> dict[str, tuple[int, int, str]]:
         ("wait_first_quorum", {}, 2, 1),
         ("finish", {}, 3, 2),
         ("finish", {"operations": 2}, 2, 0),
-        ("boundary", {"equal_start": False}, 2, 1),
+        ("wait_for_release", {"equal_start": False}, 2, 1),
         ("poll", {"equal_start": False, "window": 5}, 2, 1),
     ],
 )

@@ -1,4 +1,8 @@
-"""The native Manager, which runs one rank through steps that a quorum commits."""
+"""The native Manager, which runs one rank through steps that a quorum commits.
+
+It is the public face of its parts: ``Stepper`` runs the steps, ``Runtime`` owns the threads and connections,
+``JobServices`` has the job around the steps, and ``RankEnd`` takes the rank out of the run.
+"""
 
 from __future__ import annotations
 
@@ -85,10 +89,13 @@ class Manager:
         require(Feature.MANAGER)
         standby.wait_before_building()
         single_use.refuse_second_manager(settings)
-        if settings.version:
+        if settings.version:  # The launcher can update this run.
             fixed_settings.watch_loads()
+
         self.in_step = False
+        """True from ``start_step`` until ``finish_step`` returns an outcome other than a top-up."""
         self.attached: list[AttachedReduction] = []
+        """The arguments of ``attach``. Other parts share this list, which is complete at the first step."""
         self.warming_up = False
         """True within ``warm_up``."""
         self.scalar_averages: dict[str, float] = {}
@@ -100,6 +107,7 @@ class Manager:
         )
         """Registry of all state that a joining group must receive."""
         self._attributes = attributes_of(self.state)
+
         faults.listen()
         self._runtime = Runtime(
             faults.exposed(backend),
@@ -115,8 +123,11 @@ class Manager:
             self._loop.exact = ExactStep(self.attached, settings.group_world_size)
         self.events = self._runtime.events
         """This rank's event log."""
-        status = self._status = RankStatus(self._runtime, self.attached)
-        job = self._job = JobServices(status, self._runtime, self)
+
+        status = RankStatus(self._runtime, self.attached)
+        self._status = status
+        job = JobServices(status, self._runtime, self)
+        self._job = job
         self._data = job.step.data
         self.ranks = GroupRanks(self._runtime, job.group.exchange)
         self._generators = GlobalGenerators()
@@ -130,6 +141,7 @@ class Manager:
         self._stepper = Stepper(self, job, self._runtime, self._generators, self._first_start)
         job.parts.add(self._stepper)
         self._end = RankEnd(job, self._runtime)
+
         verify_observer.attach(self, job)
         faults.attach(job, self._runtime.phase_listeners)
         self.state.register_values("torchft_plus", self._get_values, self._set_values)
@@ -263,12 +275,162 @@ class Manager:
 
     def use_shards(self, policy: pb.BatchPolicy) -> ShardStep:
         """Let the quorum assign micro-batches to this group (see ``ConstantBatch``). Call before the first step."""
-        if self.started or self._loop.core.batch.shards:
+        has_constant_batch = self._loop.core.batch.shards > 0
+        if self.started or has_constant_batch:
             raise ManagerError(
                 "ConstantBatch was set up twice, or after the first step: create it once, before training starts"
             )
         self._loop.core.use_constant_batch(policy)
         return ShardStep(self._loop, self._runtime.touch)
+
+    # --- the step --------------------------------------------------------------------------------------------------
+
+    def start_step(self) -> StepPlan:
+        """Start a step, before the forward. Blocks only for the first quorum, and in lock-step while catching up."""
+        return self._stepper.start_step()
+
+    def finish_step(
+        self, scalars: Mapping[str, float] | None = None, positions: Mapping[str, int] | None = None
+    ) -> StepOutcome:
+        """Average the gradients over the quorum, vote, and return the outcome. Call once all gradients are computed.
+
+        Args:
+            scalars: plain numbers to be summed over the ranks of all contributing groups (a loss, token counts).
+            positions: this group's data positions after this step, keyed by a name that is unique to its data.
+
+        Raises:
+            ManagerError: this group cannot continue.
+        """
+        return self._stepper.finish_step(scalars, positions)
+
+    def record_or_step(
+        self,
+        optimizers: list[torch.optim.Optimizer],
+        step: Callable[[], Any],
+        container: torch.optim.Optimizer | None = None,
+    ) -> Any:
+        """Run ``step``, or record it for replay if this group is catching up and has no state to update yet.
+
+        Args:
+            optimizers: the optimizers that ``step`` runs, in order.
+            step: applies the update.
+            container: an optimizer whose ``step`` calls those of ``optimizers`` and which may have its own hooks, or
+                None.
+
+        Raises:
+            BaseException: any exception from ``step``. The state is then partly updated, so it is neither served to
+                peers nor digested, and training cannot continue.
+        """
+        return self._stepper.record_or_step(optimizers, step, container)
+
+    def ensure_step(self) -> None:
+        """Start a step unless one is running. A restarted group then knows the run's step and data position."""
+        if not self.in_step:
+            self.start_step()
+
+    def steps(self, stop: int | None = None, *, start: int = 0, reseed: bool = True) -> Iterator[int]:
+        """Yield the number of committed steps, in place of ``range(stop)``. Each iteration begins a step and must finish it.
+
+        The numbers are the same in all groups, and a restarted group continues at the run's current one.
+
+        Example::
+
+            for step in manager.steps(10_000):
+                optimizer.zero_grad()
+                loss_fn(model(random_batch())).backward()
+                optimizer.step()
+
+        Args:
+            stop: the number of steps of the whole run, or None for no end.
+            start: the first step, if the script has loaded a checkpoint of its own without ``load_progress``.
+            reseed: in each step, seed the global generators of torch, NumPy and Python from their current seeds, the
+                group's name and the step. Groups then draw different batches, and a restarted group does not repeat its
+                earlier ones. Pass False if all groups must draw the same numbers, as for stochastic rounding.
+
+        Raises:
+            UnsupportedLoopError: an iteration did not finish its step, or the script uses DiLoCo or LocalSGD.
+        """
+        self._attributes.training_begins(after_set_up=True)
+        return iterate_steps(self, stop, start, reseed, self._data.iteration, self._job.end.is_cut_off)
+
+    def set_weight(self, weight: float) -> None:
+        """Set the weight of this rank's gradients in the averages (default 1). It holds until it is set again.
+
+        It counts for the running step until that has its first gradient, and otherwise from the next step on. A group's
+        weight is the mean of its ranks', which may differ except under FSDP2, TP or torch's DDP.
+        """
+        self._stepper.set_weight(weight)
+
+    def average_scalars(self, scalars: Mapping[str, float | torch.Tensor]) -> None:
+        """Average numbers over all ranks of the contributing groups, together with the running or else the next step.
+
+        When that step has finished, ``scalar_averages`` holds the same results in every group, including one that is
+        catching up. Ranks may pass different names, or none, and a name that is passed several times counts each time.
+        With a wrapped model the backward finishes the step, so pass a training loss before it.
+
+        Example::
+
+            manager.average_scalars({"loss": loss})
+            loss.backward()
+            print(manager.scalar_averages.get("loss"))
+        """
+        for name, value in scalars.items():
+            self._job.step.notes.average(name, value)
+
+    def report_error(self, e: Exception) -> None:
+        """Report a local failure, so that this group contributes nothing to the current step.
+
+        After ``zero_grad``, the error applies to the step that ``zero_grad`` requested. A ``FloatingPointError`` within
+        a step is treated as non-finite gradients: the batch is dropped instead of being retried.
+        """
+        self._stepper.report_error(e)
+
+    def errored(self) -> Exception | None:
+        """Return the error reported for this step, or None."""
+        return self._stepper.errored()
+
+    @contextmanager
+    def busy(self, activity: str = "busy") -> Generator[None]:
+        """Mark this rank as busy within the block, to save a checkpoint or validate, for up to ``busy_timeout``.
+
+        The rank takes no steps, keeps its state, and is not treated as hung. Other groups that reach the end of their
+        step continue without this group if they can. This group's next step is then refused, and it catches up as after
+        a restart. Any subset of a group's ranks may call this.
+
+        Args:
+            activity: label for logs and the summary, for example "saving".
+        """
+        with self._status.busy(activity):
+            yield
+
+    @contextmanager
+    def phase(self, name: str) -> Generator[None]:
+        """Mark long work that belongs to the step, such as collecting rollouts. The other groups wait for it.
+
+        The block may take up to ``busy_timeout``, and the run's summary does not count it as a stall. A group that dies
+        in it is noticed as quickly as ever. Any subset of the groups, and of a group's ranks, may call this. Begin the
+        step first, so that joining groups can download the state meanwhile.
+
+        Args:
+            name: label for logs, for example "collecting".
+
+        Raises:
+            ValueError: ``name`` is not 1 to 100 printable characters.
+
+        Example::
+
+            manager.ensure_step()
+            if manager.is_participating():
+                with manager.phase("collecting"):
+                    batch = rollout(policy)
+        """
+        is_valid = isinstance(name, str) and name.isprintable() and 0 < len(name) <= 100  # pyright: ignore[reportUnnecessaryIsInstance]
+        if not is_valid:
+            raise ValueError(
+                f'the name of a phase is {name!r}: give 1 to 100 printable characters, such as "collecting"'
+            )
+        with self._stepper.phase(name):
+            yield
 
     # --- windows of inner steps (DiLoCo, LocalSGD) -----------------------------------------------------------------
 
@@ -327,6 +489,7 @@ class Manager:
                 self._runtime.touch("compute")
                 time.sleep(max(0.0, min(end_s - time.monotonic(), _WINDOW_POLL_S)))
         finally:
+            # Within a ``busy`` block the meter stays paused.
             meter.pause(bool(self._status.activity))
 
     def leave_if_told(self) -> None:
@@ -346,154 +509,6 @@ class Manager:
             raise ManagerError("launch_step() was called without start_step()")
         self._loop.launch(weight)
 
-    # --- the step --------------------------------------------------------------------------------------------------
-
-    def set_weight(self, weight: float) -> None:
-        """Set the weight of this rank's gradients in the averages (default 1). It holds until it is set again.
-
-        It counts for the running step until that has its first gradient, and otherwise from the next step on. A group's
-        weight is the mean of its ranks', which may differ except under FSDP2, TP or torch's DDP.
-        """
-        self._stepper.set_weight(weight)
-
-    def start_step(self) -> StepPlan:
-        """Start a step, before the forward. Blocks only for the first quorum, and in lock-step while catching up."""
-        return self._stepper.start_step()
-
-    def ensure_step(self) -> None:
-        """Start a step unless one is running. A restarted group then knows the run's step and data position."""
-        if not self.in_step:
-            self.start_step()
-
-    def steps(self, stop: int | None = None, *, start: int = 0, reseed: bool = True) -> Iterator[int]:
-        """Yield the number of committed steps, in place of ``range(stop)``. Each iteration begins a step and must finish it.
-
-        The numbers are the same in all groups, and a restarted group continues at the run's current one.
-
-        Example::
-
-            for step in manager.steps(10_000):
-                optimizer.zero_grad()
-                loss_fn(model(random_batch())).backward()
-                optimizer.step()
-
-        Args:
-            stop: the number of steps of the whole run, or None for no end.
-            start: the first step, if the script has loaded a checkpoint of its own without ``load_progress``.
-            reseed: in each step, seed the global generators of torch, NumPy and Python from their current seeds, the
-                group's name and the step. Groups then draw different batches, and a restarted group does not repeat its
-                earlier ones. Pass False if all groups must draw the same numbers, as for stochastic rounding.
-
-        Raises:
-            UnsupportedLoopError: an iteration did not finish its step, or the script uses DiLoCo or LocalSGD.
-        """
-        self._attributes.training_begins(after_set_up=True)
-        return iterate_steps(self, stop, start, reseed, self._data.iteration, self._job.end.is_cut_off)
-
-    def average_scalars(self, scalars: Mapping[str, float | torch.Tensor]) -> None:
-        """Average numbers over all ranks of the contributing groups, together with the running or else the next step.
-
-        When that step has finished, ``scalar_averages`` holds the same results in every group, including one that is
-        catching up. Ranks may pass different names, or none, and a name that is passed several times counts each time.
-        With a wrapped model the backward finishes the step, so pass a training loss before it.
-
-        Example::
-
-            manager.average_scalars({"loss": loss})
-            loss.backward()
-            print(manager.scalar_averages.get("loss"))
-        """
-        for name, value in scalars.items():
-            self._job.step.notes.average(name, value)
-
-    def report_error(self, e: Exception) -> None:
-        """Report a local failure, so that this group contributes nothing to the current step.
-
-        After ``zero_grad``, the error applies to the step that ``zero_grad`` requested. A ``FloatingPointError`` within
-        a step is treated as non-finite gradients: the batch is dropped instead of being retried.
-        """
-        self._stepper.report_error(e)
-
-    def errored(self) -> Exception | None:
-        """Return the error reported for this step, or None."""
-        return self._stepper.errored()
-
-    def finish_step(
-        self, scalars: Mapping[str, float] | None = None, positions: Mapping[str, int] | None = None
-    ) -> StepOutcome:
-        """Average the gradients over the quorum, vote, and return the outcome. Call once all gradients are computed.
-
-        Args:
-            scalars: plain numbers to be summed over the ranks of all contributing groups (a loss, token counts).
-            positions: this group's data positions after this step, keyed by a name that is unique to its data.
-
-        Raises:
-            ManagerError: this group cannot continue.
-        """
-        return self._stepper.finish_step(scalars, positions)
-
-    def record_or_step(
-        self,
-        optimizers: list[torch.optim.Optimizer],
-        step: Callable[[], Any],
-        container: torch.optim.Optimizer | None = None,
-    ) -> Any:
-        """Run ``step``, or record it for replay if this group is catching up and has no state to update yet.
-
-        Args:
-            optimizers: the optimizers that ``step`` runs, in order.
-            step: applies the update.
-            container: an optimizer whose ``step`` calls those of ``optimizers`` and which may have its own hooks, or
-                None.
-
-        Raises:
-            BaseException: any exception from ``step``. The state is then partly updated, so it is neither served to
-                peers nor digested, and training cannot continue.
-        """
-        return self._stepper.record_or_step(optimizers, step, container)
-
-    @contextmanager
-    def busy(self, activity: str = "busy") -> Generator[None]:
-        """Mark this rank as busy within the block, to save a checkpoint or validate, for up to ``busy_timeout``.
-
-        The rank takes no steps, keeps its state, and is not treated as hung. Other groups that reach the end of their
-        step continue without this group if they can. This group's next step is then refused, and it catches up as after
-        a restart. Any subset of a group's ranks may call this.
-
-        Args:
-            activity: label for logs and the summary, for example "saving".
-        """
-        with self._status.busy(activity):
-            yield
-
-    @contextmanager
-    def phase(self, name: str) -> Generator[None]:
-        """Mark long work that belongs to the step, such as collecting rollouts. The other groups wait for it.
-
-        The block may take up to ``busy_timeout``, and the run's summary does not count it as a stall. A group that dies
-        in it is noticed as quickly as ever. Any subset of the groups, and of a group's ranks, may call this. Begin the
-        step first, so that joining groups can download the state meanwhile.
-
-        Args:
-            name: label for logs, for example "collecting".
-
-        Raises:
-            ValueError: ``name`` is not 1 to 100 printable characters.
-
-        Example::
-
-            manager.ensure_step()
-            if manager.is_participating():
-                with manager.phase("collecting"):
-                    batch = rollout(policy)
-        """
-        if not (isinstance(name, str) and name.isprintable() and 0 < len(name) <= 100):  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise ValueError(
-                f'the name of a phase is {name!r}: give 1 to 100 printable characters, such as "collecting"'
-            )
-        with self._stepper.phase(name):
-            yield
-
     # --- the job around the steps ------------------------------------------------------------------------------------
 
     def data_rank(self) -> int:
@@ -508,7 +523,8 @@ class Manager:
 
     def data_world_size(self) -> int:
         """Return the number of ranks of all groups, including groups that are down. Raises like ``data_rank``."""
-        return group_in_run(0, None, self.replica_id())[1] * self._runtime.settings.group_world_size
+        _, groups = group_in_run(0, None, self.replica_id())
+        return groups * self._runtime.settings.group_world_size
 
     def is_writer(self) -> bool:
         """Return whether this process should write logs and checkpoints: it is rank 0 of the writer group.
@@ -611,7 +627,8 @@ class Manager:
 
     def current_step(self) -> int:
         """Return the number of committed steps. In an optimizer hook during replay, return the step being replayed."""
-        return (self._runtime.catch_up.replaying or self._loop.core.head).step
+        head = self._runtime.catch_up.replaying or self._loop.core.head
+        return head.step
 
     def batches_committed(self) -> int:
         """Return the number of contributors, summed over all committed steps of the run."""
@@ -677,6 +694,8 @@ class Manager:
         """Return this group's last committed step, with the id of the quorum that committed it."""
         return self._loop.core.head
 
+    # --- checkpoints and diagnosis -------------------------------------------------------------------------------------
+
     def restore_head(
         self,
         head: Head,
@@ -716,11 +735,11 @@ class Manager:
 
     def story(self) -> list[str]:
         """Return the recent decisions of this group's leader, one message each. Empty on other ranks."""
-        return (
-            self._control_thread.decision_log()
-            if isinstance(self._control_thread, LeaderControlThread)
-            else []
-        )
+        if isinstance(self._control_thread, LeaderControlThread):
+            return self._control_thread.decision_log()
+        return []
+
+    # --- the end -------------------------------------------------------------------------------------------------------
 
     def shutdown(self, wait: bool = True) -> None:
         """Leave the quorum gracefully, and stop everything that this Manager started.
@@ -786,14 +805,18 @@ class Manager:
         return self._job
 
     def _get_values(self) -> dict[str, Any]:
+        """Return the Manager's own part of the state that a joiner receives."""
         positions = encode_positions(self._data.positions, self._job.record.values)
         data = {"batches": self._data.batches, "positions": dict(sorted(positions.items()))}
         return data | self._generators.get_values() | self._loop.norms.get_values()
 
     def _set_values(self, values: dict[str, Any]) -> None:
+        """Load a donor's result of ``_get_values``."""
         self._data.batches = int(values["batches"])
         positions = {str(name): int(position) for name, position in values["positions"].items()}
-        self._data.positions, self._job.record.values = decode_positions(positions)
+        data_positions, run_values = decode_positions(positions)
+        self._data.positions = data_positions
+        self._job.record.values = run_values
         self._generators.set_values(values)
         self._loop.norms.set_values(values)
 
@@ -802,9 +825,8 @@ class Manager:
         for observer in self._job.parts.observers:
             observer.first_start()
         self._attributes.training_begins(after_set_up=False)
-        loaded = [
-            head for observer in self._job.parts.observers if (head := observer.load_state()) is not None
-        ]
+        heads = [observer.load_state() for observer in self._job.parts.observers]
+        loaded = [head for head in heads if head is not None]
         for head in loaded:
             self.restore_head(head, self.positions, self.reader_states)
             self._generators.caught_up(head.step)
@@ -839,7 +861,7 @@ def progress_of(manager: Manager) -> SavedProgress:
 
 
 def restore_progress(manager: Manager, head: Head, progress: SavedProgress) -> None:
-    """Inverse of ``progress_of``, for a checkpoint of ``head``. Call before the first step."""
+    """Load the result of ``progress_of`` from a checkpoint of ``head``. Call before the first step."""
     job = job_of(manager)
     manager.restore_head(head, progress.positions, progress.reader_states)
     job.step.norms.set_values(progress.norms)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from torch import Tensor
 
@@ -48,7 +49,16 @@ from torchft_plus.pb import peer_pb2 as pb
 
 logger = get_logger("core.manager.runtime", former="manager.runtime")
 
-StateParts = tuple[EventLog, StateServer, CatchUp, Sentinel, WholeDigest, PieceTransport | None]
+
+class StateParts(NamedTuple):
+    """The components that touch tensors or files. The simulator replaces them with test doubles."""
+
+    events: EventLog
+    server: StateServer
+    catch_up: CatchUp
+    sentinel: Sentinel
+    whole_digest: WholeDigest
+    piece_transport: PieceTransport | None
 
 
 class Runtime:
@@ -80,15 +90,24 @@ class Runtime:
         self._backend = backend
         self._state = state
         self.has_state = True
+        """Whether the run could start from this process's initial state. Only ``rely_on_peers`` clears it."""
         self.unsent_events = UnsentEvents()
         self.phase_listeners: list[Callable[[str | None], None]] = []
-        """They receive the argument of each ``touch``, on the training thread."""
-        self._counter = 0
+        """Called with the argument of each ``touch``, on the training thread."""
+        self._touches = 0
+        """The number of calls of ``touch``. Only the training thread changes it, and the control thread samples it."""
         self._phase = "start"
+        """The last phase given to ``touch``."""
         self._state_network = ""
-        self.events, self.server, self.catch_up, self.sentinel, whole, transport = self._make_state_parts(
-            state
-        )
+        """The name and speed of the interface that serves the state, for the ``start`` event."""
+
+        parts = self._make_state_parts(state)
+        self.events = parts.events
+        self.server = parts.server
+        self.catch_up = parts.catch_up
+        self.sentinel = parts.sentinel
+
+        # The components refer to each other, so lambdas stand in for the methods of those that are built later.
         self.mailbox = Mailbox(system)
         self.readers = Readers(settings.group_rank, self.mailbox.wake)
         state.on_manifest = self.mailbox.wake
@@ -112,7 +131,7 @@ class Runtime:
             lambda reason: self.healing.fetch_failed(reason),
             self.mailbox.wake,
             settings.security,
-            transport,
+            parts.piece_transport,
             system,
         )
         dispatcher = Dispatcher(
@@ -124,7 +143,7 @@ class Runtime:
             self._hand_over,
         )
         self._progress = ThreadWatch(
-            lambda: (self._phase, self._counter),
+            lambda: (self._phase, self._touches),
             lambda: self.loop.core,
             self.mailbox,
             self.timeouts,
@@ -140,7 +159,7 @@ class Runtime:
             self.server,
             self.recorded,
             self.sentinel,
-            whole,
+            parts.whole_digest,
             system,
         )
         self.healing = Healing(
@@ -152,12 +171,44 @@ class Runtime:
             self.control_thread,
             self.timeouts,
         )
+
         self.control_thread.start()
         self.control_thread.relay_events(self.unsent_events)
         transfers = TransferWatch(
             lambda: self.loop.core.head.step, self.communicators.current, lambda: self.fetcher.received_bytes
         )
         self.control_thread.watch_transfers(transfers.sample)
+
+    # --- before the first step ---
+
+    def rely_on_peers(self) -> None:
+        """Declare that this group has no state to continue from. Call before the rank reports that it is ready."""
+        self.has_state = False
+        if isinstance(self.control_thread, LeaderControlThread):
+            self.control_thread.has_state = False
+
+    def prepare_recoveries(self, windowed: bool) -> None:
+        """Find out how a joiner would get the state. Call once all state is registered and the backend is chosen."""
+        transport = self.loop.transport
+        self.healing.start(windowed=windowed)
+        why_not = why_only_downloads(self.settings, carries_state(self._backend))
+        transport.start(why_not, is_forced=self.settings.state_transport == "communicator")
+        may_use_communicator = not why_not
+        if may_use_communicator and not windowed:  # A download that ends within a window needs no copy.
+            follow_checks(self._state, lambda tensors: transport.set_copy_room(copy_room(tensors)))
+
+    def stand_by(self, ready: pb.RankReady, wait: Callable[[], object]) -> None:
+        """Report ``ready`` as a standby, and take over when ``wait`` has returned (rule L9)."""
+        leader = self.control_thread if isinstance(self.control_thread, LeaderControlThread) else None
+        if leader is not None:
+            leader.stands_by = True
+        self.control_thread.report(pb.RankFrame(ready=ready))
+        wait()
+        self._begin_events(self.events)
+        if leader is not None:
+            leader.take_over()
+
+    # --- while training ---
 
     @property
     def state(self) -> StateRegistry:
@@ -173,34 +224,25 @@ class Runtime:
         """Record progress of the training thread, and its new ``phase`` if given. Heartbeats report both."""
         for listener in self.phase_listeners:
             listener(phase)
-        self._counter += 1
+        self._touches += 1
         self._phase = phase or self._phase
 
-    def prepare_recoveries(self, windowed: bool) -> None:
-        """Find out how a joiner would get the state. Call once all state is registered and the backend is chosen."""
-        transport = self.loop.transport
-        self.healing.start(windowed=windowed)
-        why_not = why_only_downloads(self.settings, carries_state(self._backend))
-        transport.start(why_not, is_forced=self.settings.state_transport == "communicator")
-        if not why_not and not windowed:  # A download that ends within a window needs no copy.
-            follow_checks(self._state, lambda tensors: transport.set_copy_room(copy_room(tensors)))
+    def _report_overdue(self, command: pb.OverdueCommand) -> None:
+        self._system.report_overdue(self.events, command.step)
 
-    def rely_on_peers(self) -> None:
-        """Declare that this group has no state to continue from. Call before the rank reports that it is ready."""
-        self.has_state = False
-        if isinstance(self.control_thread, LeaderControlThread):
-            self.control_thread.has_state = False
+    def _hand_over(self, has_taken_over: bool) -> None:
+        """Give up the group's event log, or take it over, because only one incarnation may write to it at a time."""
+        if not has_taken_over:
+            succession.hand_over(self.events, f"{self.settings.replica_id}.{self.settings.group_rank}")
+        elif succession.overlaps():
+            succession.take_over()
+            self.events.close()
+            self.events.share = self.unsent_events.put
+            self._begin_events(self.events)
+            # The report reads files, which the control thread must not do.
+            self._system.spawn("program", lambda: same_program.report(self.settings, self.events))
 
-    def stand_by(self, ready: pb.RankReady, wait: Callable[[], object]) -> None:
-        """Report ``ready`` as a standby, and take over when ``wait`` has returned (rule L9)."""
-        leader = self.control_thread if isinstance(self.control_thread, LeaderControlThread) else None
-        if leader is not None:
-            leader.stands_by = True
-        self.control_thread.report(pb.RankFrame(ready=ready))
-        wait()
-        self._begin_events(self.events)
-        if leader is not None:
-            leader.take_over()
+    # --- the end ---
 
     def leave(self, timeout_ms: int, confirmed: bool) -> None:
         """Leave the quorum gracefully and close. If ``confirmed``, first wait for the Lighthouse's answer."""
@@ -210,8 +252,10 @@ class Runtime:
             self.control_thread.leave_idle()
         else:
             self.control_thread.report(pb.RankFrame(finished=pb.RankFinished()))
-        if confirmed and not self.loop.core.ended and not self.loop.wait_left(timeout_ms):
-            logger.warning("the Lighthouse did not confirm that %s left", self.settings.replica_id)
+        if confirmed and not self.loop.core.ended:
+            has_left = self.loop.wait_left(timeout_ms)
+            if not has_left:
+                logger.warning("the Lighthouse did not confirm that %s left", self.settings.replica_id)
         self.control_thread.report(pb.RankFrame(bye=pb.RankBye()))
         self._close(max(timeout_ms, 1_000))
 
@@ -237,32 +281,28 @@ class Runtime:
         self.fetcher.close(timeout_ms)
         self.readers.close(min(timeout_ms, deadlines.COMPONENT_ENDS.ms))
         self.communicators.close(timeout_ms)
+        # The sending thread may be blocked on the communicator until that is retired.
         self.loop.transport.close(min(timeout_ms, deadlines.COMPONENT_ENDS.ms))
         self.server.close()
         self._backend.release()
         self.events.close()
 
+    # --- building the components ---
+
     def _make_state_parts(self, state: StateRegistry) -> StateParts:
-        """Build the components that touch tensors or files. The simulator replaces them with test doubles."""
+        """Build the components that touch tensors or files. The simulator overrides this."""
         settings = self.settings
-        timeouts = self.settings.timeouts
         transfers = StateSettings.resolve(settings, note_training_thread())
         self._state_network = transfers.network
         raise_descriptor_limit()
         name = f"{settings.replica_id}.{settings.group_rank}"
-        events = RankEvents(None, name)
-        events.share = self.unsent_events.put
-        own_stacks.serve(settings.replica_id, settings.group_rank)
-        if succession.overlaps():
-            succession.log_aside(events, name)
-        elif not standby.is_waiting():  # A standby's predecessor still writes that file.
-            self._begin_events(events)
+        events = self._make_event_log(name)
         server = StateServer(
             state,
             bind=join_address(transfers.hosts[0], 0),
-            second_host=next(iter(transfers.hosts[1:]), None),
+            second_host=transfers.hosts[1] if len(transfers.hosts) > 1 else None,
             transport=transfers.transport,
-            transfer_stall_ms=timeouts.transfer_stall_ms,
+            transfer_stall_ms=settings.timeouts.transfer_stall_ms,
             security=settings.security,
         )
         addresses = " and ".join(server.addresses)
@@ -279,24 +319,21 @@ class Runtime:
         sentinel = Sentinel(
             state, settings.digest_every, settings.on_divergence == "warn", events.emit, RegistrationError
         )
-        return events, server, catch_up, sentinel, WholeDigest(state), transfers.transport
+        return StateParts(events, server, catch_up, sentinel, WholeDigest(state), transfers.transport)
 
-    def _report_overdue(self, command: pb.OverdueCommand) -> None:
-        self._system.report_overdue(self.events, command.step)
-
-    def _hand_over(self, has_taken_over: bool) -> None:
-        """Only one incarnation of a group writes to its event log at a time."""
-        if not has_taken_over:
-            succession.hand_over(self.events, f"{self.settings.replica_id}.{self.settings.group_rank}")
-        elif succession.overlaps():
-            succession.take_over()
-            self.events.close()
-            self.events.share = self.unsent_events.put
-            self._begin_events(self.events)
-            # The report reads files, which the control thread must not do.
-            self._system.spawn("program", lambda: same_program.report(self.settings, self.events))
+    def _make_event_log(self, name: str) -> EventLog:
+        """Create this rank's event log. A standby or a successor gets the group's file only when it takes over."""
+        events = RankEvents(None, name)
+        events.share = self.unsent_events.put
+        own_stacks.serve(self.settings.replica_id, self.settings.group_rank)
+        if succession.overlaps():
+            succession.log_aside(events, name)
+        elif not standby.is_waiting():  # A standby's predecessor still writes that file.
+            self._begin_events(events)
+        return events
 
     def _begin_events(self, events: EventLog) -> None:
+        """Open the event log's file, log ``start``, and have a crash of this process logged."""
         settings = self.settings
         events.open_from_environment(f"{settings.replica_id}.{settings.group_rank}")
         events.emit(
@@ -312,6 +349,7 @@ class Runtime:
         exit_report.watch(settings)
 
     def _make_control_thread(self, dispatcher: Dispatcher) -> ControlThread:
+        """Build the leader's control thread on rank 0, and on other ranks the one that connects to it."""
         settings = self.settings
         store = group_store.connect(settings) if settings.group_world_size > 1 else None
         if settings.group_rank > 0:
@@ -319,7 +357,8 @@ class Runtime:
             return RankControlThread(
                 settings, dispatcher, self.events, store, self._progress, self._system, self.timeouts
             )
-        self._communicator_store, address = serve_store(settings.bind_host, settings.timeouts.timeout_ms)
+        communicator_store, address = serve_store(settings.bind_host, settings.timeouts.timeout_ms)
+        self._communicator_store = communicator_store  # It serves only as long as it is referenced.
         return LeaderControlThread(
             settings, dispatcher, self.events, store, address, self._progress, self._system, self.timeouts
         )

@@ -1,4 +1,13 @@
-"""Takes one rank through a step: from its start, over the vote, to the update. For the training thread."""
+"""Takes one rank through a step: from its start, over the vote, to the update. For the training thread.
+
+A training loop makes three calls, and computes its gradients between the first two:
+
+1. ``start_step`` inspects the state of the last commit, lets a joiner catch up, and opens the step.
+2. ``finish_step`` averages the gradients, and waits for the quorum's decision.
+3. ``record_or_step`` applies the update of a committed step. A joiner records it instead.
+
+``StepLoop`` does the exchange with the group's leader, and ``Healing`` a joiner's recovery.
+"""
 
 from __future__ import annotations
 
@@ -74,15 +83,24 @@ class Stepper:
         self._first_start = first_start
         self._pace = Pace()
         self.refusals = 0
+        """The number of steps of this process whose outcome was ``refused`` or ``replaced``."""
         self.weight = 1.0
-        """This rank's weight from the next step on."""
+        """This rank's weight from the next step on. Only ``set_weight`` changes it."""
         self.step_weight = 1.0
-        """Its weight in the running step, or else in the last."""
+        """Its weight in the running step, or else in the last.
+
+        Each step starts with ``weight``. ``set_weight`` may still change it until the step has its first gradient.
+        """
         self._warned_of_late_weight = False
         self._error: Exception | None = None
+        """The first error given to ``report_error``. The start of a step clears it, unless that step abstains early."""
         self._early_abstention: str | None = None
-        """Why this group abstains from the step that the script has requested and not begun, or None."""
+        """Why this group abstains from the step that the script has requested and not begun, or None.
+
+        The core forgets an abstention when a step begins, so this one is passed on only after that.
+        """
         self._phase = ""
+        """The name of the innermost ``Manager.phase`` block, or an empty string."""
 
     # --- the start of a step ---
 
@@ -91,10 +109,10 @@ class Stepper:
         try:
             return self._open_step(in_backward, first_quorum_timeout_s)
         except Left as left:
-            if self._job.writer.role.head is None:
-                self._job.writer.role.holds_state = (
-                    False  # It has never joined, so it must not write the output.
-                )
+            role = self._job.writer.role
+            if role.head is None:
+                # This group has never joined, so it must not write the output.
+                role.holds_state = False
             if self._status.windowed:
                 # The script finishes its inner step first, and then the outer loop calls ``Exits.leave``.
                 self._exits.note(left)
@@ -107,34 +125,42 @@ class Stepper:
 
     def _open_step(self, in_backward: bool, first_quorum_timeout_s: float | None) -> StepPlan:
         core = self._loop.core
-        self._end_pause()
-        is_restored = not self._status.started and self._start_training()
+        self._prepare_or_refuse_step()
+        is_restored = False
+        if not self._status.started:
+            is_restored = self._start_training()
         if core.quorum is None:
-            self._loop.wait_first_quorum(first_quorum_timeout_s)
-            if self._phase:
-                self._enter_phase(self._phase)  # The leader drops reports until all its ranks are ready.
+            self._wait_for_first_quorum(first_quorum_timeout_s)
         elif self._manager.in_step:
             self._loop.start_over()
+
         # In a step that starts over, and within a backward, a forward may have changed this group's buffers.
         is_at_boundary = not (self._manager.in_step or in_backward)
         was_catching_up = core.catching_up
         self._close_last_update(checks_state=is_at_boundary and not was_catching_up)
-        has_caught_up = was_catching_up and self._try_to_catch_up(in_backward)
+        has_caught_up = False
+        if was_catching_up:
+            has_caught_up = self._try_to_catch_up(in_backward)
         catching_up = core.catching_up
         if is_at_boundary and not catching_up:
             self._digest_boundary(was_catching_up)
+
+        # Changes to tensors and to modules' attributes are measured from here, after a recovery has loaded its state.
         if not self._status.windowed:
             self._job.state.movement.begin(catching_up=catching_up, replayed=was_catching_up)
         if not self._manager.in_step:
+            is_within_iteration = self._status.windowed or in_backward or self._job.step.data.loop_phase() > 0
             self._attributes.step_begins(
-                core.head.step,
-                in_sync=not catching_up,
-                begins_iteration=not (
-                    self._status.windowed or in_backward or self._job.step.data.loop_phase()
-                ),
+                core.head.step, in_sync=not catching_up, begins_iteration=not is_within_iteration
             )
+
         self._begin_computing()
-        plan = StepPlan(core.head.step + 1, core.catching_up, has_caught_up or is_restored, core.microbatches)
+        plan = StepPlan(
+            step=core.head.step + 1,
+            catching_up=core.catching_up,
+            caught_up=has_caught_up or is_restored,
+            shards=core.microbatches,
+        )
         for observer in self._job.parts.observers:
             observer.step_begins(plan, at_boundary=not in_backward)
         # Only errors reported since the step was requested make it fail.
@@ -145,8 +171,8 @@ class Stepper:
             self._early_abstention = None
         return plan
 
-    def _end_pause(self) -> None:
-        """End the time between two steps. Raise if no further step may begin."""
+    def _prepare_or_refuse_step(self) -> None:
+        """Run the observers' work between two steps, and raise if no further step may begin."""
         if self._manager.warming_up:
             raise ManagerError(
                 "a step was started inside warm_up(): run only the forward and backward pass there, without the "
@@ -155,23 +181,34 @@ class Stepper:
         for observer in self._job.parts.observers:
             observer.between_steps()
         self._runtime.touch("start")
-        if not self._job.state.holds_state and not self._loop.core.catching_up and self._status.started:
+        core = self._loop.core
+        # A joiner's state is incomplete too, but its recovery will complete it.
+        is_torn = not self._job.state.holds_state and not core.catching_up
+        if is_torn and self._status.started:
             raise ManagerError(
                 "the previous step left the state partly updated: restart this group, so that it fetches the state from its peers"
             )
         self._runtime.healing.raise_if_failing_repeatedly()
         self._pace.step_begins(time.monotonic())
-        if self._loop.core.leaving and self._loop.try_to_leave(self._runtime.timeouts.current.shutdown_ms):
-            self.compare_last_state()
-            raise left_after(self._runtime.mailbox)
+        if core.leaving:
+            may_leave = self._loop.try_to_leave(self._runtime.timeouts.current.shutdown_ms)
+            if may_leave:
+                self.compare_last_state()
+                raise left_after(self._runtime.mailbox)
 
     def _start_training(self) -> bool:
-        """Return whether the state was replaced."""
+        """Report that this rank is ready for its first step. Return whether an observer has replaced its state."""
         if not self._first_start():
             return False
         for observer in self._job.parts.observers:
             observer.loaded_at_first_step()
         return True
+
+    def _wait_for_first_quorum(self, timeout_s: float | None) -> None:
+        self._loop.wait_first_quorum(timeout_s)
+        if self._phase:
+            # The leader drops reports until all its ranks are ready, so report the phase again.
+            self._enter_phase(self._phase)
 
     def _close_last_update(self, checks_state: bool) -> None:
         """Note what has changed since the last vote, because a joiner must be able to repeat that."""
@@ -181,9 +218,8 @@ class Stepper:
             self._job.state.check(core.head.step)
         if not self._status.windowed:
             last = self._status.last_outcome
-            healing.add_obstacles(
-                self._job.state.movement.boundary(applied=last is not None and last.applied)
-            )
+            moves = self._job.state.movement.boundary(applied=last is not None and last.applied)
+            healing.add_obstacles(moves)
         if self._status.is_unapplied and core.catching_up:
             # The script skipped the update, as it did on all groups (a GradScaler's skip, for example).
             healing.record([], averaged=True)
@@ -198,12 +234,13 @@ class Stepper:
                 )
             return False
         report = self._runtime.healing.wait_at_boundary(self._pace.spare_ms)
-        if report is not None:
-            self._caught_up(report)
-        return report is not None
+        if report is None:
+            return False
+        self._finish_catching_up(report)
+        return True
 
-    def _caught_up(self, report: FetchReport) -> None:
-        """Finish catching up, after the fetch in ``report`` has brought this group in sync."""
+    def _finish_catching_up(self, report: FetchReport) -> None:
+        """Tell all parts of the rank that the fetch in ``report`` has brought this group in sync."""
         steps, size_bytes = self._runtime.catch_up.peak
         for observer in self._job.parts.observers:
             observer.caught_up(report, steps)
@@ -219,7 +256,7 @@ class Stepper:
         self._publishing.caught_up()
 
     def _digest_boundary(self, was_catching_up: bool) -> None:
-        """Take what the groups compare or share of the state, while it is that of the last commit."""
+        """Take the digests that groups compare and the generators' states, before the step changes them."""
         core = self._loop.core
         self._runtime.sentinel.step_begins(core.head, core.digest_slices)
         self._generators.step_begins(core.head.step)
@@ -227,9 +264,10 @@ class Stepper:
             self._runtime.sentinel.digest_moves()
 
     def _begin_computing(self) -> None:
+        """Publish the weights that are due, and open the step in the loop, so that gradients can be posted."""
         last = self._status.last_outcome
         self._status.is_unapplied = False
-        self._publishing.step_begins(last is not None and last.skipped)
+        self._publishing.step_begins(skipped=last is not None and last.skipped)
         self.step_weight = self.weight
         self._job.step.data.begin(self._loop, self.weight)
         self._manager.in_step = True
@@ -237,72 +275,7 @@ class Stepper:
         self._pace.compute_begins(time.monotonic())
         self._job.step_began(first_of_run=self._loop.core.head.step == 0)
 
-    # --- within a step ---
-
-    def set_weight(self, weight: float) -> None:
-        """See ``Manager.set_weight``."""
-        weight = float(weight)
-        if not 0 <= weight <= MAX_WEIGHT:
-            raise ValueError(f"weight is {weight}: it must be a finite number from 0 to {MAX_WEIGHT}")
-        self.weight = weight
-        self._runtime.control_thread.weight = weight
-        if (
-            self._status.windowed
-            or not (self._manager.in_step or self._status.is_unapplied)
-            or weight == self.step_weight
-        ):
-            return
-        has_gradient = any(attachment.has_inputs() for attachment in self._status.attached)
-        if (
-            self._manager.in_step
-            and not has_gradient
-            and not any(reduction.has_posted() for reduction in self._loop.reductions)
-        ):
-            self.step_weight = weight
-            self._loop.weigh(weight, at_once=True)
-        elif self._status.attached and not self._warned_of_late_weight:
-            self._warned_of_late_weight = True
-            logger.warning(
-                "set_weight() after the first gradient of a step counts from the next step on. If it is meant for this "
-                "step, call it before the first backward"
-            )
-
-    def report_error(self, e: Exception) -> None:
-        """See ``Manager.report_error``."""
-        self._error = self._error or e
-        if not self._manager.in_step and any(
-            observer.has_requested_step() for observer in self._job.parts.observers
-        ):
-            self._early_abstention = self._early_abstention or str(e)
-        else:
-            self._loop.core.abstain(str(e), finite=not isinstance(e, FloatingPointError))
-
-    def forget_early_error(self) -> None:
-        """Let the requested step count although an error has been reported for it."""
-        self._early_abstention = None
-
-    def errored(self) -> Exception | None:
-        """See ``Manager.errored``."""
-        reason = self._loop.core.abstention
-        return None if reason is None else self._error or ManagerError(reason)
-
-    @contextmanager
-    def phase(self, name: str) -> Generator[None]:
-        """See ``Manager.phase``."""
-        outer = self._phase
-        self._enter_phase(name)
-        try:
-            yield
-        finally:
-            self._enter_phase(outer)
-
-    def _enter_phase(self, name: str) -> None:
-        self._phase = name
-        self._runtime.touch()
-        if not self._status.is_shut:
-            self._runtime.control_thread.report(pb.RankFrame(busy=pb.RankBusy(phase=name)))
-
-    # --- the end of a step ---
+    # --- the vote and the update ---
 
     def finish_step(
         self, scalars: Mapping[str, float] | None, positions: Mapping[str, int] | None
@@ -314,9 +287,9 @@ class Stepper:
             name: number for source in self._job.parts.observers for name, number in source.notes().items()
         }
         try:
-            outcome = self._decide_step(
-                with_loss({**(scalars or {}), **self._job.step.notes.encode(observed)}), positions or {}
-            )
+            # The observers' notes travel to the other groups among the scalars.
+            all_scalars = with_loss({**(scalars or {}), **self._job.step.notes.encode(observed)})
+            outcome = self._reduce_and_vote(all_scalars, positions or {})
         except Left as left:
             self._exits.leave(left)
             raise
@@ -324,14 +297,17 @@ class Stepper:
             self._note_end(ended)
             raise
         if outcome.top_up:
-            return outcome
+            return outcome  # The step is still open.
+
         self._attributes.step_finished(in_sync=not outcome.catching_up)
         if not outcome.catching_up:
             self._job.events.report_lost_state(self._attributes.take_unrestored())
         sums, notes = self._job.step.notes.receive(outcome.scalars)
         self._manager.scalar_averages = self._job.step.notes.averages()
         if notes:
-            outcome = self._status.last_outcome = replace(outcome, scalars=sums)
+            # The script gets only its own scalars back.
+            outcome = replace(outcome, scalars=sums)
+            self._status.last_outcome = outcome
         for observer in self._job.parts.observers:
             observer.step_finished(outcome)
         if outcome.applied:
@@ -341,7 +317,8 @@ class Stepper:
             imported.report()
         return outcome
 
-    def _decide_step(self, scalars: Mapping[str, float], positions: Mapping[str, int]) -> StepOutcome:
+    def _reduce_and_vote(self, scalars: Mapping[str, float], positions: Mapping[str, int]) -> StepOutcome:
+        """Wait for the quorum's decision. If the step is committed, advance the data and prepare for the update."""
         self._runtime.touch("reduce")
         self._pace.compute_ends(time.monotonic())
         senders = DEFAULT_SHAPE.ranks_in_a_frame(
@@ -352,6 +329,7 @@ class Stepper:
         outcome = self._job.step.data.finish(self._loop, scalars, positions, reader_states)
         if outcome.top_up:
             return outcome
+
         self._manager.in_step = False
         self._status.last_outcome = outcome
         self._job.step_finished(outcome)
@@ -360,6 +338,7 @@ class Stepper:
         if outcome.refused:
             self.refusals += 1
             return outcome
+
         if outcome.catching_up:
             # Load the base state's plain values before recording anything: they are never loaded again.
             self._runtime.healing.begin_recording()
@@ -393,6 +372,7 @@ class Stepper:
                 with self._runtime.sentinel.applying():
                     result = step()
             except BaseException as error:
+                # Some tensors may be updated and others not, so no joiner may receive this state.
                 self._job.state.tear(
                     f"optimizer step {self._loop.core.head.step} was interrupted by {type(error).__name__}"
                 )
@@ -404,16 +384,91 @@ class Stepper:
             movement.after_step()
         return result
 
+    # --- what a script may call within a step ---
+
+    def set_weight(self, weight: float) -> None:
+        """See ``Manager.set_weight``."""
+        weight = float(weight)
+        if not 0 <= weight <= MAX_WEIGHT:
+            raise ValueError(f"weight is {weight}: it must be a finite number from 0 to {MAX_WEIGHT}")
+        self.weight = weight
+        self._runtime.control_thread.weight = weight
+        # A window gets its weight from ``launch_step``, and a step that has not begun takes ``self.weight`` anyway.
+        is_in_iteration = self._manager.in_step or self._status.is_unapplied
+        if self._status.windowed or not is_in_iteration or weight == self.step_weight:
+            return
+        has_gradient = any(attachment.has_inputs() for attachment in self._status.attached)
+        is_in_time = (
+            self._manager.in_step
+            and not has_gradient
+            and not any(reduction.has_posted() for reduction in self._loop.reductions)
+        )
+        if is_in_time:
+            self.step_weight = weight
+            self._loop.weigh(weight, at_once=True)
+        elif self._status.attached and not self._warned_of_late_weight:
+            self._warned_of_late_weight = True
+            logger.warning(
+                "set_weight() after the first gradient of a step counts from the next step on. If it is meant for this "
+                "step, call it before the first backward"
+            )
+
+    def report_error(self, e: Exception) -> None:
+        """See ``Manager.report_error``."""
+        self._error = self._error or e
+        is_for_requested_step = not self._manager.in_step and any(
+            observer.has_requested_step() for observer in self._job.parts.observers
+        )
+        if is_for_requested_step:
+            self._early_abstention = self._early_abstention or str(e)
+        else:
+            self._loop.core.abstain(str(e), finite=not isinstance(e, FloatingPointError))
+
+    def forget_early_error(self) -> None:
+        """Let the requested step count although an error has been reported for it."""
+        self._early_abstention = None
+
+    def errored(self) -> Exception | None:
+        """See ``Manager.errored``."""
+        reason = self._loop.core.abstention
+        if reason is None:
+            return None
+        # The group also abstains without a report, as for non-finite gradients.
+        return self._error or ManagerError(reason)
+
+    @contextmanager
+    def phase(self, name: str) -> Generator[None]:
+        """See ``Manager.phase``."""
+        outer = self._phase
+        self._enter_phase(name)
+        try:
+            yield
+        finally:
+            self._enter_phase(outer)
+
+    def _enter_phase(self, name: str) -> None:
+        self._phase = name
+        self._runtime.touch()
+        if not self._status.is_shut:
+            self._runtime.control_thread.report(pb.RankFrame(busy=pb.RankBusy(phase=name)))
+
+    # --- the end of training ---
+
     def compare_last_state(self) -> None:
         """Log a digest of the whole state, unless that is not the state of a commit."""
-        lags = self._status.is_unapplied and any(one.applies_updates() for one in self._job.parts.observers)
-        if self._status.started and not (self._loop.core.catching_up or self._manager.in_step or lags):
+        lacks_update = self._status.is_unapplied and any(
+            observer.applies_updates() for observer in self._job.parts.observers
+        )
+        is_state_of_commit = not (self._loop.core.catching_up or self._manager.in_step or lacks_update)
+        if self._status.started and is_state_of_commit:
             self._runtime.sentinel.whole(self._loop.core.head)
 
     def compare_in_open_step(self) -> None:
-        """Like ``compare_last_state``, in a step that has changed nothing yet, as right after a sync of DiLoCo."""
+        """Log a digest of the whole state in a step that has changed nothing yet, as right after a sync of DiLoCo."""
         core = self._loop.core
-        if self._status.started and not (self._status.is_shut or core.catching_up or core.unverified):
+        is_running = self._status.started and not self._status.is_shut
+        is_in_sync = not (core.catching_up or core.unverified)
+        if is_running and is_in_sync:
             self._runtime.sentinel.whole(core.head)
 
     def _note_end(self, ended: Ended) -> None:

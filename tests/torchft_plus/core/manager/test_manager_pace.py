@@ -60,7 +60,7 @@ def test_a_joiner_replays_ahead_within_a_share_of_its_spare_time(
 
     healing: Any = object.__new__(Healing)
     healing._fetcher = SimpleNamespace(report=object() if state_is_here else None)
-    healing._windowed, healing._loop = windowed, SimpleNamespace(recovering=lambda activity: None)
+    healing._windowed, healing._loop = windowed, SimpleNamespace(report_recovery=lambda activity: None)
     healing._catch_up = SimpleNamespace(nearly_in_sync=nearly_in_sync, replay=replay)
     healing._take_values = lambda: True
     healing._replay_ahead(400.0)

@@ -27,12 +27,13 @@ from torchft_plus.pb import peer_pb2 as pb
 
 logger = get_logger("core.manager.training.carrier", former="manager.training.carrier")
 
-_LOOK_MS = 1_000
+_POLL_MS = 1_000
+"""The longest wait between two checks for a communicator. A turn of the mailbox ends it earlier."""
 _MAX_OBSTACLE_CHARACTERS = 200
 
 
 class CommunicatorTransport:
-    """Tells the leader what this rank can do, sends its part on a helper thread, and supports its receiving.
+    """Tells the leader what this rank can do, sends the state on a helper thread, and runs a joiner's receiving.
 
     Args:
         server: Has the snapshots to send.
@@ -60,14 +61,21 @@ class CommunicatorTransport:
         self.before_sending: Callable[[], None] = lambda: None
         """Blocks until the collectives that a helper thread launches within the group have ended."""
         self._is_forced = False
+        """Whether ``state_transport`` is "communicator"."""
         self._offer: pb.CarrierOffer | None = None
+        """What the leader was last told that this rank can do. None if it was told nothing."""
         self._obstacle = ""
         self._copy_room = 1.0
         self._lock = threading.Lock()
+        """Held to change ``_sender``, ``_begun_id`` and ``_ended_id``."""
         self._sender: threading.Thread | None = None
         self._begun_id = 0
+        """The last quorum in which this rank has begun to send, so that it sends only once in each."""
         self._ended_id = 0
-        """The last quorum in which this rank has done its part."""
+        """The last quorum in which this rank has done its part, as a sender or a receiver.
+
+        It never decreases. A failed transfer does not set it, so that quorum's communicator carries no reduction.
+        """
 
     # --- the offer: training thread ---
 
@@ -83,11 +91,12 @@ class CommunicatorTransport:
         self._update_offer()
 
     def set_copy_room(self, share: float) -> None:
-        """Record the share of this rank's state for a copy of which it has room."""
+        """Record how much of its state this rank has room to copy, as a share of the whole."""
         self._copy_room = round(max(0.0, min(1.0, share)), 2)
         self._update_offer()
 
     def _update_offer(self) -> None:
+        """Send the offer to the leader if it has changed. A rank that can only download sends none."""
         obstacle = 'state_transport is "communicator"' if self._is_forced else self._obstacle
         offer = pb.CarrierOffer(obstacle=obstacle, copy_room=self._copy_room)
         if not self.why_not and offer != self._offer:
@@ -98,14 +107,21 @@ class CommunicatorTransport:
 
     def is_pending(self, quorum: pb.ConfigureCommand) -> bool:
         """Return True if this rank must not use the quorum's communicator for reductions yet."""
-        return (quorum.receives or len(quorum.receivers) > 0) and self._ended_id != quorum.quorum_id
+        has_part = quorum.receives or len(quorum.receivers) > 0
+        return has_part and self._ended_id != quorum.quorum_id
+
+    def may_still_send(self, quorum: pb.ConfigureCommand) -> bool:
+        """Return True if this rank has a part to send, and the quorum's communicator has not failed."""
+        return not quorum.receives and self.is_pending(quorum) and self._is_alive(quorum.quorum_id)
 
     def send(self, quorum: pb.ConfigureCommand) -> None:
         """Begin to send, if this rank has a part to send and the communicator is ready. Never blocks.
 
         Call only where a reduction could be launched, so that the order of launches stays safe.
         """
-        communicator = self._communicators.current(quorum.quorum_id) if quorum.receivers else None
+        if not quorum.receivers:
+            return
+        communicator = self._communicators.current(quorum.quorum_id)
         if communicator is None:
             return
         with self._lock:
@@ -113,15 +129,10 @@ class CommunicatorTransport:
                 self._begun_id = quorum.quorum_id
                 self._sender = self._system.spawn("state-send", partial(self._send, quorum, communicator))
 
-    def may_still_send(self, quorum: pb.ConfigureCommand) -> bool:
-        """Return True if this rank has a part to send, and the quorum's communicator has not failed."""
-        return not quorum.receives and self.is_pending(quorum) and self._is_alive(quorum.quorum_id)
-
     def receive(self, order: pb.DonorsCommand, receive: Callable[[Callable[[], Link]], None]) -> None:
         """Call ``receive`` with a function that waits for the communicator, and report a failure to the leader."""
-        self._take_part(
-            order.quorum_id, order.head.step, lambda: receive(partial(self._link, order.quorum_id))
-        )
+        connect = partial(self._wait_for_link, order.quorum_id)
+        self._take_part(order.quorum_id, order.head.step, lambda: receive(connect))
 
     def close(self, timeout_ms: int) -> None:
         """Wait for the sending thread. Call after the communicator is retired."""
@@ -129,6 +140,7 @@ class CommunicatorTransport:
             self._sender.join(timeout_ms / 1000)
 
     def _send(self, quorum: pb.ConfigureCommand, communicator: Communicator) -> None:
+        """Send the snapshot of the quorum's base to this rank's receivers. Runs on the sending thread."""
         become_helper("state")
         head = to_head(quorum.base)
         receivers = list(quorum.receivers)
@@ -146,7 +158,20 @@ class CommunicatorTransport:
 
         self._take_part(quorum.quorum_id, head.step, send)
 
+    def _wait_for_link(self, quorum_id: int) -> Link:
+        """Wait for the quorum's communicator. The build has a deadline. Raises CommunicatorError."""
+        while True:
+            mark = self._mailbox.mark_turn()
+            if not self._communicators.is_building(quorum_id):
+                break
+            self._mailbox.wait_turn(mark, _POLL_MS)
+        communicator = self._communicators.current(quorum_id)
+        if communicator is None:
+            raise CommunicatorError("its quorum has ended")
+        return self._system.state_link(communicator)
+
     def _take_part(self, quorum_id: int, step: int, part: Callable[[], None]) -> None:
+        """Run ``part``. Then release the communicator for reductions, or report the failure, which ends the quorum."""
         try:
             part()
         except Exception as error:  # noqa: BLE001 - Report even a GPU OOM, or other groups wait.
@@ -163,18 +188,8 @@ class CommunicatorTransport:
                 self._ended_id = max(self._ended_id, quorum_id)
         self._mailbox.wake()
 
-    def _link(self, quorum_id: int) -> Link:
-        """Wait for the quorum's communicator. The build has a deadline. Raises CommunicatorError."""
-        while True:
-            mark = self._mailbox.mark_turn()
-            if not self._communicators.is_building(quorum_id):
-                break
-            self._mailbox.wait_turn(mark, _LOOK_MS)
-        if (communicator := self._communicators.current(quorum_id)) is None:
-            raise CommunicatorError("its quorum has ended")
-        return self._system.state_link(communicator)
-
     def _is_alive(self, quorum_id: int) -> bool:
+        """Return True if the quorum's communicator is being built or works."""
         # In this order, a build that ends between the two questions is not missed.
         return (
             self._communicators.is_building(quorum_id) or self._communicators.current(quorum_id) is not None

@@ -32,12 +32,12 @@ _MAX_PATIENCE = 8
 
 
 class Route(NamedTuple):
-    """The way of a state that comes over the communicator (rule M32)."""
+    """How to receive a state that comes over the communicator (rule M32)."""
 
     senders: Sequence[int]
     """The replica rank of each donor."""
     run: Callable[[Callable[[Callable[[], Link]], None]], None]
-    """``CommunicatorTransport.receive``, for this transfer."""
+    """``CommunicatorTransport.receive``, bound to this transfer. It calls its argument, and reports a failure."""
 
 
 class Fetcher:
@@ -75,20 +75,25 @@ class Fetcher:
         self._report_failure = report_failure
         self._wake = wake
         self._lock = threading.Lock()
+        """Held to cancel a fetch and to store its result, so a cancelled fetch sets neither ``report`` nor ``failed``."""
         self._head: Head | None = None
+        """The head that is being fetched, or has been. None after ``reset``, and after a download has failed."""
         self._donors: list[str] = []
+        """The donors of the latest ``start``. A running download reads them again after each failed try."""
         self._siblings: Sequence[str] = ()
         self._why = ""
         self._cancel = self._system.event()
+        """Cancels the latest fetch. Each fetch has an event of its own, and those of all earlier ones are set."""
         self._threads: list[threading.Thread] = []
         """The thread of the last fetch, and those of earlier ones that had not ended when it began."""
         self._patience = 1
+        """The stall limit, in multiples of ``transfer_stall_ms``. It never exceeds ``_MAX_PATIENCE``."""
         self._has_seen_damage = False
         """A fetch has failed at its digest. From then on each piece has a checksum, so that damage costs only that piece."""
         self.report: FetchReport | None = None
-        """The finished fetch of the wanted head."""
+        """The finished fetch of the wanted head. The fetch thread sets it; ``reset`` and a new fetch clear it."""
         self.failed = False
-        """The last fetch has failed, and this was reported."""
+        """The last download has failed with all donors. The fetch thread sets it, and then reports the failure."""
         self.received_bytes = 0
         """Grows while a download makes progress. Concurrent connections may make it undercount."""
         self.share = 0.0
@@ -105,8 +110,8 @@ class Fetcher:
         """Start fetching ``head``. A running fetch of the same head continues, and uses the new donors if it fails.
 
         Args:
-            head: The snapshot.
-            donors: The addresses of their state servers.
+            head: The commit whose snapshot is wanted.
+            donors: The addresses of the donors' state servers.
             siblings: The state servers of this rank, and then of the group's other ranks on this host.
             why: The reason for the way that the state takes, for the log.
             route: None for a download.
@@ -116,53 +121,43 @@ class Fetcher:
             self._siblings = siblings
             if self._head == head:
                 return
-            before = [thread for thread in self._threads if thread.is_alive()]
+            earlier = [thread for thread in self._threads if thread.is_alive()]
             self._cancel.set()
             self._head = head
             self.report = None
             self.failed = False
-            cancel = self._cancel = self._system.event()
+            cancel = self._system.event()
+            self._cancel = cancel
             self._why = why
-            run = partial(self._download, head, cancel, before)
-            if route is not None:
-                run = partial(route.run, partial(self._receive, head, donors, route.senders, cancel, before))
-            self._threads = [*before, self._system.spawn("fetch", run)]
+            if route is None:
+                run = partial(self._download, head, cancel, earlier)
+            else:
+                receive = partial(self._receive, head, donors, route.senders, cancel, earlier)
+                run = partial(route.run, receive)
+            self._threads = [*earlier, self._system.spawn("fetch", run)]
 
     def reset(self) -> None:
         """Cancel the running fetch, because another head is wanted or the group is in sync."""
         with self._lock:
             self._cancel.set()
-            self._head = self.report = None
+            self._head = None
+            self.report = None
             self.failed = False
 
     def close(self, timeout_ms: int) -> None:
-        """Cancel and wait for the thread."""
+        """Cancel the running fetch, and wait for its thread."""
         self.reset()
         if self._threads:
             self._threads[-1].join(timeout_ms / 1000)
 
-    def _receive(
-        self,
-        head: Head,
-        donors: list[str],
-        senders: Sequence[int],
-        cancel: threading.Event,
-        before: list[threading.Thread],
-        connect: Callable[[], Link],
-    ) -> None:
-        become_helper("state")
-        if not all(map(self._wait_for_end, before)):
-            raise StateError("the previous fetch did not stop")
-        addresses = _networks(donors)[0]
-        ranks = dict(zip(addresses, senders, strict=True))
-        receive = partial(self._system.receive_state, self._registry, head, ranks, connect)
-        self._fetch(head, addresses, cancel, COMMUNICATOR, receive)
+    # --- on the fetch thread ---
 
-    def _download(self, head: Head, cancel: threading.Event, before: list[threading.Thread]) -> None:
+    def _download(self, head: Head, cancel: threading.Event, earlier: list[threading.Thread]) -> None:
+        """Download the state. Report a failure once the latest donors have been tried on each of their networks."""
         become_helper("state")
         tried: list[str] | None = None
         # A cancelled fetch writes into the same tensors until its thread ends.
-        is_alone = all(map(self._wait_for_end, before))
+        is_alone = all(map(self._wait_for_end, earlier))
         reason = "" if is_alone else "the previous fetch did not stop"
         while True:
             with self._lock:
@@ -176,40 +171,58 @@ class Fetcher:
                     break
             tried = donors
             for addresses in _networks(donors):
-                download = partial(
-                    self._system.fetch_state,
-                    self._registry,
-                    head,
-                    addresses,
-                    transport=self._transport,
-                    _siblings=self._siblings,
-                    _patience=self._patience,
-                    _hashes_once=not self._has_seen_damage,
-                )
-                try:
-                    self._fetch(head, addresses, cancel, DOWNLOAD, download)
+                failure = self._try_download(head, addresses, cancel)
+                if failure is None:
                     return
-                except StalledError as error:
-                    limit_s = self._patience * self._timeouts.current.transfer_stall_ms / 1000
-                    reason = f"{error} (the stall limit was {limit_s:g} s: raise timeout_ms to start with a longer one)"
-                    self._patience = min(2 * self._patience, _MAX_PATIENCE)
-                except DigestError as error:
-                    reason = str(error)
-                    self._has_seen_damage = True
-                except Exception as error:  # noqa: BLE001 - Report even a GPU OOM, or other groups wait.
-                    reason = str(error) if isinstance(error, StateError) else repr(error)
+                reason = failure
                 logger.warning("could not fetch the state of step %d: %s", head.step, reason)
                 if cancel.is_set():
                     return
         self._report_failure(reason)
         self._wake()
 
-    def _wait_for_end(self, thread: threading.Thread) -> bool:
-        thread.join(2 * self._timeouts.current.transfer_stall_ms / 1000)
-        return not thread.is_alive()
+    def _try_download(self, head: Head, addresses: list[str], cancel: threading.Event) -> str | None:
+        """Download the state from ``addresses`` once. Return why that has failed, or None."""
+        download = partial(
+            self._system.fetch_state,
+            self._registry,
+            head,
+            addresses,
+            transport=self._transport,
+            _siblings=self._siblings,
+            _patience=self._patience,
+            _hashes_once=not self._has_seen_damage,
+        )
+        try:
+            self._fetch(head, addresses, cancel, DOWNLOAD, download)
+        except StalledError as error:
+            limit_s = self._patience * self._timeouts.current.transfer_stall_ms / 1000
+            self._patience = min(2 * self._patience, _MAX_PATIENCE)
+            return f"{error} (the stall limit was {limit_s:g} s: raise timeout_ms to start with a longer one)"
+        except DigestError as error:
+            self._has_seen_damage = True
+            return str(error)
+        except Exception as error:  # noqa: BLE001 - Report even a GPU OOM, or other groups wait.
+            return str(error) if isinstance(error, StateError) else repr(error)
+        return None
 
-    def _count_bytes(self, count: int) -> None:
-        self.received_bytes += count
+    def _receive(
+        self,
+        head: Head,
+        donors: list[str],
+        senders: Sequence[int],
+        cancel: threading.Event,
+        earlier: list[threading.Thread],
+        connect: Callable[[], Link],
+    ) -> None:
+        """Receive the state over the communicator. A failure ends the quorum, so there is no second try (rule M32)."""
+        become_helper("state")
+        if not all(map(self._wait_for_end, earlier)):
+            raise StateError("the previous fetch did not stop")
+        addresses = _networks(donors)[0]
+        ranks = dict(zip(addresses, senders, strict=True))
+        receive = partial(self._system.receive_state, self._registry, head, ranks, connect)
+        self._fetch(head, addresses, cancel, COMMUNICATOR, receive)
 
     def _fetch(
         self,
@@ -219,16 +232,19 @@ class Fetcher:
         way: str,
         fetch: Callable[..., FetchReport],
     ) -> None:
+        """Run ``fetch`` and log its progress. Unless it was cancelled, store its report and wake the training thread."""
         why = self._why
         logger.info("the state of step %d comes %s", head.step, describe_way(way, why))
         self._events.emit("fetch_started", step=head.step, donors=donors, way=way, why=why)
-        began_s = logged_s = self._system.now_s()
+        began_s = self._system.now_s()
+        logged_s = began_s
         self.share = 0.0
 
         def log_progress(done_bytes: int, size_bytes: int) -> None:
             nonlocal logged_s
             self.share = done_bytes / max(1, size_bytes)
-            if (now_s := self._system.now_s()) - logged_s >= PROGRESS_EVERY_S:
+            now_s = self._system.now_s()
+            if now_s - logged_s >= PROGRESS_EVERY_S:
                 logged_s = now_s
                 seconds = now_s - began_s
                 self._events.emit(
@@ -260,6 +276,14 @@ class Fetcher:
         )
         self._wake()
 
+    def _wait_for_end(self, thread: threading.Thread) -> bool:
+        """Wait for the thread of an earlier fetch, and return whether it has ended."""
+        thread.join(2 * self._timeouts.current.transfer_stall_ms / 1000)
+        return not thread.is_alive()
+
+    def _count_bytes(self, count: int) -> None:
+        self.received_bytes += count
+
 
 def _networks(donors: list[str]) -> list[list[str]]:
     """Return the donors' addresses as one list per network, in the order to try them.
@@ -267,7 +291,9 @@ def _networks(donors: list[str]) -> list[list[str]]:
     A donor may serve on the interface nearest to its GPU, and also on the one that leads to the Lighthouse. A fetch
     waits long for a network that does not answer, so the first network is tried last if a quick probe fails.
     """
-    near, far = ([donor.split(",")[place] for donor in donors] for place in (0, -1))
+    # A donor's entry is one address, or two that are separated by a comma.
+    near = [donor.split(",")[0] for donor in donors]
+    far = [donor.split(",")[-1] for donor in donors]
     probed = next((address for address, other in zip(near, far, strict=True) if address != other), None)
     if probed is None:
         return [near]

@@ -1,4 +1,7 @@
-"""The calls that a constant-batch step makes to the Manager between its start and its end."""
+"""The calls that a constant-batch step makes to the Manager between its start and its end.
+
+In the released names ``ShardStep`` and ``shards``, a shard is one of the step's micro-batches.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from torchft_plus.pb import peer_pb2 as pb
 
 @dataclass(frozen=True, slots=True)
 class ShardStep:
-    """Created by ``Manager.use_shards``. Training thread only."""
+    """Reports the work on a step's micro-batches. Created by ``Manager.use_shards``. Training thread only."""
 
     _loop: StepLoop
     _touch: Callable[[str], None]
@@ -47,7 +50,10 @@ class ShardStep:
 
 
 class StepCalls(ShardStep):
-    """The further calls that a ``Step`` needs. A ``StepLoader`` has one whether or not the quorum assigns its micro-batches."""
+    """Adds the private calls that a ``Step`` needs.
+
+    A ``StepLoader`` has one whether or not the quorum assigns its micro-batches.
+    """
 
     def use(self, policy: pb.BatchPolicy, pinned: int | None) -> None:
         """Follow ``policy`` from the first step on. Several loaders may do so if their policies are equal.
@@ -60,7 +66,8 @@ class StepCalls(ShardStep):
             UnsupportedLoopError: another policy is in force.
         """
         core = self._loop.core
-        if core.batch.shards and core.batch != policy:
+        has_policy = core.batch.shards > 0
+        if has_policy and core.batch != policy:
             raise UnsupportedLoopError(
                 "the loaders of one Manager have different batch settings, or one is combined with ConstantBatch or "
                 "FIXED_WITH_SPARES: use one loader, or give all the same batch and virtual_groups"
@@ -69,7 +76,7 @@ class StepCalls(ShardStep):
 
     @property
     def exact(self) -> ExactStep | None:
-        """With ``exact_sums``, what takes the result of each micro-batch."""
+        """The sums to which each micro-batch's result is added, or None without ``exact_sums``."""
         return self._loop.exact
 
     @property
@@ -89,7 +96,7 @@ class StepCalls(ShardStep):
 
     @property
     def balances(self) -> bool:
-        """Whether micro-batches are assigned by the time of ``computing``."""
+        """Whether micro-batches are assigned by the groups' speeds, which ``computing`` measures."""
         return self._loop.core.batch.balance
 
     @property
