@@ -4,6 +4,13 @@ A front end only writes its own format, in a function or block that ``Checkpoint
 
 After the last step, the other groups wait for the writer. Before that they continue, and keep the save's ``RestorePoint``. If the
 next step commits without the writer, the new one writes what is missing, before it applies that step's update.
+
+A save passes through these methods of ``Checkpoints``:
+
+    _begin      gives it the key by which all groups know it
+    _saving     decides whether this group writes, and for a final save waits for the other groups
+    _writing    runs the front end's code, after which the ranks agree on whether it has failed
+    _report     logs the result, and tells the Lighthouse of a new checkpoint
 """
 
 from __future__ import annotations
@@ -128,8 +135,12 @@ class Request:
 
 @dataclass(slots=True)
 class _Call:
+    """One request, and what has become of it on this rank."""
+
     request: Request
+    """Replaced if the save turns out to be the last, or is taken over."""
     head: Head
+    """The last commit at the time of the request, or step 0 if no step had begun."""
     key: str
     """Identifies the save at the barrier service."""
     is_among_leavers: bool
@@ -137,18 +148,25 @@ class _Call:
     is_own: bool = False
     """It has been this group's turn to write."""
     failure: str = ""
+    """Why this group's last attempt has failed on any rank, or empty. Each attempt resets it and the next two fields."""
     error: BaseException | None = None
+    """This rank's own exception. None if only other ranks have failed."""
     logged_as_saved: bool = False
+    """The event "saved" is logged once for an attempt: by ``RunningSave.committed``, or else when the write ends."""
     is_taken_over: bool = False
     """It is written within the next step, where it can fail although this group's storage works."""
     reported: threading.Event = field(default_factory=threading.Event)
+    """Set when the first result has been reported, possibly by the thread of a background write. Never cleared."""
 
     def make_last(self) -> None:
+        """Treat it as a last save, because the script has ended without a further step."""
         self.request = replace(self.request, last=True, strict=False, periodic=False, misuse="")
 
 
 @dataclass(slots=True)
 class _Repeatable:
+    """A save with its function, so that this group can still write it after the call has returned."""
+
     call: _Call
     write: Callable[[RunningSave], object]
     weights_changed: Callable[[], bool]
@@ -164,7 +182,8 @@ class _Pending(_Repeatable):
 
 
 def _is_survivable(request: Request, error: BaseException) -> bool:
-    """Return whether an error of another kind than the storage's costs only the save. A refusal or a lost rank does not."""
+    """Return whether training continues after an error in a save that does not come from the storage."""
+    # Rejected settings and a lost rank concern more than this save.
     ends_group = isinstance(error, ManagerError | ConfigError | SettingsError) or is_collective_error(error)
     return request.automatic and isinstance(error, Exception) and not ends_group
 
@@ -199,10 +218,11 @@ class Checkpoints:
         self.stands_by = False
         """The last commit has elected another writer, and this group could replace it. Equal on all ranks."""
         self._pending: list[_Pending] = []
-        """The saves since that commit."""
+        """The saves that it has left to that writer. ``step_finished`` takes over those that are missing, and drops all."""
         self._calls: dict[tuple[str, int], _Call] = {}
-        """The newest call for each name and step since that commit."""
+        """The newest call for each name and step since the last commit."""
         self._in_background: list[_Call] = []
+        """This group's writes that have continued after their block. ``await_background`` marks them as ended."""
         self._backlog = Backlog(settings.busy_timeout_ms / 4000)
         self._running: Request | None = None
         """The save whose block is running."""
@@ -227,11 +247,8 @@ class Checkpoints:
         If no step follows, ``complete`` treats the save as a last one, and may call ``write`` then.
         """
         call = self._begin(request)
-        if (
-            self._role.head is not None
-            and self._role.holds_state
-            and not (request.last or request.every_group)
-        ):
+        holds_head = self._role.head is not None and self._role.holds_state
+        if holds_head and not (request.last or request.every_group):
             self._repeatable.append(_Repeatable(call, write, self._writer.weights.watch()))
         save = self._run(call, write)
         if save.skipped:
@@ -242,8 +259,244 @@ class Checkpoints:
         """Like ``saving``, for a front end that knows its last save. ``write`` may be called within the next step."""
         return self._run(self._begin(request), write)
 
+    def survives(self, error: BaseException) -> bool:
+        """Return whether the running save treats this error like a failure of the storage."""
+        return self._running is not None and _is_survivable(self._running, error)
+
+    # --- a save, in the order in which it runs --------------------------------------------------------------
+
+    def _begin(self, request: Request) -> _Call:
+        """Record a request, in every group, and give it its key."""
+        self._files.save_requested(request.name, (self._role.head or Head()).step)
+        self._in_background = [
+            call for call in self._in_background if call.head == self._role.head or not call.reported.is_set()
+        ]
+        key = self._barriers.key_of(request.name)
+        call = _Call(request, self._role.head or Head(), key, self._role.is_leaving)
+        self._calls[request.name, self._step(call)] = call
+        return call
+
+    def _run(self, call: _Call, write: Callable[[RunningSave], object]) -> RunningSave:
+        """Call ``write`` if this group writes. A group that stands by keeps it for a takeover."""
+        request = call.request
+        is_left_to_writer = self.stands_by and not (self._writer.is_writer_group or request.every_group)
+        if is_left_to_writer and not request.last:
+            self._keep_for_takeover(call, write)
+        with self._saving(call) as save:
+            if save.is_writer_group:
+                write(save)
+        return save
+
+    def _keep_for_takeover(self, call: _Call, write: Callable[[RunningSave], object]) -> None:
+        """Remember the save and the current state until the next step has finished."""
+        restore_point = None
+        try:
+            restore_point = self._writer.restore_point(call.request.omits)
+        except Exception as error:
+            if not (isinstance(error, StateError) or _is_survivable(call.request, error)):
+                raise
+        self._pending.append(_Pending(call, write, self._writer.weights.watch(), restore_point))
+
+    @contextlib.contextmanager
+    def _saving(self, call: _Call) -> Generator[RunningSave]:
+        """Decide whether this group writes, and run the block accordingly."""
+        request = call.request
+        role = self._role
+        writes = self._writer.is_writer_group or (request.every_group and role.holds_state)
+        holds_head = role.holds_state and role.head is not None
+        if not writes and holds_head and not role.is_leaving:
+            self._emit("save_due", call, writer=role.writer)
+
+        # No later commit can show that the writer is gone, so the barrier service says whose turn it is (rule E2).
+        no_step_follows = request.last or role.is_leaving
+        takes_turns = no_step_follows and holds_head and not request.every_group
+        if takes_turns:
+            writes = self._await_verdict(call) is BarrierAction.WRITE
+        if not writes:
+            yield self._save_without_writing()
+            return
+
+        with self._writing(call) as save:
+            yield save
+
+        is_only_attempt = request.last and not takes_turns
+        if call.failure and (request.strict or is_only_attempt):
+            raise OSError(call.failure) from call.error
+        if takes_turns:
+            self._conclude_final_save(call, is_last=request.last)
+
+    def _save_without_writing(self) -> RunningSave:
+        return RunningSave(is_writer_group=False, rank=0, progress=self._writer.progress)
+
+    @contextlib.contextmanager
+    def _writing(self, call: _Call, restore_point: RestorePoint | None = None) -> Generator[RunningSave]:
+        """Run the block as this group's attempt to write. A failure of the storage is reported, and not raised."""
+        request = call.request
+        save = self._begin_attempt(call, restore_point)
+        with self._writer.busy("saving"):
+            if request.misuse and not request.local:
+                self._group.check_all_ranks(request.misuse)
+            may_be_skipped = request.periodic and not request.last
+            if may_be_skipped and not self._wait_for_storage(request):
+                yield self._skip(call)
+                return
+            self._files.restore()
+            outer = self._running
+            self._running = request
+            try:
+                yield save
+                if request.last:
+                    self._end_background_write(save)
+            except BaseException as error:  # torch's CheckpointException is no Exception.
+                if not is_storage_error(error):
+                    if not _is_survivable(request, error):
+                        raise
+                    logger.exception("step %d: a save has raised an error", self._step(call))
+                call.error = error
+            finally:
+                self._running = outer
+            cause = self._cause_in_group(call)
+            if save.background is None or cause:
+                self._report(call, cause, save)
+                self._mark(call, "failed" if cause else "written")
+        save.written = not cause
+        if save.background is not None and not cause:
+            self._in_background.append(call)
+            self._backlog.add(save.background)
+            save.background.add_done_callback(lambda ended: self._report_background_write(call, ended, save))
+
+    def _begin_attempt(self, call: _Call, restore_point: RestorePoint | None) -> RunningSave:
+        """Forget the result of any earlier attempt, announce this one, and return what the front end's code gets."""
+        save = RunningSave(
+            is_writer_group=True,
+            rank=self._settings.group_rank,
+            progress=lambda: restore_point.progress if restore_point else self._writer.progress(),
+        )
+        save.restore_point = restore_point
+        save.committed = lambda: self._log_as_saved(call, save)
+        call.failure = ""
+        call.error = None
+        call.logged_as_saved = False
+        call.is_own = True
+        self._emit("saving", call)
+        self._mark(call, "reached")
+        return save
+
+    def _wait_for_storage(self, request: Request) -> bool:
+        """Return whether a periodic save goes ahead, the same on all ranks. That of a leaving group always does."""
+        is_free = self._backlog.wait(request.probe if self._settings.group_rank == 0 else None)
+        answers = self._group.exchange([is_free, self._status.is_leaving])
+        return all(free for free, _ in answers) or any(leaving for _, leaving in answers)
+
+    def _skip(self, call: _Call) -> RunningSave:
+        logger.warning("step %d: %s", self._step(call), _SKIPPED)
+        self._emit("not_saved", call, text=_SKIPPED)
+        save = self._save_without_writing()
+        save.skipped = True
+        return save
+
+    def _end_background_write(self, save: RunningSave) -> None:
+        """Wait for the write that the block has left running, if any, and raise its error."""
+        if save.background is not None:
+            save.background.result(self._settings.busy_timeout_ms / 1000)
+            save.background = None
+
+    def _cause_in_group(self, call: _Call) -> str:
+        """Return why the block has failed on any rank, or an empty string."""
+        own = "" if call.error is None else cause_of(call.error)
+        if call.request.local:
+            return own
+        replies = self._group.exchange({"cause": own})
+        # Any other reply is from an exchange within the block, which this rank has skipped.
+        if not all(isinstance(reply, dict) and "cause" in reply for reply in replies):
+            raise ManagerError(
+                f"this rank has ended a save in which the others still wait for it. {own}"
+            ) from call.error
+        return next((reply["cause"] for reply in replies if reply["cause"]), "")
+
+    def _report_background_write(self, call: _Call, future: Future[Any], save: RunningSave) -> None:
+        """Report a background write, on its own thread."""
+        call.error = OSError("the write was cancelled") if future.cancelled() else future.exception()
+        self._report(call, "" if call.error is None else cause_of(call.error), save)
+
+    def _report(self, call: _Call, cause: str, save: RunningSave | None) -> None:
+        """Report the result of an attempt. ``save`` is None if the write has been given up, but may still be running."""
+        if cause or save is None:
+            self._report_failure(call, cause, has_ended=save is not None)
+        else:
+            self.any_written = True
+            self._log_as_saved(call, save)
+            if save.resumable and call.head.step:
+                self._writer.disk_saved(call.head)
+        call.reported.set()
+
+    def _report_failure(self, call: _Call, cause: str, has_ended: bool) -> None:
+        """Log a failed attempt, offer the writer's role to the others, and remove the files of a write that ``has_ended``."""
+        call.failure = f"a checkpoint could not be written ({cause})"
+        text = call.failure
+        if call.request.has_strict_option and not (call.request.strict or call.request.last):
+            text += ". To get an OSError instead, pass strict=True to save_checkpoint"
+        logger.error("step %d: %s", self._step(call), text)
+        self._emit("not_saved", call, text=text)
+
+        other_writer_may_succeed = not (call.is_taken_over or isinstance(call.error, SaveDeclined))
+        if other_writer_may_succeed:
+            self._role.save_failed(call.head.step)
+            training_continues = not (call.request.last or self._role.is_leaving)
+            if self._role.all_others_have_failed and training_continues:
+                self._warn(call, _FAILED_EVERYWHERE)
+
+        if has_ended and call.request.discard is not None and self._settings.group_rank == 0:
+            with contextlib.suppress(OSError):
+                call.request.discard()
+
+    def _log_as_saved(self, call: _Call, save: RunningSave) -> None:
+        if not call.logged_as_saved:
+            call.logged_as_saved = True
+            path = save.paths[-1] if save.paths else without_password(save.url)
+            self._emit("saved", call, resumable=save.resumable, path=path)
+            self._files.saved(call.request.name, save.paths, call.head.step)
+
+    # --- final saves, which the groups try in turn ----------------------------------------------------------
+
+    def _await_verdict(self, call: _Call) -> BarrierAction:
+        """Wait for the barrier service's verdict on a last save."""
+
+        def ask() -> BarrierAction:
+            return self._barriers.await_save(call.key, lambda: self._emit("save_settled", call))
+
+        with self._writer.busy("saving" if self._role.is_writer_group else "waiting for the writer"):
+            if call.request.local:
+                return ask()
+            return BarrierAction(self._group.from_leader(ask))
+
+    def _conclude_final_save(self, call: _Call, is_last: bool) -> None:
+        """Wait for the verdict after this group's turn. If all groups have failed, raise for a last save, or else warn."""
+        error = self._error_after(call, self._await_verdict(call))
+        if error is None:
+            return
+        if is_last:
+            self.lost_last_save = error
+            raise error
+        self._warn(call, "no group could write a checkpoint before leaving")
+
+    def _error_after(self, call: _Call, verdict: BarrierAction) -> OSError | None:
+        """Return the error to raise, if the save has failed in every group and this one was the last to try."""
+        if verdict is not BarrierAction.FAILED or not self._role.is_writer_group:
+            return None
+        error = OSError(
+            f"the job's last save is missing: {call.failure or 'another rank could not write it'}"
+        )
+        error.__cause__ = call.error
+        return error
+
+    # --- taking over within the next step -------------------------------------------------------------------
+
     def step_finished(self) -> None:
-        """Call on all ranks after a step's election, before its update. A new writer writes the saves that are missing."""
+        """Write the previous writer's missing saves, if this step has made this group the writer.
+
+        Call on all ranks after the step's election, and before its update.
+        """
         role = self._role
         pending = self._pending
         self._pending = []
@@ -251,10 +504,14 @@ class Checkpoints:
         self._repeatable = [save for save in self._repeatable if save.call.head == role.head]
         self._skipped = [save for save in self._skipped if save.call.head == role.head]
         self._calls = {which: call for which, call in self._calls.items() if call.head == role.head}
+        # A writer that was outbid is alive, and has made its own saves.
         is_new_writer = self.stands_by and role.is_writer_group and not role.was_outbid
         self.stands_by = role.holds_state and not role.is_writer_group and not self._status.windowed
-        if not is_new_writer:
-            return
+        if is_new_writer:
+            self._take_over_missing(pending)
+
+    def _take_over_missing(self, pending: list[_Pending]) -> None:
+        """Ask the barrier service which of the ``pending`` saves nobody has written, and write those."""
         with self._writer.busy("saving") if pending else contextlib.nullcontext():
             missing = self._group.from_leader(
                 lambda: [save.call.key for save in pending if self._is_missing(save.call)]
@@ -262,6 +519,40 @@ class Checkpoints:
             for save in pending:
                 if save.call.key in missing:
                     self._take_over(save)
+
+    def _is_missing(self, call: _Call) -> bool:
+        return self._barriers.is_missing(call.head, call.key, wait=call.request.decides_output)
+
+    def _take_over(self, pending: _Pending) -> None:
+        """Write a save of the step before. This group may be the last that holds the state, so no failure may end it."""
+        call = pending.call
+        call.request = replace(call.request, strict=False, periodic=False, misuse="")
+        call.is_taken_over = True
+        logger.warning("step %d: %s takes over a save", self._step(call), self._settings.replica_id)
+        with self._writing(call, pending.restore_point) as save, contextlib.ExitStack() as stack:
+            problem = ""
+            try:
+                if pending.restore_point is None or pending.weights_changed():
+                    raise ModifiedInStepError("the state has changed")
+                stack.enter_context(pending.restore_point.tensors_restored())
+            except StateError as error:
+                problem = f"its writer is gone, and in the other groups {error} since"
+            if not call.request.local:  # All ranks write, or none does.
+                problem = next(filter(None, self._group.exchange(problem)), "")
+            if problem:
+                raise OSError(problem)
+            try:
+                pending.write(save)
+                self._end_background_write(save)  # It may still read the restored tensors.
+            except ManagerError:
+                raise
+            except Exception as error:
+                if is_storage_error(error):
+                    raise
+                # ``_writing`` reports an OSError as a failed save, and lets training continue.
+                raise OSError(f"it could not be taken over within a step: {cause_of(error)}") from error
+
+    # --- when the script ends, or the group leaves ----------------------------------------------------------
 
     def complete(self, hold: bool) -> OSError | None:
         """Complete this group's saves. With ``hold``, wait until those since the last commit are written somewhere.
@@ -271,11 +562,7 @@ class Checkpoints:
         """
         self.stands_by = False
         self._pending = []
-        skipped = self._skipped
-        self._skipped = []
-        has_raised = not isinstance(sys.exception(), SystemExit | None)
-        if skipped and has_raised and not self._group.all_ranks_are_between_steps(self._status.is_in_step):
-            skipped = []
+        skipped = self._take_skipped()
         self.await_background()
         if self._role.holds_state:
             for earlier in skipped:
@@ -285,19 +572,17 @@ class Checkpoints:
         self._repeatable = []
         if not hold or not self._role.holds_state:
             return None
-        error = None
-        for earlier in (earlier for earlier in repeatable if earlier.call.head == self._role.head):
-            call = earlier.call
-            call.make_last()
-            if call.request.local and self._settings.group_rank:
-                continue
-            self._barriers.mark_passed(call.key)
-            verdict = self._await(call)
-            if verdict is BarrierAction.WRITE:
-                self._repeat(earlier)
-                verdict = self._await(call)
-            error = error or self._error_after(call, verdict)
-        return error
+        return self._settle_as_last(repeatable)
+
+    def _take_skipped(self) -> list[_Repeatable]:
+        """Empty ``_skipped``, and return those of its saves that can still be written."""
+        skipped = self._skipped
+        self._skipped = []
+        has_raised = not isinstance(sys.exception(), SystemExit | None)
+        # A save needs all ranks, and an exception may have struck only some of them, or within a step.
+        if skipped and has_raised and not self._group.all_ranks_are_between_steps(self._status.is_in_step):
+            return []
+        return skipped
 
     def await_background(self) -> None:
         """Wait for the writes that continue in the background, for at most ``busy_timeout`` each."""
@@ -308,8 +593,34 @@ class Checkpoints:
                 with self._writer.busy("saving"):
                     if not call.reported.wait(self._settings.busy_timeout_ms / 1000):
                         self._report(call, "the write did not end within busy_timeout_ms", None)
+            # The keys start over when the group leaves, so an earlier key may then mean another save.
             if call.is_among_leavers == self._role.is_leaving:
                 self._mark(call, "failed" if call.failure else "written")
+
+    def _settle_as_last(self, saves: list[_Repeatable]) -> OSError | None:
+        """Wait until some group has written each save of the last commit (rule E2). Return the first error to raise."""
+        error = None
+        for earlier in saves:
+            call = earlier.call
+            if call.head != self._role.head:
+                continue
+            call.make_last()
+            if call.request.local and self._settings.group_rank != 0:
+                continue
+            self._barriers.mark_passed(call.key)
+            verdict = self._await_verdict(call)
+            if verdict is BarrierAction.WRITE:
+                self._repeat(earlier)
+                verdict = self._await_verdict(call)
+            error = error or self._error_after(call, verdict)
+        return error
+
+    def _repeat(self, earlier: _Repeatable) -> None:
+        """Write a save whose call has already returned. It fails if the weights have changed since."""
+        with self._writing(earlier.call) as save:
+            if earlier.weights_changed():
+                raise OSError("the script has changed the weights since it asked for this save")
+            earlier.write(save)
 
     def must_repeat(self, name: str, step: int) -> bool:
         """Return whether a group that has left must ask again for a save that was due after its last commit.
@@ -332,231 +643,10 @@ class Checkpoints:
 
         return self._group.from_leader(decide)
 
-    def survives(self, error: BaseException) -> bool:
-        """Return whether the running save treats this error like a failure of the storage."""
-        return self._running is not None and _is_survivable(self._running, error)
-
-    def _cause_in_group(self, call: _Call) -> str:
-        """Return why the block has failed on any rank, or an empty string."""
-        own = "" if call.error is None else cause_of(call.error)
-        if call.request.local:
-            return own
-        replies = self._group.exchange({"cause": own})
-        # Any other reply is from an exchange within the block, which this rank has skipped.
-        if not all(isinstance(reply, dict) and "cause" in reply for reply in replies):
-            raise ManagerError(
-                f"this rank has ended a save in which the others still wait for it. {own}"
-            ) from call.error
-        return next((reply["cause"] for reply in replies if reply["cause"]), "")
-
-    def _run(self, call: _Call, write: Callable[[RunningSave], object]) -> RunningSave:
-        request = call.request
-        is_left_to_writer = self.stands_by and not (self._writer.is_writer_group or request.every_group)
-        if is_left_to_writer and not request.last:
-            restore_point = None
-            try:
-                restore_point = self._writer.restore_point(request.omits)
-            except Exception as error:
-                if not (isinstance(error, StateError) or _is_survivable(request, error)):
-                    raise
-            self._pending.append(_Pending(call, write, self._writer.weights.watch(), restore_point))
-        with self._saving(call) as save:
-            if save.is_writer_group:
-                write(save)
-        return save
-
-    def _is_missing(self, call: _Call) -> bool:
-        return self._barriers.is_missing(call.head, call.key, wait=call.request.decides_output)
-
-    def _take_over(self, pending: _Pending) -> None:
-        """Write a save of the step before. This group may be the last that holds the state, so no failure may end it."""
-        call = pending.call
-        call.request = replace(call.request, strict=False, periodic=False, misuse="")
-        call.is_taken_over = True
-        logger.warning("step %d: %s takes over a save", self._step(call), self._settings.replica_id)
-        with self._writing(call, pending.restore_point) as save, contextlib.ExitStack() as stack:
-            problem = ""
-            try:
-                if pending.restore_point is None or pending.weights_changed():
-                    raise ModifiedInStepError("the state has changed")
-                stack.enter_context(pending.restore_point.tensors_restored())
-            except StateError as error:
-                problem = f"its writer is gone, and in the other groups {error} since"
-            if (
-                problem := problem
-                if call.request.local
-                else next(filter(None, self._group.exchange(problem)), "")
-            ):
-                raise OSError(problem)
-            try:
-                pending.write(save)
-                if save.background is not None:  # It may still read the tensors.
-                    save.background.result(self._settings.busy_timeout_ms / 1000)
-                    save.background = None
-            except ManagerError:
-                raise
-            except Exception as error:
-                if is_storage_error(error):
-                    raise
-                raise OSError(f"it could not be taken over within a step: {cause_of(error)}") from error
-
-    def _repeat(self, earlier: _Repeatable) -> None:
-        with self._writing(earlier.call) as save:
-            if earlier.weights_changed():
-                raise OSError("the script has changed the weights since it asked for this save")
-            earlier.write(save)
-
-    def _begin(self, request: Request) -> _Call:
-        self._files.save_requested(request.name, (self._role.head or Head()).step)
-        self._in_background = [
-            call for call in self._in_background if call.head == self._role.head or not call.reported.is_set()
-        ]
-        key = self._barriers.key_of(request.name)
-        call = _Call(request, self._role.head or Head(), key, self._role.is_leaving)
-        self._calls[request.name, self._step(call)] = call
-        return call
-
-    @contextlib.contextmanager
-    def _saving(self, call: _Call) -> Generator[RunningSave]:
-        request = call.request
-        role = self._role
-        writes = self._writer.is_writer_group or (request.every_group and role.holds_state)
-        if not writes and role.holds_state and role.head is not None and not role.is_leaving:
-            self._emit("save_due", call, writer=role.writer)
-        no_step_follows = request.last or role.is_leaving
-        final = no_step_follows and not request.every_group and role.holds_state and role.head is not None
-        if final:
-            writes = self._await(call) is BarrierAction.WRITE
-        if not writes:
-            yield RunningSave(False, 0, self._writer.progress)
-            return
-        with self._writing(call) as save:
-            yield save
-        if call.failure and (request.strict or (request.last and not final)):
-            raise OSError(call.failure) from call.error
-        if final and (error := self._error_after(call, self._await(call))) is not None:
-            if request.last:
-                self.lost_last_save = error
-                raise error
-            self._warn(call, "no group could write a checkpoint before leaving")
-
-    @contextlib.contextmanager
-    def _writing(self, call: _Call, restore_point: RestorePoint | None = None) -> Generator[RunningSave]:
-        request = call.request
-        save = RunningSave(
-            True,
-            self._settings.group_rank,
-            lambda: restore_point.progress if restore_point else self._writer.progress(),
-        )
-        save.restore_point = restore_point
-        save.committed = lambda: self._log_as_saved(call, save)
-        call.failure = ""
-        call.error = None
-        call.logged_as_saved = False
-        call.is_own = True
-        self._emit("saving", call)
-        self._mark(call, "reached")
-        with self._writer.busy("saving"):
-            if request.misuse and not request.local:
-                self._group.check_all_ranks(request.misuse)
-            if request.periodic and not request.last and not self._wait_for_storage(request):
-                yield self._skip(call)
-                return
-            self._files.restore()
-            outer = self._running
-            self._running = request
-            try:
-                yield save
-                if request.last and save.background is not None:
-                    save.background.result(self._settings.busy_timeout_ms / 1000)
-                    save.background = None
-            except BaseException as error:
-                if not is_storage_error(error):
-                    if not _is_survivable(request, error):
-                        raise
-                    logger.exception("step %d: a save has raised an error", self._step(call))
-                call.error = error
-            finally:
-                self._running = outer
-            cause = self._cause_in_group(call)
-            if save.background is None or cause:
-                self._report(call, cause, save)
-                self._mark(call, "failed" if cause else "written")
-        save.written = not cause
-        if save.background is not None and not cause:
-            self._in_background.append(call)
-            self._backlog.add(save.background)
-            save.background.add_done_callback(lambda ended: self._ended(call, ended, save))
-
-    def _wait_for_storage(self, request: Request) -> bool:
-        """Return whether a periodic save goes ahead, the same on all ranks. That of a leaving group always does."""
-        is_free = self._backlog.wait(request.probe if self._settings.group_rank == 0 else None)
-        answers = self._group.exchange([is_free, self._status.is_leaving])
-        return all(free for free, _ in answers) or any(leaving for _, leaving in answers)
-
-    def _skip(self, call: _Call) -> RunningSave:
-        logger.warning("step %d: %s", self._step(call), _SKIPPED)
-        self._emit("not_saved", call, text=_SKIPPED)
-        save = RunningSave(False, 0, self._writer.progress)
-        save.skipped = True
-        return save
-
-    def _ended(self, call: _Call, future: Future[Any], save: RunningSave) -> None:
-        """Report a background write, on its own thread."""
-        call.error = OSError("the write was cancelled") if future.cancelled() else future.exception()
-        self._report(call, "" if call.error is None else cause_of(call.error), save)
-
-    def _report(self, call: _Call, cause: str, save: RunningSave | None) -> None:
-        """``save`` is None if the write has been given up, but may still be running."""
-        if cause or save is None:
-            call.failure = f"a checkpoint could not be written ({cause})"
-            text = call.failure
-            if call.request.has_strict_option and not (call.request.strict or call.request.last):
-                text += ". To get an OSError instead, pass strict=True to save_checkpoint"
-            logger.error("step %d: %s", self._step(call), text)
-            self._emit("not_saved", call, text=text)
-            if not (call.is_taken_over or isinstance(call.error, SaveDeclined)):
-                self._role.save_failed(call.head.step)
-                if self._role.all_others_have_failed and not (call.request.last or self._role.is_leaving):
-                    self._warn(call, _FAILED_EVERYWHERE)
-            if save is not None and call.request.discard is not None and self._settings.group_rank == 0:
-                with contextlib.suppress(OSError):
-                    call.request.discard()
-        else:
-            self.any_written = True
-            self._log_as_saved(call, save)
-            if save.resumable and call.head.step:
-                self._writer.disk_saved(call.head)
-        call.reported.set()
-
-    def _log_as_saved(self, call: _Call, save: RunningSave) -> None:
-        if not call.logged_as_saved:
-            call.logged_as_saved = True
-            path = save.paths[-1] if save.paths else without_password(save.url)
-            self._emit("saved", call, resumable=save.resumable, path=path)
-            self._files.saved(call.request.name, save.paths, call.head.step)
-
-    def _await(self, call: _Call) -> BarrierAction:
-        """Wait for the barrier service's verdict on a last save."""
-
-        def ask() -> BarrierAction:
-            return self._barriers.await_save(call.key, lambda: self._emit("save_settled", call))
-
-        with self._writer.busy("saving" if self._role.is_writer_group else "waiting for the writer"):
-            if call.request.local:
-                return ask()
-            return BarrierAction(self._group.from_leader(ask))
-
-    def _error_after(self, call: _Call, verdict: BarrierAction) -> OSError | None:
-        if verdict is not BarrierAction.FAILED or not self._role.is_writer_group:
-            return None
-        error = OSError(
-            f"the job's last save is missing: {call.failure or 'another rank could not write it'}"
-        )
-        error.__cause__ = call.error
-        return error
+    # --- marks and events -----------------------------------------------------------------------------------
 
     def _mark(self, call: _Call, state: str) -> None:
+        """Tell the barrier service the state of a save, unless a later commit has followed or every group writes it."""
         if call.head == self._role.head and not call.request.every_group:
             self._barriers.mark(call.key, state)
 

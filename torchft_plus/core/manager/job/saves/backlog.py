@@ -54,9 +54,13 @@ class Backlog:
     def __init__(self, longest_wait_s: float) -> None:
         self._longest_wait_s = longest_wait_s
         self._newest: Future[Any] | None = None
+        """The last write or probe. It ends after all earlier writes."""
         self._given_up: Future[Any] | None = None
+        """The last one that did not end in time. It is not waited for again."""
         self._expected_by_s = 0.0
+        """When the last write will have taken twice the usual time."""
         self._durations_s = deque[float](maxlen=_KEPT_DURATIONS)
+        """Those of the last successful writes, whose threads append to it."""
 
     def add(self, write: Future[Any]) -> None:
         """Follow a write that has just begun, and that ends after all earlier ones."""

@@ -82,8 +82,10 @@ def find_omissions(
     }
     own = checksums({name: tensor for name, tensor in whole.items() if name not in now})
     own |= {name: now[name] for name in whole.keys() & now.keys()}
-    first = exchange(own if rank == 0 else None)[0]
-    return Omissions(frozen, frozenset(name for name in own if rank and first.get(name) == own[name]))
+    of_rank_0 = exchange(own if rank == 0 else None)[0]
+    if rank == 0:
+        return Omissions(frozen)
+    return Omissions(frozen, frozenset(name for name in own if of_rank_0.get(name) == own[name]))
 
 
 class Joined:

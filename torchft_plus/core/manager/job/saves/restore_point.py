@@ -70,7 +70,7 @@ class RestorePoint:
         """Give the registered tensors their earlier contents within the block. Their version counters do not move.
 
         Raises:
-            DisplacedError: a tensor has changed, and there is no copy of it.
+            ModifiedInStepError: a tensor has changed, and there is no copy of it.
         """
         with ExitStack() as stack:
             for tensor, earlier in self._changed_tensors():
@@ -95,6 +95,7 @@ class RestorePoint:
             yield
 
     def _restore_tree(self, stack: ExitStack, source: StateDictSource) -> None:
+        """Load an object's earlier state if that differs, and let ``stack`` load the current one again."""
         now = StateDictSource.capture(source)  # A subclass may return its copy of the step's boundary.
         tree = self.snapshot.trees.get(source.name)
         if now.tree == tree and all(
@@ -128,6 +129,7 @@ class RestorePoint:
         return changed
 
     def _earlier(self, name: str, kept: Mapping[tuple[int, torch.Size], torch.Tensor]) -> torch.Tensor:
+        """Return a tensor's earlier contents: our copy, the copy ``kept`` for a rollback, or the unchanged tensor itself."""
         tensor = self._entries[name].local
         if name in self._copies:
             return self._copies[name]

@@ -1,8 +1,7 @@
 """Defends the job's checkpoints against the start-up code of a restarted script.
 
-Under a launcher, ``core/process/checkpoint_backup.py`` puts removed files back.
-In any run, the writer checks the newest checkpoint when
-the quorum changes. If one is lost, the groups agree on a step after which they save again.
+Under a launcher, ``core/process/checkpoint_backup.py`` puts removed files back. In any run, the writer checks the newest
+checkpoint when the quorum changes. If one is lost, the groups agree on a step after which they save again.
 """
 
 from __future__ import annotations
@@ -41,6 +40,7 @@ class _Watched:
     quorum_id: int
     """That of the last check."""
     exists: Future[bool] | None = None
+    """The check that is under way, until a later step has read its result."""
 
 
 class SavedFiles:
@@ -59,7 +59,9 @@ class SavedFiles:
         """The step and path of a checkpoint that this group has written, or ``_LOST``, until the next step offers it."""
         self._watched: _Watched | None = None
         self._requested_step = 0
+        """The step of the last request other than an autosave. An older checkpoint is not watched: it may be pruned."""
         self._step = 0
+        """The last commit when the previous step began."""
         self.must_save_again = False
         """True on all ranks if a checkpoint was lost, so a new one is due before the next step. The saving code resets it."""
 
@@ -68,18 +70,18 @@ class SavedFiles:
         self._ask(CheckpointBackup.restore)
 
     def start_is_over(self) -> None:
-        """Call when this group has begun its first step. Does not wait."""
+        """Close this incarnation's part in the backup, without waiting. Call when it has begun its first step."""
         if (backup := self._backup) is not None:
             start_reading(lambda: self._report(backup.close(self._settings.incarnation)))
 
     def save_requested(self, name: str, step: int) -> None:
-        """Call in every group."""
+        """Stop watching the newest checkpoint, which this save may prune. Call in every group."""
         if name != AUTOSAVE:
             self._requested_step = step
             self._watched = None
 
     def saved(self, name: str, paths: Sequence[str], step: int) -> None:
-        """Call with ``RunningSave.paths`` when a save is complete, before older ones are removed. On any thread."""
+        """Protect the ``RunningSave.paths`` of a complete save. Call before older ones are removed, on any thread."""
         self.keep(paths, step)
         if paths and self._is_leader and name != AUTOSAVE:
             self._news = step, paths[-1]
@@ -95,17 +97,17 @@ class SavedFiles:
             self._ask(note)
 
     def pruned(self, path: str) -> None:
-        """Call if the framework would not remove this checkpoint a second time."""
+        """Drop a checkpoint from the backup. Call if the framework would not remove it a second time."""
         self._ask(lambda backup: backup.forget(os.path.abspath(path)))
 
     def step_began(self, head: Head) -> None:
-        """Call on all ranks."""
+        """Take the news that the last step has carried, check the watched checkpoint, and offer news. Call on all ranks."""
         if head.step != self._step + 1:  # This group may have missed a save.
             self._watched = None
         self._step = head.step
         self.must_save_again = False
         for step, path in self._notes.offered(_NOTE):
-            if not path:
+            if not path:  # It is ``_LOST``.
                 self.must_save_again = True
             elif self._is_leader and step >= self._requested_step:
                 self._watched = _Watched(path, start_reading(partial(_exists, path)), head.quorum_id)
@@ -117,6 +119,8 @@ class SavedFiles:
             self._news = None
 
     def _check(self, watched: _Watched, quorum_id: int) -> None:
+        """Start a check in the writer, or read the result of one that has ended. The step waits for neither."""
+
         def exists() -> bool:
             if not _exists(watched.path):
                 self.restore()
@@ -132,6 +136,7 @@ class SavedFiles:
             watched.exists = None
 
     def _ask(self, call: Callable[[CheckpointBackup], RemovedCheckpoints | None]) -> None:
+        """Run ``call`` on a thread, and wait briefly. It is dropped while an earlier call is overdue."""
         backup = self._backup
         if backup is None or (self._overdue is not None and not self._overdue.done()):
             return
@@ -143,7 +148,8 @@ class SavedFiles:
                 logger.warning("the checkpoints are not protected from a restarted script: %s", error)
 
         with contextlib.suppress(RuntimeError):  # No thread can start while Python exits.
-            if not ends_within(running := start_reading(run), deadlines.CHECKPOINT_BACKUP.s):
+            running = start_reading(run)
+            if not ends_within(running, deadlines.CHECKPOINT_BACKUP.s):
                 self._overdue = running
 
     def _report(self, damage: RemovedCheckpoints) -> None:
@@ -166,7 +172,7 @@ def restore_without_manager() -> list[str]:
 
 
 def _exists(path: str) -> bool:
-    """A failure of the storage is no proof of a loss."""
+    """Return False only if ``path`` is certainly gone. A failure of the storage is no proof of that."""
     try:
         os.lstat(path)
     except OSError as error:

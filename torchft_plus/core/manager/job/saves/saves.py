@@ -45,13 +45,13 @@ class Saves:
         request = Request(name, **options)
         if request.last:
             self._end.settle_role()
-        if request.last and not request.local:
-            self._end.yield_role(request.misuse)
+            if not request.local:  # ``yield_role`` needs all ranks.
+                self._end.yield_role(request.misuse)
         return request
 
     @contextlib.contextmanager
     def _finishing_if_lost(self) -> Generator[None]:
-        """Finish training if no group could write a last save. It is complete, so a launcher must not restart this group."""
+        """Finish training if no group could write a last save. No step is left, so a launcher must not restart this group."""
         try:
             yield
         except OSError as error:

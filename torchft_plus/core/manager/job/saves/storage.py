@@ -288,7 +288,7 @@ class RemoteStorage:
         self._create(target, copy)
 
     def _create(self, path: str, write: Callable[[str], object]) -> None:
-        """An object appears as a whole. A file server shows a part of a file, but can rename it."""
+        """Create ``path`` atomically. An object appears as a whole, whereas a file server needs a rename."""
         with _as_os_error():
             if not self._has_folders:
                 write(path)
@@ -344,7 +344,7 @@ def _remove(path: str, by: str, files: Any = None) -> None:
 
 @contextlib.contextmanager
 def _as_os_error() -> Generator[None]:
-    """The libraries behind fsspec have exceptions of their own, for missing credentials for example."""
+    """Turn any exception into an OSError. The libraries behind fsspec have their own, as for missing credentials."""
     try:
         yield
     except OSError:

@@ -45,23 +45,29 @@ def cause_of(error: BaseException) -> str:
     chain = [
         link for link in _chain(error, follow_context=True) if not isinstance(link, _checkpoint_exception())
     ]
-    cause = next((link for link in chain if isinstance(link, OSError)), chain[0] if chain else error)
+    outermost = chain[0] if chain else error
+    cause = next((link for link in chain if isinstance(link, OSError)), outermost)
     return f"{type(cause).__name__}: {' '.join(str(cause).split())[:300]}"
 
 
 def _chain(error: BaseException | None, follow_context: bool) -> Iterator[BaseException]:
+    """Yield ``error`` and its causes, outermost first."""
     for _ in range(10):
         if error is None:
             return
         yield error
         if isinstance(error, _checkpoint_exception()):
-            error = next(iter(getattr(error, "failures", {}).values()), (None,))[0]
+            # It has an exception and a traceback for each rank that has failed.
+            failures = getattr(error, "failures", {}).values()
+            error = next((failure[0] for failure in failures), None)
+        elif follow_context:
+            error = error.__cause__ or error.__context__
         else:
-            error = error.__cause__ or (error.__context__ if follow_context else None)
+            error = error.__cause__
 
 
 class _Never(BaseException):
-    pass
+    """Stands in for a class that has not been imported, and so cannot have been raised."""
 
 
 def _checkpoint_exception() -> type[BaseException]:

@@ -49,6 +49,7 @@ class Writer:
     @property
     def is_writer_group(self) -> bool:
         """See ``Manager.is_writer_group``."""
+        # The run may have left that epoch long ago, so its closing code must not write again.
         repeats_epoch_end = self.role.head is None and self._held_values.repeats_epoch_end
         return self.role.is_writer_group and not repeats_epoch_end
 
