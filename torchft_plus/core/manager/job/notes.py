@@ -102,4 +102,5 @@ def with_loss(scalars: Mapping[str, float]) -> dict[str, float]:
 
 def against_first(number: int, rank: int, ranks: int) -> float:
     """Return a term whose sum over a group's ranks is 0 if all pass the same hash, and almost never otherwise."""
-    return float(number % (1 << 24)) * (1 if rank else 1 - ranks)
+    weight = 1 - ranks if rank == 0 else 1  # Rank 0 cancels the terms of all others.
+    return float(number % (1 << 24)) * weight

@@ -145,7 +145,8 @@ class JobServices:
             # A restarted or resumed group writes only after a commit: its loop may still be skipping epochs.
             holds_state = first_of_run and not core.catching_up
             role.elect(core.quorum, core.head, holds_state, committed=False, bids={})
-        if self.settings.group_rank == 0 and (bid := role.bid) is not None:
+        bid = role.bid if self.settings.group_rank == 0 else None
+        if bid is not None:
             self.step.notes.offer(_BID, [self.settings.replica_id, bid])
         # A script that saves only on rank 0 fails in the writer, or with every_group in its first save.
         may_fail = role.is_writer_group or not self.saves.checkpoints.any_written

@@ -53,8 +53,11 @@ class TrainingEnd:
         role = self._role
         # After a refused step, the role is that of the quorum from which this group was evicted.
         is_outdated = role.writer == self._replica_id and not role.holds_state
+        # Group 0 only assumes the role until it has begun a step (rule E1).
         is_presumed = role.head is None and role.is_writer_group
-        return role.writer if self.script_writes_output and not (is_presumed or is_outdated) else ""
+        if is_presumed or is_outdated or not self.script_writes_output:
+            return ""
+        return role.writer
 
     @property
     def is_unwinding(self) -> bool:
@@ -93,12 +96,12 @@ class TrainingEnd:
 
     def before_leaving(self, wait: bool) -> OSError | None:
         """Complete the saves. Call first in ``shutdown``, and raise the returned error last."""
-        done = wait and not self._status.has_ended and not self.is_unwinding
+        script_ended = wait and not self._status.has_ended and not self.is_unwinding
         self.settle_role()
-        self._group.exchange.reach(math.inf, publish=done)
-        error = self._checkpoints.complete(hold=done) if wait else None
+        self._group.exchange.reach(math.inf, publish=script_ended)
+        error = self._checkpoints.complete(hold=script_ended) if wait else None
         if not self._status.finished:
-            self._barriers.close(script_ended=done)
+            self._barriers.close(script_ended=script_ended)
         return error
 
     def left(self) -> None:

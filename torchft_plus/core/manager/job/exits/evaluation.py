@@ -38,7 +38,7 @@ class Evaluations:
 
     Args:
         group, weights: the Manager's.
-        ranks: where the ranks of the group meet.
+        ranks: the barrier among the ranks of the group.
         is_asked: returns whether this rank knows that its group was asked to leave.
         leave: a collective that raises ``Left`` unless the group is still needed.
     """
@@ -77,7 +77,9 @@ class Evaluations:
         running = self._running
         if running is None or not running.attempts_left or not self._is_due(running):
             return
-        if not self._ranks.try_barrier(deadlines.RANKS_IN_EVALUATION.s / 2 ** (running.attempts_left - 1)):
+        # The wait doubles with each attempt, and the last one has the full time.
+        wait_s = deadlines.RANKS_IN_EVALUATION.s / 2 ** (running.attempts_left - 1)
+        if not self._ranks.try_barrier(wait_s):
             running.attempts_left -= 1
             return
         reshard_all()
@@ -91,6 +93,7 @@ class Evaluations:
         running.asked_at_s = None
 
     def _is_due(self, running: _Running) -> bool:
+        """Return whether this rank has been asked to leave long enough ago, or another rank wants the barrier."""
         now_s = time.monotonic()
         if running.asked_at_s is None and self.is_asked():
             running.asked_at_s = now_s

@@ -57,7 +57,7 @@ class Exits:
         self._leaving.has_left(left)
 
     def leave(self, left: Left) -> None:
-        """Call before ``left`` reaches the script. If no group stays, this saves the state of the last commit."""
+        """Tell the observers, and save the last commit if no group stays. Call before ``left`` reaches the script."""
         self._leaving.has_left(left)
         if not self._is_in_step():
             self._generators.step_begins(self._loop.core.head.step)

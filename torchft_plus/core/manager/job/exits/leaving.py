@@ -23,7 +23,9 @@ class _Duty(Enum):
 
 
 class Leaving:
-    """The same for every cause: a stop, a signal, a notice or a lasting failure. All ranks of a group make the same calls.
+    """Decides whether a group that has left must save, and has it save. All ranks of a group make the same calls.
+
+    It is the same for every cause: a stop, a signal, a notice or a lasting failure.
 
     Args:
         job, runtime: the Manager's.
@@ -34,7 +36,7 @@ class Leaving:
         self._runtime = runtime
         self._duty = _Duty.UNKNOWN
         self.ranks_at_exit: Rendezvous | None = None
-        """Where the ranks meet before they exit with an error, if they may have to save and have no launcher."""
+        """The barrier of the ranks before they exit with an error, if they may have to save and have no launcher."""
 
     def has_left(self, left: Left) -> None:
         """Find out whether the run's state depends on the groups that leave. If so, set ``left.save``."""
@@ -58,6 +60,7 @@ class Leaving:
             self._runtime.loop.drop_inputs()
 
     def _is_among_last(self) -> bool:
+        """Return whether this group holds the state, and no group trains on with it (rule M10)."""
         job = self._job
         runtime = self._runtime
         if not (job.writer.role.committed and job.writer.role.holds_state):

@@ -1,6 +1,6 @@
 """Lets a group leave between two inner steps, when its leader has given the window up (rule M10).
 
-The ranks do not communicate until then. They may learn of it in different inner steps, so they try a few times to meet.
+The ranks do not communicate until then. They may learn of it in different inner steps, so they try a barrier a few times.
 """
 
 from __future__ import annotations

@@ -106,6 +106,7 @@ class Claimant:
         self.holder = holder
         self.status = ClaimStatus.ASKING
         self.generation = FIRST_GENERATION
+        """The generation of its claim. It is chosen when the holder begins to claim, and only rises from then on."""
         self.ousted_by: ClaimHolder | None = None
         """None if the launch that has superseded this one has ended."""
         self.siblings: set[str] = set()
@@ -152,6 +153,7 @@ class Claimant:
         return rival
 
     def _ask(self, own_generation: int, last_generation: int, now_s: float) -> None:
+        """Join the launch's own claim, give way to a live rival, or claim the folder once all rivals are silent."""
         rivals = self._rivals.values()
         newest = max([last_generation, *(rival.claim.generation for rival in rivals)])
         in_the_way = [rival for rival in rivals if not self.holder.succeeds(rival.claim.holder)]
@@ -163,6 +165,7 @@ class Claimant:
             self._claim(newest + 1 if rivals else newest, now_s)
 
     def _defend(self, last_generation: int, now_s: float) -> None:
+        """Give way to a newer generation or a rival with precedence. Otherwise own the folder once rivals could notice."""
         winner = next((rival.claim.holder for rival in self._rivals.values() if self._loses_to(rival)), None)
         # A superseded launch removes its claim when it notices, and may be in a save until then.
         is_unopposed = all(rival.is_silent for rival in self._rivals.values())

@@ -67,7 +67,7 @@ def has_ended(holder: ClaimHolder) -> bool:
 
 @functools.cache
 def _token_of(pid: int) -> str:
-    """The argument gives a forked process a token of its own."""
+    """Return a random id of this process. The argument gives a forked process one of its own."""
     return uuid.uuid4().hex[:12]
 
 

@@ -61,6 +61,7 @@ class FolderOwner:
         self._on_loss = on_loss
         self._find_instance = find_instance
         self._heartbeats = 0
+        """How often it has tried to write its claim. If it never has, it cannot have owned the folder."""
         self._has_asked_lighthouse = False
         self._has_warned = False
         self._has_reported_loss = False
@@ -136,7 +137,8 @@ class FolderOwner:
 
     def _of_own_token(self) -> list[str]:
         """Return this launch's claims, also those that were written since the last turn."""
-        return [name for name in self._files.listing()[0] if name.startswith(self._claimant.holder.token)]
+        names, _ = self._files.listing()
+        return [name for name in names if name.startswith(self._claimant.holder.token)]
 
     def _settle(self) -> None:
         """Take turns until the launch owns the folder or is ousted."""

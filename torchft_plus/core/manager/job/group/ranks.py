@@ -70,7 +70,8 @@ class GroupRanks(StepObserver):
     def __init__(self, runtime: Runtime, exchange: GroupExchange) -> None:
         self._runtime = runtime
         self._exchange = exchange
-        self.rank, self.size = runtime.settings.group_rank, runtime.settings.group_world_size
+        self.rank = runtime.settings.group_rank
+        self.size = runtime.settings.group_world_size
         self.reducer: GradientReducer | None = None
         """Any attached reducer, since all have the same weight. DiLoCo has none, and its ranks' weights are equal."""
         self._layout = Layout()
@@ -84,7 +85,8 @@ class GroupRanks(StepObserver):
     def declare(self, layout: Layout) -> None:
         """Follow ``layout`` from now on. It has no effect in a group of one rank."""
         if self.size > 1:
-            self._layout, self._comparison = layout, RankComparison(layout.copies)
+            self._layout = layout
+            self._comparison = RankComparison(layout.copies)
 
     def shard_gradients(self, attached: Sequence[AttachedReduction]) -> None:
         """Send only shards between groups, if the layout averages all trained parameters. A collective, before the first step."""
@@ -108,7 +110,10 @@ class GroupRanks(StepObserver):
         for reducer in self._sharded:
             reducer.shard(self._shards)
         self._layout = replace(
-            self._layout, averaged=[named for named in self._layout.averaged if id(named[1]) not in covered]
+            self._layout,
+            averaged=[
+                (name, parameter) for name, parameter in self._layout.averaged if id(parameter) not in covered
+            ],
         )
         self._runtime.loop.without_communicator = self._scatter_rest
         self._runtime.loop.transport.before_sending = self._shards.wait_for_scatters

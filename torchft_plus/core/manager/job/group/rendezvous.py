@@ -14,9 +14,10 @@ _POLL_S = 0.01
 
 
 class Rendezvous(GroupExchange):
-    """Unlike with an exchange, the ranks need not make the same calls."""
+    """A barrier on the group's store. Unlike with an exchange, the ranks need not make the same calls."""
 
     _generation = 0
+    """How many barriers this rank has passed. Each has a key of its own."""
     kept_store: dist.Store | None = None
 
     def connect(self) -> None:
@@ -85,6 +86,6 @@ class Rendezvous(GroupExchange):
 
 
 def _finish_kernels() -> None:
-    """A rank whose collective is still queued on its GPU has not ended its batch."""
+    """Wait for the GPU, because a rank whose collective is still queued there has not ended its batch."""
     if torch.cuda.is_initialized():
         torch.cuda.current_stream().synchronize()

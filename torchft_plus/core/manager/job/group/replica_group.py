@@ -47,7 +47,8 @@ class ReplicaGroup:
         own = [decide(), role.writer, role.term] if self._settings.group_rank == 0 else None
         # Rank 0 may itself wait for other groups, and for a silent Lighthouse.
         silence_ms = deadlines.SILENCES * self._timeouts.current.timeout_ms
-        result, role.writer, role.term = self.exchange(own, 2 * self.exchange.limit_ms + silence_ms)[0]
+        of_rank_0 = self.exchange(own, 2 * self.exchange.limit_ms + silence_ms)[0]
+        result, role.writer, role.term = of_rank_0
         return result
 
     def check_all_ranks(self, advice: str) -> None:

@@ -45,8 +45,11 @@ class BarrierClient:
         self._before_exit = before_exit
         self.current_report = BarrierReport(Process(settings.replica_id, settings.incarnation))
         self._changed = threading.Condition()
-        self._wanted = self._sent = self._answered = 0
-        """Versions of ``current_report``. Invariant: _answered <= _sent <= _wanted."""
+        self._wanted = 0
+        """The version of ``current_report``, which each ``update`` raises. Invariant: _answered <= _sent <= _wanted."""
+        self._sent = 0
+        """The last version that was sent. A stream has at most one unanswered report, so the next reply is to this one."""
+        self._answered = 0
         self._answer: Answer | None = None
         """The answer to version ``_answered``."""
         self._unanswered_s = 0.0
@@ -54,6 +57,7 @@ class BarrierClient:
         self._refused_s = 0.0
         """For how long of that time connections have kept failing. Those to a paused Lighthouse stay pending instead."""
         self._failed_at_s = -math.inf
+        """When the last stream ended, or could not be opened."""
         self._closed = False
         self._channel: grpc.Channel | None = None
         self._thread: threading.Thread | None = None
@@ -84,20 +88,21 @@ class BarrierClient:
         """
         self.update(**changes)
         limit_s = max(timeout_s, silence_s)
-        told = False
+        has_logged_wait = False
         with self._changed:
             wanted = self._wanted
             while self._answered < wanted:
                 if self._closed or self._refused_s >= timeout_s or self._unanswered_s >= limit_s:
                     return None
-                if not told and self._unanswered_s > deadlines.WRITERS_REPORT.s:
-                    told = True
+                if not has_logged_wait and self._unanswered_s > deadlines.WRITERS_REPORT.s:
+                    has_logged_wait = True
                     logger.warning("waiting for the Lighthouse at %s", self._settings.lighthouse_address)
                 began_s = time.monotonic()
                 # Slices are counted instead of the clock, which also runs while this process is paused.
                 if not self._changed.wait_for(lambda: self._answered >= wanted or self._closed, _SLICE_S):
                     self._unanswered_s += _SLICE_S
-                    self._refused_s = self._refused_s + _SLICE_S if self._failed_at_s >= began_s else 0.0
+                    has_failed_in_slice = self._failed_at_s >= began_s
+                    self._refused_s = self._refused_s + _SLICE_S if has_failed_in_slice else 0.0
             return self._answer
 
     def close(self) -> None:
@@ -119,6 +124,7 @@ class BarrierClient:
         self.close()
 
     def _run(self) -> None:
+        """Keep a stream open until ``close``, trying the Lighthouse's addresses in turn."""
         for attempt in itertools.count():
             try:
                 choices = candidates(self._settings.lighthouse_address)
@@ -181,7 +187,8 @@ class BarrierClient:
         with self._changed:
             self._answered = self._sent
             self._answer = answer
-            self._unanswered_s = self._refused_s = 0.0
+            self._unanswered_s = 0.0
+            self._refused_s = 0.0
             self._changed.notify_all()
 
 

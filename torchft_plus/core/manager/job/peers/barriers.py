@@ -55,7 +55,10 @@ def key_of_call(name: str, number: int) -> str:
 
 
 class Barriers:
-    """One rank's part in barriers and final saves. Only rank 0 talks to the barrier service; ``share`` informs the others.
+    """One rank's part in barriers and final saves. Only rank 0 talks to the barrier service.
+
+    Callers pass its results on to the other ranks with ``ReplicaGroup.from_leader``. Each report holds the group's whole
+    state (``_report_fields``), so a restarted Lighthouse needs no earlier one.
 
     Args:
         settings, timeouts: this rank's.
@@ -78,13 +81,17 @@ class Barriers:
         self._emit = emit
         self._busy = busy
         self._link = BarrierClient(settings, self._report_failed_start) if settings.group_rank == 0 else None
+        """None on the other ranks, and after ``close``."""
         self._head: Head | None = None
-        """The head to which ``_calls``, ``_marks`` and ``_barrier_count`` belong."""
+        """The head to which ``_calls``, ``_marks``, ``_barrier_count`` and ``_passed`` belong. See ``_follow_head``."""
         self._calls: Counter[str] = Counter()
+        """How many keys ``key_of`` has returned for each name."""
         self._marks: dict[str, str] = {}
-        """For each save, "reached", "written" or "failed"."""
+        """For each save's key, "reached", "written" or "failed". It also has the service's own keys, like ``FINISHED``."""
         self._barrier_count = 0
+        """How many barriers the group has reached, or ``SCRIPT_ENDED`` if it reaches no more at this head."""
         self._writer_is_absent = False
+        """A barrier before the first step has ended without group 0. The later ones then do not wait for it."""
         self._passed: set[str] = set()
         """The saves that the script has left behind, with any code after them that only the writer runs."""
 
@@ -98,6 +105,8 @@ class Barriers:
         """Whether this rank talks to the barrier service, and its group has neither begun a step nor finished."""
         return self._link is not None and self._role.head is None and FINISHED not in self._marks
 
+    # --- before the first step ------------------------------------------------------------------------------
+
     def continue_from(self, earlier: Barriers) -> None:
         """Take the place of the object with which this process has passed barriers before it had a Manager."""
         if earlier._link is not None:
@@ -110,9 +119,9 @@ class Barriers:
         """Let the other groups see that this one is alive, and with ``wait`` make sure that they can."""
         if self._link is not None and self._role.holds_state:
             if wait:
-                self._link.ask(deadlines.WRITERS_REPORT.s, **self._state())
+                self._link.ask(deadlines.WRITERS_REPORT.s, **self._report_fields())
             else:
-                self._link.update(**self._state())
+                self._link.update(**self._report_fields())
 
     @contextmanager
     def loading(self) -> Generator[None]:
@@ -121,7 +130,8 @@ class Barriers:
             yield
             return
         began_s = time.monotonic()
-        report = self._state() | {"reached": frozenset([*self._marks, LOADING])}
+        report = self._report_fields() | {"reached": frozenset([*self._marks, LOADING])}
+        # Only a long load is reported.
         timer = threading.Timer(_LONG_LOAD_S, link.update, kwargs=report)
         timer.start()
         try:
@@ -134,7 +144,24 @@ class Barriers:
             timer.cancel()
             timer.join(deadlines.BARRIER_THREAD.s)
             if link.is_open:
-                link.update(**self._state())
+                link.update(**self._report_fields())
+
+    def yield_to_holders(self, loaded: Head) -> None:
+        """In a first group that has found no step left, leave the output to the groups that have trained, if any live.
+
+        They take it for absent, so they would write the same files.
+        """
+        if (link := self._link) is None:
+            return
+        self._marks[NO_STEP_LEFT.format(step=loaded.step)] = "reached"
+        question = RESUMED.format(step=loaded.step, quorum_id=loaded.quorum_id)
+        answer = link.ask(deadlines.WRITERS_REPORT.s, **self._report_fields(question))
+        if answer is not None and answer.verdict is BarrierAction.RELIEVED:
+            self._role.writer = answer.awaited[0]
+            logger.info("%s leaves the output to the groups that have trained", self._settings.replica_id)
+        link.update(**self._report_fields())
+
+    # --- saves and shared work ------------------------------------------------------------------------------
 
     def key_of(self, name: str) -> str:
         """Return the key of the next save called ``name``. All groups that make the same calls get the same keys."""
@@ -162,7 +189,8 @@ class Barriers:
         """
         self._follow_head()
         state = self._marks.setdefault(key, "reached")
-        if self._role.head is not None and (verdict := self._wait(key, "the final save")) is not None:
+        verdict = None if self._role.head is None else self._wait(key, "the final save")
+        if verdict is not None:
             if verdict is BarrierAction.CONTINUE and state == "reached":
                 # If this group becomes the writer later, nobody may wait for it to write this save.
                 del self._marks[key]
@@ -170,19 +198,20 @@ class Barriers:
                 on_settled()
             return verdict
         # The barrier service has given no verdict, so each group decides alone, and nobody takes over (rule E2).
-        if state != "reached":
-            return BarrierAction.FAILED if state == "failed" else BarrierAction.CONTINUE
-        return BarrierAction.WRITE if self._role.is_writer_group else BarrierAction.CONTINUE
+        if state == "failed":
+            return BarrierAction.FAILED
+        if state == "reached" and self._role.is_writer_group:
+            return BarrierAction.WRITE
+        return BarrierAction.CONTINUE
 
     def is_missing(self, head: Head, key: str, wait: bool) -> bool:
         """Return whether a save of the earlier ``head`` is neither complete nor being written.
-        False if the barrier service is silent.
 
-        With ``wait``, a group that is still writing it is waited for.
+        With ``wait``, a group that is still writing it is waited for. False if the barrier service is silent.
         """
         if (link := self._link) is None:
             return False
-        question = self._state() | {"head": head, "writer": "", "waits_for": OVERDUE + key}
+        question = self._report_fields() | {"head": head, "writer": "", "waits_for": OVERDUE + key}
         end_s = time.monotonic() + (self._settings.busy_timeout_ms / 1000 if wait else 0)
         patience_s = self._patience_s(BARRIER) if wait else (deadlines.WRITERS_REPORT.s,)
         try:
@@ -192,59 +221,17 @@ class Barriers:
                 time.sleep(_LONGEST_POLL_S)
             return False
         finally:
-            link.update(**self._state())
+            link.update(**self._report_fields())
 
-    def is_left_to_leavers(self, key: str) -> bool:
-        """Return whether the groups that have left must see to a save of their head. False if the barrier service is silent.
+    def report_work(self, work: Work | None) -> Answer | None:
+        """Report on a shared computation, and return the answer, if there is one. Pass None to end this group's part."""
+        if self._link is None or work is None:
+            self.report_presence(wait=False)
+            return None
+        question: dict[str, Any] = self._report_fields() | {"work": work}
+        return self._link.ask(deadlines.WRITERS_REPORT.s, **question)
 
-        A group that is writing it, and has not left, is waited for.
-        """
-        link = self._link
-        role = self._role
-        if link is None:
-            return False
-        question = self._state() | {"head": role.head, "writer": "", "term": 0, "waits_for": OVERDUE + key}
-        end_s = time.monotonic() + self._settings.busy_timeout_ms / 1000
-        limit_s = deadlines.OTHER_LEAVERS.s
-        author = ""
-        try:
-            while (answer := link.ask(limit_s, limit_s, **question)) is not None:
-                if answer.verdict is BarrierAction.WRITE and author:
-                    # It may only have left, and still write in the background. So it gets back the role that it has
-                    # lost by leaving late. If it is dead, the role moves on.
-                    role.writer = author
-                    role.term += 1
-                if answer.verdict is not BarrierAction.WAIT or time.monotonic() >= end_s:
-                    return answer.verdict is not BarrierAction.CONTINUE
-                author = answer.awaited[0]
-                among_leavers = self._ask_until(BARRIER, 0.0)
-                if among_leavers is not None and among_leavers.verdict is BarrierAction.RELIEVED:
-                    break
-                time.sleep(_LONGEST_POLL_S)
-            return False
-        finally:
-            link.update(**self._state())
-
-    def yield_to_holders(self, loaded: Head) -> None:
-        """In a first group that has found no step left, leave the output to the groups that have trained, if any live.
-
-        They take it for absent, so they would write the same files.
-        """
-        if (link := self._link) is None:
-            return
-        self._marks[NO_STEP_LEFT.format(step=loaded.step)] = "reached"
-        question = RESUMED.format(step=loaded.step, quorum_id=loaded.quorum_id)
-        answer = link.ask(deadlines.WRITERS_REPORT.s, **self._state(question))
-        if answer is not None and answer.verdict is BarrierAction.RELIEVED:
-            self._role.writer = answer.awaited[0]
-            logger.info("%s leaves the output to the groups that have trained", self._settings.replica_id)
-        link.update(**self._state())
-
-    def note_finished(self) -> None:
-        """Tell the barrier service that training is over, and wait until the other groups can see that this one is alive."""
-        self._follow_head()
-        self._marks[FINISHED] = "reached"
-        self.report_presence(wait=True)
+    # --- barriers -------------------------------------------------------------------------------------------
 
     def barrier(self, only_writer: bool) -> None:
         """Wait until the writer and the other live groups have reached this barrier.
@@ -273,6 +260,20 @@ class Barriers:
                 ),
             )
 
+    def count_barrier(self) -> None:
+        """Pass a barrier without waiting. The writer thereby releases groups from earlier saves that it has not made."""
+        self._follow_head()
+        self._barrier_count += 1
+        self.report_presence(wait=False)
+
+    def pass_barriers(self) -> None:
+        """Tell the barrier service that this group reaches no further barrier before its next commit."""
+        self._follow_head()
+        self._barrier_count = SCRIPT_ENDED
+        self.report_presence(wait=False)
+
+    # --- after leaving the run ------------------------------------------------------------------------------
+
     def barrier_with_leavers(self, may_be_behind: bool = False) -> bool:
         """After leaving the run, return whether no group trains on. If so, one that has left is the writer afterwards.
 
@@ -281,6 +282,7 @@ class Barriers:
         """
         role = self._role
         role.is_leaving = True
+        # The groups that have left report a head of their own (``LEAVING``), at which all counts start over.
         role.term = 0
         self._calls = Counter()
         self._marks = {}
@@ -294,43 +296,57 @@ class Barriers:
             answer = self._ask_until(BARRIER, end_s)
         # The writer has not left in time, or nobody can tell, so this group takes the role (rule M10).
         if answer is None or (answer.verdict is BarrierAction.WAIT and role.writer in answer.awaited):
-            role.writer, role.term = self._settings.replica_id, role.term + 1
-            # If several groups do this at once, the barrier service names the first.
-            answer = answer and self._ask_until(BARRIER, 0.0)
+            role.writer = self._settings.replica_id
+            role.term += 1
+            if answer is not None:  # If several groups do this at once, the barrier service names the first.
+                answer = self._ask_until(BARRIER, 0.0)
         role.is_self_appointed = answer is None
         self.report_presence(wait=False)
         return answer is None or answer.verdict is not BarrierAction.RELIEVED
 
-    def _ask_until(self, what: str, end_s: float, pause_s: float = _LONGEST_POLL_S / 10) -> Answer | None:
-        """Return the first answer that is not WAIT, or the last before ``end_s``, or None if there is none."""
-        assert self._link is not None
+    def is_left_to_leavers(self, key: str) -> bool:
+        """Return whether the groups that have left must see to a save of their head. False if the barrier service is silent.
+
+        A group that is writing it, and has not left, is waited for.
+        """
+        link = self._link
+        role = self._role
+        if link is None:
+            return False
+        question = self._report_fields() | {
+            "head": role.head,
+            "writer": "",
+            "term": 0,
+            "waits_for": OVERDUE + key,
+        }
+        end_s = time.monotonic() + self._settings.busy_timeout_ms / 1000
         limit_s = deadlines.OTHER_LEAVERS.s
-        while (answer := self._link.ask(limit_s, limit_s, **self._state(what))) is not None:
-            self._adopt(answer)
-            if answer.verdict is not BarrierAction.WAIT or time.monotonic() >= end_s:
-                break
-            time.sleep(pause_s)
-        return answer
+        still_writing = ""
+        try:
+            while (answer := link.ask(limit_s, limit_s, **question)) is not None:
+                if answer.verdict is BarrierAction.WRITE and still_writing:
+                    # It may only have left, and still write in the background. So it gets back the role that it has
+                    # lost by leaving late. If it is dead, the role moves on.
+                    role.writer = still_writing
+                    role.term += 1
+                if answer.verdict is not BarrierAction.WAIT or time.monotonic() >= end_s:
+                    return answer.verdict is not BarrierAction.CONTINUE
+                still_writing = answer.awaited[0]
+                among_leavers = self._ask_until(BARRIER, 0.0)
+                if among_leavers is not None and among_leavers.verdict is BarrierAction.RELIEVED:
+                    break
+                time.sleep(_LONGEST_POLL_S)
+            return False
+        finally:
+            link.update(**self._report_fields())
 
-    def report_work(self, work: Work | None) -> Answer | None:
-        """Return the barrier service's answer about a shared computation, or None if there is none. None ends this group's part."""
-        if self._link is None or work is None:
-            self.report_presence(wait=False)
-            return None
-        question: dict[str, Any] = self._state() | {"work": work}
-        return self._link.ask(deadlines.WRITERS_REPORT.s, **question)
+    # --- the end --------------------------------------------------------------------------------------------
 
-    def count_barrier(self) -> None:
-        """Pass a barrier without waiting. The writer thereby releases groups from earlier saves that it has not made."""
+    def note_finished(self) -> None:
+        """Tell the barrier service that training is over, and wait until the other groups can see that this one is alive."""
         self._follow_head()
-        self._barrier_count += 1
-        self.report_presence(wait=False)
-
-    def pass_barriers(self) -> None:
-        """Tell the barrier service that this group reaches no further barrier before its next commit."""
-        self._follow_head()
-        self._barrier_count = SCRIPT_ENDED
-        self.report_presence(wait=False)
+        self._marks[FINISHED] = "reached"
+        self.report_presence(wait=True)
 
     def close(self, script_ended: bool) -> None:
         """Stop reporting, once the barrier service has the last marks. Later barriers and saves concern only this group."""
@@ -341,7 +357,7 @@ class Barriers:
                 self._barrier_count = SCRIPT_ENDED
             if script_ended and self._role.is_writer_group and self._marks:
                 # Otherwise the others would take a writer that has finished for dead.
-                link.ask(*self._patience_s(BARRIER), **self._state())
+                link.ask(*self._patience_s(BARRIER), **self._report_fields())
             elif not self._report_failed_start():
                 self.report_presence(wait=True)
         self._link = None
@@ -356,8 +372,10 @@ class Barriers:
             self.report_presence(wait=True)
         return failed
 
+    # --- questions to the barrier service -------------------------------------------------------------------
+
     def _wait(self, what: str, label: str) -> BarrierAction | None:
-        """Return the barrier service's verdict, or None if there is none in time."""
+        """Poll until the verdict on a barrier or a save's key is other than WAIT. Return it, or None if none comes in time."""
         link = self._link
         role = self._role
         timeouts = self._timeouts.current
@@ -367,12 +385,12 @@ class Barriers:
         if role.head is None:  # The barrier service reports an absent writer first.
             limit_ms = max(limit_ms, deadlines.FIRST_WRITER.ms + timeouts.timeout_ms)
         began_s = time.monotonic()
-        told = False
+        has_logged_wait = False
         is_busy = what != WRITER_BARRIER  # The other waits are in a save, or outside training.
         with ExitStack() as stack:
-            stack.callback(lambda: link.update(**self._state()))
+            stack.callback(lambda: link.update(**self._report_fields()))
             while True:
-                answer = link.ask(*self._patience_s(what), **self._state(what))
+                answer = link.ask(*self._patience_s(what), **self._report_fields(what))
                 if answer is None:
                     if not role.is_writer_group:
                         self._warn(f"does not wait for {label}, because the Lighthouse does not answer")
@@ -390,10 +408,22 @@ class Barriers:
                 if not is_busy and waited_ms >= _BUSY_AFTER_MS:
                     is_busy = True
                     stack.enter_context(self._busy("waiting for the writer"))
-                if not told and waited_ms >= timeouts.shutdown_ms:
-                    told = True
+                if not has_logged_wait and waited_ms >= timeouts.shutdown_ms:
+                    has_logged_wait = True
                     logger.warning("%s is waiting for %s in %s", self._settings.replica_id, names, label)
-                time.sleep(min(max(_SHORTEST_POLL_S, waited_ms / 5000), _LONGEST_POLL_S))
+                pause_s = waited_ms / 5000  # A fifth of the wait so far.
+                time.sleep(min(max(_SHORTEST_POLL_S, pause_s), _LONGEST_POLL_S))
+
+    def _ask_until(self, what: str, end_s: float, pause_s: float = _LONGEST_POLL_S / 10) -> Answer | None:
+        """Return the first answer that is not WAIT, or the last before ``end_s``, or None if there is none."""
+        assert self._link is not None
+        limit_s = deadlines.OTHER_LEAVERS.s
+        while (answer := self._link.ask(limit_s, limit_s, **self._report_fields(what))) is not None:
+            self._adopt(answer)
+            if answer.verdict is not BarrierAction.WAIT or time.monotonic() >= end_s:
+                break
+            time.sleep(pause_s)
+        return answer
 
     def _patience_s(self, what: str) -> tuple[float, float]:
         """Return how long to wait for a Lighthouse that refuses connections, and for one that is silent."""
@@ -405,18 +435,24 @@ class Barriers:
             silence_s = min(silence_s, deadlines.OTHER_LEAVERS.s)
         if self._role.is_writer_group:
             is_about_to_write = self._marks.get(what) == "reached"
-            return brief_s, brief_s if is_about_to_write else silence_s
+            if is_about_to_write:  # Without the Lighthouse, the writer saves all the same (rule E2).
+                return brief_s, brief_s
+            return brief_s, silence_s
         if self._role.head is None:
             return deadlines.FIRST_WRITER.s, deadlines.FIRST_WRITER.s
         absence_s = max(timeouts.shutdown_ms / 1000, brief_s)
-        # Training continues during an outage.
-        return absence_s, absence_s if what == WRITER_BARRIER else silence_s
+        if what == WRITER_BARRIER:  # Training continues during an outage.
+            return absence_s, absence_s
+        return absence_s, silence_s
 
     def _adopt(self, answer: Answer) -> None:
+        """Take the writer from an answer, and log a takeover by this group. Before the first step the role cannot move."""
         role = self._role
         if role.head is None or not answer.writer:
             return
-        moved, role.writer, role.term = answer.term > role.term, answer.writer, answer.term
+        moved = answer.term > role.term
+        role.writer = answer.writer
+        role.term = answer.term
         if moved and role.is_writer_group and not role.is_leaving:
             logger.warning("%s takes over as the writer from %s", answer.writer, answer.previous)
             # A takeover cannot make up for the script's own code (rule E5).
@@ -425,6 +461,7 @@ class Barriers:
             self._emit("took_over", step=role.head.step, previous=answer.previous, complete=complete)
 
     def _follow_head(self) -> None:
+        """Forget the saves and barriers of an earlier commit."""
         if self._head != self._role.head:
             self._head = self._role.head
             self._calls = Counter()
@@ -432,7 +469,8 @@ class Barriers:
             self._barrier_count = 0
             self._passed = set()
 
-    def _state(self, waits_for: str = "") -> dict[str, Any]:
+    def _report_fields(self, waits_for: str = "") -> dict[str, Any]:
+        """Return this group's whole state, as fields of ``BarrierReport``."""
         self._follow_head()
         role = self._role
         marks = self._marks

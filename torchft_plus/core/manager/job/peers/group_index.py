@@ -33,7 +33,8 @@ def group_in_run(group: int | None, groups: int | None, replica_id: str) -> tupl
         ValueError: either number cannot be determined, or the index is out of range.
     """
     if replica_id == ONLY_GROUP:
-        refuse_split_if_alone(groups := groups or 1, replica_id)
+        groups = groups or 1
+        refuse_split_if_alone(groups, replica_id)
     if groups is None:
         text = os.environ.get(GROUPS_ENV, "")
         if not text.isdecimal() or int(text) < 1:

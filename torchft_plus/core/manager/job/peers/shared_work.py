@@ -33,6 +33,7 @@ class Parts:
         self._others: dict[int, Result] = {}
         self.longest_s = longest_s
         self._is_patient = True
+        """False once this group has stopped waiting and knows how long a part takes. It then waits no more."""
 
     @property
     def results(self) -> list[Result]:

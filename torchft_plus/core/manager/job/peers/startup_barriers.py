@@ -31,6 +31,7 @@ class StartupBarriers:
         """Set from the first barrier until there is a Manager."""
         self._of_manager: weakref.ref[Barriers] | None = None
         self._depth = 0
+        """How many ``first_group_first`` blocks are running. Only the outermost has a barrier."""
 
     @contextlib.contextmanager
     def first_group_first(self) -> Generator[None]:
@@ -45,7 +46,8 @@ class StartupBarriers:
         finally:
             self._depth -= 1
         # The block may have created the Manager.
-        if goes_first and (barriers := self._barriers()) is not None:
+        barriers = self._barriers() if goes_first else None
+        if barriers is not None:
             barriers.barrier(only_writer=False)
 
     def barrier(self) -> None:
@@ -64,6 +66,7 @@ class StartupBarriers:
         self._of_manager = weakref.ref(barriers)
 
     def _barriers(self) -> Barriers | None:
+        """Return the object to wait with, or None if this process takes no part, or no longer does."""
         if "TORCHFT_LIGHTHOUSE" not in os.environ or self._pid not in (0, os.getpid()):
             return None
         if self._of_manager is not None:  # Only the Manager knows the real rank while a loader is built.

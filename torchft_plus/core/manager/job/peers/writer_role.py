@@ -23,6 +23,9 @@ class WriterRole:
     or 0, and the lowest wins. The writer's bid tells the others of its failure, and those that can beat it bid in the next
     step. So the role moves with the second commit, only to a group that holds the state, and goes round if all groups fail.
 
+    ``elect`` gives all ranks of a group the same fields. Between two elections, the barrier service may move the role:
+    ``Barriers`` then changes ``writer`` and ``term`` on rank 0, and ``ReplicaGroup.from_leader`` copies them to the others.
+
     Args:
         replica_id: the name of this group.
     """
@@ -38,7 +41,7 @@ class WriterRole:
         self.writer = replica_id if is_first_group(replica_id) else ""
         """The writer's name, or empty if this group does not know it. Before the first step it is the group of index 0."""
         self.term = 0
-        """How often the role has moved since ``head``."""
+        """How often the role has moved since ``head``, or since the group left. The highest term names the writer."""
         self.holds_state = True
         """Whether this group could write. If False, it is not the writer, whatever ``writer`` says."""
         self.is_leaving = False
@@ -48,7 +51,9 @@ class WriterRole:
         self.was_outbid = False
         """The writer before ``head`` has lost the role to a lower bid, so it was alive and has made its own saves."""
         self._failed_step = 0
+        """The step of this group's last failed save, or 0. It is the group's bid, and a later success does not reset it."""
         self._winning_bid = 0
+        """The bid with which the last election was won, or 0 if nobody bid."""
         self._last_bids: dict[str, int] = {}
         """The newest bid of each of ``members`` that has made one."""
 
@@ -61,26 +66,6 @@ class WriterRole:
     def has_index(self) -> bool:
         """Whether the groups' names say which of them writes before the first step."""
         return self._own[-1].isdigit()
-
-    @property
-    def bid(self) -> int | None:
-        """What this group bids in the next step. While no save has failed, no group bids."""
-        if not self.holds_state:
-            return None
-        if self.writer != self._own:
-            return self._failed_step if self._failed_step < self._winning_bid else None
-        is_elected_by_order = self.members[:1] == (self._own,) and not self._failed_step
-        return None if is_elected_by_order else self._failed_step
-
-    @property
-    def all_others_have_failed(self) -> bool:
-        """Whether the quorum has other groups, and each of them has told of a failed save."""
-        others = [name for name in self.members if name != self._own]
-        return bool(others) and all(map(self._last_bids.get, others))
-
-    def save_failed(self, step: int) -> None:
-        """Record that this group could not write a save of ``step``. Any thread may call this."""
-        self._failed_step = step
 
     def elect(
         self,
@@ -105,3 +90,24 @@ class WriterRole:
         self.term = 0
         # The barrier service knows one process for each name, so a successor leaves all writing to the others.
         self.holds_state = holds_state and not (quorum is not None and quorum.successor)
+
+    def save_failed(self, step: int) -> None:
+        """Record that this group could not write a save of ``step``. Any thread may call this."""
+        self._failed_step = step
+
+    @property
+    def bid(self) -> int | None:
+        """What this group bids in the next step. While no save has failed, no group bids."""
+        if not self.holds_state:
+            return None
+        if self.writer != self._own:
+            return self._failed_step if self._failed_step < self._winning_bid else None
+        # A writer that owes its role to a bid must repeat it, or the role would go back to the first member.
+        is_elected_by_order = self.members[:1] == (self._own,) and not self._failed_step
+        return None if is_elected_by_order else self._failed_step
+
+    @property
+    def all_others_have_failed(self) -> bool:
+        """Whether the quorum has other groups, and each of them has told of a failed save."""
+        others = [name for name in self.members if name != self._own]
+        return bool(others) and all(map(self._last_bids.get, others))

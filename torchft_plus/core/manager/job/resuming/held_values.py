@@ -28,7 +28,9 @@ class HeldValues:
 
     def hold(self, state: StateRegistry) -> None:
         """Remember the current values."""
-        self._values, self._restores = _values(state), [snapshot() for snapshot in self.snapshots]
+        values = _values(state)
+        self._restores = [snapshot() for snapshot in self.snapshots]
+        self._values = values
 
     def restore(self, state: StateRegistry) -> None:
         """Restore the remembered values, if any."""

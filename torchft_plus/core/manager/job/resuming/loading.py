@@ -100,8 +100,9 @@ def newest_usable(
             if not is_failure(error):
                 raise
             failure = error
-        found = exchange(None if failure is None else [isinstance(failure, _MISMATCHES), cause_of(failure)])
-        problems = sorted((checkpoint for checkpoint in found if checkpoint is not None), reverse=True)
+        own = None if failure is None else [isinstance(failure, _MISMATCHES), cause_of(failure)]
+        # A mismatch on any rank sorts first, because it rules out an older checkpoint.
+        problems = sorted((problem for problem in exchange(own) if problem is not None), reverse=True)
         if not problems:
             return candidate
         is_mismatch, cause = problems[0]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -25,6 +25,13 @@ from torchft_plus.core.state.model.registry import StateRegistry
 from torchft_plus.core.state.model.sources import OptimizerSource
 
 
+class _RecentSave(NamedTuple):
+    path: str
+    step: int
+    has_changed_weights: Callable[[], bool]
+    """Compares the weights with those at the time of the save."""
+
+
 class NamedStart(StepObserver):
     """Enters a rank's saves in ``RunCheckpoints``, and withdraws those from which its script must not resume."""
 
@@ -39,15 +46,18 @@ class NamedStart(StepObserver):
         self._state = state
         self._has_changed: Callable[[], bool] | None = None
         """Compares the state with the loaded one. None where a framework owns the loop."""
-        self._recent: list[tuple[str, int, Callable[[], bool]]] = []
-        """The script's saves since the last step began: the path, the step, and whether the weights have changed since."""
+        self._recent: list[_RecentSave] = []
+        """The script's saves since the last step began."""
 
     @property
     def _own(self) -> OwnSaves | None:
         return self._run_checkpoints.own_saves
 
     def script_has_loaded(self, is_replaced: bool) -> None:
-        """Call after a load that the script's own code follows. It may be meant only for the named checkpoint."""
+        """Remember the loaded state, so that ``first_start`` can tell whether the script has changed it.
+
+        Call after a load that the script's own code follows. That code may be meant only for the named checkpoint.
+        """
         if self._own is None:
             return
         options = self._optimizer_options()
@@ -73,15 +83,15 @@ class NamedStart(StepObserver):
             self._run_checkpoints.forget_named()
 
     def saving(self, path: str | os.PathLike[str], head: Head) -> None:
-        """Call in every group before a save from which the front end can resume."""
+        """List a save from which the front end can resume. Call in every group, before the save."""
         if self._own is None or self._writer.role.head is None:
             return
         self._run_checkpoints.requested(os.fspath(path), head)
         if self._has_changed is not None:
-            self._recent.append((os.fspath(path), head.step, self._writer.weights.watch()))
+            self._recent.append(_RecentSave(os.fspath(path), head.step, self._writer.weights.watch()))
 
     def step_begins(self, plan: StepPlan, at_boundary: bool) -> None:
-        """Training must not resume from other weights that the script has put in for a save, such as their average."""
+        """Withdraw the saves for which the script had put in other weights, such as their average."""
         for path, step, has_changed_weights in self._recent:
             if self._own is not None and plan.step == step + 1 and has_changed_weights():
                 self._own.withdraw(path)

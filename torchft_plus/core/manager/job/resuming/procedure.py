@@ -70,19 +70,15 @@ def resume(run_checkpoints: RunCheckpoints, checkpoints: Format[T]) -> T | FromP
     while (found := group.from_leader(find_unless_silent)) is None:
         if group.rely_on_peers(checkpoints.silence):
             return FromPeers.UNREAD
-    newer = (
-        []
-        if checkpoints.head_in is None
-        else run_checkpoints.replacements(checkpoints.named, checkpoints.head_in)
-    )
+    newer: list[str] = []
+    if checkpoints.head_in is not None:
+        newer = run_checkpoints.replacements(checkpoints.named, checkpoints.head_in)
     try:
         return checkpoints.load(newer, found)
     except BaseException as error:
-        # After a ManagerError the ranks can agree on nothing more.
-        may_ask_peers = is_failure(error) and not (
-            isinstance(error, ManagerError) or checkpoints.asks_peers_first
-        )
-        if not (may_ask_peers and group.rely_on_peers(str(error))):
+        if not is_failure(error) or isinstance(error, ManagerError):
+            raise  # After a ManagerError the ranks can agree on nothing more.
+        if checkpoints.asks_peers_first or not group.rely_on_peers(str(error)):
             raise
         return FromPeers.UNUSABLE
 

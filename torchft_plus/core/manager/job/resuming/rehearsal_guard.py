@@ -33,6 +33,7 @@ class RehearsalGuard:
         self._events = events
         self._peers_hold_state = peers_hold_state
         self._incarnation = "" if settings.group_rank else os.environ.get(REHEARSAL_VARIABLE, "")
+        """Empty unless this guard acts."""
         self.folder_has_run: bool | None = None
         """Whether the folder of the saves had checkpoints after step 0. None if the front end does not know that folder."""
         self.named: Head | None = None

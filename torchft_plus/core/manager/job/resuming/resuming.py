@@ -87,8 +87,11 @@ class Resuming:
     def peers_hold_state(self) -> bool:
         """Ask the Lighthouse whether this starting group could fetch the state from others. Not a collective."""
         settings = self._settings
-        place = (settings.lighthouse_address, settings.job_id, settings.replica_id, settings.security)
-        return not self._status.started and loading.peers_hold_state(*place)
+        if self._status.started:
+            return False
+        return loading.peers_hold_state(
+            settings.lighthouse_address, settings.job_id, settings.replica_id, settings.security
+        )
 
     def rely_on_peers(self, problem: str) -> bool:
         """Return whether other groups hold the state. If so, report ``problem``, and fetch from them. Call on all ranks."""

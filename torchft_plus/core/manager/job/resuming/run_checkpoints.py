@@ -17,7 +17,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from lighthouse.common.formats import check_format
 from lighthouse.common.messages import Head
@@ -63,20 +63,7 @@ class RunCheckpoints:
         self.noted: Sequence[tuple[int, int, str]] = ()
         """The step, the quorum id and the path of the checkpoints that an autosave had noted at the start, newest first."""
         self.has_loaded_noted = False
-
-    def begin_with(self, named: str) -> OwnSaves:
-        """List the run's saves from now on, because they replace the checkpoint ``named``. Call on rank 0."""
-        self.own_saves = OwnSaves(named, self.group.replica_id)
-        return self.own_saves
-
-    def forget_named(self) -> None:
-        """List no saves, for example because the script finds its newest checkpoint itself."""
-        self.own_saves = None
-
-    def requested(self, path: str, head: Head) -> None:
-        """Call in every group before a save from which the front end can resume."""
-        if self.own_saves is not None:
-            self.own_saves.add(path, head)
+        """Whether a checkpoint has passed ``require_noted``."""
 
     def replacements(self, named: str | None, head_in: Callable[[str], Head | None]) -> list[str]:
         """Return the checkpoints to try in place of ``named``, newest first. Call on all ranks. See ``Format``."""
@@ -98,12 +85,19 @@ class RunCheckpoints:
 
         return self.group.from_leader(find)
 
-    def _skip(self, path: str) -> None:
-        self.group.note_unusable(path)
-        if os.path.exists(path):  # Otherwise it was pruned, or its failure has been reported.
-            text = f"the checkpoint {path} is damaged or incomplete: trying an older one"
-            logger.warning("%s", text)
-            self.group.warn(text)
+    def begin_with(self, named: str) -> OwnSaves:
+        """List the run's saves from now on, because they replace the checkpoint ``named``. Call on rank 0."""
+        self.own_saves = OwnSaves(named, self.group.replica_id)
+        return self.own_saves
+
+    def forget_named(self) -> None:
+        """List no saves, for example because the script finds its newest checkpoint itself."""
+        self.own_saves = None
+
+    def requested(self, path: str, head: Head) -> None:
+        """List a save from which the front end can resume. Call in every group, before the save."""
+        if self.own_saves is not None:
+            self.own_saves.add(path, head)
 
     def noted_checkpoints(self) -> dict[str, int]:
         """Return the path and the step of each of ``noted`` that exists, newest first.
@@ -120,11 +114,23 @@ class RunCheckpoints:
         return dict(self.group.from_leader(find))
 
     def require_noted(self, progress: Mapping[str, Any]) -> None:
-        """Call with the progress of one of ``noted_checkpoints``. Raise StateError if another job has used its path since."""
+        """Check the ``progress`` of one of ``noted_checkpoints``. Raise StateError if another job has used its path since."""
         commits = [(step, quorum_id) for step, quorum_id, _ in self.noted]
         if (progress.get("step"), progress.get("quorum_id")) not in commits:
             raise StateError("another job has replaced it")
         self.has_loaded_noted = True
+
+    def _skip(self, path: str) -> None:
+        self.group.note_unusable(path)
+        if os.path.exists(path):  # Otherwise it was pruned, or its failure has been reported.
+            text = f"the checkpoint {path} is damaged or incomplete: trying an older one"
+            logger.warning("%s", text)
+            self.group.warn(text)
+
+
+class _ListedSave(NamedTuple):
+    head: Head
+    path: str
 
 
 class OwnSaves:
@@ -134,11 +140,11 @@ class OwnSaves:
         self.named = _absolute(named)
         self._folder = os.environ.get(OWN_SAVES_VARIABLE, "")
         self._replica_id = replica_id
-        self._saves: list[tuple[Head, str]] = []
+        self._saves: list[_ListedSave] = []
         """Newest first."""
         if self._folder:
             found = {save for file in Path(self._folder).glob("*.json") for save in self._read(file)}
-            self._saves = sorted(found, key=lambda save: (save[0].order, save[1]), reverse=True)
+            self._saves = sorted(found, key=lambda save: (save.head.order, save.path), reverse=True)
 
     @property
     def is_empty(self) -> bool:
@@ -147,7 +153,7 @@ class OwnSaves:
 
     def add(self, path: str, head: Head) -> None:
         """List a checkpoint that is about to be written."""
-        save = (Head(head.step, head.quorum_id), _absolute(path))
+        save = _ListedSave(Head(head.step, head.quorum_id), _absolute(path))
         if not self._folder or save in self._saves:
             return
         self._store([save, *self._saves][:_KEPT])
@@ -155,17 +161,7 @@ class OwnSaves:
     def withdraw(self, path: str) -> None:
         """Take a checkpoint off the list."""
         if self._folder:
-            self._store([save for save in self._saves if save[1] != _absolute(path)])
-
-    def _store(self, saves: list[tuple[Head, str]]) -> None:
-        self._saves = saves
-        rows = [[saved.step, saved.quorum_id, place] for saved, place in self._saves]
-        text = json.dumps({"format_version": FORMAT, "run": run_name(), "named": self.named, "saves": rows})
-        try:
-            os.makedirs(self._folder, exist_ok=True)
-            write_own(Path(self._folder, f"{self._replica_id}.json"), text)
-        except OSError as error:
-            logger.warning("a restart of all groups may go back to %s: %s", self.named, error)
+            self._store([save for save in self._saves if save.path != _absolute(path)])
 
     def newest(
         self, head_in: Callable[[str], Head | None], skip: Callable[[str], object] = lambda path: None
@@ -189,13 +185,27 @@ class OwnSaves:
                 break
         return written
 
-    def _read(self, file: Path) -> list[tuple[Head, str]]:
+    def _store(self, saves: list[_ListedSave]) -> None:
+        self._saves = saves
+        rows = [[save.head.step, save.head.quorum_id, save.path] for save in self._saves]
+        text = json.dumps({"format_version": FORMAT, "run": run_name(), "named": self.named, "saves": rows})
+        try:
+            os.makedirs(self._folder, exist_ok=True)
+            write_own(Path(self._folder, f"{self._replica_id}.json"), text)
+        except OSError as error:
+            logger.warning("a restart of all groups may go back to %s: %s", self.named, error)
+
+    def _read(self, file: Path) -> list[_ListedSave]:
         try:
             with file.open("rb") as stream:
                 content = json.loads(stream.read(_MAX_BYTES))
             check_format(str(file), content["format_version"], FORMAT)
-            saves = [(Head(int(step), int(quorum)), str(path)) for step, quorum, path in content["saves"]]
-            return saves if (content["run"], content["named"]) == (run_name(), self.named) else []
+            saves = [
+                _ListedSave(Head(int(step), int(quorum)), str(path))
+                for step, quorum, path in content["saves"]
+            ]
+            is_of_this_run = (content["run"], content["named"]) == (run_name(), self.named)
+            return saves if is_of_this_run else []
         except Exception as error:  # noqa: BLE001 - The named checkpoint is still right.
             logger.warning("the list of this run's checkpoints in %s cannot be read: %s", file, error)
             return []
