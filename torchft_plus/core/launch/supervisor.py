@@ -64,6 +64,7 @@ from torchft_plus.core.launch.policy.interface import (
     KillSuccessor,
     LastHolder,
     Notice,
+    PolicyEffect,
     PolicyEvent,
     Progressed,
     Promote,
@@ -152,33 +153,33 @@ class Supervisor:
         chaos: Schedule | None = None,
         is_stock_job: bool = False,
     ) -> None:
-        history = self._history = backlog.history
+        history = backlog.history
+        self._history = history
         self._run = run
         self._is_stock_job = is_stock_job
         self._observer = observer
         self._backlog = backlog
         self._signals = StopSignals()
         self._kill_at_s: float | None = None
-        """Once ``launch.deadline_s`` has passed: when the groups that are left are killed."""
+        """Once ``launch.deadline_s`` has passed: when the groups that are left are killed. Infinite once they were."""
         self._end: End | None = None
+        """How the run has ended, which ends the loop. It is the policy's last effect, unless ``_leaves_ranks``."""
         self._leaves_ranks = False
         """Whether the ranks keep running after this launcher exits, for another launcher to adopt."""
         self._ended_groups: list[str] = []
         """The groups in this launcher's last event "groups_ended"."""
 
         self._follower = EventFollower(folder / "events", environment, has_ranks=run.launch.is_local)
-        log = self._log = self._follower.open_log("launcher", "launcher")
+        self._log = self._follower.open_log("launcher", "launcher")
         self._handover = HandoverWriter(folder, self._follower.after_writes)
         saved = read_handover(folder, history)
         if run.launch.copy_code and not history.spawns:
             # An earlier launcher of this run may have died while it copied.
             ownership.remove_own(folder / versions.FOLDER / "1", within=folder)
             versions.create(folder / versions.FOLDER, 1, run)
-        fleet = self._fleet = make_fleet(
-            run, folder, environment, security, log, self._follower, history.hosts
-        )
+        self._fleet = make_fleet(run, folder, environment, security, self._log, self._follower, history.hosts)
 
-        clock = self._clock = LoopClock()
+        self._clock = LoopClock()
         table = run.fault_tolerance
         self._address_file = folder / ADDRESS_FILE
         self._lighthouse_process = (
@@ -186,13 +187,13 @@ class Supervisor:
         )
         self._reporter = LighthouseReporter(self._lighthouse_address, table.job_id, security)
         self._probe = LighthouseProbe(
-            self._lighthouse_address, table.job_id, security, table.timeouts, clock.now_s
+            self._lighthouse_address, table.job_id, security, table.timeouts, self._clock.now_s
         )
 
-        incarnations = self._incarnations = Incarnations(
-            run.all_replica_ids, fleet, log, self._reporter.report, self._choose_version
+        self._incarnations = Incarnations(
+            run.all_replica_ids, self._fleet, self._log, self._reporter.report, self._choose_version
         )
-        self._state = RunState(run, history, saved, fleet, incarnations, log, clock)
+        self._state = RunState(run, history, saved, self._fleet, self._incarnations, self._log, self._clock)
         self._attach_parts(folder, chaos)
 
     def _attach_parts(self, folder: Path, plan: Schedule | None) -> None:
@@ -263,10 +264,10 @@ class Supervisor:
             with vital_thread():
                 self._loop()
             self._stacks.finish()
-            number = self._signals.first  # A later signal only hurries the workers.
-            self._end_workers(number)
+            stopped_by = self._signals.first  # A later signal only hurries the workers.
+            self._end_workers(stopped_by)
             return RunResult(
-                self._judge(number),
+                self._judge(stopped_by),
                 self._exits.last_lines | self._state.workers.last_lines,
                 self._leaves_ranks,
             )
@@ -282,6 +283,8 @@ class Supervisor:
             for number, handler in previous.items():
                 signal.signal(number, handler)
             self._follower.close()
+
+    # --- the start ------------------------------------------------------------------------------------------
 
     def _log_run(self) -> None:
         run = self._run
@@ -303,341 +306,6 @@ class Supervisor:
         )
         if self._state.policy.is_scaled:
             self._log.emit("scale", groups=self._state.policy.wanted, reason="by an earlier launcher")
-
-    def _judge(self, number: int) -> Summary:
-        """Log the end of the run and return its summary. ``number`` is the signal that ended it, or 0."""
-        assert self._end is not None
-        end = self._job_end.judge(self._end)
-        if self._leaves_ranks:  # The groups keep their state, so it does not matter what is on disk.
-            summary = self._history.summary(end, number, ended_at=time.time())
-            return replace(summary, saved_step=None, stock_comparison=None)
-        self._backlog.work(math.inf)
-        self._poll(self._clock.now_s())
-        if not end.finished:
-            self._report_gone_checkpoints()
-        self._faults.excuse_past_faults()
-        summary = self._history.summary(end, number, ended_at=time.time())
-        if self._notice is not None:
-            summary.stock_comparison = self._notice.update()
-        unfired = list(self._history.record.unfired_chaos)
-        self._log.emit(
-            "over",
-            **asdict(end),
-            signal=number,
-            exit_code=summary.exit_code,
-            unfired=unfired,
-            reservations=summary.reservations,
-            reservation_codes=[one.code.value for one in summary.coded_reservations],
-            guesses=[place for place, one in enumerate(summary.coded_reservations) if one.is_guess],
-            known=[place for place, one in enumerate(summary.coded_reservations) if one.is_known],
-        )
-        self._poll(self._clock.now_s())  # This passes the event on to the display and the Lighthouse.
-        return summary
-
-    def _report_gone_checkpoints(self) -> None:
-        """Keep the verdict from naming a checkpoint that no longer exists. The event tells ``report`` too."""
-        written = self._history.record.saves.resumable.checkpoints
-        if gone := gone_checkpoints(written, self._run.launch.is_local, self._run.launch.env):
-            self._log.emit("warning", text=f"the checkpoint {gone[0]} is gone", gone=gone)
-            self._poll(self._clock.now_s())
-
-    def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        self._signals.add(number, time.monotonic())
-
-    # --- the loop -------------------------------------------------------------------------------------------
-
-    def _loop(self) -> None:
-        has_stopped = False
-        has_killed = False
-        while self._end is None:
-            self._wait()
-            now_s = self._clock.now_s()
-            if self._signals.first and not has_stopped:
-                has_stopped = True
-                self._stop_by_signal(now_s)
-            elif self._signals.kills and not has_killed:
-                has_killed = True
-                self._decide(StopRequested("SIGINT: killing the groups."), now_s)
-            self._watch_deadline(now_s)
-            if self._faults.schedule.finished:
-                self._stop_once(self._faults.schedule.finished, now_s)
-            try:
-                self._poll(now_s)
-            except Superseded as error:
-                self._end = End(False, str(error))
-                self._leaves_ranks = True
-                self._handover.cancel()
-                return
-            self._hosts.watch_silent(self._job_end.may_hold_output, now_s)
-            self._exits.poll(now_s)
-            self._watch_hangs(now_s)
-            for text in (
-                self._start_watch.waiting(self._state.policy.awaited_hosts, now_s),
-                self._start_watch.warning(now_s),
-                self._job_end.notice(now_s),
-            ):
-                if text:
-                    self._observer.say(text)
-            self._state.workers.tick(now_s)
-            self._faults.tick(now_s)
-            self._hosts.checks.tick(now_s)
-            self._stacks.tick(now_s)
-            self._sweeper.tick(now_s)
-            self._take_orders(now_s)
-            self._scaler.watch_slow(now_s)
-            self._hosts.provision(now_s)
-            if self._updater is not None:
-                self._updater.tick(now_s)
-            if self._notice is not None:
-                self._notice.tick()
-            self._decide(None, now_s)
-            self._log_ended_groups()
-            self._save()
-            self._watch_lighthouse(now_s)
-            self._backlog.work()
-            self._observer.refresh(self._history)
-
-    def _log_ended_groups(self) -> None:
-        """The Lighthouse gets this event, so that no barrier waits for a first group that cannot come (rule E4)."""
-        policy = self._state.policy
-        if not policy.is_ending and policy.ended_groups != self._ended_groups:
-            self._ended_groups = policy.ended_groups
-            self._log.emit("groups_ended", groups=self._ended_groups)
-
-    def _save(self) -> None:
-        """Save the decisions for a successor. A stop by signal is not among them: the scheduler may only be moving us."""
-        if self._run.launch.cluster.adopt and not (self._state.is_saved or self._signals.first):
-            self._state.is_saved = True
-            self._handover.save(self._state.save())
-
-    def _watch_deadline(self, now_s: float) -> None:
-        """Stop the run at its deadline, and kill the groups after the grace period, even if they are busy."""
-        deadline_s = self._run.launch.deadline_s
-        reason = f"The run did not end within launch.deadline_s = {deadline_s:g}."
-        if self._kill_at_s is None and deadline_s and time.monotonic() >= self._state.began_s + deadline_s:
-            table = self._run.fault_tolerance
-            saving_s = table.busy_timeout_ms / 1000 if table.checkpoint_on_sigterm else 0.0
-            self._kill_at_s = now_s + self._run.launch.stop_grace_s + saving_s
-            self._stop_once(reason, now_s)
-        elif self._kill_at_s is not None and now_s >= self._kill_at_s:
-            self._kill_at_s = math.inf
-            self._decide(StopRequested(f"{reason} The groups that are left are killed."), now_s)
-
-    def _stop_by_signal(self, now_s: float) -> None:
-        name = signal.Signals(self._signals.first).name
-        if name == "SIGTERM" and self._run.launch.cluster.traits.moves_launcher:
-            self._end = End(
-                False,
-                "SIGTERM: the groups keep training until the next launcher adopts them."
-                " If their pods are deleted too, they leave and save by themselves.",
-            )
-            self._leaves_ranks = True
-        else:
-            if not self._state.policy.is_stopping:  # A second request would kill the groups.
-                self._decide(StopRequested(f"{name}: stopping the run."), now_s)
-            # Another signal may come from a scheduler, where nobody has a keyboard.
-            advice = " Press Ctrl-C again to kill them." if name == "SIGINT" else ""
-            self._observer.say(f"The groups finish their step and save.{advice}")
-
-    def _wait(self) -> None:
-        """Block until a host or the Lighthouse has input, or the next poll of /proc and the logs is due."""
-        poller = select.poll()
-        for descriptor in self._fleet.descriptors + (
-            self._lighthouse_process.descriptors if self._lighthouse_process else []
-        ):
-            poller.register(descriptor, select.POLLIN)
-        poller.poll(POLL_MS)
-        paused_s = self._clock.paused_s
-        now_s = self._clock.tick()
-        self._hosts.excuse_agents(self._clock.paused_s - paused_s, now_s)
-
-    def _poll(self, now_s: float) -> None:
-        lighthouse = (
-            self._lighthouse_process.listens_at
-            if self._lighthouse_process
-            else self._run.fault_tolerance.lighthouse
-        )
-        updates = self._fleet.poll(now_s, lighthouse, self._state.policy.is_calm(), self._incarnations.runs)
-        for event in updates.events:
-            self._take_event(event, now_s)
-        for host, report in updates.incarnations:
-            if not self._state.workers.update(report, now_s):
-                self._incarnations.update(host, report)
-        if self._end is not None:  # The policy gets no event after its last decision.
-            return
-        for change in self._job_end.poll(self._incarnations.current):
-            self._decide(change, now_s)
-        self._hosts.take(updates, now_s)
-
-    def _take_event(self, event: Event, now_s: float) -> None:
-        progress = self._history.progress
-        replica = progress.replicas.get(event.replica_id)
-        incarnation = self._incarnations.current.get(event.replica_id)
-        # Read before the event is added, to see whether the event advances it.
-        furthest_step = 0 if replica is None else replica.furthest_step
-        self._history.add(event)
-        self._backlog.add(event)
-        self._faults.schedule.feed(event, now_s)
-        self._start_watch.feed(event, now_s)
-        self._scaler.slow_watch.feed(event)
-        self._stacks.feed(event, now_s)
-        self._observer.show_event(event)
-        if self._updater is not None:
-            self._updater.feed(event)
-        if incarnation and event.kind in ("fatal", "crashed"):
-            incarnation.errors.append(event)
-        elif incarnation and event.kind in ("quorum", "commit"):  # Those were a predecessor's last ranks.
-            incarnation.errors.clear()
-        # Agents and the launcher log preemption notices. Neither is a replica.
-        if event.kind == "notice" and replica is None and self._end is None:
-            self._decide(Notice(event.text("host"), round(1000 * event.number("seconds"))), now_s)
-        if event.kind == "gave_up" and self._end is None:
-            self._end_without_quorum(now_s)
-        if event.kind in LINK_TESTS:
-            self._take_link_test(event, now_s)
-        elif event.replica_id == "launcher":
-            self._reporter.forward(event)
-        elif event.replica_id == "lighthouse" and self._lighthouse_process is not None:
-            self._lighthouse_process.feed(event)
-            if event.kind == "listening":
-                self._probe.excused_until_s = now_s
-        elif replica and incarnation and replica.logged_incarnation == incarnation.id and self._end is None:
-            # The event is from the current incarnation. The policy has finished with the earlier ones.
-            if replica.furthest_step > furthest_step:
-                self._decide(Progressed(event.replica_id), now_s)
-            elif event.kind == "ordered":
-                self._handle_order(incarnation, event.text("order"), now_s)
-            elif event.kind == "last_holder":
-                self._decide(LastHolder(event.replica_id), now_s)
-            elif event.kind == "busy":
-                self._decide(Busy(event.replica_id, begins=bool(event.text("activity"))), now_s)
-
-    def _take_link_test(self, event: Event, now_s: float) -> None:
-        """Pass on the result of a link test, if it concerns a group's current incarnation."""
-        incarnation = self._incarnations.current.get(event.subject)
-        if incarnation is None or incarnation.id != event.text("incarnation") or self._end is not None:
-            return
-        if event.kind == "cleared":
-            self._decide(Cleared(event.subject), now_s)
-            return
-        suspected = Suspected(
-            event.subject,
-            ranks=failing_ranks(event),
-            failures=event.integer("failures"),
-            proven=bool(event.fields.get("proven")),
-            alone=bool(event.fields.get("alone")),
-            others_hold_state=bool(event.fields.get("others_hold_state")),
-        )
-        self._decide(suspected, now_s)
-
-    def _choose_version(self, replica_id: str, overlaps: bool) -> tuple[int, bool]:
-        """Without ``launch.copy_code``, every incarnation has version 0."""
-        return self._updater.choose_version(replica_id, overlaps) if self._updater else (0, False)
-
-    def _report_update(self, text: str, **fields: object) -> None:
-        self._log.emit("update", **fields, text=text)
-        self._observer.say(text)
-
-    def _handle_order(self, incarnation: Incarnation, order: str, now_s: float) -> None:
-        """Handle an operator's order. Every group logs a stop, so request it only once: a second request would kill them."""
-        incarnation.made_to_leave = True
-        if order == "drain":
-            self._decide(Drained(incarnation.replica_id), now_s)
-        elif not self._state.policy.groups[incarnation.replica_id].incarnation.departs(Departure.SAVES):
-            self._stop_once("An operator has stopped the run.", now_s)
-
-    def _end_without_quorum(self, now_s: float) -> None:
-        """Stop the run, because the Lighthouse has told all groups to save and leave (rule L18)."""
-        if self._state.policy.is_ending:
-            return  # A script that is writing the output must keep its time.
-        for incarnation in self._incarnations.current.values():
-            incarnation.made_to_leave = True
-        self._stop_once(self._job_end.reason_without_quorum, now_s)
-
-    def _stop_once(self, reason: str, now_s: float) -> None:
-        if not (self._state.policy.is_stopping or self._signals.first):
-            self._decide(StopRequested(reason), now_s)
-
-    def _decide(self, event: PolicyEvent | None, now_s: float) -> None:
-        """Pass an event to the policy, or a clock tick if ``event`` is None, and apply the effects."""
-        now_ms = int(1000 * now_s)
-        policy = self._state.policy
-        incarnations = self._incarnations
-        # A tick or a further step of a group that trains is too frequent to write launcher.json for.
-        is_routine = event is None or (
-            isinstance(event, Progressed) and policy.groups[event.replica_id].trains
-        )
-        policy.needed_groups = self._history.needed_groups
-        effects = policy.tick(now_ms) if event is None else policy.handle(event, now_ms)
-        self._state.is_saved &= is_routine and not effects
-        for effect in effects:
-            match effect:
-                case Start(replica_id, hosts):
-                    incarnations.start(replica_id, hosts, policy.groups[replica_id].fault_step)
-                case StartStandby(replica_id, hosts):
-                    incarnations.start_standby(replica_id, hosts)
-                case Promote(replica_id):
-                    incarnations.promote(replica_id)
-                case ReplaceRank(replica_id, rank):
-                    incarnations.replace_rank(replica_id, rank)
-                case KillStandby(replica_id):
-                    incarnations.kill_standby(replica_id)
-                case Terminate(replica_id):
-                    if isinstance(event, Retire):
-                        self._log.emit("retired", replica_id=replica_id)
-                    incarnations.terminate(replica_id)
-                case Kill(replica_id):
-                    incarnations.signal(incarnations.current[replica_id], "SIGKILL")
-                case BlockHosts(replica_id):
-                    self._hosts.watch.block(incarnations.current[replica_id], now_s)
-                case StartSuccessor(replica_id, hosts):
-                    incarnations.start_successor(replica_id, hosts)
-                case PromoteSuccessor(replica_id):
-                    incarnations.promote_successor(replica_id)
-                case KillSuccessor(replica_id):
-                    incarnations.kill_successor(replica_id)
-                case GiveOrder(order, replica_id):
-                    self._reporter.give(order, replica_id)
-                case Forget(replica_id):
-                    incarnations.forget(replica_id)
-                case Recheck(host):
-                    self._hosts.checks.begin(host, now_s)
-                case ReplaceHost(host, reason):
-                    self._hosts.replace(host, reason)
-                case Say(text):
-                    self._observer.say(text)
-                case Emit("killing", fields):
-                    target = incarnations.current[fields["replica_id"]]
-                    target.failed = True  # This event names the cause, so the exits that follow do not.
-                    self._log.emit("killing", **fields, incarnation=target.id)
-                case Emit(kind, fields):
-                    self._log.emit(kind, **fields)
-                    if kind == "moved":
-                        self._fleet.replace(fields["left"])
-                case End():
-                    self._end = effect
-
-    def _take_orders(self, now_s: float) -> None:
-        """Pass on the operators' orders that the Lighthouse has for the launcher."""
-        for order in self._reporter.take_orders():
-            if order.drain:
-                in_sync = order.drain not in self._history.progress.out_of_sync
-                self._decide(DrainWanted(order.id, order.drain, in_sync), now_s)
-            elif order.stacks:
-                self._stacks.request(order.id, now_s)
-            else:
-                self._scaler.scale(order.id, order.replicas, now_s)
-
-    def _watch_hangs(self, now_s: float) -> None:
-        for hung in self._watchdog.poll(now_s):
-            self._stacks.before_kill([hung.replica_id], f"{hung.replica_id} is killed", now_s)
-            self._decide(hung, now_s)
-
-    def _on_standstill(self, warning: str, groups: list[str], reason: str, now_s: float) -> None:
-        self._observer.say(f"WARNING: {warning}")
-        self._stacks.before_kill(groups, reason, now_s)
-
-    # --- the Lighthouse, and shutdown -----------------------------------------------------------------------
 
     def _start_lighthouse(self) -> None:
         if self._lighthouse_process is None:
@@ -665,10 +333,6 @@ class Supervisor:
         with contextlib.suppress(OSError):
             publish(self._address_file, ",".join(candidates(address)))
 
-    def _withdraw_address(self) -> None:
-        with contextlib.suppress(OSError):
-            ownership.remove_own(self._address_file, within=self._address_file.parent)
-
     def _lighthouse_address(self) -> str:
         return (
             self._lighthouse_process.address
@@ -676,7 +340,134 @@ class Supervisor:
             else self._run.fault_tolerance.lighthouse
         )
 
+    # --- the loop -------------------------------------------------------------------------------------------
+
+    def _loop(self) -> None:
+        """Take turns until the run has ended: wait, read the news, and let the policy decide."""
+        has_stopped = False
+        has_killed = False
+        while self._end is None:
+            self._wait()
+            now_s = self._clock.now_s()
+            if self._signals.first and not has_stopped:
+                has_stopped = True
+                self._stop_by_signal(now_s)
+            elif self._signals.kills and not has_killed:
+                has_killed = True
+                self._decide(StopRequested("SIGINT: killing the groups."), now_s)
+            self._watch_deadline(now_s)
+            if self._faults.schedule.finished:
+                self._stop_once(self._faults.schedule.finished, now_s)
+            try:
+                self._poll(now_s)
+            except Superseded as error:  # Another launcher has the run.
+                self._end = End(False, str(error))
+                self._leaves_ranks = True
+                self._handover.cancel()
+                return
+            self._watch_groups(now_s)
+            self._tick_parts(now_s)
+            self._decide(None, now_s)
+            self._log_ended_groups()
+            self._save()
+            self._watch_lighthouse(now_s)
+            self._backlog.work()
+            self._observer.refresh(self._history)
+
+    def _wait(self) -> None:
+        """Block until a host or the Lighthouse has input, or the next poll of /proc and the logs is due."""
+        poller = select.poll()
+        of_lighthouse = self._lighthouse_process.descriptors if self._lighthouse_process else []
+        for descriptor in self._fleet.descriptors + of_lighthouse:
+            poller.register(descriptor, select.POLLIN)
+        poller.poll(POLL_MS)
+        # While this process was paused, it could not hear the agents, so that time does not count against them.
+        paused_s = self._clock.paused_s
+        now_s = self._clock.tick()
+        self._hosts.excuse_agents(self._clock.paused_s - paused_s, now_s)
+
+    def _poll(self, now_s: float) -> None:
+        """Read the new events and the hosts' reports, and pass them on."""
+        lighthouse = (
+            self._lighthouse_process.listens_at
+            if self._lighthouse_process
+            else self._run.fault_tolerance.lighthouse
+        )
+        updates = self._fleet.poll(now_s, lighthouse, self._state.policy.is_calm(), self._incarnations.runs)
+        for event in updates.events:
+            self._take_event(event, now_s)
+        for host, report in updates.incarnations:
+            if not self._state.workers.update(report, now_s):
+                self._incarnations.update(host, report)
+        if self._end is not None:  # The policy gets no event after its last decision.
+            return
+        for change in self._job_end.poll(self._incarnations.current):
+            self._decide(change, now_s)
+        self._hosts.take(updates, now_s)
+
+    def _watch_groups(self, now_s: float) -> None:
+        """Tell the policy of silent hosts, exits and hangs, and the user of what the run is waiting for."""
+        self._hosts.watch_silent(self._job_end.may_hold_output, now_s)
+        self._exits.poll(now_s)
+        self._watch_hangs(now_s)
+        for text in (
+            self._start_watch.waiting(self._state.policy.awaited_hosts, now_s),
+            self._start_watch.warning(now_s),
+            self._job_end.notice(now_s),
+        ):
+            if text:
+                self._observer.say(text)
+
+    def _watch_hangs(self, now_s: float) -> None:
+        for hung in self._watchdog.poll(now_s):
+            self._stacks.before_kill([hung.replica_id], f"{hung.replica_id} is killed", now_s)
+            self._decide(hung, now_s)
+
+    def _on_standstill(self, warning: str, groups: list[str], reason: str, now_s: float) -> None:
+        self._observer.say(f"WARNING: {warning}")
+        self._stacks.before_kill(groups, reason, now_s)
+
+    def _tick_parts(self, now_s: float) -> None:
+        """Give the remaining parts their turn."""
+        self._state.workers.tick(now_s)
+        self._faults.tick(now_s)
+        self._hosts.checks.tick(now_s)
+        self._stacks.tick(now_s)
+        self._sweeper.tick(now_s)
+        self._take_orders(now_s)
+        self._scaler.watch_slow(now_s)
+        self._hosts.provision(now_s)
+        if self._updater is not None:
+            self._updater.tick(now_s)
+        if self._notice is not None:
+            self._notice.tick()
+
+    def _take_orders(self, now_s: float) -> None:
+        """Pass on the operators' orders that the Lighthouse has for the launcher."""
+        for order in self._reporter.take_orders():
+            if order.drain:
+                in_sync = order.drain not in self._history.progress.out_of_sync
+                self._decide(DrainWanted(order.id, order.drain, in_sync), now_s)
+            elif order.stacks:
+                self._stacks.request(order.id, now_s)
+            else:
+                self._scaler.scale(order.id, order.replicas, now_s)
+
+    def _log_ended_groups(self) -> None:
+        """Log which groups are not started again, so that no barrier waits for a first group that cannot come (rule E4)."""
+        policy = self._state.policy
+        if not policy.is_ending and policy.ended_groups != self._ended_groups:
+            self._ended_groups = policy.ended_groups
+            self._log.emit("groups_ended", groups=self._ended_groups)
+
+    def _save(self) -> None:
+        """Save the decisions for the next launcher, except a stop by signal: the scheduler may only be moving this one."""
+        if self._run.launch.cluster.adopt and not (self._state.is_saved or self._signals.first):
+            self._state.is_saved = True
+            self._handover.save(self._state.save())
+
     def _watch_lighthouse(self, now_s: float) -> None:
+        """Restart the run's own Lighthouse if it has died, and kill it if it is frozen."""
         if self._lighthouse_process is None:
             for event in self._probe.take_failed_tests():  # The log of a separate Lighthouse is out of reach.
                 self._log.emit("suspect", **event.fields)
@@ -693,6 +484,211 @@ class Supervisor:
             return
         self._probe.excused_until_s = now_s + deadlines.LISTEN.s
 
+    # --- the policy's decisions -----------------------------------------------------------------------------
+
+    def _decide(self, event: PolicyEvent | None, now_s: float) -> None:
+        """Pass an event to the policy, or a clock tick if ``event`` is None, and apply the effects."""
+        now_ms = int(1000 * now_s)
+        policy = self._state.policy
+        # A tick or a further step of a group that trains is too frequent to write launcher.json for.
+        is_routine = event is None or (
+            isinstance(event, Progressed) and policy.groups[event.replica_id].trains
+        )
+        policy.needed_groups = self._history.needed_groups
+        effects = policy.tick(now_ms) if event is None else policy.handle(event, now_ms)
+        if effects or not is_routine:
+            self._state.is_saved = False
+        for effect in effects:
+            self._carry_out(effect, event, now_s)
+
+    def _carry_out(self, effect: PolicyEffect, cause: PolicyEvent | None, now_s: float) -> None:
+        """Apply one effect that the policy has returned for the event ``cause``."""
+        incarnations = self._incarnations
+        match effect:
+            case Start(replica_id, hosts):
+                incarnations.start(replica_id, hosts, self._state.policy.groups[replica_id].fault_step)
+            case StartStandby(replica_id, hosts):
+                incarnations.start_standby(replica_id, hosts)
+            case Promote(replica_id):
+                incarnations.promote(replica_id)
+            case ReplaceRank(replica_id, rank):
+                incarnations.replace_rank(replica_id, rank)
+            case KillStandby(replica_id):
+                incarnations.kill_standby(replica_id)
+            case Terminate(replica_id):
+                if isinstance(cause, Retire):
+                    self._log.emit("retired", replica_id=replica_id)
+                incarnations.terminate(replica_id)
+            case Kill(replica_id):
+                incarnations.signal(incarnations.current[replica_id], "SIGKILL")
+            case BlockHosts(replica_id):
+                self._hosts.watch.block(incarnations.current[replica_id], now_s)
+            case StartSuccessor(replica_id, hosts):
+                incarnations.start_successor(replica_id, hosts)
+            case PromoteSuccessor(replica_id):
+                incarnations.promote_successor(replica_id)
+            case KillSuccessor(replica_id):
+                incarnations.kill_successor(replica_id)
+            case GiveOrder(order, replica_id):
+                self._reporter.give(order, replica_id)
+            case Forget(replica_id):
+                incarnations.forget(replica_id)
+            case Recheck(host):
+                self._hosts.checks.begin(host, now_s)
+            case ReplaceHost(host, reason):
+                self._hosts.replace(host, reason)
+            case Say(text):
+                self._observer.say(text)
+            case Emit("killing", fields):
+                target = incarnations.current[fields["replica_id"]]
+                target.failed = True  # This event names the cause, so the exits that follow do not.
+                self._log.emit("killing", **fields, incarnation=target.id)
+            case Emit(kind, fields):
+                self._log.emit(kind, **fields)
+                if kind == "moved":
+                    self._fleet.replace(fields["left"])
+            case End():
+                self._end = effect
+
+    def _choose_version(self, replica_id: str, overlaps: bool) -> tuple[int, bool]:
+        """Return a new incarnation's version, and whether it is a canary. Without ``launch.copy_code``, all have version 0."""
+        return self._updater.choose_version(replica_id, overlaps) if self._updater else (0, False)
+
+    def _report_update(self, text: str, **fields: object) -> None:
+        self._log.emit("update", **fields, text=text)
+        self._observer.say(text)
+
+    # --- events from the logs -------------------------------------------------------------------------------
+
+    def _take_event(self, event: Event, now_s: float) -> None:
+        """Pass an event from any log to the parts that follow the logs, and act on it."""
+        progress = self._history.progress
+        replica = progress.replicas.get(event.replica_id)
+        incarnation = self._incarnations.current.get(event.replica_id)
+        # Read before the event is added, to see whether the event advances it.
+        furthest_step = 0 if replica is None else replica.furthest_step
+        self._feed_parts(event, now_s)
+        if incarnation and event.kind in ("fatal", "crashed"):
+            incarnation.errors.append(event)
+        elif incarnation and event.kind in ("quorum", "commit"):  # Those were a predecessor's last ranks.
+            incarnation.errors.clear()
+        # Agents and the launcher log preemption notices. Neither is a replica.
+        if event.kind == "notice" and replica is None and self._end is None:
+            self._decide(Notice(event.text("host"), round(1000 * event.number("seconds"))), now_s)
+        if event.kind == "gave_up" and self._end is None:
+            self._end_without_quorum(now_s)
+        if event.kind in LINK_TESTS:
+            self._take_link_test(event, now_s)
+        elif event.replica_id == "launcher":
+            self._reporter.forward(event)
+        elif event.replica_id == "lighthouse" and self._lighthouse_process is not None:
+            self._lighthouse_process.feed(event)
+            if event.kind == "listening":
+                self._probe.excused_until_s = now_s
+        elif replica and incarnation and replica.logged_incarnation == incarnation.id and self._end is None:
+            # The event is from the current incarnation. The policy has finished with the earlier ones.
+            self._take_group_event(incarnation, event, replica.furthest_step > furthest_step, now_s)
+
+    def _feed_parts(self, event: Event, now_s: float) -> None:
+        self._history.add(event)
+        self._backlog.add(event)
+        self._faults.schedule.feed(event, now_s)
+        self._start_watch.feed(event, now_s)
+        self._scaler.slow_watch.feed(event)
+        self._stacks.feed(event, now_s)
+        self._observer.show_event(event)
+        if self._updater is not None:
+            self._updater.feed(event)
+
+    def _take_group_event(
+        self, incarnation: Incarnation, event: Event, is_new_step: bool, now_s: float
+    ) -> None:
+        """Tell the policy what an event of a group's current incarnation means, if anything."""
+        if is_new_step:
+            self._decide(Progressed(event.replica_id), now_s)
+        elif event.kind == "ordered":
+            self._handle_order(incarnation, event.text("order"), now_s)
+        elif event.kind == "last_holder":
+            self._decide(LastHolder(event.replica_id), now_s)
+        elif event.kind == "busy":
+            self._decide(Busy(event.replica_id, begins=bool(event.text("activity"))), now_s)
+
+    def _handle_order(self, incarnation: Incarnation, order: str, now_s: float) -> None:
+        """Handle an operator's order. Every group logs a stop, so request it only once: a second request would kill them."""
+        incarnation.made_to_leave = True
+        if order == "drain":
+            self._decide(Drained(incarnation.replica_id), now_s)
+        elif not self._state.policy.groups[incarnation.replica_id].incarnation.departs(Departure.SAVES):
+            self._stop_once("An operator has stopped the run.", now_s)
+
+    def _take_link_test(self, event: Event, now_s: float) -> None:
+        """Pass on the result of a link test, if it concerns a group's current incarnation."""
+        incarnation = self._incarnations.current.get(event.subject)
+        if incarnation is None or incarnation.id != event.text("incarnation") or self._end is not None:
+            return
+        if event.kind == "cleared":
+            self._decide(Cleared(event.subject), now_s)
+            return
+        suspected = Suspected(
+            event.subject,
+            ranks=failing_ranks(event),
+            failures=event.integer("failures"),
+            proven=bool(event.fields.get("proven")),
+            alone=bool(event.fields.get("alone")),
+            others_hold_state=bool(event.fields.get("others_hold_state")),
+        )
+        self._decide(suspected, now_s)
+
+    # --- reasons to stop ------------------------------------------------------------------------------------
+
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        self._signals.add(number, time.monotonic())
+
+    def _stop_by_signal(self, now_s: float) -> None:
+        """Stop the run, or leave it to the next launcher if the scheduler only moves this one."""
+        name = signal.Signals(self._signals.first).name
+        if name == "SIGTERM" and self._run.launch.cluster.traits.moves_launcher:
+            self._end = End(
+                False,
+                "SIGTERM: the groups keep training until the next launcher adopts them."
+                " If their pods are deleted too, they leave and save by themselves.",
+            )
+            self._leaves_ranks = True
+        else:
+            if not self._state.policy.is_stopping:  # A second request would kill the groups.
+                self._decide(StopRequested(f"{name}: stopping the run."), now_s)
+            # Another signal may come from a scheduler, where nobody has a keyboard.
+            advice = " Press Ctrl-C again to kill them." if name == "SIGINT" else ""
+            self._observer.say(f"The groups finish their step and save.{advice}")
+
+    def _watch_deadline(self, now_s: float) -> None:
+        """Stop the run at its deadline, and kill the groups after the grace period, even if they are busy."""
+        deadline_s = self._run.launch.deadline_s
+        reason = f"The run did not end within launch.deadline_s = {deadline_s:g}."
+        awaits_deadline = self._kill_at_s is None and bool(deadline_s)
+        if awaits_deadline and time.monotonic() >= self._state.began_s + deadline_s:
+            table = self._run.fault_tolerance
+            saving_s = table.busy_timeout_ms / 1000 if table.checkpoint_on_sigterm else 0.0
+            self._kill_at_s = now_s + self._run.launch.stop_grace_s + saving_s
+            self._stop_once(reason, now_s)
+        elif self._kill_at_s is not None and now_s >= self._kill_at_s:
+            self._kill_at_s = math.inf
+            self._decide(StopRequested(f"{reason} The groups that are left are killed."), now_s)
+
+    def _end_without_quorum(self, now_s: float) -> None:
+        """Stop the run, because the Lighthouse has told all groups to save and leave (rule L18)."""
+        if self._state.policy.is_ending:
+            return  # A script that is writing the output must keep its time.
+        for incarnation in self._incarnations.current.values():
+            incarnation.made_to_leave = True
+        self._stop_once(self._job_end.reason_without_quorum, now_s)
+
+    def _stop_once(self, reason: str, now_s: float) -> None:
+        if not (self._state.policy.is_stopping or self._signals.first):
+            self._decide(StopRequested(reason), now_s)
+
+    # --- the verdict, and shutdown --------------------------------------------------------------------------
+
     def _end_workers(self, stopped_by: int) -> None:
         """Give the workers the grace period to exit, unless a signal kills, or the first one arrives only now."""
         if self._leaves_ranks:
@@ -706,9 +702,46 @@ class Supervisor:
             self._poll(self._clock.now_s())
         self._state.workers.conclude()
 
+    def _judge(self, stopped_by: int) -> Summary:
+        """Log the end of the run and return its summary. ``stopped_by`` is the signal that ended it, or 0."""
+        assert self._end is not None
+        end = self._job_end.judge(self._end)
+        if self._leaves_ranks:  # The groups keep their state, so it does not matter what is on disk.
+            summary = self._history.summary(end, stopped_by, ended_at=time.time())
+            return replace(summary, saved_step=None, stock_comparison=None)
+        self._backlog.work(math.inf)
+        self._poll(self._clock.now_s())
+        if not end.finished:
+            self._report_gone_checkpoints()
+        self._faults.excuse_past_faults()
+        summary = self._history.summary(end, stopped_by, ended_at=time.time())
+        if self._notice is not None:
+            summary.stock_comparison = self._notice.update()
+        unfired = list(self._history.record.unfired_chaos)
+        self._log.emit(
+            "over",
+            **asdict(end),
+            signal=stopped_by,
+            exit_code=summary.exit_code,
+            unfired=unfired,
+            reservations=summary.reservations,
+            reservation_codes=[one.code.value for one in summary.coded_reservations],
+            guesses=[place for place, one in enumerate(summary.coded_reservations) if one.is_guess],
+            known=[place for place, one in enumerate(summary.coded_reservations) if one.is_known],
+        )
+        self._poll(self._clock.now_s())  # This passes the event on to the display and the Lighthouse.
+        return summary
+
+    def _report_gone_checkpoints(self) -> None:
+        """Keep the verdict from naming a checkpoint that no longer exists. The event tells ``report`` too."""
+        written = self._history.record.saves.resumable.checkpoints
+        if gone := gone_checkpoints(written, self._run.launch.is_local, self._run.launch.env):
+            self._log.emit("warning", text=f"the checkpoint {gone[0]} is gone", gone=gone)
+            self._poll(self._clock.now_s())
+
     @property
     def _keeps_ranks(self) -> bool:
-        """Whether the groups are left to a successor. A launcher that fails leaves them too, if they can be adopted."""
+        """Whether the groups are left to the next launcher. One that fails leaves them too, if they can be adopted."""
         return self._leaves_ranks or (self._end is None and self._run.launch.cluster.adopt)
 
     def _end_all(self) -> None:
@@ -724,6 +757,11 @@ class Supervisor:
             deadline = self._clock.now_s() + seconds
             while self._clock.now_s() < deadline:
                 is_closed = is_closed or self._fleet.close(self._clock.now_s(), self._keeps_ranks)
-                if (self._lighthouse_process is None or self._lighthouse_process.reap()) and is_closed:
+                is_lighthouse_gone = self._lighthouse_process is None or self._lighthouse_process.reap()
+                if is_lighthouse_gone and is_closed:
                     return
                 self._wait()
+
+    def _withdraw_address(self) -> None:
+        with contextlib.suppress(OSError):
+            ownership.remove_own(self._address_file, within=self._address_file.parent)

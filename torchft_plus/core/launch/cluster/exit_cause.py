@@ -23,26 +23,37 @@ _RANK_PREFIX = re.compile(r"^\[rank\d+\]: ?")
 
 def explaining_lines(lines: Sequence[str], status: int) -> list[str]:
     """Return a process's last ``lines`` up to the one that best explains its exit status: a few, or a whole traceback."""
+    end = _end_of_explanation(lines, status)
+    first = max(0, end - _SHOWN_LINES)
+    # The frames of a traceback are indented, so this goes back to its heading.
+    while first and _RANK_PREFIX.sub("", lines[first]).startswith("  "):
+        first -= 1
+    return [shortened(line) for line in lines[first:end]]
+
+
+def _end_of_explanation(lines: Sequence[str], status: int) -> int:
+    """Return the index after the last exception or message of ours that fits ``status``, or else the end of the output."""
+    # nanobind lists its leaks when the interpreter exits, after the program's own output.
     end = next((n for n, line in enumerate(lines) if line.startswith("nanobind: leaked")), len(lines))
     found = end
     in_traceback = False
     for number, line in enumerate(_RANK_PREFIX.sub("", line) for line in lines[:end]):
+        is_exception = in_traceback and bool(line[:1].strip())  # It is the first line without an indent.
+        is_our_message = line.startswith(_OURS) and status in _OUR_STATUSES
         if line.startswith("Traceback (most recent call last)"):
             in_traceback = status in (1, exit_status.REFUSED)
-        elif (in_traceback and line[:1].strip()) or (line.startswith(_OURS) and status in _OUR_STATUSES):
+        elif is_exception or is_our_message:
             # A wrapper only reports that its child has failed.
             is_explained = found < end and _FAILED_CHILD.match(line) is not None
-            found = found if is_explained else number + 1
+            if not is_explained:
+                found = number + 1
             in_traceback = False
-    first = max(0, found - _SHOWN_LINES)
-    while first and _RANK_PREFIX.sub("", lines[first]).startswith("  "):
-        first -= 1
-    return [shortened(line) for line in lines[first:found]]
+    return found
 
 
 def ends_with_our_message(lines: Sequence[str]) -> bool:
     """Return whether the result of ``explaining_lines`` ends with a message of this package, which needs no context."""
-    return _RANK_PREFIX.sub("", "".join(lines[-1:])).startswith(_OURS)
+    return _last_line(lines).startswith(_OURS)
 
 
 def shortened(text: str) -> str:
@@ -69,9 +80,14 @@ def cause_of(rank: int, status: int, events: Sequence[Event], lines: Sequence[st
     if status <= 0:
         return ""
     # The first rank to fail is the cause. The others then lose it, and may well exit before it does.
-    told = [
-        candidate for candidate in events if is_own_error(candidate) or candidate.integer("status") == status
-    ]
-    if event := next(iter(told or [candidate for candidate in events if candidate.group_rank == rank]), None):
-        return shortened(f"rank {event.group_rank}: " * (event.group_rank != rank) + event.text("reason"))
-    return _RANK_PREFIX.sub("", "".join(lines[-1:])).removeprefix(_OURS)
+    told = [event for event in events if is_own_error(event) or event.integer("status") == status]
+    causes = told or [event for event in events if event.group_rank == rank]
+    if causes:
+        first = causes[0]
+        prefix = "" if first.group_rank == rank else f"rank {first.group_rank}: "
+        return shortened(prefix + first.text("reason"))
+    return _last_line(lines).removeprefix(_OURS)
+
+
+def _last_line(lines: Sequence[str]) -> str:
+    return _RANK_PREFIX.sub("", lines[-1]) if lines else ""

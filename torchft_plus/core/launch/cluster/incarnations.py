@@ -19,7 +19,10 @@ from torchft_plus.pb import host_pb2 as pb
 
 @dataclass(slots=True, eq=False)
 class Incarnation:
-    """One incarnation of a group, on all its hosts."""
+    """One incarnation of a group, on all its hosts.
+
+    The names of its numbers, booleans and strings are keys of ``launcher.json`` (see ``save_fields``).
+    """
 
     replica_id: str
     id: str
@@ -27,8 +30,9 @@ class Incarnation:
     origin: str = ""
     """How it started: "standby", "successor", "rank" (one rank was replaced), or empty if its hosts report that."""
     number: int = 0
-    """Its ordinal among the group's incarnations, starting at 1. It is 0 for a standby."""
+    """Its ordinal among the group's incarnations, starting at 1. It is 0 for a standby or a successor, until that is promoted."""
     parts: dict[str, pb.IncarnationState] = field(default_factory=dict[str, pb.IncarnationState])
+    """The newest report of each host that has made one."""
     lost: dict[str, bool] = field(default_factory=dict[str, bool])
     """Maps each host that will send no more reports about it to whether its ranks there are known to be dead."""
     start: pb.StartIncarnation | None = None
@@ -38,15 +42,17 @@ class Incarnation:
     predecessor: Incarnation | None = None
     """The previous incarnation, until its surviving ranks have unwound."""
     seen_exits: set[int] = field(default_factory=set[int])
+    """The ranks whose exit ``take_exits`` has returned."""
     handled: set[str] = field(default_factory=set[str])
     """The one-time transitions that have been handled; see ``once``."""
     errors: list[Event] = field(default_factory=list[Event])
     """The ``fatal`` and ``crashed`` events of its ranks since its last commit."""
     injected: bool = False
+    """A fault was injected into it, so its failure counts against no budget."""
     made_to_leave: bool = False
     """An operator or an injected fault made it exit, so status 0 does not mean that the work is done."""
     stop_requested: bool = False
-    """True if the incarnation was asked to exit because the run is over."""
+    """True if the incarnation was asked to exit, by ``Incarnations.terminate``."""
     failed: bool = False
     """A rank failed, or a host was lost."""
     had_successor: bool = False
@@ -136,7 +142,9 @@ class Incarnations:
         self._report_exit = report_exit
         self._version_for = version_for
         self._all: dict[str, Incarnation] = {}
+        """By id, the incarnations whose reports count. A host that reports any other is told to discard it."""
         self._changed: dict[Incarnation, None] = {}
+        """Those that ``take_changed`` has yet to look at, as an ordered set."""
 
     def adopt(self, spawn: Event) -> None:
         """Adopt the incarnation that an earlier launcher logged in the event ``spawn``."""
@@ -145,21 +153,23 @@ class Incarnations:
         )
         incarnation.handled.add("spawn")
         incarnation.version = spawn.integer("version")
-        self.current[incarnation.replica_id] = self._all[incarnation.id] = incarnation
+        self.current[incarnation.replica_id] = incarnation
+        self._all[incarnation.id] = incarnation
 
     def save(self) -> Snapshot:
         """Return what is known about each group's current incarnation, beyond what its hosts can report again."""
-        return {
-            name: save_fields(incarnation, 0)
-            | {
-                "hosts": incarnation.hosts,
-                "lost": dict(incarnation.lost),
-                "seen_exits": sorted(incarnation.seen_exits),
-                "announced": "spawn" in incarnation.handled,
-                "successor": (following := self.successors.get(name)) and [following.id, following.hosts],
-                "successor_version": following.version if following else 0,
-            }
-            for name, incarnation in self.current.items()
+        return {name: self._save_group(name) for name in self.current}
+
+    def _save_group(self, replica_id: str) -> Snapshot:
+        incarnation = self.current[replica_id]
+        successor = self.successors.get(replica_id)
+        return save_fields(incarnation, 0) | {
+            "hosts": incarnation.hosts,
+            "lost": dict(incarnation.lost),
+            "seen_exits": sorted(incarnation.seen_exits),
+            "announced": "spawn" in incarnation.handled,
+            "successor": None if successor is None else [successor.id, successor.hosts],
+            "successor_version": 0 if successor is None else successor.version,
         }
 
     def restore(self, saved: Snapshot) -> None:
@@ -168,21 +178,25 @@ class Incarnations:
             incarnation = Incarnation(name, fields["id"], tuple(fields["hosts"]), lost=fields["lost"])
             restore_fields(incarnation, fields, 0)
             incarnation.seen_exits.update(fields["seen_exits"])
-            incarnation.handled.update(
-                ["spawn"] * fields["announced"], () if incarnation.hosts else ("gone", "over")
-            )
-            self.current[name] = self._all[incarnation.id] = incarnation
-            if following := fields.get("successor"):
-                successor = Incarnation(name, following[0], tuple(following[1]), "successor")
+            if fields["announced"]:
+                incarnation.handled.add("spawn")
+            if not incarnation.hosts:  # It is the placeholder that ``forget`` leaves.
+                incarnation.handled.update(("gone", "over"))
+            self.current[name] = incarnation
+            self._all[incarnation.id] = incarnation
+            if fields.get("successor"):
+                successor_id, hosts = fields["successor"]
+                successor = Incarnation(name, successor_id, tuple(hosts), "successor")
                 successor.version = fields.get("successor_version", 0)
-                self.successors[name] = self._all[successor.id] = successor
+                self.successors[name] = successor
+                self._all[successor.id] = successor
 
     # --- orders ---------------------------------------------------------------------------------------------
 
     def start(self, replica_id: str, hosts: tuple[str, ...], fault_step: int = 0) -> None:
         """Start a new incarnation that replaces the current one. Its program has last failed after ``fault_step``."""
         incarnation = Incarnation(replica_id, self._new_id(), hosts)
-        self._succeed(incarnation)
+        self._make_current(incarnation)
         self._start(incarnation, fault_step=fault_step)
 
     def start_standby(self, replica_id: str, hosts: tuple[str, ...]) -> None:
@@ -193,12 +207,9 @@ class Incarnations:
     def promote(self, replica_id: str) -> None:
         """Replace the current incarnation with the standby."""
         incarnation = self.standbys.pop(replica_id)
-        self._succeed(incarnation)
+        self._make_current(incarnation)
         self._announce(incarnation)
-        self._send(
-            incarnation,
-            pb.HostOrder(begin=pb.BeginIncarnation(incarnation=incarnation.id, number=incarnation.number)),
-        )
+        self._send(incarnation, _order_to_begin(incarnation))
 
     def start_successor(self, replica_id: str, hosts: tuple[str, ...]) -> None:
         """Start an incarnation that joins the quorum beside the current one, and then replaces it."""
@@ -215,7 +226,7 @@ class Incarnations:
         new.number = old.number + 1
         self._changed[new] = None
         self._announce(new)
-        self._send(new, pb.HostOrder(begin=pb.BeginIncarnation(incarnation=new.id, number=new.number)))
+        self._send(new, _order_to_begin(new))
 
     def kill_successor(self, replica_id: str) -> None:
         """Kill the successor, and forget it."""
@@ -264,7 +275,8 @@ class Incarnations:
     def _new_id(self) -> str:
         return new_incarnation(next((known.id for known in self.current.values()), None))
 
-    def _succeed(self, incarnation: Incarnation) -> None:
+    def _make_current(self, incarnation: Incarnation) -> None:
+        """Give it the next number, and discard the group's previous incarnation."""
         old = self.current.get(incarnation.replica_id)
         self.current[incarnation.replica_id] = incarnation
         incarnation.number = 1 if old is None else old.number + 1
@@ -274,6 +286,7 @@ class Incarnations:
     def _start(
         self, incarnation: Incarnation, predecessor: str = "", dead_rank: int = 0, fault_step: int = 0
     ) -> None:
+        """Send the start order to the first host. The others get it once that has reported the port of the store."""
         self._all[incarnation.id] = incarnation
         overlaps = incarnation.origin in ("standby", "successor")
         incarnation.version, is_canary = self._version_for(incarnation.replica_id, overlaps)
@@ -296,7 +309,8 @@ class Incarnations:
     def _start_on(self, incarnation: Incarnation, host_rank: int) -> None:
         host = incarnation.hosts[host_rank]
         order = pb.HostOrder(start=incarnation.start)
-        order.start.host_rank, order.start.slot = host_rank, self._fleet.slot_of(host)
+        order.start.host_rank = host_rank
+        order.start.slot = self._fleet.slot_of(host)
         order.start.number = incarnation.number
         self._fleet.send(host, order)
         if order.start.predecessor:
@@ -373,7 +387,9 @@ class Incarnations:
     def take_changed(self) -> Iterator[Incarnation]:
         """Yield the current incarnations and standbys that changed since the last call, and report those that have ended."""
         while self._changed:
-            del self._changed[incarnation := next(iter(self._changed))]
+            # The caller's decisions may add further incarnations, so the set cannot be iterated.
+            incarnation = next(iter(self._changed))
+            del self._changed[incarnation]
             if incarnation in (
                 self.current.get(incarnation.replica_id),
                 self.standbys.get(incarnation.replica_id),
@@ -386,11 +402,11 @@ class Incarnations:
 
     def _lose(self, incarnation: Incarnation, host: str, certain: bool) -> bool:
         """Mark ``host`` as lost for the incarnation. Returns whether it was running there until now."""
-        was_running = host not in incarnation.lost and not (
-            host in incarnation.parts and incarnation.parts[host].gone
-        )
+        had_ended = host in incarnation.parts and incarnation.parts[host].gone
+        was_running = host not in incarnation.lost and not had_ended
         incarnation.lost[host] = certain or incarnation.lost.get(host, False)
-        incarnation.failed |= was_running
+        if was_running:
+            incarnation.failed = True
         if incarnation.start is not None and host == incarnation.hosts[0]:
             self._never_start_the_rest(incarnation)
         self._changed[incarnation] = None
@@ -407,6 +423,7 @@ class Incarnations:
         incarnation.start = None
 
     def _never_start_the_rest(self, incarnation: Incarnation) -> None:
+        """Count the hosts after the first as lost for certain, because they have never got the start order."""
         incarnation.start = None
         incarnation.lost |= dict.fromkeys(incarnation.hosts[1:], True)
         if incarnation.predecessor is not None:
@@ -414,22 +431,15 @@ class Incarnations:
             incarnation.predecessor = None
 
     def _repeat(self, incarnation: Incarnation, host: str) -> None:
+        """Resend the orders that a host may have missed while it was disconnected."""
         if incarnation.number:
-            self._fleet.send(
-                host,
-                pb.HostOrder(
-                    begin=pb.BeginIncarnation(incarnation=incarnation.id, number=incarnation.number)
-                ),
-            )
+            self._fleet.send(host, _order_to_begin(incarnation))
         if incarnation.ending:
-            self._fleet.send(
-                host,
-                pb.HostOrder(
-                    signal=pb.SignalIncarnation(incarnation=incarnation.id, signal=incarnation.ending)
-                ),
-            )
+            ending = pb.SignalIncarnation(incarnation=incarnation.id, signal=incarnation.ending)
+            self._fleet.send(host, pb.HostOrder(signal=ending))
 
     def _announce(self, incarnation: Incarnation) -> None:
+        """Log the start of a standby, and that of a current incarnation, once a host has reported it."""
         if not incarnation.parts:
             return
         if not incarnation.number and incarnation.origin != "successor" and incarnation.once("started"):
@@ -450,18 +460,23 @@ class Incarnations:
             )
 
     def _settle(self, incarnation: Incarnation) -> None:
-        """Report and forget ended incarnations. A predecessor is settled through its successor, which reports its ranks."""
+        """Report and forget ended incarnations. One whose ranks were taken over is settled through their new owner."""
         old = incarnation.predecessor
         if old is not None and (incarnation.is_ready or incarnation.is_over or incarnation.is_gone):
             incarnation.predecessor = None
             self._all.pop(old.id, None)
             if (incarnation.is_ready or incarnation.is_over) and old.once("over"):
                 self._report_exit(Process(old.replica_id, old.id))
-        is_taken_over = getattr(self.current.get(incarnation.replica_id), "predecessor", None) is incarnation
+        current = self.current.get(incarnation.replica_id)
+        is_taken_over = current is not None and current.predecessor is incarnation
         if incarnation.is_over and incarnation.number and not is_taken_over and incarnation.once("over"):
             self._report_exit(Process(incarnation.replica_id, incarnation.id))
         if incarnation.is_gone and "discarded" in incarnation.handled:
             self._all.pop(incarnation.id, None)
+
+
+def _order_to_begin(incarnation: Incarnation) -> pb.HostOrder:
+    return pb.HostOrder(begin=pb.BeginIncarnation(incarnation=incarnation.id, number=incarnation.number))
 
 
 def describe_exit(status: int, cause: str = "") -> str:
@@ -470,7 +485,7 @@ def describe_exit(status: int, cause: str = "") -> str:
 
 
 def signal_name(status: int) -> str:
-    """The name of the signal in a negative exit status; empty for any other."""
+    """Return the name of the signal in a negative exit status; empty for any other."""
     try:
         return signal.Signals(-status).name if status < 0 else ""
     except ValueError:

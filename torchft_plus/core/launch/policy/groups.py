@@ -31,20 +31,28 @@ ENDED = (Phase.FINISHED, Phase.STOPPED, Phase.GIVEN_UP, Phase.IDLE)
 
 @dataclass(slots=True)
 class SupervisedGroup:
-    """One replica group."""
+    """What the policy knows of one replica group, across its incarnations.
+
+    The names of the fields are keys of ``launcher.json`` (see ``save_fields``), so they must not change.
+    """
 
     replica_id: str
     hosts: list[Host]
     """Empty while the group is idle, and until it has been given hosts."""
     budget: Budget
+    """Its recent failures. Unlike ``failures``, progress does not reset it."""
     suspect: Host
-    """The host on which the group's last failure began."""
+    """The host on which the group's last failure began. ``Placement`` resets it when the group's hosts change."""
     phase: Phase = Phase.WAITING
     until_ms: int | None = 0
-    """When the phase expires. RUNNING expires only while ranks unwind, after one has exited, and at the end of training."""
+    """When the phase expires. It is None in the ``ENDED`` phases, and while a group runs undisturbed.
+
+    RUNNING expires only while ranks unwind, after one has exited, and at the end of training.
+    """
     failures: int = 0
-    """Failures in a row without progress."""
+    """Failures in a row without progress. New hosts after a failure reset it too. It never exceeds ``max_restarts`` + 1."""
     fault_step: int = 0
+    """The step after which its program has last crashed or hung, or 0."""
     faults_at_step: int = 0
     """How often since its last progress the program has crashed or hung after ``fault_step``."""
     output_refusals: int = 0
@@ -58,9 +66,11 @@ class SupervisedGroup:
     moved: bool = False
     """Whether it has moved to another host since its last progress. If it fails there too, the hosts are not to blame."""
     has_standby: bool = False
+    """Whether a standby has been ordered, and is not known to have exited. Never true in the ``ENDED`` phases."""
     standby_failures: int = 0
     """Number of standbys that have failed since the last promotion."""
     has_started: bool = False
+    """Whether the policy has ever started it."""
     lacks_hosts: bool = False
     """Whether it was given up only because it found no host in time. It returns if one arrives after all."""
     has_trained: bool = False
@@ -141,7 +151,7 @@ class SupervisedGroup:
             self.output_refusals = self.output_refusals + 1 if fault.refuses_output else 0
 
     def forget_faults(self) -> None:
-        """Its faults have passed, or may have had another cause."""
+        """Forget its faults, because they have passed, or may have had another cause."""
         self.fault_step = 0
         self.faults_at_step = 0
         self.output_refusals = 0

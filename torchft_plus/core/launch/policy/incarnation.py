@@ -54,7 +54,7 @@ class Departure(Flag):
     LAST_HOLDER = auto()
     """It has left with the newest state, so its exit shows that this was saved if it could be."""
     NOT_REPRODUCIBLE = auto()
-    """Such a group contributes one step before it exits with status 80, so no budget would ever stop the restarts."""
+    """It has exited with status 80. Such a group contributes a step first, so no budget would ever stop its restarts."""
     REPAIR = auto()
     """It was killed because it fails the link tests, which counts against no budget."""
 
@@ -93,7 +93,10 @@ _STORED_SUCCESSIONS = {"had_successor": Succession.USED, "drain_wanted": Success
 
 
 class SupervisedIncarnation:
-    """The states of one incarnation. Only its own methods change them."""
+    """The states of one incarnation. Only its own methods change the private ones.
+
+    A restart replaces the whole object, so nothing here outlives the incarnation. What must is in ``SupervisedGroup``.
+    """
 
     def __init__(self, start_stage: StartStage = StartStage.STARTING) -> None:
         self._start_stage = start_stage
@@ -105,7 +108,7 @@ class SupervisedIncarnation:
         self.repair_note = ""
         """The reason for the last decision on its repair."""
         self.steps_since_stop = 0
-        """A group that obeys a stop commits at most the step that is running and one more."""
+        """Its steps since the run was stopped. A group that obeys commits at most the running step and one more."""
         self.busy_until_ms = 0
         """The end of the run does not cut a save or a validation short before this time."""
         self.ended_ranks: dict[int, bool] = {}
@@ -129,12 +132,12 @@ class SupervisedIncarnation:
         return self._start_stage is StartStage.UNWINDING
 
     def unwound(self) -> None:
-        """The ranks of the previous incarnation have all unwound."""
+        """Record that the ranks of the previous incarnation have all unwound."""
         if self.unwinding:
             self._start_stage = StartStage.STARTING
 
     def contributed(self) -> None:
-        """It has contributed to a new step."""
+        """Record that it has contributed to a new step."""
         self._start_stage = StartStage.TRAINING
         self.clear()
 
@@ -146,11 +149,11 @@ class SupervisedIncarnation:
         return self._suspicion
 
     def suspect(self, suspicion: Suspicion) -> None:
-        """It has failed a link test."""
+        """Record that it has failed a link test."""
         self._suspicion = suspicion
 
     def clear(self) -> None:
-        """It is no longer a suspect."""
+        """Record that it is no longer a suspect."""
         self._suspicion = None
         self.repair_note = ""
 
@@ -167,11 +170,11 @@ class SupervisedIncarnation:
         return self._work in (Work.FINISHING, Work.OVERRAN)
 
     def reach_end(self) -> None:
-        """It has no more steps to take."""
+        """Record that it has no more steps to take."""
         self._work = Work.FINISHING
 
     def train_on(self, outlasts: bool) -> None:
-        """A step has followed what seemed to be the last one."""
+        """Record that a step has followed what seemed to be the last one."""
         self._work = Work.OUTLASTING if outlasts else Work.STEPS
 
     def set_outlasting(self, outlasts: bool) -> None:
@@ -180,7 +183,7 @@ class SupervisedIncarnation:
             self.train_on(outlasts)
 
     def overrun(self) -> None:
-        """Its script has not ended within ``launch.finish_timeout_s``."""
+        """Record that its script has not ended within ``launch.finish_timeout_s``."""
         self._work = Work.OVERRAN
 
     @property
@@ -189,16 +192,16 @@ class SupervisedIncarnation:
         return self._completion is not Completion.OPEN
 
     def complete(self) -> None:
-        """It has shut its Manager down after the run's newest step."""
+        """Record that it has shut its Manager down after the run's newest step."""
         if not self.completed:
             self._completion = Completion.COMPLETED
 
     def fail_after_completion(self) -> None:
-        """It has failed, and is not restarted because it had completed."""
+        """Record that it has failed, and is not restarted because it had completed."""
         self._completion = Completion.FAILED_AFTERWARDS
 
     def reopen(self) -> bool:
-        """It does not hold the run's newest step. Return whether its restart was withheld, and is now due."""
+        """Record that it lacks the run's newest step. Return whether its restart was withheld, and is now due."""
         was_withheld = self._completion is Completion.FAILED_AFTERWARDS
         self._completion = Completion.OPEN
         return was_withheld
@@ -223,15 +226,15 @@ class SupervisedIncarnation:
         return self._succession
 
     def use_successor(self) -> None:
-        """It gets its one successor."""
+        """Record that it gets its one successor."""
         self._succession |= Succession.USED
 
     def regain_successor(self) -> None:
-        """Its successor was lost to a notice, so it may get another."""
+        """Record that its successor was lost to a notice, so it may get another."""
         self._succession &= ~Succession.USED
 
     def drain_after_successor(self) -> None:
-        """An operator's drain waits for its successor."""
+        """Record that an operator's drain waits for its successor."""
         self._succession |= Succession.FOR_DRAIN
 
     # --- launcher.json ---
@@ -249,7 +252,7 @@ class SupervisedIncarnation:
             "held": self._completion is Completion.FAILED_AFTERWARDS,
             **{name: reason in self._departure for name, reason in _STORED_DEPARTURES.items()},
             **{name: fact in self._succession for name, fact in _STORED_SUCCESSIONS.items()},
-            "suspicion": self._suspicion and asdict(self._suspicion),
+            "suspicion": None if self._suspicion is None else asdict(self._suspicion),
             "repair_note": self.repair_note,
             "steps_since_stop": self.steps_since_stop,
             "busy_until_ms": self.busy_until_ms + offset_ms,
@@ -259,6 +262,7 @@ class SupervisedIncarnation:
     def restored(cls, saved: Snapshot, ended_ranks: dict[int, bool], offset_ms: int) -> SupervisedIncarnation:
         """Return what ``save`` has stored. A field that an earlier release lacks counts as false."""
         holds = {name for name, value in saved.items() if value is True}
+        # Several booleans may hold, as "overran" and "finishing" do. The first in each table decides.
         stages = {
             "progressed": StartStage.TRAINING,
             "unwinding": StartStage.UNWINDING,

@@ -142,6 +142,7 @@ class RestartPolicy:
     """
 
     _now_ms: int
+    """The time of the event or tick that is being handled."""
 
     def __init__(
         self,
@@ -159,11 +160,12 @@ class RestartPolicy:
             self.groups[name].phase = Phase.RUNNING
             self.groups[name].until_ms = None
         self._budget = Budget(self._options.max_run_failures, self._placement.window_ms)
+        """The failures of the whole run. Each group and each host has a budget of its own too."""
         self._ranks = ranks_per_replica
         self._host_wait_ms = round(1000 * self._options.host_wait_s)
         self._limits = limits
         self._ending = False
-        """Whether the run is ending, so that no group is started any more."""
+        """Whether the run is ending. Set by a stop or the end of training, and never reset. No group then waits to start."""
         self._ended = False
         """Whether ``End`` has been returned."""
         self.needed_groups = 0
@@ -171,10 +173,14 @@ class RestartPolicy:
         self.is_scaled = False
         """Whether groups have been added or removed since the run began."""
         self._status = 0
-        """A trainer's exit status that the run ends with: ``REFUSED`` or one of ``ENDS_THE_RUN``. Otherwise 0."""
+        """A trainer's exit status that the run ends with: ``REFUSED`` or one of ``ENDS_THE_RUN``. Otherwise 0.
+
+        It never returns to 0. ``REFUSED`` may be set before ``_ending``: the run then ends when the group is gone.
+        """
         self._stop_reason = ""
-        """Empty unless the run is being stopped. A run that ends because training is over has no such reason."""
+        """Empty unless the run is being stopped, which implies ``_ending``. The end of training sets no such reason."""
         self._effects: list[PolicyEffect] = []
+        """The effects of the current event or tick. ``_take_effects`` replaces the list, hence the lambdas below."""
         self._migrations = Migrations(self._placement, limits, lambda effect: self._effects.append(effect))
         self._repairs = Repairs(self._placement, self._ranks, lambda effect: self._effects.append(effect))
 
@@ -253,6 +259,54 @@ class RestartPolicy:
                 self._expire(group)
         return self._take_effects()
 
+    def _expire(self, group: SupervisedGroup) -> None:
+        """Act on a deadline that has passed. Every branch sets a new deadline or phase, so none is handled twice."""
+        if group.phase is Phase.WAITING:
+            self._place(group)
+        elif group.phase is Phase.WAITING_FOR_HOST:
+            self._place(group)
+            if group.phase is Phase.WAITING_FOR_HOST:
+                self._end_host_wait(group)
+        elif group.phase is Phase.STOPPING:
+            self._kill(group)
+        elif group.phase is Phase.KILLED:
+            # A process that outlives SIGKILL still holds its memory and devices, so the group needs other hosts.
+            self._enter(group, Phase.KILLED, KILL_DEADLINE_MS)
+            self._effects.append(BlockHosts(group.replica_id))
+        elif group.incarnation.unwinding:
+            text = f"did not all unwind within {self._limits.stop_grace_ms / 1000:g} s"
+            self._effects.append(
+                Say(f"The surviving ranks of {group.replica_id} {text}: restarting the whole group.")
+            )
+            self._kill(group)
+        elif group.incarnation.ended_ranks or group.incarnation.finishing:
+            self._end_overdue(group)
+        else:  # The run is ending, and the group has used up the time that ``_grant_grace`` gave it.
+            self._ask_to_end(group)
+
+    def _take_effects(self) -> list[PolicyEffect]:
+        """Draw the conclusions that depend on all groups, and return the effects. Every event and tick ends here."""
+        groups = self.groups.values()
+        completed = any(group.incarnation.completed for group in groups)
+        # While another group trains on, the script that shut down may only have left early.
+        if completed and (
+            self._status or all(group.incarnation.completed for group in groups if group.trains)
+        ):
+            self._end_training()
+        self._review_migrations()
+        effects = self._effects
+        self._effects = []
+        phases = {group.phase for group in self.groups.values()}
+        if self._ended or not phases.issubset(ENDED):
+            return effects
+        self._ended = True
+        given_up = ", ".join(name for name, group in self.groups.items() if group.phase is Phase.GIVEN_UP)
+        reason = self._stop_reason or (f"given up: {given_up}" if given_up else "all groups have ended")
+        finished = (completed or Phase.FINISHED in phases) and not self._status
+        return [*effects, End(finished, reason, self._status, given_up if finished else "")]
+
+    # --- what the supervisor reads --------------------------------------------------------------------------
+
     def deadline_ms(self) -> int | None:
         """Return when ``tick`` next has work to do, or None if only an event can change anything."""
         deadlines_ms = (
@@ -316,6 +370,8 @@ class RestartPolicy:
         """Whether a stop is under way, so that another ``StopRequested`` would kill the groups."""
         return bool(self._stop_reason)
 
+    # --- adoption by another launcher, and the invariants ---------------------------------------------------
+
     def save(self, offset_ms: int) -> Snapshot:
         """Return all decisions so far as JSON values. ``offset_ms`` is the wall clock minus the policy's clock."""
         groups = {
@@ -372,61 +428,94 @@ class RestartPolicy:
         hosts = [host for group in self.groups.values() for host in (*group.hosts, *group.successor_hosts)]
         assert len(set(hosts)) == len(hosts), "no two groups share a host"
 
+    # --- a group starts and trains --------------------------------------------------------------------------
+
+    def _place(self, group: SupervisedGroup) -> None:
+        """Start an incarnation if all of the group's hosts are up, or can be replaced."""
+        self._effects += self._placement.replace_lost(group, self._now_ms)
+        self._placement.assign(group, self._now_ms)
+        # A host with a notice is about to go. While all groups save, a new one would start from an older checkpoint.
+        is_held = group.has_notice or self._migrations.is_saving
+        if group.hosts and not is_held and all(host.state is HostState.UP for host in group.hosts):
+            self._start_on_hosts(group)
+        elif group.phase is Phase.WAITING:
+            self._enter(group, Phase.WAITING_FOR_HOST, self._host_wait_ms)
+            if lost := labels_of(host for host in group.hosts if host.state is HostState.LOST):
+                self._effects.append(Say(f"{group.replica_id} waits for {lost}, since no spare is free."))
+
+    def _start_on_hosts(self, group: SupervisedGroup) -> None:
+        """Start a group whose hosts are up. If the run's first group is still queued, it gets them instead.
+
+        Until the first step, only that group can be the writer, and a script's barriers wait for it (rule E4).
+        """
+        first = next(iter(self.groups.values()))
+        is_run_new = not any(other.has_started or other.has_trained for other in self.groups.values())
+        if is_run_new and first is not group and self._queued_groups([first]):
+            self._placement.swap(first, group)
+            self._enter(group, Phase.WAITING_FOR_HOST, self._host_wait_ms)
+            group = first
+        self._begin_incarnation(group)
+
+    def _begin_incarnation(self, group: SupervisedGroup) -> None:
+        """Promote the group's standby if that is possible, and otherwise start new processes."""
+        if self._may_promote(group):
+            group.has_standby = False
+            group.standby_failures = 0
+            self._effects.append(Promote(group.replica_id))
+        else:
+            self._effects.append(Start(group.replica_id, group.host_names))
+        group.incarnation = SupervisedIncarnation()
+        group.has_started = True
+        self._enter(group, Phase.RUNNING)
+
+    def _progressed(self, group: SupervisedGroup) -> None:
+        """Handle a new step to which the group has contributed. That clears its record of failures, but not its budget."""
+        if group.phase is Phase.RUNNING and not group.incarnation.unwinding:
+            group.incarnation.contributed()
+            group.has_trained = True
+            group.forget_faults()
+            group.end_outage()
+            group.failures = 0
+            group.moved = False
+            group.refused = False
+            group.is_new = False
+            if self._ending:
+                self._grant_grace(group)  # The group may have more data than the one that finished first.
+            else:
+                self._start_standby(group)
+                self._release_removed(group)
+        elif group.phase is Phase.STOPPING and not group.incarnation.departs(Departure.LAST_HOLDER):
+            if self.is_stopping:
+                group.incarnation.steps_since_stop += 1
+            # A script that obeys commits at most the running step and one more, so this one ignores the stop.
+            if group.incarnation.steps_since_stop > 2:
+                self._hurry(group)
+
+    # --- a rank fails ---------------------------------------------------------------------------------------
+
     def _rank_exited(self, group: SupervisedGroup, event: RankExited) -> None:
+        """Handle a rank's exit. After a failure, replace the rank or kill its group; ``_group_gone`` then follows."""
         if group.phase not in ACTIVE:
             return  # Only the first failure of an incarnation counts. The other ranks die of the kill.
-        self._count_fault(group, event.fault, event.injected, event.status == exit_status.REFUSED)
+        self._count_fault(group, event.fault, event.injected, is_refusal=event.status == exit_status.REFUSED)
         if event.status == 0:
             self._rank_ended(group, event)
             return
-        group.suspect = group.hosts[event.rank * len(group.hosts) // self._ranks]
-        # How a group takes SIGTERM says nothing about its health or its configuration.
-        is_preempted = event.status in _TERMINATED and self._is_back_in_queue(group.hosts)
-        if group.phase is Phase.RUNNING and not (event.injected or is_preempted):
-            self._charge(group)
-            group.refused = event.status == exit_status.REFUSED and group.incarnation.progressed
-            if event.status == exit_status.REFUSED:
-                self._judge_refusal(group)
-        group.suspect.failed_audits += event.status == exit_status.FAILED_AUDIT
-        if event.status == exit_status.NOT_REPRODUCIBLE:
-            group.incarnation.depart(Departure.NOT_REPRODUCIBLE)
+        self._record_failure(group, event)
         if event.has_lost_folder and not self._ending:  # No group of this launch can save any more.
             self._kill(group)
             self._status = exit_status.REFUSED
             self._stop("The run ends: another launch has the checkpoint folder.")
-            return
-        if self._may_replace_rank(group, event):
-            self._effects.append(ReplaceRank(group.replica_id, event.rank))
-            group.incarnation = SupervisedIncarnation(StartStage.UNWINDING)
-            self._enter(group, Phase.RUNNING, self._limits.stop_grace_ms)
-            return
-        self._kill(group)
-        if event.status in ENDS_THE_RUN and not self._status:
-            self._status = event.status
-            if not self._ending:
-                self._stop(f"The run ends: {ENDS_THE_RUN[event.status]}.")
-        if self._may_promote(group) and not self._limits.standby_needs_memory and self._is_harmless(group):
-            # A large process takes seconds to exit, and a standby need not wait for that.
-            self._begin_incarnation(group)
-
-    def _judge_refusal(self, group: SupervisedGroup) -> None:
-        """Decide whether exit status 2 is final. Otherwise it is an ordinary failure, since the group has trained before."""
-        # State that is created lazily is refused only after the first step, but then in every group.
-        all_refused = all(other.refused for other in self.groups.values() if other.phase not in ENDED)
-        if group.incarnation.completed:  # No restart follows that could show the error to be transient.
-            self._status = self._status or exit_status.REFUSED
-        elif (
-            group.is_new
-        ):  # Scaling up must not end a healthy run, so only this group's restarts are used up.
-            group.failures = self._options.max_restarts + 1
-        elif all_refused or not group.has_trained:
-            self._status = exit_status.REFUSED
+        elif self._may_replace_rank(group, event):
+            self._replace_rank(group, event.rank)
+        else:
+            self._kill_failed_group(group, event.status)
 
     def _hung(self, group: SupervisedGroup, event: Hung) -> None:
         if group.phase not in ACTIVE:
             return
         self._count_fault(group, event.fault, event.injected)
-        group.suspect = group.hosts[min(event.rank, self._ranks - 1) * len(group.hosts) // self._ranks]
+        group.suspect = self._host_of(group, min(event.rank, self._ranks - 1))
         if group.phase is Phase.RUNNING and not event.injected:
             self._charge(group)
         self._effects.append(
@@ -434,7 +523,125 @@ class RestartPolicy:
         )
         self._kill(group)
 
+    def _count_fault(
+        self, group: SupervisedGroup, fault: Fault | None, injected: bool, is_refusal: bool = False
+    ) -> None:
+        """Remember a fault of the program itself, so that its repetition can be recognized."""
+        if fault is None or injected or group.has_notice or self._ending:
+            return
+        if group.phase is not Phase.RUNNING or group.incarnation.ended_ranks:
+            return  # Another rank has ended this incarnation.
+        if not is_refusal and self._may_begin_outage(group, fault):
+            group.outage_until_ms = self._now_ms + outage_ms(self._options)
+        last_cause = group.fault_cause
+        group.count_fault(fault)
+        if isinstance(fault, StartFault) and group.has_trained and group.fault_cause != last_cause:
+            self._effects.append(
+                Say(f"{group.replica_id} did not start again: {group.fault_cause}. {START_ADVICE}")
+            )
+
+    def _may_begin_outage(self, group: SupervisedGroup, fault: Fault) -> bool:
+        """Return whether this fault starts the period in which the group is retried in case the error passes."""
+        if group.outage_restarts > self._options.max_restarts:
+            return False  # Otherwise faults at varying steps would be retried for ever.
+        if isinstance(fault, StepFault):
+            # A job that has never taken a step has nothing to lose, and its user is waiting for the error.
+            return fault.step > 0 and fault.step != group.fault_step
+        return group.outage_until_ms is None and not fault.refuses_output
+
+    def _record_failure(self, group: SupervisedGroup, event: RankExited) -> None:
+        """Charge a rank's failure to the budgets, and note what its exit status says about the group and its host."""
+        group.suspect = self._host_of(group, event.rank)
+        # How a group takes SIGTERM says nothing about its health or its configuration.
+        is_preempted = event.status in _TERMINATED and self._is_back_in_queue(group.hosts)
+        if group.phase is Phase.RUNNING and not (event.injected or is_preempted):
+            self._charge(group)
+            group.refused = event.status == exit_status.REFUSED and group.incarnation.progressed
+            if event.status == exit_status.REFUSED:
+                self._judge_refusal(group)
+        if event.status == exit_status.FAILED_AUDIT:
+            group.suspect.failed_audits += 1
+        if event.status == exit_status.NOT_REPRODUCIBLE:
+            group.incarnation.depart(Departure.NOT_REPRODUCIBLE)
+
+    def _host_of(self, group: SupervisedGroup, rank: int) -> Host:
+        return group.hosts[rank * len(group.hosts) // self._ranks]
+
+    def _charge(self, group: SupervisedGroup) -> None:
+        """Count a failure against the group, the host on which it began, and the run."""
+        group.failures += 1
+        if group.outage_restarts > self._options.max_restarts:
+            return  # The further attempts during an outage use up no budget.
+        for budget in (group.budget, group.suspect.budget, self._budget):
+            budget.charge(self._now_ms)
+
+    def _judge_refusal(self, group: SupervisedGroup) -> None:
+        """Decide whether exit status 2 is final. Otherwise it is an ordinary failure, since the group has trained before."""
+        # State that is created lazily is refused only after the first step, but then in every group.
+        all_refused = all(other.refused for other in self.groups.values() if other.phase not in ENDED)
+        if group.incarnation.completed:  # No restart follows that could show the error to be transient.
+            self._status = self._status or exit_status.REFUSED
+        elif group.is_new:
+            # Scaling up must not end a healthy run, so only this group's restarts are used up.
+            group.failures = self._options.max_restarts + 1
+        elif all_refused or not group.has_trained:
+            self._status = exit_status.REFUSED
+
+    def _may_replace_rank(self, group: SupervisedGroup, event: RankExited) -> bool:
+        """Return whether to replace only this rank. The others can unwind only if the incarnation has already trained."""
+        concerns_one_rank = event.alone and event.status not in GROUP_WIDE
+        if self._options.restart != "rank" or not concerns_one_rank:
+            return False
+        return group.trains and not group.incarnation.ended_ranks and self._is_harmless(group)
+
+    def _replace_rank(self, group: SupervisedGroup, rank: int) -> None:
+        """Begin an incarnation with a new process for ``rank``. The other ranks have the grace period to unwind."""
+        self._effects.append(ReplaceRank(group.replica_id, rank))
+        group.incarnation = SupervisedIncarnation(StartStage.UNWINDING)
+        self._enter(group, Phase.RUNNING, self._limits.stop_grace_ms)
+
+    def _unwound(self, group: SupervisedGroup) -> None:
+        group.incarnation.unwound()
+        if group.phase is Phase.RUNNING and not group.incarnation.ended_ranks:
+            group.until_ms = None
+
+    def _kill_failed_group(self, group: SupervisedGroup, status: int) -> None:
+        """Kill the other ranks of one that has exited with ``status``. End the run, or promote a standby, if that follows."""
+        self._kill(group)
+        if status in ENDS_THE_RUN and not self._status:
+            self._status = status
+            if not self._ending:
+                self._stop(f"The run ends: {ENDS_THE_RUN[status]}.")
+        # A large process takes seconds to exit. A standby waits for that only if it needs the memory.
+        may_promote_early = self._may_promote(group) and not self._limits.standby_needs_memory
+        if may_promote_early and self._is_harmless(group):
+            self._begin_incarnation(group)
+
+    def _is_harmless(self, group: SupervisedGroup) -> bool:
+        """Return whether the group's failure needs only an immediate restart on the same hosts.
+
+        Replacing one rank and promoting a standby early both bypass ``_restart_or_give_up``, so they are ruled out
+        if the group is to leave, move, wait or be given up.
+        """
+        escalates = (
+            self._run_excess()
+            or group.incarnation.departs(Departure.NOT_REPRODUCIBLE)
+            or group.incarnation.completed
+            or self._placement.hopeless(group)
+            or self._placement.reason_to_move(group, self._now_ms)
+            or self._placement.reason_to_replace(group, self._now_ms)
+        )
+        leaves = (
+            group.incarnation.departs(Departure.DRAINED | Departure.REMOVED | Departure.SLOW)
+            or bool(group.successor_hosts)
+            or group.has_notice
+        )
+        return not (self._ending or leaves or escalates or self._delay_ms(group))
+
+    # --- the group is gone, and is restarted, moved or given up ---------------------------------------------
+
     def _group_gone(self, group: SupervisedGroup, injected: bool) -> None:
+        """Decide what follows, once all processes of the group's incarnation are gone."""
         if group.incarnation.departs(Departure.LAST_HOLDER) and group.phase is Phase.STOPPING:
             # The newest state is saved now, if it could be. Only its other holders may still be writing.
             for other in self.groups.values():
@@ -454,105 +661,259 @@ class RestartPolicy:
                 self._charge(group)
             self._restart_or_give_up(group)
 
-    def _progressed(self, group: SupervisedGroup) -> None:
-        if group.phase is Phase.RUNNING and not group.incarnation.unwinding:
-            group.incarnation.contributed()
-            group.has_trained = True
-            group.forget_faults()
-            group.end_outage()
-            group.failures = 0
-            group.moved = False
-            group.refused = False
-            group.is_new = False
-            if self._ending:
-                self._grant_grace(group)  # The group may have more data than the one that finished first.
-            else:
-                self._start_standby(group)
-                self._release_removed(group)
-        elif group.phase is Phase.STOPPING and not group.incarnation.departs(Departure.LAST_HOLDER):
-            group.incarnation.steps_since_stop += self.is_stopping
-            # A script that obeys commits at most the running step and one more, so this one ignores the stop.
-            if group.incarnation.steps_since_stop > 2:
-                self._hurry(group)
+    def _restart_or_give_up(self, group: SupervisedGroup) -> None:
+        """Decide what follows an incarnation that is gone without having finished.
 
-    def _charge(self, group: SupervisedGroup) -> None:
-        """Count a failure against the group, the host on which it began, and the run."""
-        group.failures += 1
-        if group.outage_restarts > self._options.max_restarts:
-            return  # The further attempts during an outage use up no budget.
-        for budget in (group.budget, group.suspect.budget, self._budget):
-            budget.charge(self._now_ms)
-
-    def _stop(self, reason: str) -> None:
-        """End the run early. A second stop kills the groups that have been asked to end.
-
-        Groups that train get the long limit, in which they can save. With a fatal status, all get the short one.
+        The order is the precedence: the end of the run, then the reasons never to start the group again, then the
+        moves that were planned, and last an ordinary failure.
         """
-        self._effects.append(Say(reason))
-        for group in self.groups.values():
-            if self._stop_reason and group.phase is Phase.STOPPING:
-                self._kill(group)
-            elif group.trains and not (self._status or group.incarnation.finishing):
-                self._ask_to_leave(group, keeps_standby=True)  # It may have to finish a long step and save.
-            elif self._status or group.phase is not Phase.STOPPING:
-                self._ask_to_end(group)
-        self._ending = True
-        self._stop_reason = reason
+        if group.incarnation.completed:
+            group.incarnation.fail_after_completion()
+        elif not self._ending:
+            self._stop_if_hopeless(group)
 
-    def _left_with_state(self, group: SupervisedGroup) -> None:
-        """Give the last holder of the state the full time for its save, however long its last step has taken."""
-        group.incarnation.depart(Departure.LAST_HOLDER)
-        if group.phase is Phase.STOPPING:
-            self._enter(group, Phase.STOPPING, max(self._limits.stop_grace_ms, self._limits.busy_timeout_ms))
-
-    def _hurry(self, group: SupervisedGroup) -> None:
-        """Leave a stopping group only the short limit, because waiting for it would save no state."""
-        if self._ending and group.phase is Phase.STOPPING and group.until_ms is not None:
-            group.until_ms = min(group.until_ms, self._now_ms + self._limits.stop_grace_ms)
-
-    def _expire(self, group: SupervisedGroup) -> None:
-        """Act on a deadline that has passed. Every branch sets a new deadline or phase, so none is handled twice."""
-        if group.phase is Phase.WAITING:
-            self._place(group)
-        elif group.phase is Phase.WAITING_FOR_HOST:
-            self._place(group)
-            if group.phase is Phase.WAITING_FOR_HOST:
-                self._end_host_wait(group)
-        elif group.phase is Phase.STOPPING:
-            self._kill(group)
-        elif group.phase is Phase.KILLED:
-            # A process that outlives SIGKILL still holds its memory and devices, so the group needs other hosts.
-            self._enter(group, Phase.KILLED, KILL_DEADLINE_MS)
-            self._effects.append(BlockHosts(group.replica_id))
-        elif group.incarnation.unwinding:
-            text = f"did not all unwind within {self._limits.stop_grace_ms / 1000:g} s"
-            self._effects.append(
-                Say(f"The surviving ranks of {group.replica_id} {text}: restarting the whole group.")
-            )
-            self._kill(group)
-        elif group.incarnation.ended_ranks or group.incarnation.finishing:
-            self._end_overdue(group)
-        else:  # The run is ending, and the group has used up the time that ``_grant_grace`` gave it.
-            self._ask_to_end(group)
-
-    def _begin_incarnation(self, group: SupervisedGroup) -> None:
-        if self._may_promote(group):
-            group.has_standby = False
-            group.standby_failures = 0
-            self._effects.append(Promote(group.replica_id))
+        if self._ending or group.incarnation.completed:
+            self._enter(group, Phase.STOPPED)
+        elif self._status:  # It is ``REFUSED``, because the other statuses have already ended the run.
+            self._give_up(group, "rejected its configuration")
+        elif group.incarnation.departs(Departure.REMOVED):
+            self._make_idle(group)
+        elif group.incarnation.departs(Departure.NOT_REPRODUCIBLE):
+            self._give_up(group, "cannot reproduce the other groups' updates")
+        elif group.output_refusals >= attempts(self._options):
+            reason = f"its script refused to start again ({group.fault_cause})"
+            self._effects.append(Emit("kept_out", {"replica_id": group.replica_id, "reason": reason}))
+            self._give_up(group, f"seems to refuse the output of this run ({group.fault_cause})")
+        elif group.successor_hosts:
+            self._take_over(group, StartStage.STARTING)
+        elif group.incarnation.departs(Departure.DRAINED):
+            self._drain(group)
+        elif group.incarnation.departs(Departure.SLOW):
+            self._effects += self._placement.move_slow(group, self._now_ms)
+            group.incarnation.stay(Departure.SLOW)
+            self._enter(group, Phase.WAITING, 0)
+        elif group.incarnation.departs(Departure.REPAIR):
+            self._restart_suspect(group)
         else:
-            self._effects.append(Start(group.replica_id, group.host_names))
-        group.incarnation = SupervisedIncarnation()
-        group.has_started = True
+            self._escalate(group)
+
+    def _stop_if_hopeless(self, failed: SupervisedGroup) -> None:
+        """End the run if all groups repeat a fault, or if it has had too many failures."""
+        if reason := self._repeated_fault(failed) or self._run_excess():
+            self._stop(f"The run ends: {reason}.")
+
+    def _repeated_fault(self, failed: SupervisedGroup) -> str | None:
+        """Return why no restart can help, if every group keeps failing at the same step."""
+        live = [group for group in self.groups.values() if group.phase not in ENDED]
+        least = min(group.faults_at_step for group in (failed, *live))
+        if least < attempts(self._options) or any(group.may_be_in_outage(self._now_ms) for group in live):
+            return None
+        if len(live) == 1 and not failed.moved and self._placement.has_spare(self._now_ms):
+            return None  # Only another host can show that the program is at fault.
+        times = "twice" if least == 2 else f"{least} times"
+        place = f"after step {failed.fault_step}" if failed.fault_step else "before its first step"
+        return f"every group has failed {times} at the same step, last {failed.replica_id} {place}: {failed.fault_cause}"
+
+    def _run_excess(self) -> str | None:
+        """Return why the run must end, if its groups have used up the run's budget."""
+        is_over = self._options.max_run_failures and self._budget.excess
+        return f"its groups {self._budget.describe()}, more than launch.max_run_failures" if is_over else None
+
+    def _escalate(self, group: SupervisedGroup) -> None:
+        """Handle an ordinary failure. The move comes first, because a group on a new host gets another chance."""
+        moves = self._placement.move(group, self._now_ms)
+        if not moves:
+            moves = self._placement.replace_suspect(group, self._now_ms)
+        if moves:
+            self._kill_standby(group)
+            self._effects += moves
+        if group.may_be_in_outage(self._now_ms):  # It keeps its last restart.
+            group.failures = min(group.failures, self._options.max_restarts)
+        if why := self._placement.hopeless(group):
+            self._give_up(group, why)
+        else:
+            self._await_restart(group)
+
+    def _await_restart(self, group: SupervisedGroup) -> None:
+        """Let the group wait for its delay, after which ``_expire`` starts it."""
+        delay_ms = self._delay_ms(group)
+        if delay_ms and group.budget.excess:
+            self._effects.append(
+                Say(f"{group.replica_id} {group.budget.describe()}: its restart is delayed by {delay_ms} ms.")
+            )
+        elif delay_ms and group.may_be_in_outage(self._now_ms):
+            text = f"restarts in {delay_ms / 1000:.0f} s, in case the error passes"
+            limit = f"It is retried for {outage_ms(self._options) / 1000:g} s in all"
+            self._effects.append(Say(f"{group.replica_id} has failed again, and {text}. {limit}."))
+        if group.may_be_in_outage(self._now_ms):
+            group.outage_restarts += 1
+        self._enter(group, Phase.WAITING, delay_ms)
+
+    def _delay_ms(self, group: SupervisedGroup) -> int:
+        """Return the delay of a restart. The first failure since the last progress has none, unless the budget is used up."""
+        options = self._options
+        excess = max(group.failures - 1, group.budget.excess)
+        if not excess:
+            return 0
+        delay_ms = min(doubled(options.restart_delay_ms, excess - 1), options.restart_delay_max_ms)
+        return max(delay_ms, outage_delay_ms(options, group.outage_restarts))
+
+    def _give_up(self, group: SupervisedGroup, why: str, lacks_hosts: bool = False) -> None:
+        """Abandon the group, and end the run if it cannot continue without it."""
+        # GIVEN_UP fails the run. A group that was only just added, or was to leave anyway, must not.
+        is_optional = group.is_new or group.incarnation.departs(Departure.REMOVED)
+        self._enter(group, Phase.STOPPED if is_optional else Phase.GIVEN_UP)
+        group.lacks_hosts = lacks_hosts and group.is_wanted
+        sequel = "is left out until one arrives" if lacks_hosts else "will not be restarted; see its log"
+        self._effects.append(Say(f"{group.replica_id} {why}, and {sequel}."))
+        self._keep_removed(group)
+        if self._ending:
+            return
+        wanted = [other for other in self.groups.values() if other.is_wanted]
+        left = sum(
+            other.phase is not Phase.GIVEN_UP and not (other.is_new and other.phase in ENDED)
+            for other in wanted
+        )
+        least = self.least_groups
+        if self._status:
+            self._stop(f"The run ends: {group.replica_id} {why}.")
+        elif left < least:
+            self._stop(
+                f"The run ends: it needs {count_of(least, 'group')}, and has {left} of {len(wanted)} left."
+            )
+
+    # --- standbys -------------------------------------------------------------------------------------------
+
+    def _start_standby(self, group: SupervisedGroup) -> None:
+        is_wanted = self._options.standbys and not (group.has_standby or group.has_notice)
+        if not is_wanted or group.standby_failures > self._options.max_restarts:
+            return
+        if self.is_calm():
+            group.has_standby = True
+            self._effects.append(StartStandby(group.replica_id, group.host_names))
+
+    def _prepare(self, group: SupervisedGroup, starts: bool) -> None:
+        self._kill_standby(group)
+        if starts:
+            group.has_standby = True
+            group.standby_failures = 0
+            self._effects.append(StartStandby(group.replica_id, group.host_names))
+
+    def _may_promote(self, group: SupervisedGroup) -> bool:
+        """Return whether the group has a standby, and that could fetch the state from a group that trains.
+
+        A standby holds no state. If no other group does, a new process has to load the newest checkpoint.
+        """
+        return group.has_standby and any(other.trains for other in self.groups.values())
+
+    def _standby_exited(self, group: SupervisedGroup) -> None:
+        group.has_standby = False
+        group.standby_failures += 1
+        if group.standby_failures > self._options.max_restarts:
+            self._effects.append(
+                Say(
+                    f"{group.replica_id} gets no further standby: {group.standby_failures} have failed in a row."
+                )
+            )
+
+    def _kill_standby(self, group: SupervisedGroup) -> None:
+        if group.has_standby:
+            group.has_standby = False
+            self._effects.append(KillStandby(group.replica_id))
+
+    # --- hosts, drains and successors -----------------------------------------------------------------------
+
+    def _host_lost(self, host: Host, injected: bool) -> None:
+        """Kill the host's group. The failure is charged to the host and the run, but not to the group."""
+        host.state = HostState.LOST
+        if (group := self._placement.group_on(host)) is None:
+            return
+        self._kill_standby(group)
+        group.forget_faults()  # The ranks on its other hosts may have crashed before the loss was known.
+        if group.phase in ACTIVE:
+            group.suspect = host
+            # A group that has left for a preemption is restarted at once, on hosts that are about to go.
+            was_doomed = not group.incarnation.progressed and self._is_back_in_queue([host])
+            if not (injected or was_doomed):
+                for budget in (host.budget, self._budget):
+                    budget.charge(self._now_ms)
+            self._kill(group)
+        self._place_waiting()
+
+    def _host_observed(self, event: HostObserved) -> None:
+        """Take the scheduler's word on a host. A group that has been queued gets the full time for its agents to connect."""
+        host = self._placement.hosts[event.host]
+        if host.availability is HostAvailability.QUEUED:
+            owner = self._placement.group_on(host)
+            for group in self._queued_groups(self.groups.values() if owner is None else [owner]):
+                group.until_ms = self._now_ms + self._host_wait_ms
+        self._placement.observe(event, self._now_ms)
+        # Only a spare can let a group start now, and one listing may change thousands of hosts.
+        if self._placement.has_spare(self._now_ms):
+            self._place_waiting()
+
+    def _place_waiting(self) -> None:
+        """Start the groups that wait for hosts, and then those that were given up for lack of them, as far as possible."""
+        for group in self.groups.values():
+            if group.phase is Phase.WAITING_FOR_HOST:
+                self._place(group)
+        for group in self.groups.values():
+            if group.lacks_hosts and not self._ending and self._placement.can_start(group, self._now_ms):
+                self._effects.append(Say(f"{group.replica_id} returns, because it has hosts again."))
+                self._enter(group, Phase.WAITING_FOR_HOST, self._host_wait_ms)
+                self._place(group)
+
+    def _end_host_wait(self, group: SupervisedGroup) -> None:
+        """Give a group up after ``launch.host_wait_s``, unless its hosts are still on their way."""
+        is_queued = self._placement.awaits(group, HostAvailability.QUEUED)
+        # ``launch.host_start_s`` limits the wait for a host that has just left the queue.
+        if is_queued or self._placement.awaits(group, HostAvailability.ARRIVING):
+            self._enter(group, Phase.WAITING_FOR_HOST, self._host_wait_ms)
+        else:
+            self._give_up(group, f"found no host within {self._options.host_wait_s:g} s", lacks_hosts=True)
+
+    @staticmethod
+    def _is_back_in_queue(hosts: Iterable[Host]) -> bool:
+        """Return whether the scheduler is taking one of these hosts away, to grant it again later."""
+        return any(host.availability is HostAvailability.QUEUED for host in hosts)
+
+    def _queued_groups(self, groups: Iterable[SupervisedGroup]) -> list[SupervisedGroup]:
+        waiting = (group for group in groups if group.phase is Phase.WAITING_FOR_HOST)
+        return [group for group in waiting if self._placement.awaits(group, HostAvailability.QUEUED)]
+
+    def _drain(self, group: SupervisedGroup) -> None:
+        """Move a drained group to spares, or continue without it."""
+        self._kill_standby(group)
+        if moves := self._placement.drain(group, self._now_ms):
+            self._effects += moves
+            self._enter(group, Phase.WAITING, 0)
+        else:
+            self._enter(group, Phase.STOPPED)
+            self._effects.append(
+                Say(f"{group.replica_id} is drained, and no spare is free: the run continues without it.")
+            )
+
+    def _take_over(self, group: SupervisedGroup, start_stage: StartStage) -> None:
+        """Make the group's successor its current incarnation."""
+        self._kill_standby(group)
+        self._migrations.take_over(group, self._now_ms)
+        group.incarnation = SupervisedIncarnation(start_stage)
         self._enter(group, Phase.RUNNING)
+
+    def _review_migrations(self) -> None:
+        if self._migrations.is_active:
+            for group in self._migrations.review(self._now_ms, self._ending):
+                self._ask_to_leave(group)
+            self._place_waiting()
 
     # --- scaling, and slow groups ---------------------------------------------------------------------------
 
     def _scale(self, order: Scale) -> None:
+        """Add or remove groups for an operator's order, and answer it."""
         added, removed = choose(self.groups.values(), order.replicas, order.out_of_sync)
         # A drained or abandoned group that returns does not change the groups that the run is meant to have.
         changes = bool(removed) or not all(group.is_wanted for group in added)
-        if refusal := self._refusal(order, added, changes):
+        if refusal := self._refusal_to_scale(order, added, changes):
             self._effects.append(Emit("answer", {"id": order.id, "refused": True, "text": refusal}))
             return
         for group in self.groups.values():
@@ -561,24 +922,18 @@ class RestartPolicy:
             self._add(group)
         for group in removed:
             group.incarnation.depart(Departure.REMOVED)
-        text = f"the run already has {count_of(order.replicas, 'group')}"
         if added or removed:
-            text = f"scaling to {count_of(order.replicas, 'group')}: {names_of(added or removed)} will "
-            text += (
-                "join as soon as possible" if added else "leave once the groups that stay have taken a step"
-            )
-            self._announce("by an operator")
-        if order.warning:
-            text += f". Warning: {order.warning}"
+            self._announce_scaling("by an operator")
         # The run cannot rely on a group that is out of sync, so it need not wait if another one trains on.
         is_safe = any(
             other.is_wanted and keeps_training(other, order.out_of_sync) for other in self.groups.values()
         )
         for group in removed:
             self._remove(group, is_needless=is_safe and group.replica_id in order.out_of_sync)
+        text = _describe_scaling(order, added, removed)
         self._effects.append(Emit("answer", {"id": order.id, "refused": False, "text": text}))
 
-    def _refusal(self, order: Scale, added: list[SupervisedGroup], changes: bool) -> str:
+    def _refusal_to_scale(self, order: Scale, added: list[SupervisedGroup], changes: bool) -> str:
         """Return why the order cannot be carried out, or "" if it can."""
         count = order.replicas
         least = max(order.least, self._limits.min_replicas)
@@ -594,11 +949,12 @@ class RestartPolicy:
         if changes and order.blocker:
             return order.blocker
         can_get_hosts = bool(self._limits.offer.allocations)
-        if added and not can_get_hosts and (lacking := self._placement.shortage(added, self._now_ms)):
+        lacking = self._placement.shortage(added, self._now_ms) if added and not can_get_hosts else 0
+        if lacking:
             return f"{count_of(count, 'group')} would need {count_of(lacking, 'more working host')} than the run has"
         return ""
 
-    def _announce(self, reason: str) -> None:
+    def _announce_scaling(self, reason: str) -> None:
         self.is_scaled = True
         self._effects.append(Emit("scale", {"groups": self.wanted, "reason": reason}))
 
@@ -636,18 +992,7 @@ class RestartPolicy:
         if kept and not (self._ending or any(group.is_live for group in self.groups.values())):
             for group in kept:
                 self._add(group)
-            self._announce(f"because {failed.replica_id} did not return")
-
-    def _ask_to_leave(self, group: SupervisedGroup, keeps_standby: bool = False) -> None:
-        """Stop a group that may have to finish a step or a window, serve its state to a joiner, or save it."""
-        busy_ms = self._limits.busy_timeout_ms if group.incarnation.progressed else 0
-        if not keeps_standby:
-            self._kill_standby(group)
-        self._terminate(group, max(self._limits.stop_grace_ms, busy_ms))
-
-    def _terminate(self, group: SupervisedGroup, for_ms: int) -> None:
-        self._enter(group, Phase.STOPPING, for_ms)
-        self._effects += [Emit("stopping", {"replica_id": group.replica_id}), Terminate(group.replica_id)]
+            self._announce_scaling(f"because {failed.replica_id} did not return")
 
     def _make_idle(self, group: SupervisedGroup) -> None:
         self._enter(group, Phase.IDLE)
@@ -658,6 +1003,7 @@ class RestartPolicy:
         self._place_waiting()
 
     def _slow(self, group: SupervisedGroup, event: Slow) -> None:
+        """Report a slow group, or ask it to leave its hosts or the run."""
         if self._ending or not group.trains or group.incarnation.departs(Departure.DRAINED):
             return
         action, why_not = self._remedy(group, event)
@@ -672,7 +1018,7 @@ class RestartPolicy:
         group.incarnation.stay(Departure.REMOVED)
         if action == "evicted":
             group.incarnation.depart(Departure.REMOVED)
-            self._announce(f"because {group.replica_id} was slow")
+            self._announce_scaling(f"because {group.replica_id} was slow")
         self._ask_to_leave(group)
 
     def _remedy(self, group: SupervisedGroup, event: Slow) -> tuple[str, str]:
@@ -690,7 +1036,9 @@ class RestartPolicy:
             return "reported", why
         if not event.is_dispensable:
             return "reported", f"{why}, and the others would not be faster without it"
-        return ("reported", event.blocker) if event.blocker else ("evicted", "")
+        if event.blocker:
+            return "reported", event.blocker
+        return "evicted", ""
 
     # --- groups that fail the link tests --------------------------------------------------------------------
 
@@ -711,7 +1059,7 @@ class RestartPolicy:
                 self._kill_suspect(group)
 
     def _kill_suspect(self, group: SupervisedGroup) -> None:
-        """It has no step to finish, and no state that is worth saving."""
+        """Kill a group that fails the link tests. It has no step to finish, and no state that is worth saving."""
         fields = {"replica_id": group.replica_id, "cause": "suspect", "reason": "it fails the link tests"}
         self._effects.append(Emit("killing", fields))
         self._kill(group)
@@ -722,321 +1070,36 @@ class RestartPolicy:
             self._effects += moves
         self._enter(group, Phase.WAITING, 0)
 
-    # --- one rank -------------------------------------------------------------------------------------------
+    # --- a stop ---------------------------------------------------------------------------------------------
 
-    def _may_replace_rank(self, group: SupervisedGroup, event: RankExited) -> bool:
-        """Return whether to replace only this rank. The others can unwind only if the incarnation has already trained."""
-        is_one = self._options.restart == "rank" and event.alone and event.status not in GROUP_WIDE
-        return is_one and group.trains and not group.incarnation.ended_ranks and self._is_harmless(group)
+    def _stop(self, reason: str) -> None:
+        """End the run early. A second stop kills the groups that have been asked to end.
 
-    def _unwound(self, group: SupervisedGroup) -> None:
-        group.incarnation.unwound()
-        if group.phase is Phase.RUNNING and not group.incarnation.ended_ranks:
-            group.until_ms = None
-
-    # --- hosts ----------------------------------------------------------------------------------------------
-
-    def _place(self, group: SupervisedGroup) -> None:
-        """Start an incarnation if all of the group's hosts are up, or can be replaced."""
-        self._effects += self._placement.replace_lost(group, self._now_ms)
-        self._placement.assign(group, self._now_ms)
-        # A host with a notice is about to go. While all groups save, a new one would start from an older checkpoint.
-        is_held = group.has_notice or self._migrations.is_saving
-        if group.hosts and not is_held and all(host.state is HostState.UP for host in group.hosts):
-            self._start_on_hosts(group)
-        elif group.phase is Phase.WAITING:
-            self._enter(group, Phase.WAITING_FOR_HOST, self._host_wait_ms)
-            if lost := labels_of(host for host in group.hosts if host.state is HostState.LOST):
-                self._effects.append(Say(f"{group.replica_id} waits for {lost}, since no spare is free."))
-
-    def _start_on_hosts(self, group: SupervisedGroup) -> None:
-        """Start a group whose hosts are up. If the run's first group is still queued, it gets them instead.
-
-        Until the first step, only that group can be the writer, and a script's barriers wait for it (rule E4).
+        Groups that train get the long limit, in which they can save. With a fatal status, all get the short one.
         """
-        first = next(iter(self.groups.values()))
-        is_run_new = not any(other.has_started or other.has_trained for other in self.groups.values())
-        if is_run_new and first is not group and self._queued_groups([first]):
-            self._placement.swap(first, group)
-            self._enter(group, Phase.WAITING_FOR_HOST, self._host_wait_ms)
-            group = first
-        self._begin_incarnation(group)
-
-    def _end_host_wait(self, group: SupervisedGroup) -> None:
-        # ``launch.host_start_s`` limits the wait for a host that has just left the queue.
-        if self._placement.awaits(group, HostAvailability.QUEUED) or self._placement.awaits(
-            group, HostAvailability.ARRIVING
-        ):
-            self._enter(group, Phase.WAITING_FOR_HOST, self._host_wait_ms)
-        else:
-            self._give_up(group, f"found no host within {self._options.host_wait_s:g} s", lacks_hosts=True)
-
-    def _host_observed(self, event: HostObserved) -> None:
-        """A group that has waited in the queue gets the full time for its agents to connect."""
-        host = self._placement.hosts[event.host]
-        if host.availability is HostAvailability.QUEUED:
-            owner = self._placement.group_on(host)
-            for group in self._queued_groups(self.groups.values() if owner is None else [owner]):
-                group.until_ms = self._now_ms + self._host_wait_ms
-        self._placement.observe(event, self._now_ms)
-        # Only a spare can let a group start now, and one listing may change thousands of hosts.
-        if self._placement.has_spare(self._now_ms):
-            self._place_waiting()
-
-    @staticmethod
-    def _is_back_in_queue(hosts: Iterable[Host]) -> bool:
-        """Return whether the scheduler is taking one of these hosts away, to grant it again later."""
-        return any(host.availability is HostAvailability.QUEUED for host in hosts)
-
-    def _queued_groups(self, groups: Iterable[SupervisedGroup]) -> list[SupervisedGroup]:
-        waiting = (group for group in groups if group.phase is Phase.WAITING_FOR_HOST)
-        return [group for group in waiting if self._placement.awaits(group, HostAvailability.QUEUED)]
-
-    def _drain(self, group: SupervisedGroup) -> None:
-        self._kill_standby(group)
-        if moves := self._placement.drain(group, self._now_ms):
-            self._effects += moves
-            self._enter(group, Phase.WAITING, 0)
-        else:
-            self._enter(group, Phase.STOPPED)
-            self._effects.append(
-                Say(f"{group.replica_id} is drained, and no spare is free: the run continues without it.")
-            )
-
-    def _take_over(self, group: SupervisedGroup, start_stage: StartStage) -> None:
-        self._kill_standby(group)
-        self._migrations.take_over(group, self._now_ms)
-        group.incarnation = SupervisedIncarnation(start_stage)
-        self._enter(group, Phase.RUNNING)
-
-    def _review_migrations(self) -> None:
-        if self._migrations.is_active:
-            for group in self._migrations.review(self._now_ms, self._ending):
-                self._ask_to_leave(group)
-            self._place_waiting()
-
-    def _place_waiting(self) -> None:
+        self._effects.append(Say(reason))
         for group in self.groups.values():
-            if group.phase is Phase.WAITING_FOR_HOST:
-                self._place(group)
-        for group in self.groups.values():
-            if group.lacks_hosts and not self._ending and self._placement.can_start(group, self._now_ms):
-                self._effects.append(Say(f"{group.replica_id} returns, because it has hosts again."))
-                self._enter(group, Phase.WAITING_FOR_HOST, self._host_wait_ms)
-                self._place(group)
+            if self._stop_reason and group.phase is Phase.STOPPING:
+                self._kill(group)
+            elif group.trains and not (self._status or group.incarnation.finishing):
+                self._ask_to_leave(group, keeps_standby=True)  # It may have to finish a long step and save.
+            elif self._status or group.phase is not Phase.STOPPING:
+                self._ask_to_end(group)
+        self._ending = True
+        self._stop_reason = reason
 
-    def _host_lost(self, host: Host, injected: bool) -> None:
-        """Kill the host's group. The failure is charged to the host and the run, but not to the group."""
-        host.state = HostState.LOST
-        if (group := self._placement.group_on(host)) is None:
-            return
-        self._kill_standby(group)
-        group.forget_faults()  # The ranks on its other hosts may have crashed before the loss was known.
-        if group.phase in ACTIVE:
-            group.suspect = host
-            # A group that has left for a preemption is restarted at once, on hosts that are about to go.
-            was_doomed = not group.incarnation.progressed and self._is_back_in_queue([host])
-            if not (injected or was_doomed):
-                for budget in (host.budget, self._budget):
-                    budget.charge(self._now_ms)
-            self._kill(group)
-        self._place_waiting()
+    def _left_with_state(self, group: SupervisedGroup) -> None:
+        """Give the last holder of the state the full time for its save, however long its last step has taken."""
+        group.incarnation.depart(Departure.LAST_HOLDER)
+        if group.phase is Phase.STOPPING:
+            self._enter(group, Phase.STOPPING, max(self._limits.stop_grace_ms, self._limits.busy_timeout_ms))
 
-    # --- standbys -------------------------------------------------------------------------------------------
+    def _hurry(self, group: SupervisedGroup) -> None:
+        """Leave a stopping group only the short limit, because waiting for it would save no state."""
+        if self._ending and group.phase is Phase.STOPPING and group.until_ms is not None:
+            group.until_ms = min(group.until_ms, self._now_ms + self._limits.stop_grace_ms)
 
-    def _start_standby(self, group: SupervisedGroup) -> None:
-        if (
-            not self._options.standbys
-            or group.has_standby
-            or group.has_notice
-            or group.standby_failures > self._options.max_restarts
-        ):
-            return
-        if self.is_calm():
-            group.has_standby = True
-            self._effects.append(StartStandby(group.replica_id, group.host_names))
-
-    def _prepare(self, group: SupervisedGroup, starts: bool) -> None:
-        self._kill_standby(group)
-        if starts:
-            group.has_standby = True
-            group.standby_failures = 0
-            self._effects.append(StartStandby(group.replica_id, group.host_names))
-
-    def _may_promote(self, group: SupervisedGroup) -> bool:
-        """A standby holds no state. If no other group does, a new process has to load the newest checkpoint."""
-        return group.has_standby and any(other.trains for other in self.groups.values())
-
-    def _standby_exited(self, group: SupervisedGroup) -> None:
-        group.has_standby = False
-        group.standby_failures += 1
-        if group.standby_failures > self._options.max_restarts:
-            self._effects.append(
-                Say(
-                    f"{group.replica_id} gets no further standby: {group.standby_failures} have failed in a row."
-                )
-            )
-
-    def _kill_standby(self, group: SupervisedGroup) -> None:
-        if group.has_standby:
-            group.has_standby = False
-            self._effects.append(KillStandby(group.replica_id))
-
-    # --- escalation -----------------------------------------------------------------------------------------
-
-    def _is_harmless(self, group: SupervisedGroup) -> bool:
-        """Return whether the group's failure needs only an immediate restart on the same hosts.
-
-        Replacing one rank and promoting a standby early both bypass ``_restart_or_give_up``, so they are ruled out
-        if the group is to leave, move, wait or be given up.
-        """
-        escalates = (
-            self._run_excess()
-            or group.incarnation.departs(Departure.NOT_REPRODUCIBLE)
-            or group.incarnation.completed
-            or self._placement.hopeless(group)
-            or self._placement.reason_to_move(group, self._now_ms)
-            or self._placement.reason_to_replace(group, self._now_ms)
-        )
-        leaves = group.incarnation.departs(Departure.DRAINED | Departure.REMOVED | Departure.SLOW)
-        leaves = leaves or bool(group.successor_hosts) or group.has_notice
-        return not (self._ending or leaves or escalates or self._delay_ms(group))
-
-    def _restart_or_give_up(self, group: SupervisedGroup) -> None:
-        """Decide what follows an incarnation that is gone without having finished.
-
-        The order is the precedence: the end of the run, then the reasons never to start the group again, then the
-        moves that were planned, and last an ordinary failure.
-        """
-        if group.incarnation.completed:
-            group.incarnation.fail_after_completion()
-        elif not self._ending and (excess := self._repeated_fault(group) or self._run_excess()):
-            self._stop(f"The run ends: {excess}.")
-        if self._ending or group.incarnation.completed:
-            self._enter(group, Phase.STOPPED)
-        elif self._status:  # It is ``REFUSED``, because the other statuses have already ended the run.
-            self._give_up(group, "rejected its configuration")
-        elif group.incarnation.departs(Departure.REMOVED):
-            self._make_idle(group)
-        elif group.incarnation.departs(Departure.NOT_REPRODUCIBLE):
-            self._give_up(group, "cannot reproduce the other groups' updates")
-        elif group.output_refusals >= attempts(self._options):
-            reason = f"its script refused to start again ({group.fault_cause})"
-            self._effects.append(Emit("kept_out", {"replica_id": group.replica_id, "reason": reason}))
-            self._give_up(group, f"seems to refuse the output of this run ({group.fault_cause})")
-        elif group.successor_hosts:
-            self._take_over(group, StartStage.STARTING)
-        elif group.incarnation.departs(Departure.DRAINED):
-            self._drain(group)
-        elif group.incarnation.departs(Departure.SLOW):
-            self._effects += self._placement.move_slow(group, self._now_ms)
-            group.incarnation.stay(Departure.SLOW)
-            self._enter(group, Phase.WAITING, 0)
-        elif group.incarnation.departs(Departure.REPAIR):
-            self._restart_suspect(group)
-        else:
-            self._escalate(group)
-
-    def _escalate(self, group: SupervisedGroup) -> None:
-        """Handle an ordinary failure. The move comes first, because a group on a new host gets another chance."""
-        moves = self._placement.move(group, self._now_ms) or self._placement.replace_suspect(
-            group, self._now_ms
-        )
-        if moves:
-            self._kill_standby(group)
-            self._effects += moves
-        if group.may_be_in_outage(self._now_ms):  # It keeps its last restart.
-            group.failures = min(group.failures, self._options.max_restarts)
-        if why := self._placement.hopeless(group):
-            self._give_up(group, why)
-        else:
-            self._await_restart(group)
-
-    def _await_restart(self, group: SupervisedGroup) -> None:
-        delay_ms = self._delay_ms(group)
-        if delay_ms and group.budget.excess:
-            self._effects.append(
-                Say(f"{group.replica_id} {group.budget.describe()}: its restart is delayed by {delay_ms} ms.")
-            )
-        elif delay_ms and group.may_be_in_outage(self._now_ms):
-            text = f"restarts in {delay_ms / 1000:.0f} s, in case the error passes"
-            limit = f"It is retried for {outage_ms(self._options) / 1000:g} s in all"
-            self._effects.append(Say(f"{group.replica_id} has failed again, and {text}. {limit}."))
-        group.outage_restarts += group.may_be_in_outage(self._now_ms)
-        self._enter(group, Phase.WAITING, delay_ms)
-
-    def _delay_ms(self, group: SupervisedGroup) -> int:
-        """The first failure since the group's last progress costs no delay, unless its budget is used up."""
-        options = self._options
-        excess = max(group.failures - 1, group.budget.excess)
-        if not excess:
-            return 0
-        delay_ms = min(doubled(options.restart_delay_ms, excess - 1), options.restart_delay_max_ms)
-        return max(delay_ms, outage_delay_ms(options, group.outage_restarts))
-
-    def _count_fault(
-        self, group: SupervisedGroup, fault: Fault | None, injected: bool, is_refusal: bool = False
-    ) -> None:
-        """Remember a fault of the program itself, so that its repetition can be recognized."""
-        if fault is None or injected or group.has_notice or self._ending:
-            return
-        if group.phase is not Phase.RUNNING or group.incarnation.ended_ranks:
-            return  # Another rank has ended this incarnation.
-        if not is_refusal and self._may_begin_outage(group, fault):
-            group.outage_until_ms = self._now_ms + outage_ms(self._options)
-        last_cause = group.fault_cause
-        group.count_fault(fault)
-        if isinstance(fault, StartFault) and group.has_trained and group.fault_cause != last_cause:
-            self._effects.append(
-                Say(f"{group.replica_id} did not start again: {group.fault_cause}. {START_ADVICE}")
-            )
-
-    def _may_begin_outage(self, group: SupervisedGroup, fault: Fault) -> bool:
-        if group.outage_restarts > self._options.max_restarts:
-            return False  # Otherwise faults at varying steps would be retried for ever.
-        if isinstance(fault, StepFault):
-            # A job that has never taken a step has nothing to lose, and its user is waiting for the error.
-            return fault.step > 0 and fault.step != group.fault_step
-        return group.outage_until_ms is None and not fault.refuses_output
-
-    def _repeated_fault(self, failed: SupervisedGroup) -> str | None:
-        """Return why no restart can help, if every group keeps failing at the same step."""
-        live = [group for group in self.groups.values() if group.phase not in ENDED]
-        least = min(group.faults_at_step for group in (failed, *live))
-        if least < attempts(self._options) or any(group.may_be_in_outage(self._now_ms) for group in live):
-            return None
-        if len(live) == 1 and not failed.moved and self._placement.has_spare(self._now_ms):
-            return None  # Only another host can show that the program is at fault.
-        times = "twice" if least == 2 else f"{least} times"
-        place = f"after step {failed.fault_step}" if failed.fault_step else "before its first step"
-        return f"every group has failed {times} at the same step, last {failed.replica_id} {place}: {failed.fault_cause}"
-
-    def _run_excess(self) -> str | None:
-        is_over = self._options.max_run_failures and self._budget.excess
-        return f"its groups {self._budget.describe()}, more than launch.max_run_failures" if is_over else None
-
-    def _give_up(self, group: SupervisedGroup, why: str, lacks_hosts: bool = False) -> None:
-        """Abandon the group, and end the run if it cannot continue without it."""
-        # GIVEN_UP fails the run. A group that was only just added, or was to leave anyway, must not.
-        is_optional = group.is_new or group.incarnation.departs(Departure.REMOVED)
-        self._enter(group, Phase.STOPPED if is_optional else Phase.GIVEN_UP)
-        group.lacks_hosts = lacks_hosts and group.is_wanted
-        sequel = "is left out until one arrives" if lacks_hosts else "will not be restarted; see its log"
-        self._effects.append(Say(f"{group.replica_id} {why}, and {sequel}."))
-        self._keep_removed(group)
-        wanted = [other for other in self.groups.values() if other.is_wanted]
-        left = sum(
-            other.phase is not Phase.GIVEN_UP and not (other.is_new and other.phase in ENDED)
-            for other in wanted
-        )
-        if not self._ending and self._status:
-            self._stop(f"The run ends: {group.replica_id} {why}.")
-        elif not self._ending and left < (least := self.least_groups):
-            self._stop(
-                f"The run ends: it needs {count_of(least, 'group')}, and has {left} of {len(wanted)} left."
-            )
-
-    # --- the end --------------------------------------------------------------------------------------------
+    # --- the end of training --------------------------------------------------------------------------------
 
     def _finishing(self, group: SupervisedGroup, event: Finishing) -> None:
         """Follow ``JobEnd``'s view of whether the group has steps left. A later step can prove that view wrong."""
@@ -1080,7 +1143,10 @@ class RestartPolicy:
             group.until_ms = self._now_ms + self._limits.stop_grace_ms
 
     def _note_who_outlasts(self, finished: RankExited) -> None:
-        """The groups that still train are needed if the first one finishes early, and until one finishes at the newest step."""
+        """Mark the groups that train on beyond the step at which a rank has ``finished``.
+
+        They are needed if the first group finishes early, and until one finishes at the newest step.
+        """
         for group in self.groups.values():
             if not self._ending:
                 group.incarnation.set_outlasting(finished.is_behind and group.trains)
@@ -1131,24 +1197,32 @@ class RestartPolicy:
         """Let those groups end by themselves that can. One that is still joining may find no peer with the state."""
         groups = self.groups.values()
         # If the groups have resumed from the last step, each is about to end, although none has trained.
-        took_no_step = any(group.incarnation.completed for group in groups) and not any(
-            group.incarnation.progressed for group in groups
-        )
+        any_completed = any(group.incarnation.completed for group in groups)
+        took_no_step = any_completed and not any(group.incarnation.progressed for group in groups)
         for other in ending:
-            if other.trains or (
-                other.phase is Phase.RUNNING and (other.incarnation.finishing or took_no_step)
-            ):
+            is_about_to_end = other.phase is Phase.RUNNING and (other.incarnation.finishing or took_no_step)
+            if other.trains or is_about_to_end:
                 self._grant_grace(other)
             else:
                 self._ask_to_end(other)
 
     def _grant_grace(self, group: SupervisedGroup) -> None:
         """Give a running group time to end by itself. Once its first rank has ended, that time is not extended."""
-        if not (group.incarnation.ended_ranks or group.incarnation.finishing):
-            finish_ms = round(1000 * self._options.finish_timeout_s)
-            group.until_ms = self._now_ms + (
-                finish_ms if group.incarnation.work is Work.OUTLASTING else self._limits.stop_grace_ms
-            )
+        if group.incarnation.ended_ranks or group.incarnation.finishing:
+            return
+        if group.incarnation.work is Work.OUTLASTING:
+            group.until_ms = self._now_ms + round(1000 * self._options.finish_timeout_s)
+        else:
+            group.until_ms = self._now_ms + self._limits.stop_grace_ms
+
+    # --- changes of phase -----------------------------------------------------------------------------------
+
+    def _ask_to_leave(self, group: SupervisedGroup, keeps_standby: bool = False) -> None:
+        """Stop a group that may have to finish a step or a window, serve its state to a joiner, or save it."""
+        busy_ms = self._limits.busy_timeout_ms if group.incarnation.progressed else 0
+        if not keeps_standby:
+            self._kill_standby(group)
+        self._terminate(group, max(self._limits.stop_grace_ms, busy_ms))
 
     def _ask_to_end(self, group: SupervisedGroup) -> None:
         """Stop a group within the short limit. Unlike ``_ask_to_leave``, this allows no time for a long step."""
@@ -1159,34 +1233,32 @@ class RestartPolicy:
         elif group.phase is Phase.STOPPING and group.until_ms is not None:
             group.until_ms = min(group.until_ms, self._now_ms + self._limits.stop_grace_ms)
 
+    def _terminate(self, group: SupervisedGroup, for_ms: int) -> None:
+        self._enter(group, Phase.STOPPING, for_ms)
+        self._effects += [Emit("stopping", {"replica_id": group.replica_id}), Terminate(group.replica_id)]
+
     def _kill(self, group: SupervisedGroup) -> None:
         self._enter(group, Phase.KILLED, KILL_DEADLINE_MS)
         self._effects.append(Kill(group.replica_id))
 
     def _enter(self, group: SupervisedGroup, phase: Phase, for_ms: int | None = None) -> None:
-        group.phase, group.until_ms = phase, None if for_ms is None else self._now_ms + for_ms
+        """Change the group's phase. It expires after ``for_ms``, if that is given."""
+        group.phase = phase
+        group.until_ms = None if for_ms is None else self._now_ms + for_ms
         group.lacks_hosts = False
         if phase in ENDED:
             self._kill_standby(group)
 
-    def _take_effects(self) -> list[PolicyEffect]:
-        """Draw the conclusions that depend on all groups, and return the effects. Every event and tick ends here."""
-        groups = self.groups.values()
-        completed = any(group.incarnation.completed for group in groups)
-        # While another group trains on, the script that shut down may only have left early.
-        if completed and (
-            self._status
-            or all(supervised.incarnation.completed for supervised in groups if supervised.trains)
-        ):
-            self._end_training()
-        self._review_migrations()
-        effects = self._effects
-        self._effects = []
-        phases = {group.phase for group in self.groups.values()}
-        if self._ended or not phases.issubset(ENDED):
-            return effects
-        self._ended = True
-        given_up = ", ".join(name for name, group in self.groups.items() if group.phase is Phase.GIVEN_UP)
-        reason = self._stop_reason or (f"given up: {given_up}" if given_up else "all groups have ended")
-        finished = (completed or Phase.FINISHED in phases) and not self._status
-        return [*effects, End(finished, reason, self._status, given_up if finished else "")]
+
+def _describe_scaling(order: Scale, added: list[SupervisedGroup], removed: list[SupervisedGroup]) -> str:
+    """Return the answer to an order that has been accepted."""
+    size = count_of(order.replicas, "group")
+    if added:
+        text = f"scaling to {size}: {names_of(added)} will join as soon as possible"
+    elif removed:
+        text = (
+            f"scaling to {size}: {names_of(removed)} will leave once the groups that stay have taken a step"
+        )
+    else:
+        text = f"the run already has {size}"
+    return f"{text}. Warning: {order.warning}" if order.warning else text

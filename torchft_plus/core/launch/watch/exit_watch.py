@@ -60,36 +60,24 @@ class ExitWatch:
             if standby is incarnations.standbys.get(standby.replica_id):  # A revert drops several.
                 self._watch_standby(standby, now_s)
         for incarnation in incarnations.take_changed():
-            if not incarnation.number:  # It is a standby.
-                continue
-            self._state.is_saved = False
-            exits = incarnation.take_exits()
-            for exit_ in exits:
-                self._on_exit(incarnation, exit_, len(exits) == 1 and not incarnation.doomed, now_s)
-            if incarnation is not incarnations.current[incarnation.replica_id]:
-                continue
-            if incarnation.origin == "rank" and incarnation.is_ready and incarnation.once("unwound"):
-                self._decide(Unwound(incarnation.replica_id), now_s)
-            if incarnation.is_gone and incarnation.once("gone"):
-                self._decide(GroupGone(incarnation.replica_id, incarnation.injected), now_s)
+            if incarnation.number:  # Otherwise it is a standby.
+                self._on_change(incarnation, now_s)
 
-    def _watch_standby(self, standby: Incarnation, now_s: float) -> None:
-        fields = {"replica_id": standby.replica_id, "pids": standby.pids}
-        if why := standby.take_failure():
-            self._state.log.emit("standby", **fields, state="lost", reason=why)
-            self._state.incarnations.kill_standby(standby.replica_id)
-            self._lose_replacement(standby, StandbyExited(standby.replica_id), why, now_s)
-        elif standby.is_ready and standby.once("ready"):
-            self._state.log.emit("standby", **fields, state="ready")
-
-    def _lose_replacement(
-        self, incarnation: Incarnation, event: StandbyExited | SuccessorExited, why: str, now_s: float
-    ) -> None:
-        self._decide(event, now_s)
-        if self._updater is not None:
-            self._updater.replacement_failed(incarnation, why)
+    def _on_change(self, incarnation: Incarnation, now_s: float) -> None:
+        """Tell the policy of an incarnation's new exits, and then whether it has unwound or is gone."""
+        self._state.is_saved = False
+        exits = incarnation.take_exits()
+        for exit_ in exits:
+            self._on_exit(incarnation, exit_, alone=len(exits) == 1 and not incarnation.doomed, now_s=now_s)
+        if incarnation is not self._state.incarnations.current[incarnation.replica_id]:
+            return  # The policy has already replaced a rank, or promoted the standby.
+        if incarnation.origin == "rank" and incarnation.is_ready and incarnation.once("unwound"):
+            self._decide(Unwound(incarnation.replica_id), now_s)
+        if incarnation.is_gone and incarnation.once("gone"):
+            self._decide(GroupGone(incarnation.replica_id, incarnation.injected), now_s)
 
     def _on_exit(self, incarnation: Incarnation, exit_: pb.RankExit, alone: bool, now_s: float) -> None:
+        """Log a rank's exit, and pass it to the policy with all that the run's history says about it."""
         history = self._state.history
         cause = cause_of(exit_.rank, exit_.status, incarnation.errors, exit_.last_lines)
         self._log_exit(incarnation, exit_, cause)
@@ -116,16 +104,17 @@ class ExitWatch:
         self._decide(exited, now_s)
 
     def _log_exit(self, incarnation: Incarnation, exit_: pb.RankExit, cause: str) -> None:
+        """Log the event "exit", and keep the last output of a rank that explains a failure."""
         launch = self._state.run.launch
         status = exit_.status
         host = incarnation.hosts[exit_.rank // launch.ranks_per_host]
-        is_failure = (
-            is_crash_while_leaving(max(status, 0), signal_name(status))
-            if incarnation.stop_requested or self._state.history.gave_up
-            else status != 0
-        )
+        if incarnation.stop_requested or self._state.history.gave_up:
+            is_failure = is_crash_while_leaving(max(status, 0), signal_name(status))
+        else:
+            is_failure = status != 0
         is_cause = is_failure and not incarnation.failed
-        incarnation.failed |= is_failure
+        if is_failure:
+            incarnation.failed = True
         node = socket.gethostname() if launch.is_local else self._state.history.record.nodes.names.get(host)
         memory = {"out_of_memory": True, "memory_limit_bytes": exit_.memory_limit_bytes or None}
         self._state.log.emit(
@@ -145,7 +134,8 @@ class ExitWatch:
         # The rank with the traceback may exit after those that have lost it.
         crashed = next((error.group_rank for error in incarnation.errors if is_own_error(error)), None)
         needs_explaining = not incarnation.injected and status != exit_status.OUT_OF_DATA
-        if (is_cause or (is_failure and exit_.rank == crashed)) and needs_explaining:
+        has_traceback = is_failure and exit_.rank == crashed
+        if needs_explaining and (is_cause or has_traceback):
             place = "" if launch.is_local else f"hosts/{host}/"
             self.last_lines[f"{place}logs/{incarnation.replica_id}.{exit_.rank}"] = list(exit_.last_lines)
 
@@ -162,24 +152,42 @@ class ExitWatch:
     def _fault_of(self, incarnation: Incarnation, exit_: pb.RankExit, description: str) -> Fault | None:
         """Return the program's own fault that explains this exit, if there is one."""
         progress = self._state.history.progress
-        policy = self._state.policy
         replica = progress.replicas[incarnation.replica_id]
         has_manager = replica.logged_incarnation == incarnation.id
         has_left = replica.done is False and not any(error.kind == "fatal" for error in incarnation.errors)
         if has_left or incarnation.made_to_leave:
             return None
         if exit_.status == 0:
-            if has_manager or policy.is_ending or not policy.groups[incarnation.replica_id].has_trained:
-                return None
-            trains_on = any(
-                group.trains and not group.incarnation.finishing for group in policy.groups.values()
-            )
-            has_ended = any(other.done for other in progress.replicas.values())
-            if has_ended and not trains_on:
-                return None  # The script may be right that nothing is left to do.
-            # A restarted script that returns at once has probably taken the run's files for a finished job.
-            return StartFault("it exited with status 0 before training", refuses_output=True)
+            return None if has_manager else self._fault_of_early_return(incarnation)
         statuses = [other.status for part in incarnation.parts.values() for other in part.exits]
         statuses += [error.integer("status", 1) for error in incarnation.errors if is_own_error(error)]
         health = replica.health if has_manager else IncarnationHealth()
         return fault_of_exit(statuses, health, progress.step, description, exit_.last_lines)
+
+    def _fault_of_early_return(self, incarnation: Incarnation) -> Fault | None:
+        """Return the fault of a script that has exited with status 0 before it had a Manager, if that is one."""
+        policy = self._state.policy
+        if policy.is_ending or not policy.groups[incarnation.replica_id].has_trained:
+            return None
+        trains_on = any(group.trains and not group.incarnation.finishing for group in policy.groups.values())
+        has_ended = any(other.done for other in self._state.history.progress.replicas.values())
+        if has_ended and not trains_on:
+            return None  # The script may be right that nothing is left to do.
+        # A restarted script that returns at once has probably taken the run's files for a finished job.
+        return StartFault("it exited with status 0 before training", refuses_output=True)
+
+    def _watch_standby(self, standby: Incarnation, now_s: float) -> None:
+        fields = {"replica_id": standby.replica_id, "pids": standby.pids}
+        if why := standby.take_failure():
+            self._state.log.emit("standby", **fields, state="lost", reason=why)
+            self._state.incarnations.kill_standby(standby.replica_id)
+            self._lose_replacement(standby, StandbyExited(standby.replica_id), why, now_s)
+        elif standby.is_ready and standby.once("ready"):
+            self._state.log.emit("standby", **fields, state="ready")
+
+    def _lose_replacement(
+        self, incarnation: Incarnation, event: StandbyExited | SuccessorExited, why: str, now_s: float
+    ) -> None:
+        self._decide(event, now_s)
+        if self._updater is not None:
+            self._updater.replacement_failed(incarnation, why)
