@@ -154,7 +154,8 @@ class Workers:
                 continue
             if worker.incarnation not in ids:
                 self._discard(worker)
-                self._enter(worker, "restarting", failure="lost its host" * (worker.state != "waiting"))
+                failure = "" if worker.state == "waiting" else "lost its host"
+                self._enter(worker, "restarting", failure=failure)
                 self._pending[worker] = None
             elif worker.state == "waiting":
                 self._pending.pop(worker, None)
@@ -168,7 +169,7 @@ class Workers:
         self._has_changed = True
         for worker in self._all.values():
             if worker.host == host and worker.state not in (*_FINAL, "waiting"):
-                self._enter(worker, "waiting", failure="lost its host" * bool(worker.incarnation))
+                self._enter(worker, "waiting", failure="lost its host" if worker.incarnation else "")
                 self._pending[worker] = None
 
     def _on_exit(self, worker: _Worker, state: pb.IncarnationState, now_s: float) -> None:
@@ -186,15 +187,18 @@ class Workers:
         worker.failures_s = [
             at_s for at_s in worker.failures_s if at_s > now_s - self._options.failure_window_s
         ]
-        worker.failures_s += [now_s] * counts
+        if counts:
+            worker.failures_s.append(now_s)
         how = describe_exit(exit_.status)
         if exit_.out_of_memory:
             node = (
                 socket.gethostname() if self._is_local else self._history.record.nodes.names.get(worker.host)
             )
             how = out_of_memory(node or worker.host, exit_.memory_limit_bytes)
+        if worker.injected:
+            how += ", injected"
         fields = {
-            "failure": f"{'died' if exit_.status else 'left'} ({how}{', injected' * worker.injected})",
+            "failure": f"died ({how})" if exit_.status else f"left ({how})",
             "counted": counts,
             "last_line": "".join(exit_.last_lines[-1:])[-300:] if exit_.status > 0 else "",
         }
@@ -314,7 +318,9 @@ class Workers:
 def _restore(worker: _Worker, record: WorkerRecord | None) -> None:
     if record is None or (last := record.last) is None:
         return
-    worker.host, worker.slot, worker.life = last.text("host"), last.integer("slot"), last.integer("life")
+    worker.host = last.text("host")
+    worker.slot = last.integer("slot")
+    worker.life = last.integer("life")
     worker.incarnation = last.text("incarnation")
     # A process counts as running again once its agent reports it. "stopped" means that a launcher died in its last moments.
     if last.text("state") in ("finished", "given_up"):

@@ -51,7 +51,8 @@ class _Watch:
         """For each changed variable, the modules that were complete when it first changed."""
         self._put = os.putenv
         self._unset = os.unsetenv
-        os.putenv, os.unsetenv = self._noting(self._put), self._noting(self._unset)
+        os.putenv = self._noting(self._put)
+        os.unsetenv = self._noting(self._unset)
 
     def end(self) -> Imports:
         os.putenv = self._put

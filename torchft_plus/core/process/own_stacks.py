@@ -54,7 +54,9 @@ _own = _Rank()
 
 def serve(replica_id: str, rank: int) -> None:
     """Answer the agent's requests for as long as the process lives, if there is an agent. Call on the training thread."""
-    _own.replica_id, _own.rank, _own.training_thread = replica_id, rank, threading.get_ident()
+    _own.replica_id = replica_id
+    _own.rank = rank
+    _own.training_thread = threading.get_ident()
     if (name := os.environ.get(VARIABLE)) and _own.serving_pid != os.getpid():
         link = socket.socket(socket.AF_UNIX)
         try:

@@ -398,7 +398,9 @@ class RemoteFleet:
             agent.replaced_sessions.add(agent.hello.session)
             agent.has_arrived = False
             agent.certain &= agent.hello.machine == hello.machine
-            agent.lines_taken, agent.receipt, agent.clock = 0, _Receipt(), ClockOffset()
+            agent.lines_taken = 0
+            agent.receipt = _Receipt()
+            agent.clock = ClockOffset()
         agent.stream = stream
         agent.hello = hello
         self._host_of[stream] = hello.host

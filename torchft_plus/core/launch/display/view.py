@@ -168,7 +168,9 @@ def _worker_message(event: Event) -> str | None:
     state = event.text("state")
     last_line = event.text("last_line")
     if failure := event.text("failure"):
-        return f"{name} {failure}{' and is given up' * (state == 'given_up')}{f': {last_line}' * bool(last_line)}"
+        sequel = " and is given up" if state == "given_up" else ""
+        detail = f": {last_line}" if last_line else ""
+        return f"{name} {failure}{sequel}{detail}"
     if state == "starting" and event.integer("life") > 1:
         return f"{name} is restarted (incarnation {event.integer('life')})"
     return f"{name} has finished" if state == "finished" else None
@@ -411,7 +413,12 @@ class View:
         if replica.shown_state is Activity.TRAINING:
             return "waiting for other groups" if replica.health.waits else ""
         if replica.state is Activity.LEFT:
-            how = "out of data" if replica.is_out_of_data else "finished" if replica.done else "left"
+            if replica.is_out_of_data:
+                how = "out of data"
+            elif replica.done:
+                how = "finished"
+            else:
+                how = "left"
             return f"{how} at step {self._unit.steps(replica.step)}"
         if replica.state is Activity.SUSPECT and (suspect := self._suspects.current.get(replica.replica_id)):
             return f"left out because of {suspect.cause}"

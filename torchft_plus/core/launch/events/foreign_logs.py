@@ -83,7 +83,8 @@ class _Tail:
             is_rotated = not os.path.samestat(os.fstat(self._file.fileno()), self._path.stat())
             lines.extend(self._new_lines())
             if is_rotated:
-                old, self._file = self._file, self._path.open("rb", buffering=0)
+                old = self._file
+                self._file = self._path.open("rb", buffering=0)
                 old.close()
                 lines.extend(self._new_lines())
         return lines

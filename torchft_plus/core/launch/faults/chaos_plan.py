@@ -125,7 +125,8 @@ class ChaosPlan:
 
     def feed(self, event: Event, now_s: float) -> None:
         if event.kind == "commit" and event.integer("step") > self._step:
-            self._step, self._commits = event.integer("step"), self._commits + 1
+            self._step = event.integer("step")
+            self._commits += 1
         if (trial := self._open) is None:
             return
         if event.kind != "stacks" or f"{event.subject}.{event.integer('rank')}" == trial.target:
@@ -134,7 +135,8 @@ class ChaosPlan:
         if event.kind == "spawn" and event.subject in self._groups:
             trial.back.discard(event.subject)
             trial.seen.add("restart")
-            trial.wrong += [f"{event.subject} was restarted"] * is_other
+            if is_other:
+                trial.wrong.append(f"{event.subject} was restarted")
         elif event.kind == "suspect" and is_other and trial.kind == "dead_link":
             trial.wrong.append(f"{event.subject} was left out")
         elif event.kind == "refused" and is_other:
@@ -207,7 +209,8 @@ class ChaosPlan:
         if is_calm and trial.back >= self._groups:
             trial.seconds = now_s - trial.at_s
             self._open = None
-            trial.wrong += ["a group was restarted"] * (kind.restarts is False and "restart" in trial.seen)
+            if kind.restarts is False and "restart" in trial.seen:
+                trial.wrong.append("a group was restarted")
         elif now_s >= trial.passes_at_s + RECOVERY_S + kind.hangs * self._options.watchdog_s:
             missing = ", ".join(sorted(self._groups - trial.back)) + " did not recover"
             trial.wrong.append(

@@ -78,10 +78,9 @@ class Checker:
                 self._abandon(name)
             elif now_s >= check.until_s:
                 self._expiries[check.host] += 1
-                check.failure = (
-                    f"it did not end within launch.host_check_timeout_s = {limit_s:g}"
-                    + f" x {factor}" * (factor > 1)
-                )
+                check.failure = f"it did not end within launch.host_check_timeout_s = {limit_s:g}"
+                if factor > 1:
+                    check.failure += f" x {factor}"
                 check.until_s = now_s + _KILL_S
                 check.child.signal(signal.SIGKILL)
         return results
@@ -100,6 +99,11 @@ class Checker:
 
 
 def _failure(check: _Running) -> str:
-    status = 0 if check.failure else check.child.exit_status() or 0
-    failure = f"signal {-status}" if status < 0 else f"exit status {status}" if status else check.failure
-    return failure and failure + "".join(f": {line[-300:]}" for line in check.child.last_lines(1))
+    """Return why a check has failed, with its last line of output, or an empty string if it has passed."""
+    failure = check.failure
+    if not failure:
+        status = check.child.exit_status()
+        if not status:
+            return ""
+        failure = f"signal {-status}" if status < 0 else f"exit status {status}"
+    return failure + "".join(f": {line[-300:]}" for line in check.child.last_lines(1))

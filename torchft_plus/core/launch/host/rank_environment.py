@@ -174,10 +174,12 @@ def rank_environment(base: Mapping[str, str], run: RunFile, place: Place, rank: 
 
 def incarnation_variables(place: Place) -> dict[str, str]:
     """Return the variables that may differ between a group's incarnations."""
-    return {
+    variables = {
         "MASTER_ADDR": place.master_host,
         "MASTER_PORT": str(place.master_port),
         "TORCHFT_LIGHTHOUSE": place.lighthouse_address,
         "TORCHFT_PLUS_INCARNATION": place.incarnation,
-        **({} if place.is_canary is None else {version.CANARY_VARIABLE: "1" * place.is_canary}),
     }
+    if place.is_canary is not None:
+        variables[version.CANARY_VARIABLE] = "1" if place.is_canary else ""
+    return variables

@@ -173,9 +173,12 @@ def _read(name: RankName, child: ChildProcess, link: _Link | None) -> tuple[Stac
                 said = dict(link.said)
     training = said.get("training", 0)
     if not threads:
-        why = (
-            "" if state == STOPPED else "it has no Manager yet; " if link is None else "it does not answer; "
-        )
+        if state == STOPPED:
+            why = ""
+        elif link is None:
+            why = "it has no Manager yet; "
+        else:
+            why = "it does not answer; "
         try:
             threads, main = _spy(pid, child)
         except ValueError as error:

@@ -111,10 +111,8 @@ class Placement:
                 if host not in self.hosts:  # The backend no longer has it.
                     self.hosts[host] = self._new_host(host)
                     self.hosts[host].state = HostState.LOST
-            group.suspect, group.hosts = (
-                self.hosts.get(suspect, self._nowhere),
-                [self.hosts[host] for host in own],
-            )
+            group.suspect = self.hosts.get(suspect, self._nowhere)
+            group.hosts = [self.hosts[host] for host in own]
             group.successor_hosts = [self.hosts[host] for host in next_hosts]
         self._spares = SpareHosts([self.hosts[name] for name in spares], self.window_ms)
 
@@ -206,7 +204,8 @@ class Placement:
     def revive(self, group: SupervisedGroup) -> None:
         """Prepare a group that has ended for another start. Drained and faulty hosts are not used again."""
         if not self._keeps_hosts(group):
-            group.hosts, group.suspect = [], self._nowhere
+            group.hosts = []
+            group.suspect = self._nowhere
 
     def assign(self, group: SupervisedGroup, now_ms: int) -> None:
         """Give spares to a group without hosts, if there are enough."""
@@ -233,7 +232,9 @@ class Placement:
     def vacate(self, group: SupervisedGroup, now_ms: int) -> list[PolicyEffect]:
         """Make spares of an idle group's hosts. Those of a slow group are excluded for a time."""
         self.revive(group)
-        hosts, group.hosts, group.suspect = group.hosts, [], self._nowhere
+        hosts = group.hosts
+        group.hosts = []
+        group.suspect = self._nowhere
         for host in hosts:
             if group.incarnation.departs(Departure.SLOW):
                 self._spares.exclude(host, now_ms)

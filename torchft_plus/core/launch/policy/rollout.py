@@ -180,6 +180,9 @@ class Rollout:
         return [Report("completed", f"All groups run version {self.target}.")]
 
     def _enter(self, stage: str, now_s: float) -> None:
-        self.stage, self.moving, self.ready_step, self.until_s = stage, "", None, now_s + self.timeout_s
+        self.stage = stage
+        self.moving = ""
+        self.ready_step = None
+        self.until_s = now_s + self.timeout_s
         self.renewed = False
         self.changed_s = now_s

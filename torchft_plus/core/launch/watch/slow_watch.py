@@ -32,7 +32,8 @@ def find_slow(own_s: Mapping[str, float], step_s: float) -> list[Slow]:
     if len(names) < 2:
         return []
     times = [own_s[name] for name in names]
-    step_s, typical_s = max(step_s, times[0]), statistics.median_low(times[1:])
+    step_s = max(step_s, times[0])
+    typical_s = statistics.median_low(times[1:])
     count = sum(seconds - typical_s > max(_NOISE_S, SLOW_SHARE * step_s) for seconds in times)
 
     def throughput(evicted: int) -> float:

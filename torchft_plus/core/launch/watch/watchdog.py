@@ -292,7 +292,7 @@ class Watchdog:
 
     def _condemn(self, incarnation: Incarnation, overrun: Overrun) -> Hung:
         seconds = f"{overrun.limit_ms / 1000:g} s"
-        busy = " plus busy_timeout_ms" * overrun.was_working
+        busy = " plus busy_timeout_ms" if overrun.was_working else ""
         is_starting = self._watched[incarnation.id].is_starting
         what = "has created no Manager, and has" if is_starting and not self._is_stock_job else "has"
         key = _OWN_TIMEOUT if overrun.is_own else "launch.hang_timeout_s"
