@@ -575,7 +575,7 @@ def test_a_group_that_has_loaded_its_checkpoint_waits_for_a_slower_one(two_group
     def script(manager, index):
         def load(_):
             link = job_of(manager).peers._barriers._link
-            while not link.liveness.reached:
+            while not link.current_report.reached:
                 link.ask(30)
             link.ask(30)
             both_load.wait(30)
