@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import math
+import re
 import time
 from collections.abc import Callable
 from functools import partial
@@ -14,6 +15,7 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
+from lighthouse.common import exit_status
 from lighthouse.common.deadlines.service import LOGS_AT_EXIT
 from lighthouse.common.io_queue import IoQueue
 from lighthouse.common.state_ways import COMMUNICATOR, describe_way
@@ -33,9 +35,9 @@ from lighthouse.history.step_unit import StepUnit
 from lighthouse.history.stragglers import slow_message
 from lighthouse.history.suspects import Suspects
 from lighthouse.history.units import count_of, duration, first_few, percent, transfer
+from torchft_plus.core.launch.cluster.exit_cause import shortened
 from torchft_plus.core.launch.display.echo import Echo
 from torchft_plus.core.launch.display.launcher_page import LauncherPage
-from torchft_plus.core.launch.display.refusals import Refusals
 from torchft_plus.core.launch.display.scheduler_messages import SchedulerMessages
 
 _REFRESH_EVERY_S = 0.5
@@ -433,3 +435,40 @@ class View:
         line = Text(f"{gap}{max(0.0, moment - self._began):7.2f} s  {text}", style)
         is_queued = self._printer.submit(partial(self._console.print, line, soft_wrap=True), len(line))
         self._dropped = 0 if is_queued else self._dropped + 1
+
+
+class Refusals:
+    """The reasons for which ranks have rejected their configuration before the run's first step.
+
+    Every rank reports such a mistake, and the console shows it only once.
+    """
+
+    def __init__(self) -> None:
+        self._reasons: set[str] = set()
+        self._has_trained = False
+
+    def __contains__(self, reason: str) -> bool:
+        return _plain(reason) in self._reasons
+
+    def add(self, event: Event) -> None:
+        """Process an event from any log."""
+        self._has_trained |= event.kind == "commit"
+        if reason := self._reason_of(event):
+            self._reasons.add(_plain(reason))
+
+    def is_repeated_by(self, event: Event) -> bool:
+        """Return whether an earlier event has given this event's reason."""
+        reason = self._reason_of(event)
+        return bool(reason) and reason in self
+
+    def _reason_of(self, event: Event) -> str:
+        if self._has_trained or event.integer("status") != exit_status.REFUSED:
+            return ""
+        if event.kind == "exit" and event.fields.get("first"):
+            return event.text("last_line")
+        return event.text("reason") if event.kind == "fatal" else ""
+
+
+def _plain(reason: str) -> str:
+    """Return a reason without the name of the rank that was the first to give it."""
+    return shortened(re.sub(r"^rank \d+: ", "", reason))

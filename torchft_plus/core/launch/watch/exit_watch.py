@@ -3,20 +3,29 @@
 from __future__ import annotations
 
 import socket
+from collections.abc import Iterator
 
 from lighthouse.common import exit_status
 from lighthouse.history.faults import is_crash_while_leaving
 from lighthouse.history.incarnation_health import IncarnationHealth
+from lighthouse.history.progress import RunProgress
 from torchft_plus.core.launch.cluster.exit_cause import cause_of, is_own_error
-from torchft_plus.core.launch.cluster.incarnations import Incarnation, describe_exit, signal_name
-from torchft_plus.core.launch.cluster.successors import SuccessorWatch
+from torchft_plus.core.launch.cluster.incarnations import (
+    Incarnation,
+    Incarnations,
+    describe_exit,
+    signal_name,
+)
 from torchft_plus.core.launch.job_end import JobEnd
 from torchft_plus.core.launch.policy.faults import Fault, StartFault, fault_of_exit
 from torchft_plus.core.launch.policy.interface import (
     GroupGone,
+    PolicyEvent,
+    PredecessorGone,
     RankExited,
     StandbyExited,
     SuccessorExited,
+    TookOver,
     Unwound,
 )
 from torchft_plus.core.launch.run_state import Decide, RunState
@@ -191,3 +200,35 @@ class ExitWatch:
         self._decide(event, now_s)
         if self._updater is not None:
             self._updater.replacement_failed(incarnation, why)
+
+
+class SuccessorWatch:
+    """Derives the policy's events about the incarnations that overlap with a current one: successors and predecessors.
+
+    Args:
+        incarnations: the groups' incarnations.
+        progress: the run's progress. A successor writes to its group's event log once it has taken over.
+        exit_s: how long a predecessor may take to exit. It may be saving.
+    """
+
+    def __init__(self, incarnations: Incarnations, progress: RunProgress, exit_s: float) -> None:
+        self._incarnations = incarnations
+        self._progress = progress
+        self._exit_s = exit_s
+        self._until_s: dict[str, float] = {}
+
+    def poll(self, now_s: float) -> Iterator[PolicyEvent]:
+        """Yield the changes since the last call. Each must be decided on before the next is taken."""
+        incarnations = self._incarnations
+        for name, incarnation in list(incarnations.successors.items()):
+            if incarnations.successors.get(name) is not incarnation:
+                continue
+            if self._progress.replicas[name].logged_incarnation == incarnation.id:
+                yield TookOver(name)
+            elif why := incarnation.take_failure():
+                yield SuccessorExited(name, why)
+        for name, incarnation in list(incarnations.predecessors.items()):
+            if incarnation.is_gone or now_s >= self._until_s.setdefault(incarnation.id, now_s + self._exit_s):
+                self._until_s.pop(incarnation.id, None)
+                incarnations.kill_predecessor(name)
+                yield PredecessorGone(name)

@@ -4,12 +4,29 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Generator
-from typing import Any
+from typing import Any, Protocol
 
 from torchft_plus.core.manager.job.checkpoints import Checkpoints, Request, RunningSave
-from torchft_plus.core.manager.job.saves.automatic import AutomaticSaves
 from torchft_plus.core.manager.job.saves.saved_files import SavedFiles
 from torchft_plus.core.manager.job.training_end import TrainingEnd
+
+
+class AutomaticSaves(Protocol):
+    """A front end that saves by itself. Lets ``verify`` time a total loss, so that the job must resume from such a save."""
+
+    @property
+    def writes_states(self) -> bool:
+        """Whether further saves follow."""
+        ...
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no write continues in the background."""
+        ...
+
+    def hasten(self) -> None:
+        """End the running interval. Call on the writer's rank 0."""
+        ...
 
 
 class Saves:
