@@ -1,13 +1,13 @@
-"""Where the groups of a job meet outside their steps: barriers, shared work, and the succession of the writer. Pure.
+"""Synchronizes a job's groups outside their steps: barriers, shared work, and takeovers of the writer (E1-E4). Pure.
 
-Groups have no quorum before the first step and after the last one. There each group reports its whole ``BarrierReport``,
-and the reply says whether it should wait, continue or write. The barrier service stores nothing on disk: after a restart of the
+Groups have no quorum before the first step and after the last one. There each group reports its whole state, and the
+reply says whether it should wait, continue or write. The service stores nothing on disk: after a restart of the
 Lighthouse, the reports restore it.
 
-The barrier service is outside the step protocol. An open stream counts as alive, because a serializer may hold the GIL for a whole
-file. While the Lighthouse is down, the writer saves without it, and nobody takes over.
+The service is outside the step protocol. An open stream counts as alive, because a serializer may hold the GIL for a
+whole file. While the Lighthouse is down, the writer saves without it, and nobody takes over.
 
-During training, the barrier service tells a new writer which saves of the previous step are missing.
+During training, the service tells a new writer which saves of the previous step are missing.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class BarrierReport:
 
     process: Process
     head: Head | None = None
-    """The group's last commit, or None before its first step. Groups meet those with the same head."""
+    """The group's last commit, or None before its first step. It waits only for groups with the same head."""
     committed: bool = False
     """This process committed ``head`` itself, instead of loading or fetching it."""
     writer: str = ""
@@ -124,20 +124,30 @@ class Answer:
     """Those of all groups for ``BarrierReport.work``."""
 
 
+_Decision = tuple[BarrierAction, tuple[str, ...]]
+"""The values for ``Answer.verdict`` and ``Answer.awaited``."""
+
+
 @dataclass(slots=True)
 class _GroupsAtHead:
     """The groups at one head."""
 
+    # The group that writes this head's saves, or empty while no report has named one.
     writer: str = ""
+    # How often the role has moved. A takeover raises it, and so does a report with a higher term.
     term: int = 0
+    # The writer before the last takeover.
     previous: str = ""
+    # False once any takeover was incomplete (rule E5).
     complete: bool = True
+    # The newest report of each group, kept after the group has gone.
     reports: dict[str, BarrierReport] = field(default_factory=dict[str, BarrierReport])
-    """The newest report of each group, kept after the group has gone."""
+    # The saves that any group has reported as written. It only grows.
     written: set[str] = field(default_factory=set[str])
+    # When each awaited group was first found absent. Its next report removes the entry.
     absent_since_ms: dict[str, int] = field(default_factory=dict[str, int])
+    # By key and number of parts.
     work: dict[tuple[str, int], SharedWork] = field(default_factory=dict[tuple[str, int], SharedWork])
-    """By key and number of parts."""
 
 
 @dataclass(slots=True)
@@ -157,43 +167,54 @@ class BarrierService:
 
     def __init__(self, timeouts: Timeouts) -> None:
         self._timeouts = timeouts
+        # A group whose stream is open counts as alive until it has been silent for this long.
         self._silence_ms = deadlines.SILENCES * max(timeouts.timeout_ms, MIN_ABSENCE_MS)
+        # By replica_id, the open stream that has reported last, with that report.
         self._connections: dict[str, _Connection] = {}
+        # The ``_KEPT_HEADS`` heads that were reported last, oldest first. None stands for the time before the first
+        # step.
         self._by_head: OrderedDict[Head | None, _GroupsAtHead] = OrderedDict()
+        # The last report of a writer that has failed before its first step, and its time. None once it has
+        # restarted.
         self._failed_writer: tuple[BarrierReport, int] | None = None
-        """The last report of a writer that has failed before its first step, and its time. None once it has restarted."""
+        # Before the first step: the barriers that the writer has reached, for each process that was there to see
+        # it.
         self._released: dict[Process, int] = {}
-        """Before the first step: the barriers that the writer has reached, for each process that was there to see it."""
+        # The earliest time for ``_release_late_groups``. It visits all groups, so it does not follow every report.
         self._next_release_ms = 0
-        """A release visits all groups, so it does not follow the report of each one that has finished."""
+        # Whether a process of the group of index 0 has reported before its first step, or has exited.
         self._writer_has_started = False
-        """Whether a process of the group of index 0 has reported before its first step, or has exited."""
+        # The processes that were connected when the launcher last said that it does not start that group again.
         self._without_writer: set[Process] = set()
-        """The processes that were connected when the launcher last said that it does not start that group again."""
+
+    # --- events ---------------------------------------------------------------------------------------------
 
     def report(self, stream: object, report: BarrierReport, now_ms: int) -> None:
         """Record a report that arrived on ``stream``, which identifies the connection."""
         name = report.process.replica_id
         at_head = self._by_head.get(report.head)
         if at_head is None or self._belongs_to_earlier_run(at_head, report):
-            at_head = self._by_head[report.head] = _GroupsAtHead()
+            at_head = _GroupsAtHead()
+            self._by_head[report.head] = at_head
         self._by_head.move_to_end(report.head)
         if len(self._by_head) > _KEPT_HEADS:
             self._by_head.popitem(last=False)
         self._connections[name] = _Connection(stream, report, now_ms)
         at_head.reports[name] = report
-        if report.head is None and report.writer:
+        if report.head is None and report.writer:  # Before the first step, only the writer names one.
             self._writer_has_started = True
             self._failed_writer = (report, now_ms) if START in report.failed else None
             self._released = {other.report.process: report.barriers for other in self._connections.values()}
-        if report.head is not None and FINISHED in report.reached and now_ms >= self._next_release_ms:
+        has_finished = report.head is not None and FINISHED in report.reached
+        if has_finished and now_ms >= self._next_release_ms:
             self._next_release_ms = now_ms + REPORT_EVERY_MS
             self._release_late_groups(at_head)
         self._writer_has_started |= WRITER_SEEN in report.reached
         at_head.written |= report.written
         at_head.absent_since_ms.pop(name, None)
         if report.term > at_head.term or not at_head.writer:
-            at_head.writer, at_head.term = report.writer, report.term
+            at_head.writer = report.writer
+            at_head.term = report.term
 
     def closed(self, stream: object) -> None:
         """Record that a stream has ended."""
@@ -219,45 +240,21 @@ class BarrierService:
         if any(map(is_first_group, names)):
             self._without_writer = {connection.report.process for connection in self._connections.values()}
 
-    def answer(self, report: BarrierReport, view: JobView | None, now_ms: int) -> Answer:
-        """Decide on a report that ``report`` has just recorded. ``view`` is the job's, and is needed only if it waits."""
-        at_head = self._by_head[report.head]
-        if report.work is not None:
-            return self._assign_part(at_head, report, report.work, now_ms)
-        verdict = BarrierAction.CONTINUE
-        awaited = ()
-        if resumed := _RESUMED.fullmatch(report.waits_for):
-            holders = self._holders(Head(int(resumed[1]), int(resumed[2])), view, now_ms)
-            # The quorum may not have lost the asking group's earlier process yet.
-            awaited = tuple(name for name in holders if name != report.process.replica_id)
-            verdict = BarrierAction.RELIEVED if awaited else BarrierAction.CONTINUE
-        elif report.waits_for and report.head is None:
-            verdict, awaited = self._before_first_step(at_head, report, view, now_ms)
-        elif report.waits_for.startswith(OVERDUE):
-            verdict, awaited = self._overdue(at_head, report.waits_for.removeprefix(OVERDUE), view, now_ms)
-        elif resumed_writers := self._resumed_writers(report, now_ms):
-            verdict = BarrierAction.WAIT
-            awaited = resumed_writers
-        elif report.waits_for and report.head is not None:
-            training = _training(view, report.head)
-            names = dict.fromkeys((at_head.writer, *report.members, *at_head.reports))
-            if report.head.digest == LEAVING and self._is_overtaken(report.head, now_ms):
-                verdict = BarrierAction.RELIEVED
-            elif not self._run_continues(report.head, training):
-                paused = self._paused(now_ms)
-                if report.waits_for == WRITER_BARRIER and view is not None:
-                    # Training must not wait for a group that the quorum has lost. A pause of all groups loses none.
-                    paused &= {peer.process.replica_id for peer in view.peers if peer.state != "lost"}
-                alive = training.keys() | paused
-                present = [name for name in names if self._is_present(at_head, name, alive, now_ms)]
-                decide = _at_barrier if report.waits_for in (BARRIER, WRITER_BARRIER) else _at_save
-                verdict, awaited = decide(at_head, report, present)
-            elif report.head.digest == LEAVING:
-                verdict = BarrierAction.RELIEVED
-        return Answer(verdict, at_head.writer, at_head.term, at_head.previous, at_head.complete, awaited)
+    def _belongs_to_earlier_run(self, at_head: _GroupsAtHead, report: BarrierReport) -> bool:
+        """Whether ``at_head`` is left over from a run before that of ``report``.
+
+        A job that is launched again from its last checkpoint has the same head, and must write its output again.
+        """
+        known = at_head.reports.get(report.process.replica_id)
+        if report.committed or (known is not None and known.process == report.process):
+            return False
+        return not any(connection.report.head == report.head for connection in self._connections.values())
 
     def _release_late_groups(self, ended: _GroupsAtHead) -> None:
-        """A group has finished training, so the writer has passed all barriers that precede the first step."""
+        """Release the other groups from all barriers before the first step, because one has finished training.
+
+        The writer must have passed these barriers.
+        """
         # The new process of a group that has finished too belongs to another launch.
         finished = {name for name, report in ended.reports.items() if FINISHED in report.reached}
         self._released = {
@@ -266,66 +263,73 @@ class BarrierService:
             if name not in finished
         }
 
+    # --- answers --------------------------------------------------------------------------------------------
+
+    def answer(self, report: BarrierReport, view: JobView | None, now_ms: int) -> Answer:
+        """Decide on a report that ``report`` has just recorded. ``view`` is the job's, and is needed only if it waits."""
+        at_head = self._by_head[report.head]
+        if report.work is not None:
+            return self._assign_part(at_head, report, report.work, now_ms)
+        verdict, awaited = self._decide(at_head, report, view, now_ms)
+        return Answer(verdict, at_head.writer, at_head.term, at_head.previous, at_head.complete, awaited)
+
     def _assign_part(self, at_head: _GroupsAtHead, report: BarrierReport, work: Work, now_ms: int) -> Answer:
+        """Collect the group's results for ``work``, and give it the next part to compute."""
         shared = at_head.work.setdefault((work.key, work.parts), SharedWork(work.parts, now_ms))
         if len(at_head.work) > _KEPT_WORK:
             del at_head.work[next(iter(at_head.work))]
-        working = [
-            name
-            for name, connection in self._connections.items()
-            if connection.report.head == report.head
-            and (own := connection.report.work)
-            and own.key == work.key
-        ]
+        working: list[str] = []
+        for name, connection in self._connections.items():
+            other = connection.report
+            if other.head == report.head and other.work is not None and other.work.key == work.key:
+                working.append(name)
         part = shared.deal(report.process.replica_id, work.results, working, now_ms)
         verdict = BarrierAction.CONTINUE if shared.is_complete else BarrierAction.WAIT
         return Answer(verdict, part=part, results=dict(shared.results))
 
-    def _belongs_to_earlier_run(self, at_head: _GroupsAtHead, report: BarrierReport) -> bool:
-        """A job that is launched again from its last checkpoint has the same head, and must write its output again."""
-        known = at_head.reports.get(report.process.replica_id)
-        if report.committed or (known is not None and known.process == report.process):
-            return False
-        return not any(connection.report.head == report.head for connection in self._connections.values())
+    def _decide(
+        self, at_head: _GroupsAtHead, report: BarrierReport, view: JobView | None, now_ms: int
+    ) -> _Decision:
+        """Choose the rule for what the group waits for. The decision may make that group the writer."""
+        if not report.waits_for:
+            return BarrierAction.CONTINUE, ()
+        if resumed := _RESUMED.fullmatch(report.waits_for):
+            step, quorum_id = map(int, resumed.groups())
+            holders = self._holders(Head(step, quorum_id), view, now_ms)
+            # The quorum may not have lost the asking group's earlier process yet.
+            others = tuple(name for name in holders if name != report.process.replica_id)
+            return (BarrierAction.RELIEVED if others else BarrierAction.CONTINUE), others
+        if report.head is None:
+            return self._before_first_step(at_head, report, view, now_ms)
+        if report.waits_for.startswith(OVERDUE):
+            return self._at_overdue_save(at_head, report.waits_for.removeprefix(OVERDUE), view, now_ms)
+        if resumed_writers := self._resumed_writers(report, now_ms):
+            return BarrierAction.WAIT, resumed_writers
+        return self._after_step(at_head, report, report.head, view, now_ms)
 
     def _holders(self, head: Head, view: JobView | None, now_ms: int) -> tuple[str, ...]:
         """Return the live groups that hold ``head``'s step, before or after their Manager's shutdown.
 
         They may have fetched it, or trained it again after a total loss.
         """
-        reporting = [
-            name
-            for name, connection in self._connections.items()
-            if (own := connection.report.head) is not None
-            and own.step == head.step
-            and own.digest != LEAVING
-            and self._is_heard(name, now_ms)
-        ]
+        reporting: list[str] = []
+        for name, connection in self._connections.items():
+            own = connection.report.head
+            holds_step = own is not None and own.step == head.step and own.digest != LEAVING
+            if holds_step and self._is_heard(name, now_ms):
+                reporting.append(name)
         quorum = None if view is None else view.quorum
         members = set() if quorum is None else {member.process.replica_id for member in quorum.members}
-        training = [name for name in _training(view, head) if name in members]
+        training = [name for name in _training_steps(view, head) if name in members]
         return tuple(dict.fromkeys((*reporting, *training)))
-
-    def _resumed_writers(self, waiting: BarrierReport, now_ms: int) -> tuple[str, ...]:
-        """Return the first group if it writes the output from the last checkpoint, unaware that ``waiting`` holds the state."""
-        if (
-            waiting.waits_for in ("", WRITER_BARRIER)
-            or waiting.head is None
-            or waiting.head.digest == LEAVING
-        ):
-            return ()
-        return tuple(
-            name
-            for name, connection in self._connections.items()
-            if connection.report.head is None
-            and connection.report.finished_step == waiting.head.step
-            and self._is_heard(name, now_ms)
-        )
 
     def _before_first_step(
         self, at_head: _GroupsAtHead, report: BarrierReport, view: JobView | None, now_ms: int
-    ) -> tuple[BarrierAction, tuple[str, ...]]:
-        """Wait for the writer, and for the groups that have started. The role cannot move: others have skipped its work."""
+    ) -> _Decision:
+        """Decide on a barrier before the first step, which waits for the writer and the groups that have started.
+
+        The writer's role cannot move here, because the others have skipped its work (rule E4).
+        """
         # A group that has reached its first step has passed all these barriers, and so has the writer.
         if view is not None and any(peer.connected and peer.state != "lost" for peer in view.peers):
             return BarrierAction.CONTINUE, ()
@@ -336,24 +340,36 @@ class BarrierService:
         }
         if report.waits_for == LOADING:
             loading = tuple(name for name, other in starting.items() if LOADING in other.reached)
-            return (BarrierAction.WAIT if loading else BarrierAction.CONTINUE), loading
+            return _wait_for(loading)
         if at_head.writer not in starting and not self._writer_has_passed(report, now_ms):
             since_ms = at_head.absent_since_ms.setdefault(at_head.writer, now_ms)
             # A group that has failed, or was removed from a running job, may never start again.
             is_expected = self._failed_writer is None and (view is None or view.quorum is None)
-            is_expected &= not (self._writer_has_started and FINISHED in report.reached)
+            if self._writer_has_started and FINISHED in report.reached:
+                is_expected = False
             limit_ms = deadlines.FIRST_WRITER.ms if is_expected else self._timeouts.timeout_ms
             is_overdue = now_ms - since_ms >= limit_ms
             has_ended = report.process in self._without_writer
             verdict = BarrierAction.NO_WRITER if is_overdue or has_ended else BarrierAction.WAIT
             return verdict, (at_head.writer or "the writer",)
-        awaited = tuple(name for name, other in starting.items() if other.barriers < report.barriers)
-        return (BarrierAction.WAIT if awaited else BarrierAction.CONTINUE), awaited
+        return _wait_for(tuple(name for name, other in starting.items() if other.barriers < report.barriers))
 
-    def _overdue(
+    def _writer_has_passed(self, report: BarrierReport, now_ms: int) -> bool:
+        """Whether an absent writer had reached the barrier of ``report`` in this launch, so that what it prepares exists."""
+        if self._released.get(report.process, -1) >= report.barriers:
+            return True
+        if self._failed_writer is None:
+            return False
+        failed, at_ms = self._failed_writer
+        return failed.barriers >= report.barriers and now_ms - at_ms < self._timeouts.timeout_ms
+
+    def _at_overdue_save(
         self, at_head: _GroupsAtHead, key: str, view: JobView | None, now_ms: int
-    ) -> tuple[BarrierAction, tuple[str, ...]]:
-        """WRITE, unless the save is complete or another group is writing it. The quorum has already chosen who asks."""
+    ) -> _Decision:
+        """Decide whether a new writer must make up for the save ``key``. The quorum has already chosen who asks.
+
+        It must, unless the save is complete or another group is writing it.
+        """
         if key in at_head.written:
             return BarrierAction.CONTINUE, ()
         # Rank 0 of a group that has lost another rank may keep its stream open for a while.
@@ -369,18 +385,38 @@ class BarrierService:
         )
         return (BarrierAction.WAIT if writing else BarrierAction.WRITE), writing
 
-    def _writer_has_passed(self, report: BarrierReport, now_ms: int) -> bool:
-        """Whether an absent writer had reached the barrier of ``report`` in this launch, so that what it prepares exists."""
-        if self._released.get(report.process, -1) >= report.barriers:
-            return True
-        if self._failed_writer is None:
-            return False
-        failed, at_ms = self._failed_writer
-        return failed.barriers >= report.barriers and now_ms - at_ms < self._timeouts.timeout_ms
+    def _resumed_writers(self, waiting: BarrierReport, now_ms: int) -> tuple[str, ...]:
+        """Return the first group if it writes the output from the last checkpoint, unaware that ``waiting`` holds the state."""
+        if waiting.waits_for == WRITER_BARRIER or waiting.head is None or waiting.head.digest == LEAVING:
+            return ()
+        return tuple(
+            name
+            for name, connection in self._connections.items()
+            if connection.report.head is None
+            and connection.report.finished_step == waiting.head.step
+            and self._is_heard(name, now_ms)
+        )
 
-    def _run_continues(self, head: Head, training: Mapping[str, int]) -> bool:
-        """Whether others have taken further steps, so that the asking group merely leaves early."""
-        return any(step > head.step for step in training.values())
+    def _after_step(
+        self, at_head: _GroupsAtHead, report: BarrierReport, head: Head, view: JobView | None, now_ms: int
+    ) -> _Decision:
+        """Decide on a barrier or a save that follows the commit of ``head`` (rules E2-E4)."""
+        has_left = head.digest == LEAVING
+        if has_left and self._is_overtaken(head, now_ms):
+            return BarrierAction.RELIEVED, ()
+        training = _training_steps(view, head)
+        if self._run_continues(head, training):
+            return (BarrierAction.RELIEVED if has_left else BarrierAction.CONTINUE), ()
+        paused = self._paused(now_ms)
+        if report.waits_for == WRITER_BARRIER and view is not None:
+            # Training must not wait for a group that the quorum has lost. A pause of all groups loses none.
+            paused &= {peer.process.replica_id for peer in view.peers if peer.state != "lost"}
+        alive = training.keys() | paused
+        names = dict.fromkeys((at_head.writer, *report.members, *at_head.reports))
+        present = [name for name in names if self._is_present(at_head, name, alive, now_ms)]
+        if report.waits_for in (BARRIER, WRITER_BARRIER):
+            return _at_barrier(at_head, report, present)
+        return _at_save(at_head, report, present)
 
     def _is_overtaken(self, head: Head, now_ms: int) -> bool:
         """Whether groups have left with a later state of the same run, and have saved it or can still do so."""
@@ -395,7 +431,22 @@ class BarrierService:
                 return True
         return False
 
+    def _run_continues(self, head: Head, training: Mapping[str, int]) -> bool:
+        """Whether others have taken further steps, so that the asking group merely leaves early."""
+        return any(step > head.step for step in training.values())
+
+    # --- presence (rule E3) ---------------------------------------------------------------------------------
+
+    def _is_present(self, at_head: _GroupsAtHead, name: str, alive: set[str], now_ms: int) -> bool:
+        """Whether a group that holds the state is alive, or has been absent too briefly to tell."""
+        if self._is_reporting(at_head, name, now_ms) or name in alive:
+            at_head.absent_since_ms.pop(name, None)
+            return True
+        since_ms = at_head.absent_since_ms.setdefault(name, now_ms)
+        return now_ms - since_ms < max(self._timeouts.heartbeat_timeout_ms, MIN_ABSENCE_MS)
+
     def _is_reporting(self, at_head: _GroupsAtHead, name: str, now_ms: int) -> bool:
+        """Whether the group is alive, and its newest report is for this head."""
         connection = self._connections.get(name)
         is_here = connection is not None and connection.report is at_head.reports.get(name)
         return is_here and self._is_heard(name, now_ms)
@@ -412,16 +463,8 @@ class BarrierService:
             if MIN_ABSENCE_MS <= now_ms - connection.heard_ms < self._silence_ms
         }
 
-    def _is_present(self, at_head: _GroupsAtHead, name: str, alive: set[str], now_ms: int) -> bool:
-        """Whether a group that holds the state is alive, or has been absent too briefly to tell."""
-        if self._is_reporting(at_head, name, now_ms) or name in alive:
-            at_head.absent_since_ms.pop(name, None)
-            return True
-        since_ms = at_head.absent_since_ms.setdefault(name, now_ms)
-        return now_ms - since_ms < max(self._timeouts.heartbeat_timeout_ms, MIN_ABSENCE_MS)
 
-
-def _training(view: JobView | None, head: Head) -> dict[str, int]:
+def _training_steps(view: JobView | None, head: Head) -> dict[str, int]:
     """Return the step of each connected group that may hold ``head``. A restarted one that is behind does not."""
     if view is None:
         return {}
@@ -445,7 +488,12 @@ def _training(view: JobView | None, head: Head) -> dict[str, int]:
     }
 
 
-def _barriers(at_head: _GroupsAtHead, name: str) -> int:
+def _wait_for(awaited: tuple[str, ...]) -> _Decision:
+    """Return the decision to wait for ``awaited``, or to continue if it is empty."""
+    return (BarrierAction.WAIT if awaited else BarrierAction.CONTINUE), awaited
+
+
+def _barriers_reached(at_head: _GroupsAtHead, name: str) -> int:
     return at_head.reports[name].barriers if name in at_head.reports else 0
 
 
@@ -461,21 +509,18 @@ def _take_over(at_head: _GroupsAtHead, name: str, complete: bool) -> None:
     at_head.complete &= complete
 
 
-def _at_barrier(
-    at_head: _GroupsAtHead, report: BarrierReport, present: list[str]
-) -> tuple[BarrierAction, tuple[str, ...]]:
+def _at_barrier(at_head: _GroupsAtHead, report: BarrierReport, present: list[str]) -> _Decision:
+    """Decide on a barrier after a step. The asking group takes over from an absent writer (rule E4)."""
     # A writer that has passed the barrier may have finished its script.
-    if at_head.writer not in present and _barriers(at_head, at_head.writer) < report.barriers:
+    if at_head.writer not in present and _barriers_reached(at_head, at_head.writer) < report.barriers:
         _take_over(at_head, report.process.replica_id, complete=False)
     if report.waits_for == WRITER_BARRIER:
         present = [at_head.writer]
-    awaited = tuple(name for name in present if _barriers(at_head, name) < report.barriers)
-    return (BarrierAction.WAIT if awaited else BarrierAction.CONTINUE), awaited
+    return _wait_for(tuple(name for name in present if _barriers_reached(at_head, name) < report.barriers))
 
 
-def _at_save(
-    at_head: _GroupsAtHead, report: BarrierReport, present: list[str]
-) -> tuple[BarrierAction, tuple[str, ...]]:
+def _at_save(at_head: _GroupsAtHead, report: BarrierReport, present: list[str]) -> _Decision:
+    """Decide on a save. The asking group takes over if the writer is absent or has failed (rule E2)."""
     name = report.process.replica_id
     key = report.waits_for
     writer = at_head.writer
@@ -497,8 +542,8 @@ def _at_save(
         return (BarrierAction.WAIT if candidates else BarrierAction.FAILED), candidates
     # A restarted writer that has joined after the last step has skipped that step's saves, whether wanted or not.
     is_late = writer in at_head.reports and report.committed and not at_head.reports[writer].committed
-    if not (reached or is_late) and _barriers(at_head, writer) > report.barriers:
-        return BarrierAction.CONTINUE, ()
+    if not (reached or is_late) and _barriers_reached(at_head, writer) > report.barriers:
+        return BarrierAction.CONTINUE, ()  # The writer has passed this point without saving (rule E2).
     if is_late and writer in present and _is_saving(at_head.reports[writer]):
         return BarrierAction.WAIT, (writer,)
     _take_over(at_head, name, complete=reached)

@@ -30,13 +30,14 @@ def choose_base(q_last: Quorum, evidence: Sequence[Position]) -> Base:
     committed = [p.head for p in evidence if p.head.quorum_id == q_last.id]
     head = max(committed, key=lambda h: h.step, default=q_last.base)
     next_vote = Vote(head.step + 1, q_last.id)
+    # A member that is missing may have seen all votes and committed, and no evidence rules that out.
     if all(p.voted == next_vote for p in evidence):
         return Base(Head(next_vote.step, q_last.id), rolled_forward=True)
     return Base(head, rolled_forward=False)
 
 
 def holds(position: Position, base: Head) -> bool:
-    """True if this member has the state of ``base`` or everything it needs to commit it (rule L4).
+    """Return True if this member has the state of ``base`` or everything it needs to commit it (rule L4).
 
     It must be in sync either way: a joiner that voted holds the averages of the step, but not the state to apply
     them to.

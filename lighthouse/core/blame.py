@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple
 
 from lighthouse.common.messages import Process, Quorum
 from lighthouse.core.peer import Peer
@@ -11,6 +12,19 @@ from lighthouse.core.peer import Peer
 MAX_DELAY_MS = 600_000
 EVERYBODY = ""
 """Placeholder replica_id that is evicted when no member can be spared. It delays the next quorum."""
+
+
+class _Fault(NamedTuple):
+    """A report that ``reporter`` could not work with ``peer``."""
+
+    quorum_id: int
+    reporter: str
+    peer: str
+
+    @property
+    def ends(self) -> tuple[str, str]:
+        """The two ends of the failed link, the reporter first."""
+        return self.reporter, self.peer
 
 
 def last_to_reconnect(peers: Iterable[Peer], now_ms: int) -> Process | None:
@@ -25,42 +39,44 @@ class Blame:
 
     def __init__(self, first_delay_ms: int) -> None:
         self._first_delay_ms = first_delay_ms
-        self._faults: dict[tuple[int, str, str], str] = {}
-        """The reason for each fault in the recent quorums, keyed by quorum id, reporter and suspected member."""
+        # The reason for each fault that names a peer. ``quorum_ended`` keeps those of the last two quorums, and
+        # none after a commit.
+        self._faults: dict[_Fault, str] = {}
+        # By quorum id and reporter, the reason for each fault that names no peer. Kept as long as ``_faults``.
         self._unnamed: dict[int, dict[str, str]] = {}
-        """By quorum id and reporter, the reason for each fault in the recent quorums that names no peer."""
+        # The id of the quorum that was last passed to ``quorum_ended``.
         self._ended_id = 0
+        # The members of the last two quorums in a row that committed nothing, and whether each held the state. A
+        # commit or an eviction clears it.
         self._fruitless: deque[frozenset[tuple[Process, bool]]] = deque(maxlen=2)
-        """The members of the last quorums that committed nothing, and whether each held the state."""
+        # The members of the last failed quorums that had a fault and no joiner. These need not be consecutive.
         self._holders_failed: deque[frozenset[Process]] = deque(maxlen=2)
-        """The members of the last failed quorums that had a fault and no joiner. These need not be consecutive."""
+        # The failed links of the groups that were evicted since the last commit.
         self._evicted_links: set[frozenset[str]] = set()
-        """The failed links of the groups that were evicted since the last commit."""
+        # The last delay of each group that has been evicted and has not committed since. The next one is twice as
+        # long.
         self._delay_ms: dict[str, int] = {}
+        # When each group's last delay ends. Entries stay after that time.
         self._out_until_ms: dict[str, int] = {}
+        # Evicted groups that have yet to reach every member. Used as an ordered set.
+        # Invariant: each of them is in ``_out_until_ms``, and ``EVERYBODY`` is not among them.
         self._unprobed: dict[str, None] = {}
-        """Evicted groups that have yet to reach every member."""
+
+    # --- recording failures ---------------------------------------------------------------------------------
 
     def fault(self, quorum_id: int, reporter: str, peer: str, reason: str = "") -> None:
         """Record that ``reporter`` could not work with ``peer`` under ``quorum_id``."""
-        self._faults.setdefault((quorum_id, reporter, peer), reason)
+        self._faults.setdefault(_Fault(quorum_id, reporter, peer), reason)
 
     def unnamed_fault(self, quorum_id: int, reporter: str, reason: str) -> None:
         """Record a fault of ``quorum_id`` that names no peer."""
         self._unnamed.setdefault(quorum_id, {}).setdefault(reporter, reason)
 
-    def _sole_reporter(self) -> str | None:
-        """Return the member that has reported all faults without a peer, if two quorums had such faults."""
-        reporters = {reporter for faults in self._unnamed.values() for reporter in faults}
-        return reporters.pop() if len(reporters) == 1 and len(self._unnamed) > 1 else None
-
-    def has_evidence(self, replica_id: str) -> bool:
-        """Return whether the recent faults single out ``replica_id``, or a link of it."""
-        return replica_id == self._sole_reporter() or any(replica_id in key[1:] for key in self._faults)
-
     def quorum_ended(self, quorum: Quorum, committed: bool) -> None:
         """Record whether ``quorum`` committed anything. Call once, when the next quorum is formed."""
-        self._faults = {key: reason for key, reason in self._faults.items() if key[0] >= self._ended_id}
+        self._faults = {
+            fault: reason for fault, reason in self._faults.items() if fault.quorum_id >= self._ended_id
+        }
         self._unnamed = {key: faults for key, faults in self._unnamed.items() if key >= self._ended_id}
         self._ended_id = quorum.id
         if committed:
@@ -73,21 +89,12 @@ class Blame:
                 self._delay_ms.pop(replica_id, None)
         else:
             self._fruitless.append(frozenset((m.process, m.contributor) for m in quorum.members))
-            if all(m.contributor for m in quorum.members) and any(
-                key[0] == quorum.id for key in self._faults
-            ):
+            had_only_holders = all(m.contributor for m in quorum.members)
+            had_fault = any(fault.quorum_id == quorum.id for fault in self._faults)
+            if had_only_holders and had_fault:
                 self._holders_failed.append(frozenset(m.process for m in quorum.members))
 
-    def failures(self, members: Sequence[Process], holders: Collection[Process]) -> int:
-        """How many of the last two quorums in a row had these members in these roles, and committed nothing.
-
-        A death changes the members, and a finished recovery changes the roles, so neither counts. Holders that have
-        failed twice without any joiner count as two failures.
-        """
-        if self._fail_alone(holders):
-            return 2
-        seats = frozenset((member, member in holders) for member in members)
-        return self._fruitless.count(seats) if self._fruitless and self._fruitless[-1] == seats else 0
+    # --- choosing a member ----------------------------------------------------------------------------------
 
     def candidates(self, members: Sequence[Process], holders: Collection[Process]) -> list[Process]:
         """Return the candidates for eviction, in member order; empty if the members may try again.
@@ -97,15 +104,31 @@ class Blame:
         last eviction is evicted after one failure. But if the holders have failed twice without a joiner, evicting a
         joiner again cannot help.
         """
-        if self._fail_alone(holders):
+        if self._holders_failed_twice(holders):
             return [member for member in members if member in holders]
         failures = self.failures(members, holders)
+        if failures == 0:
+            return []
         joiners = [m for m in members if m not in holders]
         if failures == 1:
             return [joiner for joiner in joiners if joiner.replica_id in self._delay_ms]
-        return (joiners or list(members)) if failures else []
+        return joiners or list(members)
 
-    def _fail_alone(self, holders: Collection[Process]) -> bool:
+    def failures(self, members: Sequence[Process], holders: Collection[Process]) -> int:
+        """Return how many of the last two quorums in a row had these members in these roles, and committed nothing.
+
+        A death changes the members, and a finished recovery changes the roles, so neither counts. Holders that have
+        failed twice without any joiner count as two failures.
+        """
+        if self._holders_failed_twice(holders):
+            return 2
+        roles = frozenset((member, member in holders) for member in members)
+        if not self._fruitless or self._fruitless[-1] != roles:
+            return 0
+        return self._fruitless.count(roles)
+
+    def _holders_failed_twice(self, holders: Collection[Process]) -> bool:
+        """Return whether exactly these holders have failed twice in quorums without a joiner."""
         return len(holders) > 1 and self._holders_failed.count(frozenset(holders)) == 2
 
     def most_blamed(
@@ -125,9 +148,11 @@ class Blame:
         """
         names = {m.replica_id for m in members}
         faults = Counter(
-            (accuser, other) for _, accuser, other in self._faults if accuser in names and other in names
+            fault.ends for fault in self._faults if fault.reporter in names and fault.peer in names
         )
-        links = Counter(name for link in {*map(frozenset, faults), *self._evicted_links} for name in link)
+        failed_links = {frozenset(ends) for ends in faults} | self._evicted_links
+        # Each of these counts is by replica_id.
+        links = Counter(name for link in failed_links for name in link)
         accusers = Counter(peer for _, peer in faults)
         mutual = Counter(peer for reporter, peer in faults if (peer, reporter) in faults)
         votes = Counter(peer for _, peer in faults.elements())
@@ -140,7 +165,30 @@ class Blame:
             is_sole_reporter = name == sole_reporter
             return links[name], has_two_accusers, is_unsteady_end, votes[name], mutual[name], is_sole_reporter
 
-        return max(reversed(candidates), key=suspicion)
+        return max(reversed(candidates), key=suspicion)  # ``max`` returns the first of equals.
+
+    def has_evidence(self, replica_id: str) -> bool:
+        """Return whether the recent faults single out ``replica_id``, or a link of it."""
+        return replica_id == self._sole_reporter() or any(replica_id in fault.ends for fault in self._faults)
+
+    def evidence(self, replica_id: str) -> str:
+        """Describe the most frequent fault that ``replica_id`` reported or was named in."""
+        reasons = {fault.ends: reason for fault, reason in self._faults.items() if replica_id in fault.ends}
+        if not reasons and replica_id == self._sole_reporter():
+            return f"only {replica_id} reported faults: {self._unnamed[max(self._unnamed)][replica_id]}"
+        if not reasons:
+            return f"no reported fault involves {replica_id}"
+        counts = Counter(fault.ends for fault in self._faults if fault.ends in reasons)
+        (reporter, peer), count = counts.most_common()[0]
+        noun = "faults" if count > 1 else "fault"
+        return f"{reporter} blamed {peer} in {count} {noun}: {reasons[reporter, peer]}"
+
+    def _sole_reporter(self) -> str | None:
+        """Return the member that has reported all faults without a peer, if two quorums had such faults."""
+        reporters = {reporter for faults in self._unnamed.values() for reporter in faults}
+        return reporters.pop() if len(reporters) == 1 and len(self._unnamed) > 1 else None
+
+    # --- eviction and readmission ---------------------------------------------------------------------------
 
     def leave_out(self, replica_id: str, now_ms: int) -> int:
         """Evict ``replica_id`` for a delay that doubles with each repetition. Return the delay in milliseconds."""
@@ -149,7 +197,9 @@ class Blame:
         self._out_until_ms[replica_id] = now_ms + delay_ms
         if replica_id != EVERYBODY:
             self._unprobed[replica_id] = None
-            self._evicted_links |= {frozenset(key[1:]) for key in self._faults if replica_id in key[1:]}
+            self._evicted_links |= {
+                frozenset(fault.ends) for fault in self._faults if replica_id in fault.ends
+            }
         self._fruitless.clear()
         if len(self._holders_failed) == 2:
             self._holders_failed.clear()
@@ -159,29 +209,15 @@ class Blame:
         """Return whether ``replica_id`` is evicted and not yet readmitted."""
         return replica_id in self._unprobed or now_ms < self._out_until_ms.get(replica_id, 0)
 
+    def readmissions_ms(self) -> Iterable[int]:
+        """Return the time at which each evicted group's delay ends."""
+        return self._out_until_ms.values()
+
     def awaiting_probe(self, now_ms: int) -> list[str]:
-        """The evicted groups whose delay is over."""
+        """Return the evicted groups whose delay is over."""
         return [name for name in self._unprobed if self._out_until_ms[name] <= now_ms]
 
     def readmit(self, replica_id: str) -> None:
         """End the eviction of a group that ``awaiting_probe`` has returned."""
         del self._unprobed[replica_id]
         self._evicted_links = {link for link in self._evicted_links if replica_id not in link}
-
-    def readmissions_ms(self) -> Iterable[int]:
-        """Return the time at which each evicted group's delay ends."""
-        return self._out_until_ms.values()
-
-    def evidence(self, replica_id: str) -> str:
-        """Describe the most frequent fault that ``replica_id`` reported or was named in."""
-        reasons = {key[1:]: reason for key, reason in self._faults.items() if replica_id in key[1:]}
-        if not reasons and replica_id == self._sole_reporter():
-            return f"only {replica_id} reported faults: {self._unnamed[max(self._unnamed)][replica_id]}"
-        if not reasons:
-            return f"no reported fault involves {replica_id}"
-        (reporter, peer), count = Counter(
-            key[1:] for key in self._faults if key[1:] in reasons
-        ).most_common()[0]
-        return (
-            f"{reporter} blamed {peer} in {count} fault{'s' if count > 1 else ''}: {reasons[reporter, peer]}"
-        )

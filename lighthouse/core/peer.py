@@ -50,59 +50,74 @@ class Peer:
 
     process: Process
     address: str
+    # When the peer's last message arrived, or when its stream broke. After a pause of the Lighthouse, it is reset
+    # for all connected peers.
     heard_ms: int
-    """When the peer's last message arrived, or when its stream broke."""
+    # When the peer's training thread last made progress.
     moved_ms: int
-    """When the peer's training thread last made progress."""
+    # ``Admission`` sets it for each new stream, and ``FailureDetector`` makes all other transitions.
     liveness: Liveness = Liveness.EXPECTED
+    # Why the peer was last declared lost. It is not cleared by a reconnect, so read it only while ``lost``.
     lost_because: str | None = None
+    # The deadline to reconnect after all members were silent or a handshake was incomplete. One per handshake.
     back_by_ms: int | None = None
-    """The deadline to reconnect after all members were silent or a handshake was incomplete. One per handshake."""
+    # A fault in the current quorum blames this peer, so it is lost as soon as its stream breaks. Its next handshake
+    # clears it, and so does a new quorum with it. This is unrelated to the suspects of rule L17.
     suspected: bool = False
-    """A fault in the current quorum blames this peer, so it is lost as soon as its stream breaks."""
+    # From the last hello or quorum request. Heartbeats update only its progress, so during training its head is
+    # outdated.
     position: Position = NOWHERE
+    # When the training thread began to wait for other groups; None if it is not waiting.
     waiting_since_ms: int | None = None
-    """When the training thread began to wait for other groups; None if it is not waiting."""
-    first_wait: tuple[int, int] = (-1, 0)
-    """The last step at which the training thread was seen to wait, and when it first did so at that step."""
+    # The last step at which the training thread was seen to wait.
+    waited_at_step: int = -1
+    # When it first waited at that step. Unlike ``waiting_since_ms``, this outlasts progress within the step.
+    first_wait_ms: int = 0
+    # When a member began a wait for this process that has timed out. Progress resets it.
     awaited_since_ms: int = NEVER_MS
-    """When a member began a wait for this process that has timed out. Progress resets it."""
+    # Others have waited too long for the training thread. Independent of the stream, and kept across reconnects.
     overdue: bool = False
-    """Others have waited too long for the training thread. Independent of the stream, and kept across reconnects."""
+    # The peer has been in a quorum, so its requests count only if it has fenced the last one (rule L3). It never
+    # becomes False again.
     had_quorum: bool = False
-    """The peer has been in a quorum, so its requests count only if it has fenced the last one (rule L3)."""
-    protocol: int | None = None
-    """The peer's protocol version; None until its hello arrives."""
-    timeout_ms: int = 0
-    """The peer's own ``timeout_ms`` setting; see ``Timeouts.for_trainer``."""
-    predecessor: str = ""
-    """The incarnation that it was started to replace (rule L11), or empty."""
-    build_ahead_ms: int = 0
-    """See ``Hello``."""
-    link_tests: LinkTestInfo | None = None
-    """See ``Hello``."""
-    starting_groups: int = 0
-    """See ``Hello``."""
-    reached: frozenset[Process] = frozenset()
-    """While it is evicted: the members that its last probe reached (rule L8)."""
-    unreached: tuple[Member, ...] = ()
-    reconnected_ms: int | None = None
-    """When it last replaced a stream to this Lighthouse, which is a sign of a bad network (rule L8)."""
-
-    # The remaining fields belong to the newest session.
-    session: int = -1
-    adopted: Quorum | None = None
-    """The adopted quorum that the peer reported in its hello."""
+    # The last quorum with this peer that was passed to ``Roster.expect``. It may be set before the peer's hello.
     listed_in: Quorum | None = None
-    """The last quorum with this peer that was passed to ``Roster.expect``. It may be set before the peer's hello."""
+    # The peer's protocol version; None until its hello arrives.
+    protocol: int | None = None
+    # The peer's own ``timeout_ms`` setting; see ``Timeouts.for_trainer``.
+    timeout_ms: int = 0
+    # The incarnation that it was started to replace (rule L11), or empty.
+    predecessor: str = ""
+    # See ``Hello``.
+    build_ahead_ms: int = 0
+    # See ``Hello``.
+    link_tests: LinkTestInfo | None = None
+    # See ``Hello``.
+    starting_groups: int = 0
+    # While it is evicted: the members that its last probe reached (rule L8).
+    reached: frozenset[Process] = frozenset()
+    # The members that its last probe could not reach. Kept so that the same result is announced only once.
+    unreached: tuple[Member, ...] = ()
+    # When it last replaced a stream to this Lighthouse, which is a sign of a bad network (rule L8).
+    reconnected_ms: int | None = None
+
+    # --- the newest session ---
+
+    # The number of the newest stream; -1 before the first hello. It only grows.
+    session: int = -1
+    # The adopted quorum that the peer reported in its hello.
+    adopted: Quorum | None = None
+    # The last quorum sent on this session, so that none is sent twice.
     offered: Quorum | None = None
-    """The last quorum sent to the peer."""
+    # The last revocation sent on this session. Only a later or more urgent one follows it.
     revoked: Revoke | None = None
-    """The last revocation sent to the peer."""
+    # The quorum request that has not been answered yet. A new quorum with this peer clears it.
+    # Invariant: it is None unless the peer is connected (rule L3).
     request: QuorumRequest | None = None
+    # When the peer's request became valid. It means nothing unless ``Roster.counts`` holds.
     requested_ms: int = 0
+    # When to request the next probe from the peer, if it is evicted.
     probe_ms: int = 0
-    """When to request the next probe from the peer, if it is evicted."""
 
     @property
     def replica_id(self) -> str:
@@ -142,7 +157,9 @@ class Pending:
     process: Process
     session: int
     hello: Hello
+    # OPENING or PRESENT. The peer inherits it when the process is accepted.
     liveness: Liveness = Liveness.OPENING
+    # A quorum request that has arrived meanwhile. It takes effect when the process is accepted.
     request: QuorumRequest | None = None
+    # When the old incarnation was pinged on its current stream; None if it has not been.
     ping_ms: int | None = None
-    """When the old incarnation was pinged on its current stream."""

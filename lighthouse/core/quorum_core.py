@@ -1,5 +1,9 @@
 """The quorum core of one job: a pure state machine from events and time to effects (rules L1-L18, R1-R4).
 
+``note`` records an event, and ``tick`` applies the rules to the resulting state (``_apply_rules``). A change of
+membership has three stages: ``_open_round`` revokes the last quorum, ``_form`` plans the next one once the members have
+sent their quorum requests, and ``_install`` stores and sends it.
+
 ``now_ms`` is the Lighthouse's running time (``RunningClock``), so a pause of the Lighthouse does not count as silence
 of its peers.
 """
@@ -76,13 +80,16 @@ class QuorumCore:
 
     def __init__(self, config: CoreConfig, record: Record | None, clock_seconds: float, now_ms: int) -> None:
         self.config = config
+        # The epoch of this core's last write, or before ``start`` that of the loaded record. A different epoch in
+        # the store means that this core was superseded (F19).
+        # Invariant: it is at most ``epoch``.
         self.stored_epoch = record.epoch if record is not None else None
-        """The epoch of this core's last write. A different epoch in the store means that it was superseded (F19)."""
         self._ids = QuorumIds(self.stored_epoch, clock_seconds)
         self._timer = Timer(now_ms)
         self._roster = Roster(config, self._timer)
         self._detector = FailureDetector(self._roster)
         self._decisions = DecisionLog(self._roster)
+        # ``Runs.finished`` as of the last write. A difference causes another write.
         self._stored_finished = record.finished if record is not None else None
         self._runs = Runs(self._roster, self._decisions, self._stored_finished)
         self._admission = Admission(self._roster, self._detector, self._runs)
@@ -93,28 +100,77 @@ class QuorumCore:
         self._preparation = Preparation(self._roster, self._suspects)
         self._pause_grace = PauseGrace(self._roster)
         self._finishing_groups = FinishingGroups(config.timeouts)
+        # The round that is forming the next quorum, or None while the last quorum is in force. ``_open_round`` sets
+        # it, and only a new last quorum clears it, so a round is never called off.
+        # Invariant: after the rules have run, a missing member implies a round, unless ``_reported`` is set.
         self._round: QuorumRound | None = None
+        # Describes the newest fault that a member has reported under the last quorum. It makes the round urgent,
+        # and stays until there is a new last quorum.
         self._fault: str | None = None
+        # The highest step known on the lineage of the last quorum, from which the size of a total loss is computed.
+        # Each new last quorum resets it to its base. Otherwise it only grows.
         self._highest_step = 0
+        # The id of the last quorum that was announced as forgotten, because no process reports it.
         self._forgotten_id: int | None = None
-        """The id of the last quorum that was announced as forgotten, because no process reports it."""
+        # The newest quorum that a process reports, if it is newer than the last one: the store was lost or is
+        # outdated (rule R2). ``_adopt_reported`` makes it the last one.
+        # Invariant: while it is set, no round opens and no quorum forms.
         self._reported: Quorum | None = None
-        """A quorum that a member reports, and that is newer than the last one (rule R2)."""
+        # When ``_reported`` last changed from None. A still newer report does not restart the wait.
         self._reported_ms = now_ms
+        # The replica ids of the quorum that the last ``_install`` replaced, keyed by that quorum's id. It has at
+        # most one entry, and serves to accept faults that arrive late.
         self._previous: dict[int, set[str]] = {}
-        """The replica ids of the quorum before the last one, keyed by that quorum's id."""
+        # For each member, the id of the quorum since which it has been a member continuously.
+        # Invariant: its keys are those of ``ranks``.
         self._member_since: dict[Process, int] = {}
-        """For each member, the id of the quorum since which it has been a member continuously."""
         if record is not None and record.q_last is not None:
-            self._set_last(record.q_last)
-            self._roster.gone.update(record.gone)
-            if record.ended:
-                self._roster.gone.update((m.process, LEFT) for m in record.q_last.members)
-            self._roster.expect(record.q_last)
-            self._ids.highest = record.q_last.id
-            self._decisions.log(f"restored quorum {quorum_number(record.q_last.id)} from the store")
+            self._restore(record, record.q_last)
 
-    # --- interface for the shell ----------------------------------------------------------------------------
+    def _restore(self, record: Record, q_last: Quorum) -> None:
+        """Resume the stored quorum, and give its members time to reconnect (rule R1)."""
+        self._set_last(q_last)
+        self._roster.gone.update(record.gone)
+        if record.ended:
+            self._roster.gone.update((member.process, LEFT) for member in q_last.members)
+        self._roster.expect(q_last)
+        self._ids.highest = q_last.id
+        self._decisions.log(f"restored quorum {quorum_number(q_last.id)} from the store")
+
+    # --- events and time ------------------------------------------------------------------------------------
+
+    def start(self) -> list[Effect]:
+        """Claim the epoch, and return the core's first effects."""
+        self._store()
+        self._advance()
+        return self._take_effects()
+
+    def handle(self, event: Event, now_ms: int) -> list[Effect]:
+        """Process an event, and return the effects to carry out, in order."""
+        if self.note(event, now_ms):
+            self._advance()
+        return self._take_effects()
+
+    def note(self, event: Event, now_ms: int) -> bool:
+        """Record an event and defer the decisions to the next ``tick``. Return False if there is nothing to decide.
+
+        The rules depend only on the state, so one evaluation can cover many events. Each evaluation is linear in the
+        number of members.
+        """
+        self._timer.now_ms = now_ms
+        return self._record_event(event)
+
+    def tick(self, now_ms: int) -> list[Effect]:
+        """Advance the time, apply the rules, and return the effects."""
+        self._timer.now_ms = now_ms
+        self._advance()
+        return self._take_effects()
+
+    def deadline_ms(self) -> int | None:
+        """Return the latest time at which to call ``tick``, or None if nothing is due before the next event."""
+        return self._timer.next_ms if self._timer.next_ms < NEVER_MS else None
+
+    # --- queries --------------------------------------------------------------------------------------------
 
     @property
     def q_last(self) -> Quorum | None:
@@ -131,54 +187,49 @@ class QuorumCore:
         """The epoch of the ids that this core hands out."""
         return self._ids.epoch
 
-    def start(self) -> list[Effect]:
-        """Claim the epoch, and return the core's first effects."""
-        self._store()
-        self._advance()
-        return self._take()
-
-    def handle(self, event: Event, now_ms: int) -> list[Effect]:
-        """Process an event, and return the effects to carry out, in order."""
-        if self.note(event, now_ms):
-            self._advance()
-        return self._take()
-
-    def note(self, event: Event, now_ms: int) -> bool:
-        """Record an event and defer the decisions to the next ``tick``. Return False if there is nothing to decide.
-
-        The rules depend only on the state, so one evaluation can cover many events. Each evaluation is linear in the
-        number of members.
-        """
-        self._timer.now_ms = now_ms
-        return self._apply(event)
-
-    def tick(self, now_ms: int) -> list[Effect]:
-        """Advance the time, apply the rules, and return the effects."""
-        self._timer.now_ms = now_ms
-        self._advance()
-        return self._take()
-
-    def deadline_ms(self) -> int | None:
-        """Return the latest time at which to call ``tick``, or None if nothing is due before the next event."""
-        return self._timer.next_ms if self._timer.next_ms < NEVER_MS else None
-
-    def decision_log(self) -> list[str]:
-        """Return the most recent decisions, one line each."""
-        return self._decisions.lines()
-
     def view(self, now_ms: int) -> JobView:
-        """Return a snapshot of the job for status displays and tools."""
-        reason, awaited = (self._round.reason, self._round.awaited) if self._round else ("", ())
-        waiting = forming.awaited_text(self._roster, awaited) if awaited else self._decisions.waiting
+        """Return the state of the job for status displays and tools."""
+        round_ = self._round
+        reason = round_.reason if round_ else ""
+        waiting = self._decisions.waiting
+        if round_ and round_.awaited:
+            # Requests shrink this set without a new decision, so the recorded text may be outdated.
+            waiting = forming.awaited_text(self._roster, round_.awaited)
         peers = _peer_views(self._roster, self._suspects, now_ms)
         decisions = tuple(self.decision_log())
         return JobView(
             self.epoch, self.q_last, reason, waiting, peers, decisions, self._runs.late_groups(now_ms)
         )
 
+    def decision_log(self) -> list[str]:
+        """Return the most recent decisions, one line each."""
+        return self._decisions.lines()
+
     def version_conflict(self, process: Process, hello: Hello) -> str | None:
-        """Why ``process`` would be refused for its protocol version (rule L7), or None."""
+        """Return why ``process`` would be refused for its protocol version (rule L7), or None."""
         return self._admission.version_conflict(process, hello)
+
+    def gone_because(self, process: Process) -> str | None:
+        """Return why ``process`` was permanently removed, or None if it was not."""
+        return self._roster.gone.get(process)
+
+    def is_outsider(self, process: Process) -> bool:
+        """Return True if the process was rejected, or may still be because its name is taken."""
+        pending = self._roster.pending.get(process.replica_id)
+        return process in self._roster.rejected or (pending is not None and pending.process == process)
+
+    def knows(self, process: Process) -> bool:
+        """Return True if the process has connected or is in a quorum. An empty incarnation matches any."""
+        return self._find(process) is not None
+
+    def _find(self, wanted: Process) -> Process | None:
+        """Return the known process that matches ``wanted``. For an empty incarnation, members come first."""
+        members = (member for quorum in (self.q_last, self._reported) if quorum for member in quorum.members)
+        for known in (*members, *self._roster.peers.values()):
+            if wanted in (known.process, Process(known.process.replica_id, "")):
+                return known.process
+        is_pending = any(wanted == pending.process for pending in self._roster.pending.values())
+        return wanted if is_pending else None
 
     def validate(self) -> None:
         """Raise AssertionError if the state breaks an invariant."""
@@ -198,17 +249,13 @@ class QuorumCore:
             assert self._round or self._reported or not rounds.missing_member(roster), "a loss opens a round"
         assert self.stored_epoch is None or self.stored_epoch <= self.epoch
 
-    # --- events ---------------------------------------------------------------------------------------------
+    # --- recording an event ---------------------------------------------------------------------------------
 
-    def _apply(self, event: Event) -> bool:
+    def _record_event(self, event: Event) -> bool:
         """Record the event. Return True if it may change a decision."""
         match event:
             case Connected(process, session, hello):
-                is_forgotten = self._roster.peer(process) is None
-                if peer := self._admission.on_hello(Pending(process, session, hello)):
-                    self._learn(peer, peer.adopted)
-                    if is_forgotten and peer.phase != SILENT and self._pause_grace.was_with_members(process):
-                        peer.overdue = False  # It has paused, and is not the hung group of F71.
+                self._on_hello(Pending(process, session, hello))
             case Received():
                 return self._on_message(event)
             case Ponged(process, session):
@@ -234,9 +281,21 @@ class QuorumCore:
                 self._decisions.log("this Lighthouse was paused: giving the members time to reconnect")
         return True
 
+    def _on_hello(self, new: Pending) -> None:
+        """Pass a new stream to admission control, and record what the process reports if it is accepted."""
+        was_unknown = self._roster.peer(new.process) is None
+        peer = self._admission.on_hello(new)
+        if peer is None:
+            return
+        self._record_report(peer, peer.adopted)
+        if was_unknown and peer.phase != SILENT and self._pause_grace.was_with_members(new.process):
+            peer.overdue = False  # It has paused, and is not the hung group of F71.
+
     def _on_message(self, event: Received) -> bool:
+        """Record a message, unless its session is outdated. Return True if it may change a decision."""
         key = (event.process, event.session)
-        match self._roster.on_session(*key) or self._roster.pending_on_session(*key), event.message:
+        sender = self._roster.on_session(*key) or self._roster.pending_on_session(*key)
+        match sender, event.message:
             case Peer() as peer, Heartbeat(progress):
                 self._count_steps(peer, progress.step)
                 return self._detector.on_heartbeat(peer, progress)
@@ -258,8 +317,9 @@ class QuorumCore:
             case Pending() as pending, Heartbeat():
                 pending.liveness = Liveness.PRESENT
             case Pending() as pending, QuorumRequest() as request:
-                pending.request = request
+                pending.request = request  # ``_admit_pending`` records it once the process is accepted.
                 if pending.process in self._roster.standbys:
+                    # A standby claims its group's name with its first request (rule L9).
                     if peer := self._admission.claim(pending):
                         self._on_request(peer, request)
                     return True
@@ -276,21 +336,23 @@ class QuorumCore:
             peer.requested_ms = self._timer.now_ms  # A repeated request does not restart the timer.
         peer.request = request
         self._detector.on_position(peer, request.position)
-        self._learn(peer, None)
+        self._record_report(peer, None)
         if request.leaving and peer.phase == FINISHED:
             self._runs.closing(peer)
         round_ = self._round
         if round_ is None or round_.first_request_ms == NEVER_MS or not self._roster.counts(peer):
             return True
         round_.awaited.discard(peer)
-        return not (round_.awaited and self._roster.is_member(peer))
+        awaits_other_members = bool(round_.awaited) and self._roster.is_member(peer)
+        return not awaits_other_members
 
     def _on_fault(self, peer: Peer, fault: Fault) -> None:
+        """Record a member's report that it could not complete a step with the others (rules L2, L6, L8)."""
         self._detector.on_message(peer)
         reporter = self._roster.name_of(peer.process)
         if self.q_last is not None and fault.quorum_id == self.q_last.id and self._roster.is_member(peer):
-            named = self._roster.peers.get(fault.peer or "", peer)
-            if named is not peer and self._roster.is_member(named):
+            named = self._roster.peers.get(fault.peer or "")
+            if named is not None and named is not peer and self._roster.is_member(named):
                 named.suspected = True
                 self._detector.on_fault(peer, named)
                 self._blame.fault(
@@ -307,6 +369,7 @@ class QuorumCore:
             self._blame.fault(fault.quorum_id, reporter, fault.peer, fault.reason)
 
     def _on_exit(self, process: Process) -> None:
+        """Retire a process whose exit was reported. An empty incarnation means the current one."""
         self._finishing_groups.exited(process)
         exited = process if process.incarnation else self._find(process)
         if exited is not None and exited not in self._roster.gone:
@@ -314,25 +377,27 @@ class QuorumCore:
             if exited in self._roster.ranks:
                 self._store()  # The launcher reports an exit only once, and this Lighthouse may restart soon.
 
-    def gone_because(self, process: Process) -> str | None:
-        """Return why ``process`` was permanently removed, or None if it was not."""
-        return self._roster.gone.get(process)
-
-    def is_outsider(self, process: Process) -> bool:
-        """Return True if the process was rejected, or may still be because its name is taken."""
-        pending = self._roster.pending.get(process.replica_id)
-        return process in self._roster.rejected or (pending is not None and pending.process == process)
-
-    def knows(self, process: Process) -> bool:
-        """Return True if the process has connected or is in a quorum. An empty incarnation matches any."""
-        return self._find(process) is not None
-
-    def _find(self, wanted: Process) -> Process | None:
-        members = (member for quorum in (self.q_last, self._reported) if quorum for member in quorum.members)
-        for known in (*members, *self._roster.peers.values()):
-            if wanted in (known.process, Process(known.process.replica_id, "")):
-                return known.process
-        return wanted if any(wanted == pending.process for pending in self._roster.pending.values()) else None
+    def _record_report(self, peer: Peer, quorum: Quorum | None) -> None:
+        """Record the ids, steps and quorum that a peer reports."""
+        position = peer.position
+        self._ids.observe(position.fenced_id)
+        for head in filter(None, (position.head, position.disk_head)):
+            self._ids.observe(head.quorum_id)
+        self._count_steps(peer, position.head.step)
+        if quorum is None:
+            return
+        self._ids.observe(quorum.id)
+        newest = self._reported or self.q_last
+        is_newer = newest is None or newest.id < quorum.id
+        is_plausible = quorum.id <= self._ids.highest  # ``observe`` ignores an id that no id could follow.
+        if is_newer and is_plausible:
+            if self._reported is None:
+                self._reported_ms = self._timer.now_ms
+            self._reported = quorum
+            self._roster.expect(quorum)
+            self._decisions.log(
+                f"{peer.process} reports quorum {quorum_number(quorum.id)}, which the store lacks"
+            )
 
     def _count_steps(self, peer: Peer, step: int) -> None:
         """Track the highest step, to report how many steps a total loss costs.
@@ -347,27 +412,7 @@ class QuorumCore:
         if self.q_last is None or head.quorum_id == self.q_last.id or moved_on:
             self._highest_step = max(self._highest_step, step)
 
-    def _learn(self, peer: Peer, quorum: Quorum | None) -> None:
-        """Record the ids, steps and quorum that a peer reports."""
-        position = peer.position
-        self._ids.observe(position.fenced_id)
-        for head in filter(None, (position.head, position.disk_head)):
-            self._ids.observe(head.quorum_id)
-        self._count_steps(peer, position.head.step)
-        if quorum is None:
-            return
-        self._ids.observe(quorum.id)
-        newest = self._reported or self.q_last
-        if (newest is None or newest.id < quorum.id) and quorum.id <= self._ids.highest:
-            if self._reported is None:
-                self._reported_ms = self._timer.now_ms
-            self._reported = quorum
-            self._roster.expect(quorum)
-            self._decisions.log(
-                f"{peer.process} reports quorum {quorum_number(quorum.id)}, which the store lacks"
-            )
-
-    # --- decisions ------------------------------------------------------------------------------------------
+    # --- applying the rules ---------------------------------------------------------------------------------
 
     def _advance(self) -> None:
         """Apply all rules to the current state. Idempotent."""
@@ -378,8 +423,25 @@ class QuorumCore:
         self._decisions.announce_wait()
 
     def _apply_rules(self) -> None:
-        roster = self._roster
+        """Update who is present, and then decide on the quorum."""
         self._detector.find_lost()
+        self._admit_pending()
+        self._detector.find_overdue()
+        self._pause_grace.watch()
+        self._adopt_reported()
+        self._runs.apply(self._highest_step)
+        if self._runs.finished != self._stored_finished:
+            self._store()
+        if self._reported is None:
+            self._update_quorum()
+        self._roster.forget_lost(self._reported)
+        # Request a tick for the end of each eviction, which no event announces.
+        for until_ms in self._blame.readmissions_ms():
+            self._timer.poll(until_ms)
+
+    def _admit_pending(self) -> None:
+        """Accept each new incarnation whose predecessor is lost or gone (rule L7)."""
+        roster = self._roster
         accepted = [
             (self._admission.resolve(new), new.request)
             for new in list(roster.pending.values())
@@ -389,29 +451,9 @@ class QuorumCore:
         for peer, request in accepted:
             # Learning one peer's quorum can retire another peer in this list.
             if peer is not None and peer.process not in roster.gone:
-                self._learn(peer, peer.adopted)
+                self._record_report(peer, peer.adopted)
                 if request is not None:
                     self._on_request(peer, request)
-        self._detector.find_overdue()
-        self._pause_grace.watch()
-        self._adopt_reported()
-        self._runs.apply(self._highest_step)
-        if self._runs.finished != self._stored_finished:
-            self._store()
-        if self._reported is None:
-            self._release_leavers(roster.ranks)
-            readmission.probe_links(roster, self._blame)
-            self._link_faults.repeat_order()
-            self._suspects.conclude_retests()
-            self._open_round()
-            if self._round is not None:
-                self._form(self._round)
-            if self._round is None:
-                self._suspects.start_retests()
-            rounds.inform(roster, self._round)
-        roster.forget_lost(self._reported)
-        for until_ms in self._blame.readmissions_ms():
-            self._timer.poll(until_ms)
 
     def _adopt_reported(self) -> None:
         """Adopt a reported quorum as the last one once each member is connected or certainly gone (rule R2).
@@ -423,7 +465,10 @@ class QuorumCore:
         if reported is None:
             return
         missing: list[str] = []
-        for process in (m.process for m in reported.members if m.process not in self._roster.gone):
+        for member in reported.members:
+            process = member.process
+            if process in self._roster.gone:
+                continue
             peer = self._roster.peer(process)
             if peer is None:
                 self._roster.retire(process, "replaced by another incarnation")
@@ -458,6 +503,28 @@ class QuorumCore:
                 lost_quorum_id=known_id,
             )
 
+    def _update_quorum(self) -> None:
+        """Open a round if one is needed, try to finish it, and tell the processes."""
+        roster = self._roster
+        self._release_leavers(staying=roster.ranks)
+        readmission.probe_links(roster, self._blame)
+        self._link_faults.repeat_order()
+        self._suspects.conclude_retests()
+        self._open_round()
+        if self._round is not None:
+            self._form(self._round)
+        if self._round is None:  # None was needed, or ``_form`` has just finished it.
+            self._suspects.start_retests()
+        rounds.inform(roster, self._round)
+
+    def _release_leavers(self, staying: Container[Process]) -> None:
+        """Retire the processes that have asked to leave, except for those in ``staying``."""
+        for peer in list(self._roster.peers.values()):
+            if peer.leaving and peer.process not in staying:
+                self._roster.retire(peer.process, LEFT, left=True)
+
+    # --- a round, from the revocation to the next quorum ----------------------------------------------------
+
     def _open_round(self) -> None:
         """Open a round, or make the open one urgent, if the membership has to change (rule L2)."""
         roster = self._roster
@@ -466,19 +533,33 @@ class QuorumCore:
             # A fence is urgent only outside a round. Within one, members were asked to fence at the step boundary.
             urgent = urgent or rounds.fenced_member(roster)
             reason = urgent or rounds.wanted_change(roster, self._suspects)
-            if reason is not None and urgent is None and self._preparation.delays_round(self.epoch):
+            may_be_delayed = reason is not None and urgent is None
+            if may_be_delayed and self._preparation.delays_round(self.epoch):
                 return
             self._preparation.end()
             if reason is None:
                 return
             self._round = QuorumRound(reason, now=urgent is not None)
-            self._emit_revoke(self._round)
+            self._log_revoke(self._round)
         elif urgent is not None and not self._round.now:
             self._round.reason = urgent
             self._round.now = True
-            self._emit_revoke(self._round)
+            self._log_revoke(self._round)
         self._round.first_request_ms = rounds.first_request_ms(roster, self._runs.starts_anew)
-        self._round.now |= self._timer.poll(self._round.first_request_ms + self.config.boundary_grace_ms)
+        # Shortly after the first member has stopped, the others may not wait for their step boundary any longer.
+        if self._timer.poll(self._round.first_request_ms + self.config.boundary_grace_ms):
+            self._round.now = True
+
+    def _log_revoke(self, round_: QuorumRound) -> None:
+        """Log that the last quorum ends. ``rounds.inform`` sends the revocation."""
+        if self.q_last is None or self._roster.run_has_ended():
+            return
+        quorum_id = self.q_last.id
+        how = "now" if round_.now else "at the next step boundary"
+        fields = {"quorum_id": quorum_id, "now": round_.now, "reason": round_.reason}
+        self._decisions.log(
+            f"quorum {quorum_number(quorum_id)} ends {how}: {round_.reason}", "revoke", fields
+        )
 
     def _form(self, round_: QuorumRound) -> None:
         """Form the next quorum, or record what it waits for (rules L4, L5, L8, L12, L13, L15, L17, L18, R3)."""
@@ -489,39 +570,36 @@ class QuorumCore:
         if self._blame.is_out(EVERYBODY, self._timer.now_ms):
             self._decisions.wait(_TO_RETRY)
             return
-        since_ms = min(round_.total_loss_since_ms, self._timer.now_ms)
         view = View(
-            self.config,
-            round_.first_request_ms,
-            since_ms,
-            self._highest_step,
-            self._finishing_groups,
-            self._runs.starts_anew,
+            config=self.config,
+            first_request_ms=round_.first_request_ms,
+            total_loss_since_ms=min(round_.total_loss_since_ms, self._timer.now_ms),
+            highest_step=self._highest_step,
+            finishing_groups=self._finishing_groups,
+            starts_anew=self._runs.starts_anew,
             # A quorum that takes no steps would wait for its suspects without a limit.
-            least_groups(self._roster, self._roster.peers.values()) if self._suspects else 0,
+            least_groups=least_groups(self._roster, self._roster.peers.values()) if self._suspects else 0,
         )
+        # Each of the next rules may turn a plan into a wait.
         plan = self._plan(view)
         if isinstance(plan, Plan):
             plan = self._pause_grace.hold_back(plan)
         if isinstance(plan, Plan):
             plan = self._link_faults.review(plan)
-        round_.awaited = set(plan.awaited) if isinstance(plan, Wait) else set()
         if isinstance(plan, Wait):
-            round_.total_loss_since_ms = since_ms if plan.total_loss else NEVER_MS
-            self._timer.poll(plan.until_ms)
-            if plan.release_leavers:
-                self._release_leavers(())
-                self._end_if_all_left()
-            if plan.start_over:
-                self._start_over()
-            self._decisions.wait(plan.text)
-        elif (thinned := self._apply_blame(succession.without_replaced(plan, self._roster))) is not None:
-            self._install(thinned, round_)
+            self._keep_waiting(round_, plan, view)
+            return
+        round_.awaited = set()
+        plan = succession.without_replaced(plan, self._roster)
+        plan = self._apply_blame(plan)
+        if plan is not None:
+            self._install(plan, round_)
 
     def _plan(self, view: View) -> Plan | Wait:
         """Plan a quorum without the evicted groups and the suspects, unless none can form that way."""
         plan = forming.decide(view, self._roster, self._suspects)
-        if _is_stuck(plan) and (evicted := self._blame.awaiting_probe(self._timer.now_ms)):
+        evicted = self._blame.awaiting_probe(self._timer.now_ms) if _is_stuck(plan) else []
+        if evicted:
             # Skip the probe: the evicted groups cannot stall any training, and they may hold the only state.
             for replica_id in evicted:
                 self._blame.readmit(replica_id)
@@ -537,7 +615,8 @@ class QuorumCore:
             return Wait("for a group to join: all groups but the suspects have left", release_leavers=True)
         is_too_small = isinstance(plan, Plan) and forming.count_groups(plan.members) < view.least_groups
         is_training_over = any(peer.phase == FINISHED for peer in roster.members())
-        if is_training_over or not (is_too_small or _is_stuck(plan)):
+        needs_suspects = is_too_small or _is_stuck(plan)
+        if is_training_over or not needs_suspects:
             return plan
         plan = forming.decide(view, roster, self._blame)  # A search tests this plan first.
         if isinstance(plan, Wait) or not (plan.lost_steps and roster.run_has_ended()):
@@ -547,12 +626,45 @@ class QuorumCore:
             return Wait("for the groups that have left with a later state than the suspects have")
         return plan
 
+    def _keep_waiting(self, round_: QuorumRound, wait: Wait, view: View) -> None:
+        """Record why no quorum forms yet, and remove the processes that need not wait."""
+        round_.awaited = set(wait.awaited)
+        round_.total_loss_since_ms = view.total_loss_since_ms if wait.total_loss else NEVER_MS
+        self._timer.poll(wait.until_ms)
+        if wait.release_leavers:
+            self._release_leavers(staying=())
+            self._end_if_all_left()
+        if wait.start_over:
+            self._start_over()
+        self._decisions.wait(wait.text)
+
+    def _end_if_all_left(self) -> None:
+        """Store that the run ended gracefully, so that the job's next run does not wait for its members."""
+        if self._roster.run_has_ended():
+            self._decisions.log("all groups have left: the run has ended")
+            self._store()
+            for peer in [p for p in self._roster.peers.values() if p.is_absent]:
+                doing = "stalled" if peer.overdue else "busy"
+                self._roster.retire(peer.process, f"the run ended while this group was {doing}", left=True)
+
+    def _start_over(self) -> None:
+        """Restart all requesting processes after a total loss that left only joiners, without even an initial state."""
+        self._decisions.announce(
+            f"total loss: no group has any state, {self._highest_step} steps are lost; all groups must restart",
+            cause="total_loss",
+            lost_steps=self._highest_step,
+        )
+        for peer in list(self._roster.peers.values()):
+            if self._roster.counts(peer):
+                self._roster.retire(peer.process, "total loss: this group has no state and must restart")
+
     def _apply_blame(self, plan: Plan) -> Plan | None:
         """Evict a member from the plan if rule L8 requires it. Return None to wait if no member can be spared."""
         if self.q_last is not None:
             self._blame.quorum_ended(self.q_last, plan.committed)
         members = [peer.process for peer in plan.members]
-        if not (candidates := self._blame.candidates(members, plan.holders)):
+        candidates = self._blame.candidates(members, plan.holders)
+        if not candidates:
             return plan
         if (thinned := succession.without_successors(plan, self._roster)) is not None:
             return thinned
@@ -569,17 +681,25 @@ class QuorumCore:
         # Groups of earlier releases can neither be tested nor give up, so for them a guess is the only way on.
         can_be_tested = all(peer.link_tests is not None for peer in plan.members)
         is_guess = can_be_tested and blamed in plan.holders and not self._blame.has_evidence(name)
-        if is_guess or not can_be_spared:
-            if not twice:
-                return plan
-            delay_ms = self._blame.leave_out(EVERYBODY, self._timer.now_ms)
-            blocker = "no fault singles out a group" if can_be_spared else "min_replicas allows no eviction"
-            text = f"{what} and {blocker}; retrying in {delay_ms} ms" + ("" if is_guess else f"; {why}")
-            self._decisions.announce(text, cause="failed_together")
-            self._decisions.wait(_TO_RETRY)
-            return None
+        if can_be_spared and not is_guess:
+            return self._evict(plan, blamed, what, why)
+        if not twice:
+            return plan
+        delay_ms = self._blame.leave_out(EVERYBODY, self._timer.now_ms)
+        blocker = "no fault singles out a group" if can_be_spared else "min_replicas allows no eviction"
+        text = f"{what} and {blocker}; retrying in {delay_ms} ms"
+        if not is_guess:
+            text += f"; {why}"
+        self._decisions.announce(text, cause="failed_together")
+        self._decisions.wait(_TO_RETRY)
+        return None
+
+    def _evict(self, plan: Plan, blamed: Process, what: str, why: str) -> Plan:
+        """Evict ``blamed``, and return the plan without it. ``what`` describes the failure, and ``why`` the evidence."""
+        name = blamed.replica_id
         delay_ms = self._blame.leave_out(name, self._timer.now_ms)
         evicted = self._roster.peers[name]
+        # Its readmission needs a new probe.
         evicted.reached = frozenset()
         evicted.unreached = ()
         evicted.probe_ms = 0
@@ -587,18 +707,6 @@ class QuorumCore:
         text = f"{what}; {name} is evicted for at least {delay_ms} ms{role}; {why}"
         self._decisions.announce(text, cause="failed_together", replica_id=name)
         return replace(plan, members=tuple(peer for peer in plan.members if peer is not evicted))
-
-    def _set_last(self, quorum: Quorum) -> None:
-        self._roster.set_last(quorum)
-        self._member_since = {
-            process: self._member_since.get(process, quorum.id) for process in self._roster.ranks
-        }
-        self._highest_step = quorum.base.step
-        self._link_faults.on_quorum()
-        self._reported = None
-        self._round = None
-        self._fault = None
-        self._decisions.wait("")
 
     def _install(self, plan: Plan, round_: QuorumRound) -> None:
         """Store the new quorum, and only then send it to the members (rule L1)."""
@@ -627,53 +735,38 @@ class QuorumCore:
             peer.request = None
             peer.suspected = False
         succession.retire_predecessors(quorum, self._roster)
-        self._release_leavers(())
-        names = ", ".join(m.name + ("" if m.contributor else " (joining)") for m in members)
-        text = f"quorum {quorum_number(quorum.id)} formed with {names}: {reason}"
+        # The members' requests were cleared above, so this releases only leavers outside the new quorum.
+        self._release_leavers(staying=())
+        self._log_formed(quorum)
+
+    def _set_last(self, quorum: Quorum) -> None:
+        """Make ``quorum`` the last one, and reset what belonged to the one before, including the round."""
+        self._roster.set_last(quorum)
+        self._member_since = {
+            process: self._member_since.get(process, quorum.id) for process in self._roster.ranks
+        }
+        self._highest_step = quorum.base.step
+        self._link_faults.on_quorum()
+        self._reported = None
+        self._round = None
+        self._fault = None
+        self._decisions.wait("")
+
+    def _log_formed(self, quorum: Quorum) -> None:
+        names = ", ".join(m.name if m.contributor else f"{m.name} (joining)" for m in quorum.members)
+        text = f"quorum {quorum_number(quorum.id)} formed with {names}: {quorum.reason}"
         fields = {
             "quorum_id": quorum.id,
-            "members": [m.name for m in members],
+            "members": [m.name for m in quorum.members],
             "base_step": quorum.base.step,
-            "reason": reason,
+            "reason": quorum.reason,
         }
         self._decisions.log(text, "formed", fields)
 
-    def _release_leavers(self, staying: Container[Process]) -> None:
-        for peer in list(self._roster.peers.values()):
-            if peer.leaving and peer.process not in staying:
-                self._roster.retire(peer.process, LEFT, left=True)
-
-    def _end_if_all_left(self) -> None:
-        """Store that the run ended gracefully, so that the job's next run does not wait for its members."""
-        if self._roster.run_has_ended():
-            self._decisions.log("all groups have left: the run has ended")
-            self._store()
-            for peer in [p for p in self._roster.peers.values() if p.is_absent]:
-                doing = "stalled" if peer.overdue else "busy"
-                self._roster.retire(peer.process, f"the run ended while this group was {doing}", left=True)
-
-    def _start_over(self) -> None:
-        """Restart all requesting processes after a total loss that left only joiners, without even an initial state."""
-        self._decisions.announce(
-            f"total loss: no group has any state, {self._highest_step} steps are lost; all groups must restart",
-            cause="total_loss",
-            lost_steps=self._highest_step,
-        )
-        for peer in list(self._roster.peers.values()):
-            if self._roster.counts(peer):
-                self._roster.retire(peer.process, "total loss: this group has no state and must restart")
-
-    def _emit_revoke(self, round_: QuorumRound) -> None:
-        if self.q_last is None or self._roster.run_has_ended():
-            return
-        quorum_id = self.q_last.id
-        how = "now" if round_.now else "at the next step boundary"
-        fields = {"quorum_id": quorum_id, "now": round_.now, "reason": round_.reason}
-        self._decisions.log(
-            f"quorum {quorum_number(quorum_id)} ends {how}: {round_.reason}", "revoke", fields
-        )
+    # --- effects --------------------------------------------------------------------------------------------
 
     def _store(self) -> None:
+        """Append a write of the job's record to the effects. All later effects wait for it (rule L1)."""
         roster = self._roster
         gone = tuple((process, roster.gone[process]) for process in roster.ranks if process in roster.gone)
         record = Record(self.epoch, self.q_last, roster.run_has_ended(), gone, self._runs.finished)
@@ -681,7 +774,7 @@ class QuorumCore:
         self._roster.effects.append(Store(self.stored_epoch, record))
         self.stored_epoch = self.epoch
 
-    def _take(self) -> list[Effect]:
+    def _take_effects(self) -> list[Effect]:
         taken = list(self._roster.effects)
         self._roster.effects.clear()
         return taken
@@ -696,7 +789,15 @@ def _peer_views(roster: Roster, exclusions: forming.Exclusions, now_ms: int) -> 
     """Return a view of every known process, including pending incarnations and standbys."""
     peers = [_peer_view(peer, roster, exclusions, now_ms) for peer in roster.peers.values()]
     waiting = [
-        PeerView(p.process, True, p.request is not None, state, p.hello.position, p.hello.address, 0)
+        PeerView(
+            process=p.process,
+            connected=True,
+            asked=p.request is not None,
+            state=state,
+            position=p.hello.position,
+            address=p.hello.address,
+            silent_ms=0,
+        )
         for state, processes in (("pending", roster.pending), ("standby", roster.standbys))
         for p in processes.values()
     ]

@@ -23,27 +23,41 @@ class Roster:
     def __init__(self, config: CoreConfig, timer: Timer) -> None:
         self.config = config
         self.timer = timer
+        # The effects so far, in the order in which they must be carried out. The rules append, and the core drains
+        # it.
         self.effects: list[Effect] = []
+        # The accepted processes, by ``name_of``. A process stays here while it is lost, until it is gone, or until
+        # ``forget_lost`` finds that no quorum needs it.
+        # Invariant: no process is both here and in ``gone``. All connected ones have the same protocol version.
         self.peers: dict[str, Peer] = {}
-        """By ``name_of``."""
+        # By replica_id, those of ``peers`` whose predecessor is one of ``peers`` too (rule L11).
+        # Invariant: ``peers`` has the predecessor under that replica_id, and the successor under the name with a
+        # suffix.
         self.successors: dict[str, Peer] = {}
-        """By replica_id, those of ``peers`` whose predecessor is one of ``peers`` too (rule L11)."""
+        # By replica_id, the new incarnation that waits to learn whether the old one is alive (rule L7).
+        # Invariant: after the rules have run, ``peers`` has another process under each of these names.
         self.pending: dict[str, Pending] = {}
+        # Processes that have an open session and claim no name yet (rule L9).
         self.standbys: dict[Process, Pending] = {}
-        """Processes that have an open session and claim no name yet (rule L9)."""
+        # Processes that will never act again, and why. ``retire`` keeps only the newest ``MAX_REMEMBERED``.
         self.gone: dict[Process, str] = {}
-        """Processes that will never act again, and why."""
+        # Processes that were turned away, and have never been part of the run. Used as an ordered set, so that the
+        # oldest can be dropped.
         self.rejected: dict[Process, None] = {}
-        """Processes that were turned away, and have never been part of the run."""
+        # The last quorum formed, restored or adopted. It stays while a round replaces it. Only ``set_last`` changes
+        # it.
         self.q_last: Quorum | None = None
-        """The last quorum formed; set by ``set_last``."""
+        # The replica rank of each member of ``q_last``, in rank order.
+        # Invariant: each of these processes is in ``peers`` or in ``gone``.
         self.ranks: dict[Process, int] = {}
-        """The replica rank of each member of ``q_last``."""
+        # When the last message from any member of ``q_last`` arrived, or when this Lighthouse resumed after a
+        # pause. The failure detector uses it to tell a partition of the Lighthouse from the death of a member.
         self.member_heard_ms = timer.now_ms
-        """When the last message from any member of ``q_last`` arrived."""
+
+    # --- queries --------------------------------------------------------------------------------------------
 
     def peer(self, process: Process) -> Peer | None:
-        """The peer of exactly this incarnation."""
+        """Return the peer of exactly this incarnation, or None."""
         peer = self.peers.get(process.replica_id)
         if peer is not None and peer.process != process:
             peer = self.successors.get(process.replica_id)
@@ -52,75 +66,38 @@ class Roster:
     def name_of(self, process: Process) -> str:
         """Return the replica_id of ``process``, with a suffix if it is a successor."""
         successor = self.successors.get(process.replica_id)
-        return process.replica_id + SUCCESSOR_SUFFIX * (
-            successor is not None and successor.process == process
-        )
-
-    def fits(self, process: Process, predecessor: str) -> bool:
-        """Return True if ``process`` may be added: its name is free, or only its predecessor or successor has it."""
-        current = self.peers.get(process.replica_id)
-        if current is None or process.replica_id in self.successors:
-            return current is None
-        rank = self.ranks.get(current.process)
-        has_taken_over = (
-            self.q_last is not None and rank is not None and not self.q_last.members[rank].successor
-        )
-        return predecessor == current.process.incarnation or (
-            current.predecessor == process.incarnation and not has_taken_over
-        )
-
-    def add(self, peer: Peer) -> None:
-        """Add a peer that ``fits``."""
-        self.rejected.pop(peer.process, None)
-        name = peer.replica_id
-        if (current := self.peers.get(name)) is not None:
-            peer, successor = (
-                (current, peer) if peer.predecessor == current.process.incarnation else (peer, current)
-            )
-            self.peers[name + SUCCESSOR_SUFFIX] = self.successors[name] = successor
-        self.peers[name] = peer
-
-    def _remove(self, peer: Peer) -> None:
-        name = peer.replica_id
-        if (successor := self.successors.pop(name, None)) is None:
-            del self.peers[name]
-            return
-        del self.peers[name + SUCCESSOR_SUFFIX]
-        if successor is not peer:
-            self.peers[name] = successor
+        if successor is not None and successor.process == process:
+            return process.replica_id + SUCCESSOR_SUFFIX
+        return process.replica_id
 
     def on_session(self, process: Process, session: int) -> Peer | None:
-        """The peer if this is its current session. Messages of older sessions are ignored."""
+        """Return the peer if this is its current session. Messages of older sessions are ignored."""
         peer = self.peer(process)
         return peer if peer is not None and peer.connected and peer.session == session else None
 
     def pending_on_session(self, process: Process, session: int) -> Pending | None:
-        """The waiting incarnation or the standby if this is its current session."""
+        """Return the pending incarnation or the standby if this is its current session."""
         pending = self.standbys.get(process) or self.pending.get(process.replica_id)
-        return pending if pending and (pending.process, pending.session) == (process, session) else None
+        is_current = pending is not None and pending.process == process and pending.session == session
+        return pending if is_current else None
 
     def members(self) -> list[Peer]:
-        """The members of the last quorum that are not gone, in order of rank."""
+        """Return the members of the last quorum that are not gone, in order of rank."""
         return [peer for process in self.ranks if (peer := self.peer(process))]
 
     def is_member(self, peer: Peer) -> bool:
-        """True if ``peer`` is in the last quorum."""
+        """Return True if ``peer`` is in the last quorum."""
         return peer.process in self.ranks
 
     def is_training(self, process: Process, adopted: Quorum | None) -> bool:
-        """True for a member of the last quorum, or of a newer one that it reports (rule R2)."""
-        return process in self.ranks or (
-            adopted is not None and (self.q_last is None or adopted.id > self.q_last.id)
-        )
+        """Return True for a member of the last quorum, or of a newer one that it reports (rule R2)."""
+        reports_newer = adopted is not None and (self.q_last is None or adopted.id > self.q_last.id)
+        return process in self.ranks or reports_newer
 
     def is_joiner(self, peer: Peer) -> bool:
-        """True if ``peer`` entered the last quorum without the state."""
+        """Return True if ``peer`` entered the last quorum without the state."""
         rank = self.ranks.get(peer.process)
         return self.q_last is not None and rank is not None and not self.q_last.members[rank].contributor
-
-    def run_has_ended(self) -> bool:
-        """Return True if every member of the last quorum has left gracefully."""
-        return self.q_last is not None and all(self.gone.get(process) == LEFT for process in self.ranks)
 
     def counts(self, peer: Peer) -> bool:
         """Return True if the peer has a valid quorum request on its current session (rule L3).
@@ -132,6 +109,46 @@ class Roster:
         if self.q_last is None or peer.position.fenced_id >= self.q_last.id:
             return True
         return not peer.had_quorum and not self.is_member(peer)
+
+    def fits(self, process: Process, predecessor: str) -> bool:
+        """Return True if ``process`` may be added: its name is free, or only its predecessor or successor has it."""
+        current = self.peers.get(process.replica_id)
+        if current is None:
+            return True
+        if process.replica_id in self.successors:
+            return False  # Two processes already share the name.
+        if predecessor == current.process.incarnation:
+            return True
+        # A predecessor may connect after its successor, but not once a quorum has had the successor without it.
+        rank = self.ranks.get(current.process)
+        has_taken_over = (
+            self.q_last is not None and rank is not None and not self.q_last.members[rank].successor
+        )
+        return current.predecessor == process.incarnation and not has_taken_over
+
+    def run_has_ended(self) -> bool:
+        """Return True if every member of the last quorum has left gracefully."""
+        return self.q_last is not None and all(self.gone.get(process) == LEFT for process in self.ranks)
+
+    # --- changes --------------------------------------------------------------------------------------------
+
+    def add(self, peer: Peer) -> None:
+        """Add a peer that ``fits``."""
+        self.rejected.pop(peer.process, None)
+        name = peer.replica_id
+        current = self.peers.get(name)
+        if current is None:
+            self.peers[name] = peer
+        elif peer.predecessor == current.process.incarnation:
+            self._add_pair(predecessor=current, successor=peer)
+        else:
+            self._add_pair(predecessor=peer, successor=current)
+
+    def _add_pair(self, predecessor: Peer, successor: Peer) -> None:
+        name = predecessor.replica_id
+        self.peers[name] = predecessor
+        self.peers[name + SUCCESSOR_SUFFIX] = successor
+        self.successors[name] = successor
 
     def set_last(self, quorum: Quorum) -> None:
         """Make ``quorum`` the last one."""
@@ -153,9 +170,15 @@ class Roster:
             if current and process not in self.gone and _was_only_in_earlier(current, quorum):
                 self.retire(current.process, f"replaced by {process}")
             if process not in self.gone and self.fits(process, predecessor):
-                self.add(
-                    Peer(process, member.address, now_ms, now_ms, had_quorum=True, predecessor=predecessor)
+                expected = Peer(
+                    process,
+                    member.address,
+                    heard_ms=now_ms,
+                    moved_ms=now_ms,
+                    had_quorum=True,
+                    predecessor=predecessor,
                 )
+                self.add(expected)
             if peer := self.peer(process):
                 peer.listed_in = quorum
 
@@ -170,7 +193,8 @@ class Roster:
         finished: bool = False,
     ) -> None:
         """Remove ``process`` permanently, and notify it if it is connected. The other arguments are as in ``Retired``."""
-        self.gone[process], reason = reason, gone_message(reason)
+        self.gone[process] = reason
+        reason = gone_message(reason)
         if len(self.gone) > MAX_REMEMBERED:
             del self.gone[next(iter(self.gone))]
         pending = self.pending.get(process.replica_id)
@@ -185,7 +209,7 @@ class Roster:
             self.close(peer, reason)
         if succeeded:
             self.effects.append(Emit(f"{process} has handed over to its successor"))
-        elif not peer.lost:
+        elif not peer.lost:  # The failure detector has already logged a lost one.
             self.emit_lost(process, reason, left)
         self._remove(peer)
 
@@ -195,6 +219,19 @@ class Roster:
         for peer in list(self.peers.values()):
             if peer.lost and not self.is_member(peer) and peer.process not in wanted:
                 self._remove(peer)
+
+    def _remove(self, peer: Peer) -> None:
+        """Remove ``peer``. If it was a predecessor, its successor takes the plain name."""
+        name = peer.replica_id
+        successor = self.successors.pop(name, None)
+        if successor is None:
+            del self.peers[name]
+            return
+        del self.peers[name + SUCCESSOR_SUFFIX]
+        if successor is not peer:
+            self.peers[name] = successor
+
+    # --- effects --------------------------------------------------------------------------------------------
 
     def send(self, to: Peer | Pending, message: Down) -> None:
         """Send a message on the current session."""

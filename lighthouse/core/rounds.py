@@ -15,13 +15,19 @@ from lighthouse.core.roster import LEFT, Roster
 class QuorumRound:
     """The state of the round that is forming a new quorum."""
 
+    # Why the last quorum ends. An urgent reason replaces it as long as ``now`` is False.
     reason: str
+    # False while the members may continue to the next step boundary. Once True, it stays True.
     now: bool
-    """False if the members may continue to the next step boundary."""
+    # The arrival of the oldest request that is still valid, or NEVER_MS. Each evaluation of the rules recomputes
+    # it.
     first_request_ms: int = NEVER_MS
+    # Since when the round has waited in a total loss without interruption, or NEVER_MS. ``restart_timeout`` runs
+    # from it.
     total_loss_since_ms: int = NEVER_MS
+    # The members whose quorum requests are still missing. Each decision replaces it, and requests shrink it in
+    # between, so that a large quorum needs no decision for each request.
     awaited: set[Peer] = field(default_factory=set[Peer])
-    """The members whose quorum requests are still missing."""
 
 
 def missing_member(roster: Roster) -> str | None:
@@ -82,6 +88,7 @@ def inform(roster: Roster, round_: QuorumRound | None) -> None:
     if quorum is None:
         return
     for peer in roster.peers.values():
+        # A process that has fenced the quorum needs neither it nor its revocation.
         if not peer.connected or peer.position.fenced_id >= quorum.id:
             continue
         if not roster.is_member(peer):
@@ -90,11 +97,13 @@ def inform(roster: Roster, round_: QuorumRound | None) -> None:
         elif round_ is not None:
             _revoke(roster, peer, Revoke(quorum.id, round_.now, round_.reason))
         elif peer.offered is None and (peer.adopted is None or peer.adopted.id < quorum.id):
+            # The member has reconnected, and the quorum that was sent on its old session never reached it.
             peer.offered = quorum
             roster.send(peer, QuorumFormed(quorum))
 
 
 def _revoke(roster: Roster, peer: Peer, revoke: Revoke) -> None:
+    """Send ``revoke`` if it is for a later quorum than the session's last revocation, or makes that one urgent."""
     if peer.revoked is None or (peer.revoked.quorum_id, peer.revoked.now) < (revoke.quorum_id, revoke.now):
         peer.revoked = revoke
         roster.send(peer, revoke)

@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from enum import Enum, auto
+from typing import NamedTuple
 
 from lighthouse.common.deadlines import service, storage
 from lighthouse.common.messages import Finish, Hello, Identity, Process, Retired
@@ -34,6 +35,13 @@ class _Stage(Enum):
     """Its script has ended without an error."""
 
 
+class _Rival(NamedTuple):
+    """A name for which another run has competed, with the traits of that run."""
+
+    name: str
+    traits: Traits
+
+
 @dataclass(slots=True)
 class _Group:
     """The newest process of one name."""
@@ -41,18 +49,20 @@ class _Group:
     process: Process
     identity: Identity
     arrived_ms: int
+    # Its traits when its torchrun first started it. Files may have been edited since.
     launched_with: Traits
-    """Its traits when its torchrun first started it. Files may have been edited since."""
+    # What it adds to the traits on which the run agrees. A group that is admitted as an exception changes none of
+    # these.
     standard: Traits
-    """What it adds to the traits on which the run agrees. A group that is admitted as an exception changes none of these."""
+    # It has come under a new name, with flags and a seed that no other group has.
     is_guest: bool = False
-    """It has come under a new name, with flags and a seed that no other group has."""
     stage: _Stage = _Stage.UNFINISHED
+    # The step at which it has stopped training.
     step: int = 0
-    """The step at which it has stopped training."""
+    # The writer that it has named in the report of its success, or empty.
     writer: str = ""
+    # The step after which this or an earlier attempt has shut its Manager down, and then reported an error.
     failed_step: int = 0
-    """The step after which this or an earlier attempt has shut its Manager down, and then reported an error."""
 
     @property
     def traits(self) -> Traits:
@@ -75,25 +85,32 @@ class Runs:
     def __init__(self, roster: Roster, decisions: DecisionLog, finished: FinishedRun | None) -> None:
         self._roster = roster
         self._decisions = decisions
+        # The last run that has finished, or None. The core stores it. The present run is over while its
+        # ``quorum_id`` is that of the last quorum.
         self.finished = finished
-        """The last run that has finished. The core stores it."""
+        # What the next quorum must wait for, as of the last ``apply``; empty if nothing.
         self.waiting = ""
-        """What the next quorum must wait for, as of the last ``apply``; empty if nothing."""
+        # By name, the groups of the present run, dead or alive, in the order in which their names first appeared
+        # with their traits. That order decides which of two runs is the older one.
+        # Invariant: all of them have traits.
         self._groups: dict[str, _Group] = {}
-        """Those of the present run, dead or alive, in the order in which their names first appeared with their traits."""
+        # By name, the groups that have come while the run was ending. They may belong to the next one.
+        # Invariant: it is empty while ``_last_step`` is None.
         self._arrivals: dict[str, _Group] = {}
-        """Those that have come while the run was ending. They may belong to the next one."""
-        self._rivals: deque[tuple[str, Traits]] = deque(maxlen=_MAX_RIVALS)
-        """Each name for which another run has competed, with the traits of that run."""
+        # The claims of other runs. Their traits are barred from all other names, until a group with them is
+        # admitted.
+        self._rivals: deque[_Rival] = deque(maxlen=_MAX_RIVALS)
+        # The admitted processes that ``apply`` must remove, with their differences. ``apply`` empties it.
         self._foreign: dict[Process, list[str]] = {}
-        """The admitted processes that ``apply`` must remove, with their differences."""
+        # The processes that are known to have missed the end of ``finished``.
         self._late: set[Process] = set()
-        """The processes that are known to have missed the end of ``finished``."""
+        # The highest step at which a group has stopped training, or None. ``apply`` clears it if another group goes
+        # further, or if a new run begins.
         self._last_step: int | None = None
-        """The step at which a group has stopped training, unless another has gone further."""
+        # When a group last reported that it has stopped. It means nothing while ``_last_step`` is None.
         self._stopped_ms = 0
+        # The id of the last quorum before the present run began.
         self._previous_run_id: int | None = None
-        """The id of the last quorum before the present run began."""
 
     @property
     def starts_anew(self) -> bool:
@@ -104,52 +121,37 @@ class Runs:
     def late_groups(self, now_ms: int) -> tuple[str, ...]:
         """Return the launches and restart keys of the groups that have missed the end, and so need no checkpoint."""
         late = [] if self.finished is None else list(self.finished.missed)
-        if not self._has_stopped() or now_ms >= self._stopped_ms + service.LATE_RESTART.ms:
+        has_just_stopped = self._has_stopped() and now_ms < self._stopped_ms + service.LATE_RESTART.ms
+        if not has_just_stopped:
             return tuple(late)
         if self._is_over() or any(group.stage is _Stage.CLOSING for group in self._groups.values()):
             for name, group in self._groups.items():
                 if group.is_unsupervised and group.stage is _Stage.UNFINISHED:
-                    late += filter(None, (group.identity.launch, run_traits.restart_key(name, group.traits)))
+                    keys = (group.identity.launch, run_traits.restart_key(name, group.traits))
+                    late += [key for key in keys if key]
         return tuple(late)
 
-    # --- events ---
+    # --- events ---------------------------------------------------------------------------------------------
 
     def screen(self, process: Process, hello: Hello) -> Retired | None:
         """Return the answer to a process that must not be admitted, or None."""
-        identity = hello.identity
-        if self.finished is not None:
-            earlier = self._earlier_attempt(process, identity)
-            if self._is_over() and earlier is not None and earlier.failed_step >= self.finished.step:
-                return Retired(_HAS_FAILED, refused=True)
-            if identity.attempt > self.finished.missed.get(identity.launch, identity.attempt):
-                self._late.add(process)
-                # A further script that this attempt starts is not late.
-                missed = {**self.finished.missed, identity.launch: identity.attempt}
-                self.finished = replace(self.finished, missed=missed)
-            if process in self._late:
-                return Retired(_has_finished(self.finished.step), left=True, finished=True)
-        if self._roster.is_training(process, hello.quorum) or self._has_stopped():
-            return None
-        if not ((signs := self._reasons_to_refuse(process, identity)) and self._is_live()):
-            return None
-        if self._is_rival(process, identity) and self._signs(identity):
-            # That run has now claimed two names, so neither was a replacement that started too early.
-            self._bar(process.replica_id, identity.traits)
-        return Retired(_another_run(signs), refused=True)
+        return self._screen_late_group(process, hello.identity) or self._screen_other_run(process, hello)
 
     def admitted(self, process: Process, hello: Hello) -> None:
         """Record a process that the roster has accepted."""
         if not (hello.identity.traits or self._groups):
             return
         traits = hello.identity.traits
-        new = _Group(process, hello.identity, self._roster.timer.now_ms, traits, traits)
+        new = _Group(
+            process, hello.identity, self._roster.timer.now_ms, launched_with=traits, standard=traits
+        )
         if self._find(process) is not None:
-            return
+            return  # It has only reconnected.
         if self._roster.is_training(process, hello.quorum):
             self._add_member(new)
         elif (earlier := self._earlier_attempt(process, new.identity)) is not None:
             if earlier.stage is _Stage.FINISHED:
-                self._doubt_finish()
+                self._undo_finish()
             earlier.stage = _Stage.UNFINISHED
             new.failed_step = earlier.failed_step
             new.launched_with = earlier.launched_with
@@ -157,20 +159,124 @@ class Runs:
         elif self._last_step is not None:
             self._arrivals[process.replica_id] = new
         elif not self._is_live() and self._is_next_run(new):
-            self._begin([new])
+            self._begin_run([new])
         else:
             self._add(new)
 
     def name_contested(self, holder: Peer, challenger: Identity) -> None:
-        """Two live processes have one name. If their traits differ, they are of two runs, and the older run stays."""
+        """Settle a contest of two live processes for one name.
+
+        If their traits differ, they are of two runs, and the older run stays.
+        """
         group = self._find(holder.process)
         if group is None or challenger.is_named:
             return
-        if not (signs := run_traits.differences(challenger.traits, [group.traits])):
+        signs = run_traits.differences(challenger.traits, [group.traits])
+        if not signs:
             return
         older = next(traits for traits in self._traits() if traits in (group.traits, challenger.traits))
         rival = challenger.traits if older == group.traits else group.traits
         self._expel(holder.replica_id, rival, signs)
+
+    def closing(self, peer: Peer) -> None:
+        """Record that a group has shut its Manager down."""
+        group = self._find(peer.process)
+        if group is not None and peer.position.in_sync and self._roster.is_member(peer):
+            self._record_stop(group, _Stage.CLOSING, peer.position.head.step)
+
+    def exited(self, process: Process, finish: Finish | None) -> None:
+        """Record the end of a process. Without ``finish``, its script is not known to have succeeded."""
+        group = self._find(process)
+        if group is None:
+            return
+        if finish is not None:
+            group.writer = finish.writer
+            self._record_stop(group, _Stage.FINISHED, finish.step)
+        elif group.stage is _Stage.CLOSING:
+            group.stage = _Stage.UNFINISHED
+            group.failed_step = group.step
+
+    # --- which groups belong to the run (rule L14) ----------------------------------------------------------
+
+    def _screen_other_run(self, process: Process, hello: Hello) -> Retired | None:
+        """Return the answer to a group of another run, while a group of the present one is connected (rule L14)."""
+        identity = hello.identity
+        if self._roster.is_training(process, hello.quorum) or self._has_stopped():
+            return None
+        signs = self._reasons_to_refuse(process, identity)
+        if not signs or not self._is_live():
+            return None
+        if self._is_rival(process, identity) and self._signs(identity):
+            # That run has now claimed two names, so neither was a replacement that started too early.
+            self._bar(process.replica_id, identity.traits)
+        return Retired(_another_run_text(signs), refused=True)
+
+    def _add(self, new: _Group) -> None:
+        """Add a newcomer to the present run, or mark it for removal if it belongs to another (rule L14)."""
+        if signs := self._reasons_to_refuse(new.process, new.identity):
+            self._foreign[new.process] = signs
+            return
+        if self._is_second_guest(new):
+            signs = [run_traits.COMMAND, run_traits.SEED]
+            self._foreign[new.process] = signs
+            self._expel(new.process.replica_id, new.traits, signs)
+            return
+        self._note_differences(new)
+        self._remember(new)
+
+    def _note_differences(self, new: _Group) -> None:
+        """Announce that a group is admitted although it differs from the run, and note whether it is a guest."""
+        name = new.process.replica_id
+        run = self._traits()
+        signs = self._signs(new.identity)
+        changes = signs or run_traits.unexpected_differences(new.traits, run)
+        if not changes:
+            return
+        if self._is_restart(new.process, new.identity):
+            self._decisions.announce(
+                f"{name} returns with other settings than the run began with ({_listed(changes)}), and gets"
+                f" the run's state. If it belongs to another run, {_OWN_JOB_ID}"
+            )
+        elif len(run) > 1:
+            new.is_guest = bool(signs) and name not in self._groups
+            self._decisions.announce(
+                f"{name} joins although it differs from all other groups ({_listed(changes)})."
+                f" If it belongs to another run, {_OWN_JOB_ID}"
+            )
+
+    def _add_member(self, member: _Group) -> None:
+        """Add a member of the running quorum. The groups that came while it was disconnected must agree with it."""
+        self._previous_run_id = None
+        newcomers: list[_Group] = []
+        if run_traits.unexpected_differences(member.traits, self._traits()):
+            for name, group in list(self._groups.items()):
+                peer = self._roster.peer(group.process)
+                if not self._roster.is_training(group.process, peer.adopted if peer else None):
+                    newcomers.append(self._groups.pop(name))
+        self._remember(member)
+        for group in newcomers:
+            if group.process.replica_id != member.process.replica_id:
+                self._add(group)
+
+    def _remember(self, group: _Group) -> None:
+        """Make ``group`` the newest process of its name, unless it has no traits."""
+        if not group.traits:
+            return
+        name = group.process.replica_id
+        earlier = self._groups.get(name)
+        if run_traits.signs_of_another_run(group.traits, self._standards()):
+            group.standard = {} if earlier is None else earlier.standard
+        if earlier is not None and earlier.traits != group.traits:
+            del self._groups[name]  # It must not pass for the older run in a contest.
+        self._groups[name] = group
+        for rival in [rival for rival in self._rivals if rival.traits == group.launched_with]:
+            self._rivals.remove(rival)
+        if len(self._groups) > MAX_REMEMBERED:
+            del self._groups[next(iter(self._groups))]
+        if self.finished is not None and group.identity.launch in self.finished.missed:
+            missed = dict(self.finished.missed)
+            del missed[group.identity.launch]  # Its next restart belongs to the present run.
+            self.finished = replace(self.finished, missed=missed)
 
     def _expel(self, name: str, rival: Traits, signs: list[str]) -> None:
         """Remove the groups that have the traits of another run, which has claimed ``name``."""
@@ -189,60 +295,59 @@ class Runs:
             self._foreign[process] = signs
 
     def _bar(self, name: str, rival: Traits) -> None:
-        if (name, rival) not in self._rivals:
-            self._rivals.append((name, rival))
+        """Bar the traits ``rival`` from all names other than ``name``."""
+        claim = _Rival(name, rival)
+        if claim not in self._rivals:
+            self._rivals.append(claim)
 
-    def closing(self, peer: Peer) -> None:
-        """Record that a group has shut its Manager down."""
-        group = self._find(peer.process)
-        if group is not None and peer.position.in_sync and self._roster.is_member(peer):
-            self._stop(group, _Stage.CLOSING, peer.position.head.step)
-
-    def exited(self, process: Process, finish: Finish | None) -> None:
-        """Record the end of a process. Without ``finish``, its script is not known to have succeeded."""
-        group = self._find(process)
-        if group is not None and finish is not None:
-            group.writer = finish.writer
-            self._stop(group, _Stage.FINISHED, finish.step)
-        elif group is not None and group.stage is _Stage.CLOSING:
-            group.stage = _Stage.UNFINISHED
-            group.failed_step = group.step
-
-    # --- decisions ---
+    # --- the end of a run, and the start of the next (rules L15, L16) ---------------------------------------
 
     def apply(self, highest_step: int) -> None:
         """Apply the rules. Call it before a quorum is planned. ``highest_step`` is the newest step of the run."""
         self.waiting = ""
         if self._last_step is not None:
+            newest_step = max(highest_step, self._last_step)
             stopped = [
                 group
                 for group in self._groups.values()
-                if group.stage is not _Stage.UNFINISHED and group.step >= max(highest_step, self._last_step)
+                if group.stage is not _Stage.UNFINISHED and group.step >= newest_step
             ]
             if not stopped:
-                self._continue()
+                self._continue_run()
             elif self._has_stopped():
-                self._end(stopped)
+                self._end_run(stopped)
         for process, signs in self._foreign.items():
-            self._roster.retire(process, _another_run(signs), refused=True)
+            self._roster.retire(process, _another_run_text(signs), refused=True)
         self._foreign.clear()
 
-    def _continue(self) -> None:
-        """The run goes on: the groups that had stopped have left early, or have failed."""
+    def _record_stop(self, group: _Group, stage: _Stage, step: int) -> None:
+        """Record that a group without a launcher has stopped training after ``step``."""
+        if group.is_unsupervised and step > 0:
+            group.stage = stage
+            group.step = step
+            self._last_step = max(step, self._last_step or 0)
+            self._stopped_ms = self._roster.timer.now_ms
+
+    def _continue_run(self) -> None:
+        """Let the run go on, because the groups that had stopped have left early, or have failed."""
         self._last_step = None
         for group in self._arrivals.values():
             self._add(group)
         self._arrivals.clear()
 
-    def _end(self, stopped: list[_Group]) -> None:
+    def _end_run(self, stopped: list[_Group]) -> None:
         """Decide on the groups that are connected now that nobody trains."""
         timer = self._roster.timer
         finished = {group.process.replica_id: group for group in stopped if group.stage is _Stage.FINISHED}
-        if any(not group.writer or group.writer in finished for group in finished.values()):
-            self._finish(stopped[0].step)
+        has_writer_succeeded = any(
+            not group.writer or group.writer in finished for group in finished.values()
+        )
+        if has_writer_succeeded:
+            self._finish_run(stopped[0].step)
         arrivals = [group for group in self._arrivals.values() if self._roster.peer(group.process)]
         if not all(map(self._looks_restarted, arrivals)):
-            self._begin(sorted(arrivals, key=self._looks_restarted))
+            # A group that is no restart comes first, because the first one defines the new run.
+            self._begin_run(sorted(arrivals, key=self._looks_restarted))
         elif self._is_over():
             for group in arrivals:
                 self._dismiss_if_alone(group, stopped[0].step)
@@ -251,51 +356,80 @@ class Runs:
             if is_wanted and not timer.poll(self._stopped_ms + storage.FINISHING_GROUPS.ms):
                 self.waiting = f"for {', '.join(sorted(closing)[:8])} to exit after training"
 
-    def _finish(self, step: int) -> None:
-        """The output is written: dismiss the other groups, now and when torchrun restarts them."""
-        if (q_last := self._roster.q_last) is None:
+    def _finish_run(self, step: int) -> None:
+        """Record that the output is written. The other groups are dismissed, now and when torchrun restarts them."""
+        q_last = self._roster.q_last
+        if q_last is None:
             return
         groups = [group for group in self._groups.values() if group.is_unsupervised]
         if self.finished is not None and self._is_over():
             missed = dict(self.finished.missed)
         else:
             self._decisions.log(f"the run has finished at step {step}")
-            late = [group for group in groups if group.stage is _Stage.UNFINISHED]
-            self._late = {group.process for group in late}
-            for group in late:
-                if group.failed_step >= step:
-                    self._roster.retire(group.process, _HAS_FAILED, refused=True)
-                else:
-                    self._roster.retire(group.process, _has_finished(step), left=True, finished=True)
-            closing = [group for group in groups if group.stage is _Stage.CLOSING]
-            identities = [group.identity for group in (*late, *closing)[:MAX_STORED_LAUNCHES]]
-            missed = {identity.launch: identity.attempt for identity in identities if identity.launch}
+            missed = self._dismiss_unfinished(groups, step)
         for group in groups:
             if group.stage is _Stage.FINISHED:
                 missed.pop(group.identity.launch, None)
         self.finished = FinishedRun(q_last.id, step, missed)
 
+    def _dismiss_unfinished(self, groups: list[_Group], step: int) -> dict[str, int]:
+        """Retire those of ``groups`` that have not stopped training. Return the value for ``FinishedRun.missed``."""
+        late = [group for group in groups if group.stage is _Stage.UNFINISHED]
+        self._late = {group.process for group in late}
+        for group in late:
+            if group.failed_step >= step:
+                self._roster.retire(group.process, _HAS_FAILED, refused=True)
+            else:
+                self._roster.retire(group.process, _finished_text(step), left=True, finished=True)
+        closing = [group for group in groups if group.stage is _Stage.CLOSING]
+        identities = [group.identity for group in (*late, *closing)[:MAX_STORED_LAUNCHES]]
+        return {identity.launch: identity.attempt for identity in identities if identity.launch}
+
     def _dismiss_if_alone(self, group: _Group, step: int) -> None:
-        """A scheduler's restart looks like the first group of a rerun, except that no other group follows it."""
+        """Dismiss a group that looks restarted after the end, unless the groups of a new run follow it in time.
+
+        A scheduler's restart looks like the first group of a rerun, except that no other group follows it.
+        """
         limit_ms = max(service.RERUN.ms, self._roster.config.join_timeout_ms)
         if not self._roster.timer.poll(group.arrived_ms + limit_ms):
             self.waiting = (
                 f"for the other groups of a new run, at most {limit_ms} ms: the last run has finished"
             )
             return
-        reason = f"{_has_finished(step)}. If this was meant to be a new run, start the group again"
+        reason = f"{_finished_text(step)}. If this was meant to be a new run, start the group again"
         self._late.add(group.process)
         self._roster.retire(group.process, reason, left=True, finished=True)
         del self._groups[group.process.replica_id]
 
-    def _doubt_finish(self) -> None:
-        """A script has failed after it reported success, as with ``raise SystemExit(1)``. So may all the others."""
+    def _screen_late_group(self, process: Process, identity: Identity) -> Retired | None:
+        """Return the answer to a group that torchrun has restarted after its run has finished (rule L15)."""
+        if self.finished is None:
+            return None
+        earlier = self._earlier_attempt(process, identity)
+        has_failed_after_training = earlier is not None and earlier.failed_step >= self.finished.step
+        if self._is_over() and has_failed_after_training:
+            return Retired(_HAS_FAILED, refused=True)
+        missed_attempt = self.finished.missed.get(identity.launch)
+        if missed_attempt is not None and identity.attempt > missed_attempt:
+            self._late.add(process)
+            # A further script that this attempt starts is not late.
+            missed = {**self.finished.missed, identity.launch: identity.attempt}
+            self.finished = replace(self.finished, missed=missed)
+        if process in self._late:
+            return Retired(_finished_text(self.finished.step), left=True, finished=True)
+        return None
+
+    def _undo_finish(self) -> None:
+        """Treat the run as unfinished, because a script has failed after it reported success.
+
+        That happens with ``raise SystemExit(1)``, and all the other scripts may do the same.
+        """
         if self._is_over():
             self.finished = None
         for group in self._groups.values():
             group.stage = _Stage.UNFINISHED
 
-    def _begin(self, groups: Iterable[_Group]) -> None:
+    def _begin_run(self, groups: Iterable[_Group]) -> None:
         """Begin a new run with the first of ``groups``."""
         waiting = [group for group in self._groups.values() if self._is_present(group)]
         self._groups = {}
@@ -308,74 +442,7 @@ class Runs:
         for group in (*groups, *waiting):
             self._add(group)
 
-    def _add(self, new: _Group) -> None:
-        name = new.process.replica_id
-        if signs := self._reasons_to_refuse(new.process, new.identity):
-            self._foreign[new.process] = signs
-            return
-        if self._is_second_guest(new):
-            signs = [run_traits.COMMAND, run_traits.SEED]
-            self._foreign[new.process] = signs
-            self._expel(name, new.traits, signs)
-            return
-        signs = self._signs(new.identity)
-        if self._is_restart(new.process, new.identity):
-            if changes := signs or run_traits.unexpected_differences(new.traits, self._traits()):
-                self._decisions.announce(
-                    f"{name} returns with other settings than the run began with ({_listed(changes)}), and gets"
-                    f" the run's state. If it belongs to another run, {_OWN_JOB_ID}"
-                )
-        elif len(run := self._traits()) > 1 and (
-            changes := signs or run_traits.unexpected_differences(new.traits, run)
-        ):
-            new.is_guest = bool(signs) and name not in self._groups
-            self._decisions.announce(
-                f"{name} joins although it differs from all other groups ({_listed(changes)})."
-                f" If it belongs to another run, {_OWN_JOB_ID}"
-            )
-        self._remember(new)
-
-    def _add_member(self, member: _Group) -> None:
-        """A member of the running quorum takes precedence over the groups that came while it was disconnected."""
-        self._previous_run_id = None
-        newcomers: list[_Group] = []
-        if run_traits.unexpected_differences(member.traits, self._traits()):
-            for name, group in list(self._groups.items()):
-                peer = self._roster.peer(group.process)
-                if not self._roster.is_training(group.process, peer.adopted if peer else None):
-                    newcomers.append(self._groups.pop(name))
-        self._remember(member)
-        for group in newcomers:
-            if group.process.replica_id != member.process.replica_id:
-                self._add(group)
-
-    def _remember(self, group: _Group) -> None:
-        if not group.traits:
-            return
-        name = group.process.replica_id
-        earlier = self._groups.get(name)
-        if run_traits.signs_of_another_run(group.traits, self._standards()):
-            group.standard = {} if earlier is None else earlier.standard
-        if earlier is not None and earlier.traits != group.traits:
-            del self._groups[name]  # It must not pass for the older run in a contest.
-        self._groups[name] = group
-        for rival in [rival for rival in self._rivals if rival[1] == group.launched_with]:
-            self._rivals.remove(rival)
-        if len(self._groups) > MAX_REMEMBERED:
-            del self._groups[next(iter(self._groups))]
-        if self.finished is not None and group.identity.launch in self.finished.missed:
-            missed = dict(self.finished.missed)
-            del missed[group.identity.launch]  # Its next restart belongs to the present run.
-            self.finished = replace(self.finished, missed=missed)
-
-    def _stop(self, group: _Group, stage: _Stage, step: int) -> None:
-        if group.is_unsupervised and step > 0:
-            group.stage = stage
-            group.step = step
-            self._last_step = max(step, self._last_step or 0)
-            self._stopped_ms = self._roster.timer.now_ms
-
-    # --- questions ---
+    # --- queries --------------------------------------------------------------------------------------------
 
     def _find(self, process: Process) -> _Group | None:
         group = self._groups.get(process.replica_id)
@@ -411,7 +478,7 @@ class Runs:
         """Whether a process with these traits has competed for the name of another group."""
         # A contest for its own name proves nothing: a replacement with other flags may have started too early.
         is_barred = any(
-            traits == identity.traits and name != process.replica_id for name, traits in self._rivals
+            rival.traits == identity.traits and rival.name != process.replica_id for rival in self._rivals
         )
         return is_barred and not self._has_job_id_or_known_launch(identity)
 
@@ -419,7 +486,8 @@ class Runs:
         """Whether it has the name, command and folders of a group of the run. ``name_contested`` follows if that is alive."""
         if not identity.command:
             return False
-        if (earlier := self._groups.get(process.replica_id)) is not None:
+        earlier = self._groups.get(process.replica_id)
+        if earlier is not None:
             return earlier.identity.command == identity.command
         # A Lighthouse that has restarted knows only the names of the groups that are away.
         is_known = any(
@@ -443,6 +511,7 @@ class Runs:
         return group if group is not None and group.identity.attempt < identity.attempt else None
 
     def _looks_restarted(self, new: _Group) -> bool:
+        """Whether ``new`` resembles an unfinished group of the run, and has arrived soon after the end."""
         earlier = self._groups.get(new.process.replica_id)
         if earlier is None or not earlier.is_unsupervised or earlier.stage is not _Stage.UNFINISHED:
             return False
@@ -451,7 +520,8 @@ class Runs:
 
     def _is_next_run(self, new: _Group) -> bool:
         """Whether ``new`` replaces a run that has not finished, and of which no group is connected."""
-        if not (run := self._traits()):
+        run = self._traits()
+        if not run:
             return False
         if run_traits.LAUNCHER in run_traits.unexpected_differences(new.traits, run):
             return True
@@ -464,9 +534,11 @@ class Runs:
         return peer is not None and peer.connected and not peer.leaving
 
     def _is_live(self) -> bool:
+        """Whether a group of the present run is connected and is not leaving."""
         return any(map(self._is_present, self._groups.values()))
 
     def _is_over(self) -> bool:
+        """Whether the run of the last quorum has finished."""
         q_last = self._roster.q_last
         return self.finished is not None and q_last is not None and self.finished.quorum_id == q_last.id
 
@@ -476,7 +548,9 @@ class Runs:
             return False
         for peer in self._roster.members():
             holds_state = peer.position.in_sync and peer.position.head.step >= self._last_step
-            if not (peer.lost or peer.leaving) and (holds_state or not self._roster.counts(peer)):
+            # Without a valid request, the position is outdated, so the member may still be training.
+            may_continue = holds_state or not self._roster.counts(peer)
+            if may_continue and not (peer.lost or peer.leaving):
                 return False
         return True
 
@@ -485,11 +559,11 @@ def _listed(signs: list[str]) -> str:
     return "; ".join(signs)
 
 
-def _another_run(signs: list[str]) -> str:
+def _another_run_text(signs: list[str]) -> str:
     return (
         f"the Lighthouse serves another run, from which this group differs ({_listed(signs)}): {_OWN_JOB_ID}"
     )
 
 
-def _has_finished(step: int) -> str:
+def _finished_text(step: int) -> str:
     return f"the run has finished at step {step} without this group, which has nothing left to do"

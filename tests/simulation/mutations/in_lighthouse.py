@@ -38,7 +38,7 @@ def in_doubt_retry(m: pytest.MonkeyPatch) -> None:
 
 
 def _evidence_from(m: pytest.MonkeyPatch, counts_as_evidence: Callable[..., bool]) -> None:
-    original = forming._next
+    original = forming._plan_next
 
     def next_quorum(view, q_last, roster, blame, asks):
         if any(q_last.rank_of(p.process) is not None for p in asks):
@@ -52,7 +52,7 @@ def _evidence_from(m: pytest.MonkeyPatch, counts_as_evidence: Callable[..., bool
         holders = frozenset(p.process for p in staying if p.position.in_sync and p.position.head == head)
         return Plan(tuple(staying), holders, head, False, False, "mutated")
 
-    m.setattr(forming, "_next", next_quorum)
+    m.setattr(forming, "_plan_next", next_quorum)
 
 
 @mutation("L4: E must not be empty (highest step seen)")
@@ -88,7 +88,7 @@ def _start_from(m: pytest.MonkeyPatch, change: Callable[..., tuple]) -> None:
 @mutation("L1: the last quorum is stored, not only the epoch", "lighthouse")
 def only_the_epoch_is_stored(m: pytest.MonkeyPatch) -> None:
     _start_from(m, lambda record, clock: (record and replace(record, q_last=None), clock))
-    m.setattr(QuorumCore, "_learn", _learn_without_quorum(QuorumCore._learn))
+    m.setattr(QuorumCore, "_record_report", _learn_without_quorum(QuorumCore._record_report))
 
 
 def _learn_without_quorum(original):
@@ -97,7 +97,7 @@ def _learn_without_quorum(original):
 
 @mutation("R2: a lost store waits for every member of the reported quorum", "lighthouse")
 def lost_store_takes_who_is_there(m: pytest.MonkeyPatch) -> None:
-    m.setattr(QuorumCore, "_learn", _learn_without_quorum(QuorumCore._learn))
+    m.setattr(QuorumCore, "_record_report", _learn_without_quorum(QuorumCore._record_report))
 
 
 @mutation("F18: epochs grow with the clock", "lighthouse")
@@ -107,7 +107,7 @@ def epoch_without_clock(m: pytest.MonkeyPatch) -> None:
 
 @mutation("L4: one member is evidence enough")
 def majority_of_the_last_quorum(m: pytest.MonkeyPatch) -> None:
-    original = forming._next
+    original = forming._plan_next
 
     def next_quorum(view, q_last, roster, blame, asks):
         here = sum(q_last.rank_of(p.process) is not None for p in asks)
@@ -115,27 +115,27 @@ def majority_of_the_last_quorum(m: pytest.MonkeyPatch) -> None:
             return Wait("for a majority")
         return original(view, q_last, roster, blame, asks)
 
-    m.setattr(forming, "_next", next_quorum)
+    m.setattr(forming, "_plan_next", next_quorum)
 
 
 @mutation("L1: stored before anybody is told", "lighthouse")
 def told_before_stored(m: pytest.MonkeyPatch) -> None:
-    original = QuorumCore._take
+    original = QuorumCore._take_effects
 
     def take(self: QuorumCore) -> list[Effect]:
         return sorted(original(self), key=lambda effect: isinstance(effect, Store))
 
-    m.setattr(QuorumCore, "_take", take)
+    m.setattr(QuorumCore, "_take_effects", take)
 
 
 @mutation("F35: the last holder stays", "members")
 def last_holder_may_leave(m: pytest.MonkeyPatch) -> None:
-    original = forming._next
+    original = forming._plan_next
 
     def next_quorum(view, q_last, roster, blame, asks):
         return original(view, q_last, roster, blame, [p for p in asks if not p.leaving])
 
-    m.setattr(forming, "_next", next_quorum)
+    m.setattr(forming, "_plan_next", next_quorum)
 
 
 @mutation("L7: a newcomer is refused while the old process answers", "names")
@@ -227,13 +227,13 @@ def messages_of_older_sessions_count(m: pytest.MonkeyPatch) -> None:
 
 @mutation("P2: a total loss is announced")
 def total_loss_is_kept_quiet(m: pytest.MonkeyPatch) -> None:
-    original = forming._total_loss
+    original = forming._plan_without_holder
 
     def total_loss(*arguments):
         plan = original(*arguments)
         return replace(plan, announce="") if isinstance(plan, Plan) else plan
 
-    m.setattr(forming, "_total_loss", total_loss)
+    m.setattr(forming, "_plan_without_holder", total_loss)
 
 
 @mutation("L5: the announced size is that of this loss")
