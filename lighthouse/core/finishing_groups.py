@@ -73,8 +73,7 @@ class FinishingGroups:
 
     def _find(self, process: Process) -> _FinishingGroup | None:
         finishing_group = self._groups.get(process.replica_id)
-        matches = finishing_group is not None and process.incarnation in (
-            "",
-            finishing_group.process.incarnation,
-        )
+        if finishing_group is None:
+            return None
+        matches = process.incarnation in ("", finishing_group.process.incarnation)
         return finishing_group if matches else None

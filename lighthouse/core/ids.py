@@ -44,7 +44,10 @@ class QuorumIds:
 
     def __init__(self, stored_epoch: int | None, clock_seconds: float) -> None:
         self.epoch = max(stored_epoch or 0, epoch_of(clock_seconds)) + 1
+        # The highest id that was issued, restored or observed.
         self.highest = 0
+        # The last id issued, or the start of the epoch. It is below ``highest`` only if another Lighthouse issued
+        # that.
         self._last = self.epoch << COUNTER_BITS
 
     def observe(self, quorum_id: int) -> None:
@@ -57,5 +60,6 @@ class QuorumIds:
         if self._last < self.highest:
             self.epoch = (self.highest >> COUNTER_BITS) + 1
             self._last = self.epoch << COUNTER_BITS
-        self.highest = self._last = self._last + 1
+        self._last += 1
+        self.highest = self._last
         return self._last

@@ -41,17 +41,22 @@ class _Standstill:
     """The failures since the last commit that no death explains."""
 
     base: Head
+    # Those that were planned when it began.
     processes: frozenset[Process]
-    """Those that were planned when it began."""
     since_ms: int
     reason: str
+    # Failed quorums, and searches that found too few groups (rule L18).
     failures: int = 0
+    # When the last of them was counted.
     failed_ms: int = 0
-    """When the last of them was counted."""
+    # How many searches have begun.
     searches: int = 0
     next_search_ms: int = 0
+    # The last failure was in a communicator, and no search has followed it yet.
     owes_search: bool = False
+    # Of the last failure; see ``_Failure``.
     may_be_slow: bool = False
+    # The members that reported the last failure. They lose a tie in the search.
     doubted: frozenset[Process] = frozenset()
 
     def count_failure(self, now_ms: int) -> None:
@@ -78,14 +83,17 @@ class LinkFaults:
         self._suspects = suspects
         self._decisions = decisions
         self._formed_ms = roster.timer.now_ms
+        # The faults of the last quorum that have not been counted yet. ``_count_failure`` takes them.
         self._failure: _Failure | None = None
-        """None once a plan has been reviewed after it."""
+        # A plan has been reviewed since the last quorum formed. Later faults are ignored, so a quorum fails only
+        # once.
         self._is_reviewed = False
         self._standstill: _Standstill | None = None
         self._search: SearchRun | None = None
+        # The order to save and end, once the run has given up.
         self._give_up: GiveUp | None = None
+        # For each process that must get that order and is not gone, the session on which it got it, or -1.
         self._told: dict[Process, int] = {}
-        """The session on which each process got that order."""
 
     def on_quorum(self) -> None:
         """Note that a quorum has formed."""
@@ -125,8 +133,11 @@ class LinkFaults:
     # --- rule L17 ---
 
     def _count_failure(self, plan: Plan) -> None:
+        """Count the last quorum as failed if it had a fault that no missing member explains."""
         failure = self._failure
-        was_sound = failure.is_late if failure is not None else not self._is_reviewed and self._has_lasted()
+        was_sound = not self._is_reviewed and self._has_lasted()
+        if failure is not None:
+            was_sound = failure.is_late
         self._failure = None
         self._is_reviewed = True
         if self._standstill is not None and (was_sound or self._standstill.is_ended_by(plan)):
@@ -164,10 +175,11 @@ class LinkFaults:
         return self._has_suspect(plan) or (owes_search and self._has_all_members(plan))
 
     def _has_suspect(self, plan: Plan) -> bool:
-        """A plan has suspects only if no quorum can form without them."""
+        """Return whether the plan has a suspect, which it has only if no quorum can form without them."""
         return any(peer.replica_id in self._suspects for peer in plan.members)
 
     def _advance_search(self, plan: Plan) -> Plan | Wait:
+        """Begin or continue a search. Return the plan that results from it, or what to wait for."""
         standstill = self._standstill_at(plan)
         if self._search is None:
             if not self._roster.timer.poll(standstill.next_search_ms):
@@ -183,6 +195,10 @@ class LinkFaults:
         self._conclude(self._search, finding)
         self._end_search()
         standstill.owes_search = False
+        return self._without_suspects(plan, standstill)
+
+    def _without_suspects(self, plan: Plan, standstill: _Standstill) -> Plan | Wait:
+        """Return the plan without the groups that a search has left out, or schedule another if too few remain."""
         members = tuple(
             peer
             for peer in plan.members
@@ -210,7 +226,9 @@ class LinkFaults:
 
     def _begin_search(self, plan: Plan, standstill: _Standstill) -> SearchRun:
         self._suspects.cancel_retests()
-        attempt = max(standstill.searches, int(self._has_suspect(plan)))
+        attempt = standstill.searches
+        if attempt == 0 and self._has_suspect(plan):
+            attempt = 1  # An earlier search has found that suspect.
         standstill.searches += 1
         least_wait_ms = max(self._roster.config.timeouts.heartbeat_timeout_ms, deadlines.LINK_TEST_FLOOR.ms)
         self._decisions.log(f"testing the links between {len(plan.members)} groups")
@@ -222,19 +240,24 @@ class LinkFaults:
             self._search = None
 
     def _conclude(self, run: SearchRun, finding: Finding) -> None:
+        """Report the result of a search, clear the groups that it has kept, and make the others suspects."""
         peers = run.peers
         for index in finding.kept:
             self._suspects.clear(peers[index])
         names = first_names([peers[index].replica_id for index in sorted(finding.left_out)])
         outcome = f"without {names}, {len(finding.kept)} of" if names else "all"
-        text = f"{run.rounds} round{'s' * (run.rounds > 1)} of link tests: {outcome} {len(peers)} groups pass"
+        noun = "rounds" if run.rounds > 1 else "round"
+        text = f"{run.rounds} {noun} of link tests: {outcome} {len(peers)} groups pass"
         if finding.is_holder_cut_off:
             holder = peers[finding.kept[0]].replica_id
             text += (
                 f". Only {holder} has the state, and it fails with groups that work with each other:"
                 " check its network, or stop the run so that it saves, and start it again"
             )
-        (self._decisions.announce if names else self._decisions.log)(text)
+        if names:
+            self._decisions.announce(text)
+        else:
+            self._decisions.log(text)
         failed = run.failed_tests()
         found = []
         for index, evidence in sorted(finding.left_out.items()):

@@ -66,10 +66,11 @@ def search(
         is_hopeless = not clusters.has_any_passed and round_ >= max(3, count.bit_length())
         if is_hopeless or clusters.is_final(clusters.best(holders, doubted)):
             break
-        if not (pairs := clusters.next_pairs()):
+        pairs = clusters.next_pairs()
+        if not pairs:
             break
         clusters.record((yield pairs))
-    # In a partition, a group that has met only the other side looks like one with a dead NIC.
+    # In a partition, a group that was tested only with the other side looks like one with a dead NIC.
     while pairs := clusters.pairs_outside(clusters.best(holders, doubted)):
         clusters.record((yield pairs))
     best = clusters.best(holders, doubted)
@@ -117,7 +118,8 @@ class _Clusters:
 
         def merit(members: list[int]) -> tuple[bool, int, int, int]:
             has_holder = any(group in holders for group in members)
-            return has_holder, len(members), -sum(group in doubted for group in members), -min(members)
+            doubts = len([group for group in members if group in doubted])
+            return has_holder, len(members), -doubts, -min(members)
 
         return tuple(sorted(max(self._members.values(), key=merit)))
 
@@ -143,7 +145,7 @@ class _Clusters:
         idle: list[int] = []
 
         def precedence(cluster: int) -> tuple[int, int]:
-            """Of an odd number, the last is not tested, so that must not always be the same."""
+            # Of an odd number of clusters, the last is not tested, so that must not always be the same one.
             return -len(self._members[cluster]), len(self._failed_with[cluster])
 
         for cluster in sorted(self._members, key=precedence):
@@ -156,24 +158,26 @@ class _Clusters:
                 for group in members
                 if partner not in self._failed_with[group]
             )
-            if (pair := next(untested, None)) is not None:
-                members.remove(pair[0])
-                idle.remove(pair[1])
+            pair = next(untested, None)
+            if pair is not None:
+                group, partner = pair
+                members.remove(group)
+                idle.remove(partner)
                 pairs.append(tuple(sorted(pair)))
             idle += members
         return pairs
 
     def pairs_outside(self, best: Groups) -> list[Groups]:
-        """Pair each group that would be proven faulty with another one outside ``best``, unless it has met one."""
+        """Pair each group that would be proven faulty with another one outside ``best``, unless it was tested with one."""
         outside = set(range(len(self._cluster_of))) - set(best)
-        unmet = {
+        untested = {
             group
             for group in outside
             if self.evidence(group, best).is_proven and outside.isdisjoint(self._failed_with[group])
         }
-        order = [*sorted(unmet), *sorted(outside - unmet)]
+        order = [*sorted(untested), *sorted(outside - untested)]
         pairs = zip(order[::2], order[1::2], strict=False)
-        return [(min(pair), max(pair)) for pair in pairs if pair[0] in unmet]
+        return [(min(pair), max(pair)) for pair in pairs if pair[0] in untested]
 
     def evidence(self, group: int, best: Groups) -> Evidence:
         """Return what speaks against a group outside ``best``."""
@@ -244,7 +248,8 @@ def _bisect(groups: Sequence[int]) -> Generator[Sequence[Groups], Results, dict[
                 failing = middle
         # One passing failure would have misled the bisection, so the decisive test is repeated.
         if not (yield from _passes(kept[:failing])):
-            left_out[kept.pop(passing)] = Evidence(tuple(kept[:passing]), fails_only_with_all=True)
+            culprit = kept.pop(passing)
+            left_out[culprit] = Evidence(tuple(kept[:passing]), fails_only_with_all=True)
     if len(kept) > passing and not (yield from _passes(kept)):
         left_out |= dict.fromkeys(kept[passing:], Evidence(tuple(kept[:passing]), fails_only_with_all=True))
     return left_out

@@ -25,7 +25,7 @@ class PauseGrace:
     def watch(self) -> None:
         """Note whether a standstill has begun or ended. Call before each decision."""
         roster = self._roster
-        members = self._roster.members()
+        members = roster.members()
         if members and all(map(_is_silent, members)) and not any(map(self._is_back, self._earlier)):
             self._until_ms = NEVER_MS
         elif self._until_ms == NEVER_MS:
@@ -57,7 +57,7 @@ class PauseGrace:
         return {process for process in (*earlier, *self._roster.ranks) if process not in self._roster.gone}
 
     def _is_back(self, process: Process) -> bool:
-        """A group that was the first to fall silent is no longer a member, but may be the first to wake."""
+        """Return True if a group that is no longer a member has woken. The first to fall silent may wake first."""
         peer = self._roster.peer(process)
         return peer is not None and peer.connected and not peer.is_absent
 

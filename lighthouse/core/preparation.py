@@ -41,17 +41,14 @@ class Preparation:
             return False
         members = tuple(Member(peer.process, peer.address, False) for peer in peers)
         # A further newcomer lets the running build finish: RCCL leaks one that is abandoned.
-        if self._order is None or (
-            members != self._order.members and not (self._awaited and set(self._order.members) < set(members))
-        ):
+        ordered = self._order.members if self._order is not None else None
+        lets_build_finish = ordered is not None and bool(self._awaited) and set(ordered) < set(members)
+        if members != ordered and not lets_build_finish:
             self._begin(Prepare(preparation_id(epoch, self._count), members))
         assert self._order is not None
         for peer in peers:
-            if (
-                peer.process in self._awaited
-                and peer.connected
-                and self._sessions.get(peer.process) != peer.session
-            ):
+            lacks_order = peer.connected and self._sessions.get(peer.process) != peer.session
+            if peer.process in self._awaited and lacks_order:
                 self._sessions[peer.process] = peer.session
                 roster.send(peer, self._order)
         return bool(self._awaited)
@@ -72,7 +69,7 @@ class Preparation:
     def _begin(self, order: Prepare) -> None:
         self._order = order
         self._sessions = {}
-        self._count = self._count + 1
+        self._count += 1
         self._awaited = {member.process for member in order.members}
         names = ", ".join(member.process.replica_id for member in order.members)
         self._roster.effects.append(Emit(f"building the next communicator ahead, for {names}"))
@@ -80,7 +77,7 @@ class Preparation:
     def _next_members(self) -> list[Peer]:
         """Return the expected members of the next quorum in rank order, or none unless all of them build ahead."""
         roster = self._roster
-        members = self._roster.members()
+        members = roster.members()
         asking = [peer for peer in roster.peers.values() if roster.counts(peer)]
         if not members or any(map(roster.is_member, asking)):
             return []

@@ -23,9 +23,9 @@ def probe_links(roster: Roster, blame: Blame) -> None:
         if peer is None or not peer.connected:
             continue
         members = _members_to_reach(roster, peer)
-        if (peer.protocol or 0) < FIRST_PROTOCOL_WITH_PROBES or all(
-            m.process in peer.reached for m in members
-        ):
+        can_probe = (peer.protocol or 0) >= FIRST_PROTOCOL_WITH_PROBES
+        has_reached_all = all(m.process in peer.reached for m in members)
+        if has_reached_all or not can_probe:
             blame.readmit(replica_id)
         elif roster.timer.poll(peer.probe_ms):
             roster.send(peer, Probe(members))

@@ -42,8 +42,10 @@ class SearchRun:
             search, len(peers), self._indices(holders), self._indices(doubted), not self._is_first, attempt
         )
         self._search = self._new_search()
+        # The tests since the search last started over, including those of ``_round``.
         self._all: list[Experiment] = []
         self._round: dict[Groups, Experiment] = {}
+        # The longest duration of a test that has passed; None until one has.
         self._slowest_pass_ms: int | None = None
         self._build_factor = 1
 
@@ -104,8 +106,9 @@ class SearchRun:
         """Return the tests that each group has failed."""
         failed: dict[Peer, list[Experiment]] = {peer: [] for peer in self.peers}
         for test in self._all:
-            for peer in () if test.has_passed else test.peers:
-                failed[peer].append(test)
+            if not test.has_passed:
+                for peer in test.peers:
+                    failed[peer].append(test)
         return failed
 
     def close(self) -> None:

@@ -61,9 +61,8 @@ class SharedWork:
         missing = [part for part in range(self._parts) if part not in self.results]
         own = [part for part in missing if self._owners.get(part) == group]
         abandoned = [part for part in missing if part in self._owners and self._owners[part] not in working]
-        may_take_new = (
-            group not in self._owners.values() or now_ms - self._began_ms >= deadlines.LATE_GROUP.ms
-        )
+        are_others_late = now_ms - self._began_ms >= deadlines.LATE_GROUP.ms
+        may_take_new = group not in self._owners.values() or are_others_late
         new = [part for part in missing if part not in self._owners and may_take_new]
         part = next(iter(own + new + abandoned), None)
         if part is not None:

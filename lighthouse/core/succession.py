@@ -35,7 +35,8 @@ def members_of(plan: Plan, roster: Roster) -> tuple[Member, ...]:
 def retire_predecessors(quorum: Quorum, roster: Roster) -> None:
     """Remove each predecessor whose successor is in ``quorum`` without it."""
     for name, successor in list(roster.successors.items()):
-        if (rank := quorum.rank_of(successor.process)) is not None and not quorum.members[rank].successor:
+        rank = quorum.rank_of(successor.process)
+        if rank is not None and not quorum.members[rank].successor:
             old = roster.peers[name]
             reason = LEFT if old.leaving else f"replaced by {successor.process}"
             roster.retire(old.process, reason, left=True, succeeded=True)

@@ -142,7 +142,7 @@ class Suspects:
             return
         self._tests.forget(test)
         suspect.retest = None
-        peer = test.peers[-1]
+        peer = test.peers[-1]  # ``start_retests`` puts the suspect last.
         if test.has_passed:
             self.clear(peer)
         elif are_all_present:  # Otherwise a death may explain the failure.
@@ -215,7 +215,8 @@ def _hosts(peer: Peer, ranks: Sequence[int]) -> list[str]:
 def _reason(suspect: Suspect, hosts: Sequence[str]) -> str:
     places = [f"on {', '.join(hosts)}"] if hosts else []
     if suspect.ranks:
-        places.insert(0, f"rank{'s' * (len(suspect.ranks) > 1)} {', '.join(map(str, suspect.ranks))}")
+        noun = "ranks" if len(suspect.ranks) > 1 else "rank"
+        places.insert(0, f"{noun} {', '.join(map(str, suspect.ranks))}")
     subject = suspect.process.replica_id + (f" ({' '.join(places)})" if places else "")
     partners = first_names(suspect.partners)
     if not suspect.partners:

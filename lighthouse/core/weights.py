@@ -191,9 +191,12 @@ class WeightsDirectory:
         groups = offer.groups[turn:] + offer.groups[:turn]
         learners: list[Source] = []
         for rank, digest in enumerate(offer.digests):
-            learners += [source for group in groups if (source := (group[rank], digest)) not in failed][:most]
+            sources = [(group[rank], digest) for group in groups]
+            learners += [source for source in sources if source not in failed][:most]
+        if len(earlier) < _DIRECT_READERS:
+            return learners, []
         first = (len(earlier) - _DIRECT_READERS) // 2
-        return learners, earlier[first : first + 2] if first >= 0 else []
+        return learners, earlier[first : first + 2]
 
     def readers(self, job_id: str) -> list[tuple[str, Reader]]:
         """Return a job's readers, each with the name of the weights that it reads."""
@@ -206,7 +209,8 @@ class WeightsDirectory:
         return sorted(found, key=lambda pair: (pair[0], pair[1].worker))
 
     def _forget_reader(self, listing: _Listing, reader_id: str) -> None:
-        self._reader_count -= listing.readers.pop(reader_id, None) is not None
+        if listing.readers.pop(reader_id, None) is not None:
+            self._reader_count -= 1
         listing.downloads.pop(reader_id, None)
 
 
@@ -215,26 +219,26 @@ def _offered(learner: Learner | None) -> object:
 
 
 def _offers(learners: Iterable[Learner]) -> list[Offer]:
+    """Return the versions of which at least one group has every rank's part, newest first."""
     by_group: defaultdict[tuple[str, int, Head], dict[int, tuple[str, Held]]] = defaultdict(dict)
     for learner in learners:
         for part in learner.parts:
-            by_group[learner.replica_id, learner.group_world_size, part.head][learner.group_rank] = (
-                learner.address,
-                part,
-            )
+            parts_by_rank = by_group[learner.replica_id, learner.group_world_size, part.head]
+            parts_by_rank[learner.group_rank] = (learner.address, part)
     by_version: defaultdict[tuple[Head, tuple[str, ...]], list[list[tuple[str, Held]]]] = defaultdict(list)
     for (_, size, head), found in by_group.items():
         if len(found) == size:
             ranks = [found[rank] for rank in range(size)]
             by_version[head, tuple(part.digest for _, part in ranks)].append(ranks)
-    offers = [
-        Offer(
-            head,
-            digests,
-            min(ranks[0][1].published_ms for ranks in groups),
-            tuple(tuple(address for address, _ in ranks) for ranks in groups),
-            min(ranks[0][1].first_quorum_id for ranks in groups),
+    offers: list[Offer] = []
+    for (head, digests), groups in by_version.items():
+        leaders = [ranks[0] for ranks in groups]
+        offer = Offer(
+            head=head,
+            digests=digests,
+            published_ms=min(part.published_ms for _, part in leaders),
+            groups=tuple(tuple(address for address, _ in ranks) for ranks in groups),
+            first_quorum_id=min(part.first_quorum_id for _, part in leaders),
         )
-        for (head, digests), groups in by_version.items()
-    ]
+        offers.append(offer)
     return sorted(offers, key=lambda offer: (position(offer).order, len(offer.groups)), reverse=True)

@@ -52,7 +52,8 @@ class BarrierServicer:
             while isinstance(data := await context.read(), bytes):
                 try:
                     request = pb.BoardRequest.FromString(data)
-                    job_id, report = wire.job_id_in(request.job_id), _parse_report(request)
+                    job_id = wire.job_id_in(request.job_id)
+                    report = _parse_report(request)
                 except (wire.DecodeError, ValueError) as error:
                     return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
                 await self._may_answer()
@@ -62,9 +63,8 @@ class BarrierServicer:
                 if (step := report.finished_step) is not None:
                     finishing_groups.add((job_id, report.process))
                     self._tell_core(job_id, FinishingGroupHeard(report.process, step))
-                answer = barrier_service.answer(
-                    report, self._view(job_id) if report.waits_for else None, self._now_ms()
-                )
+                view = self._view(job_id) if report.waits_for else None
+                answer = barrier_service.answer(report, view, self._now_ms())
                 reply = pb.BoardReply(**asdict(answer) | result_fields(answer.results))
                 await context.write(reply.SerializeToString())
         finally:
@@ -92,18 +92,18 @@ def _parse_report(request: pb.BoardRequest) -> BarrierReport:
         LEAVING if request.leaving else "",
     )
     return BarrierReport(
-        wire.process_in(request.process),
-        head if request.HasField("head") else None,
-        request.committed,
-        request.writer and wire.name_in(request.writer, "writer"),
-        wire.number_in(request.term, "term"),
-        _names(request.members, "members"),
-        wire.number_in(request.barriers, "barriers"),
-        frozenset(_names(request.reached, "reached")),
-        frozenset(_names(request.written, "written")),
-        frozenset(_names(request.failed, "failed")),
-        request.waits_for and wire.name_in(request.waits_for, "waits_for"),
-        _work(request) if request.work else None,
+        process=wire.process_in(request.process),
+        head=head if request.HasField("head") else None,
+        committed=request.committed,
+        writer=wire.name_in(request.writer, "writer") if request.writer else "",
+        term=wire.number_in(request.term, "term"),
+        members=_names(request.members, "members"),
+        barriers=wire.number_in(request.barriers, "barriers"),
+        reached=frozenset(_names(request.reached, "reached")),
+        written=frozenset(_names(request.written, "written")),
+        failed=frozenset(_names(request.failed, "failed")),
+        waits_for=wire.name_in(request.waits_for, "waits_for") if request.waits_for else "",
+        work=_work(request) if request.work else None,
     )
 
 

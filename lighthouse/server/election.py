@@ -88,7 +88,8 @@ def read_claim(text: str) -> Claim:
 def _write_claim(kv_store: KeyValueStore, name: str, offer: Offer, current: tuple[str, str]) -> bool:
     if isinstance(kv_store, Etcd):
         return kv_store.claim(KEY, name, current)
-    return kv_store.put(KEY, lease_text(name, offer), current[1])
+    _, version = current
+    return kv_store.put(KEY, lease_text(name, offer), version)
 
 
 class Candidate:
@@ -104,18 +105,21 @@ class Candidate:
     def __init__(
         self, kv_store: KeyValueStore, name: str, first: tuple[str, str], clock: Callable[[], float]
     ) -> None:
-        self.claim = read_claim(first[0])
-        """The claim that it has last read."""
+        text, _ = first
+        # The claim that it has last read.
+        self.claim = read_claim(text)
         self._kv_store = kv_store
         self._name = name
         self._clock = clock
+        # The key's value and version at the last read. ``claim`` is parsed from that value.
         self._seen = first
+        # When ``_seen`` last changed, or the store last failed. The holder's time to answer a contest runs from it.
         self._changed_s = clock()
         self._read_s = -math.inf
+        # The time of the holder's last sign of life.
         self._alive_s = clock()
-        """The time of the holder's last sign of life."""
+        # The holder has answered a contest, and nothing at its address since.
         self._is_out_of_reach = False
-        """The holder has answered a contest, and nothing at its address since."""
 
     def note_answer(self) -> None:
         """Record that the holder has just answered at its address."""
@@ -138,7 +142,8 @@ class Candidate:
         offer = self.claim.offer
         if offer is not None and not offer.is_contested and self._silent_s() >= offer.term_s / 3:
             contested = lease_text(self.claim.name, replace(offer, is_contested=True))
-            self._kv_store.put(KEY, contested, self._seen[1])
+            _, version = self._seen
+            self._kv_store.put(KEY, contested, version)
             self._read()
         return False
 
@@ -161,7 +166,8 @@ class Candidate:
         was_contested = self._is_contested()
         self._seen = current
         self._changed_s = self._read_s
-        self.claim = read_claim(current[0])
+        text, _ = current
+        self.claim = read_claim(text)
         if not self._is_contested():
             self._alive_s = self._read_s
             self._is_out_of_reach = was_contested
@@ -187,7 +193,9 @@ class Holder:
         self._kv_store = kv_store
         self._name = name
         self._clock = clock
+        # The offer that the store is known to have; None after a step that has failed.
         self._stored: Offer | None = None
+        # When to check the claim again, if it needs no renewal.
         self._due_s = -math.inf
 
     def step(self, offer: Offer) -> str:
@@ -198,9 +206,10 @@ class Holder:
             return ""
         self._stored = None
         current = self._kv_store.get(KEY)
-        if successor := self._successor_in(current):
+        text, _ = current
+        if successor := self._successor_in(text):
             return successor
-        is_current = not must_renew and current[0] == lease_text(self._name, offer)
+        is_current = not must_renew and text == lease_text(self._name, offer)
         if is_current or _write_claim(self._kv_store, self._name, offer, current):
             self._stored = offer
             # A standby waits for two thirds of the term after it has contested the claim.
@@ -211,10 +220,10 @@ class Holder:
         """Give up the claim, so that a standby takes over at once. Raises ApiError."""
         # A standby contests the claim of a Lighthouse that has stopped listening, which makes one write fail.
         for _ in range(2):
-            current = self._kv_store.get(KEY)
-            if self._successor_in(current) or self._kv_store.put(KEY, "", current[1]):
+            text, version = self._kv_store.get(KEY)
+            if self._successor_in(text) or self._kv_store.put(KEY, "", version):
                 return
 
-    def _successor_in(self, current: tuple[str, str]) -> str:
-        name = read_claim(current[0]).name
+    def _successor_in(self, text: str) -> str:
+        name = read_claim(text).name
         return "" if name == self._name else name

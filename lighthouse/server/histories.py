@@ -56,18 +56,19 @@ class JobHistory:
 
     def __init__(self) -> None:
         self.run = RunHistory()
+        # The orders for the launcher. They are kept here because their answers arrive among its events.
         self.scale_orders = ScaleOrders()
-        """Their answers arrive among the launcher's events."""
+        # The groups that the current launcher does not start again.
         self.ended_groups: Sequence[str] = ()
-        """The groups that the current launcher does not start again."""
+        # A heap of the held events, by time and then by order of arrival.
         self._waiting: list[tuple[float, int, Event]] = []
         self._numbers = itertools.count()
+        # The launcher (None) and the processes that have not been replaced, least recently heard first.
         self._senders: OrderedDict[Process | None, _Sender] = OrderedDict()
-        """The launcher (None) and the processes that have not been replaced, least recently heard first."""
+        # The latest processes whose successors have started. None of them is in ``_senders`` or ``_newest``.
         self._replaced: OrderedDict[Process, None] = OrderedDict()
-        """The latest processes whose successors have started. None of them is in ``_senders`` or ``_newest``."""
+        # The sender of each group's last event "start". A replaced process may still report its exit later.
         self._newest: dict[str, Process] = {}
-        """The sender of each group's last event "start". A replaced process may still report its exit later."""
 
     def decided(self, kind: str, fields: dict[str, Any]) -> None:
         """Add one of the Lighthouse's own events."""
@@ -88,11 +89,7 @@ class JobHistory:
                 if event.kind == "crashed":
                     logger.warning("%s", wire.shorten(crash_message(event)))
             return
-        sender = self._senders[process] = self._senders.pop(process, None) or _Sender()
-        if len(self._senders) > 2 * MOST_GROUPS:
-            forgotten = self._senders.popitem(last=False)[0]
-            if forgotten is not None and self._newest.get(forgotten.replica_id) == forgotten:
-                del self._newest[forgotten.replica_id]
+        sender = self._note_sender(process)
         sender.clock.add(events.sent_s, time.time())
         if process is not None:
             self.run.record.unseen_events += max(0, events.first_line - sender.next_line)
@@ -110,6 +107,16 @@ class JobHistory:
                 self.ended_groups = event.texts("groups")
             elif process is None or self._newest.get(process.replica_id, process) == process:
                 self._hold(replace(event, time=sender.local_time(event)))
+
+    def _note_sender(self, process: Process | None) -> _Sender:
+        """Return the state of a sender, and mark it as the one heard last. The oldest of too many is forgotten."""
+        sender = self._senders.pop(process, None) or _Sender()
+        self._senders[process] = sender
+        if len(self._senders) > 2 * MOST_GROUPS:
+            forgotten, _ = self._senders.popitem(last=False)
+            if forgotten is not None and self._newest.get(forgotten.replica_id) == forgotten:
+                del self._newest[forgotten.replica_id]
+        return sender
 
     def received_again(self, process: Process, events: wire.Events) -> None:
         """Add the lines of a repeated batch that are newer than all that ``process`` has delivered."""
@@ -129,9 +136,12 @@ class JobHistory:
 
     def _fold_until(self, until_s: float) -> bool:
         for _ in range(FOLDED_AT_ONCE):
-            if not self._waiting or self._waiting[0][0] > until_s:
+            if not self._waiting:
                 return False
-            event = heapq.heappop(self._waiting)[2]
+            time_s, _, event = self._waiting[0]
+            if time_s > until_s:
+                return False
+            heapq.heappop(self._waiting)
             try:
                 self.run.add(event)
             except (ArithmeticError, LookupError, TypeError, ValueError) as error:
@@ -150,8 +160,9 @@ class JobHistory:
                 self._replaced.popitem(last=False)
 
     def _describe(self, event: Event) -> None:
-        """Handle the ``run`` event that a launcher repeats with every batch. Unless it adopted a run, start a new
-        history.
+        """Start a new history for a launcher's first ``run`` event, unless it has adopted the run.
+
+        The launcher repeats that event with every batch.
         """
         known = self.run.description
         if event.replica_id != "launcher" or (known is not None and known.time == event.time):

@@ -126,18 +126,23 @@ class Job:
         self._sequencer = sequencer or Sequencer()
         self.job_id = job_id
         self.core = core
+        # The open streams, by process and session number. The daemon adds and removes them. A process may have
+        # several.
         self.sessions: dict[tuple[Process, int], Session] = {}
         self._storage = storage
         self._events = events
         self.history = JobHistory()
-        self._encoded: tuple[Down, bytes] | None = None
+        # The message that was encoded last, and its bytes.
+        self._last_message: Down | None = None
+        self._last_encoded = b""
+        # The sessions whose heartbeats are answered once the next ``settle`` has been carried out.
         self._unanswered: list[Session] = []
+        # True if the core has received events but not decided on them yet, so ``settle`` is due.
         self.unsettled = False
-        """True if the core has received events but not decided on them yet, so ``settle`` is due."""
+        # CPU time of the last ``settle``.
         self.settle_cpu_s = 0.0
-        """CPU time of the last ``settle``."""
+        # The event loop's time at the end of the last ``settle``.
         self.settled_s = 0.0
-        """The event loop's time at the end of the last ``settle``."""
 
     def start(self, loaded: Record | None, then: Callable[[bool], object]) -> None:
         """Claim the epoch. Raises Superseded or StorageError.
@@ -150,12 +155,17 @@ class Job:
         effects = list(self.core.start())
         claim = next(effect for effect in effects if isinstance(effect, Store))
         effects.remove(claim)
-        results: list[bool] = []
-        self._sequencer.use_store(
-            lambda: results.append(self._storage.claim(self.job_id, loaded, claim.record))
-        )
-        self._sequencer.then(lambda: self._apply(effects if results[0] else []))
-        self._sequencer.then(lambda: then(results[0]))
+        has_claimed = False
+
+        def write_claim() -> None:
+            nonlocal has_claimed
+            has_claimed = self._storage.claim(self.job_id, loaded, claim.record)
+
+        self._sequencer.use_store(write_claim)
+        self._sequencer.then(lambda: self._apply(effects if has_claimed else []))
+        self._sequencer.then(lambda: then(has_claimed))
+
+    # --- events and time ------------------------------------------------------------------------------------
 
     def handle(self, event: Event, now_ms: int) -> None:
         """Process an event and execute its effects. Raises Superseded or StorageError."""
@@ -165,6 +175,18 @@ class Job:
         """Record an event, and defer the decision to ``settle``."""
         if self.core.note(event, now_ms):
             self.unsettled = True
+
+    def settle(self, now_ms: int) -> None:
+        """Decide on the events passed to ``note``. Raises Superseded or StorageError."""
+        self.unsettled = False
+        self._apply(self.core.tick(now_ms))
+        self._sequencer.then(self._answer_all)
+
+    def tick(self, now_ms: int) -> None:
+        """Advance the core's time if a deadline is due. Raises Superseded or StorageError."""
+        deadline_ms = self.core.deadline_ms()
+        if deadline_ms is not None and deadline_ms <= now_ms:
+            self._apply(self.core.tick(now_ms))
 
     def answer(self, session: Session) -> None:
         """Acknowledge a member's heartbeat, after any pending messages from the core.
@@ -177,22 +199,10 @@ class Job:
         else:
             session.put(HEARTBEAT_ANSWER)
 
-    def settle(self, now_ms: int) -> None:
-        """Decide on the events passed to ``note``. Raises Superseded or StorageError."""
-        self.unsettled = False
-        self._apply(self.core.tick(now_ms))
-        self._sequencer.then(self._answer_all)
-
     def _answer_all(self) -> None:
         for session in self._unanswered:
             session.put(HEARTBEAT_ANSWER)
         self._unanswered.clear()
-
-    def tick(self, now_ms: int) -> None:
-        """Advance the core's time if a deadline is due. Raises Superseded or StorageError."""
-        deadline_ms = self.core.deadline_ms()
-        if deadline_ms is not None and deadline_ms <= now_ms:
-            self._apply(self.core.tick(now_ms))
 
     def check_owner(self) -> None:
         """Check that no newer Lighthouse has taken over the store. Raises Superseded or StorageError.
@@ -203,16 +213,23 @@ class Job:
         if self._storage.epoch(self.job_id) != self.core.stored_epoch:
             raise self._superseded()
 
+    # --- effects --------------------------------------------------------------------------------------------
+
     def _apply(self, effects: Sequence[Effect | Reply]) -> None:
-        """What follows a write waits for it (rule L1). torchft's calls are answered last, when everything is stored."""
+        """Carry out ``effects`` through the sequencer, so that those after a write wait for it (rule L1).
+
+        torchft's calls are answered last, when everything is stored.
+        """
         ordered = sorted(effects, key=lambda effect: isinstance(effect, Reply))
         if not any(isinstance(effect, Store) for effect in ordered):
             self.carry_out(ordered)
             return
         for is_write, run in itertools.groupby(ordered, lambda effect: isinstance(effect, Store)):
-            (self._sequencer.use_store if is_write else self._sequencer.then)(
-                partial(self.carry_out, list(run))
-            )
+            part = partial(self.carry_out, list(run))
+            if is_write:
+                self._sequencer.use_store(part)
+            else:
+                self._sequencer.then(part)
 
     def carry_out(self, effects: Sequence[Effect | Reply]) -> None:
         """Execute the core's effects in order. Raises Superseded or StorageError."""
@@ -235,13 +252,6 @@ class Job:
                 case _:
                     pass  # TorchftJob sends the replies.
 
-    def log(self, kind: str, message: str, fields: Mapping[str, object]) -> None:
-        """Write a decision to the log, the event log and the history."""
-        logger.info("[%s] %s", self.job_id, message)
-        event = {"job_id": self.job_id, "sentence": wire.shorten(message), **fields}
-        self.history.decided(kind, event)
-        self._events.emit(kind, **event)
-
     def _store(self, effect: Store) -> None:
         if not self._storage.store(self.job_id, effect.expected_epoch, effect.record):
             raise self._superseded()
@@ -253,6 +263,14 @@ class Job:
 
     def _encode(self, message: Down) -> bytes:
         """Serialize a broadcast only once. The core passes the same object for every recipient."""
-        if self._encoded is None or self._encoded[0] is not message:
-            self._encoded = (message, wire.encode_down(message))
-        return self._encoded[1]
+        if message is not self._last_message:
+            self._last_encoded = wire.encode_down(message)
+            self._last_message = message
+        return self._last_encoded
+
+    def log(self, kind: str, message: str, fields: Mapping[str, object]) -> None:
+        """Write a decision to the log, the event log and the history."""
+        logger.info("[%s] %s", self.job_id, message)
+        event = {"job_id": self.job_id, "sentence": wire.shorten(message), **fields}
+        self.history.decided(kind, event)
+        self._events.emit(kind, **event)

@@ -72,10 +72,12 @@ class Etcd:
     """
 
     def __init__(self, members: list[str], name: str, tls: bool) -> None:
-        self._urls = [f"http{'s' * tls}://{join_address(*parse_address(member))}/v3/" for member in members]
+        scheme = "https" if tls else "http"
+        self._urls = [f"{scheme}://{join_address(*parse_address(member))}/v3/" for member in members]
         self._prefix = f"/torchft-plus/{name}/"
         self._member = 0
-        self._lease = self._token = ""
+        self._lease = ""
+        self._token = ""
         self._limit_s = _ETCD_CALL_S
         self._credentials = _etcd_credentials()
         self._context: ssl.SSLContext | None = None
@@ -107,14 +109,15 @@ class Etcd:
 
         The key is attached to a lease. Writing it at each renewal would fill etcd, which keeps every revision by default.
         """
-        if current[0] == name + EXPIRES:
+        value, version = current
+        if value == name + EXPIRES:
             renewal = self._call("lease/keepalive", {"ID": self._lease})
             if "result" not in renewal:  # This is a stream, which reports errors in its body.
                 raise ApiError(f"etcd did not renew the lease: {renewal.get('error')}")
             if int(renewal["result"].get("TTL", 0)) > 0:
                 return True
         self._lease = self._call("lease/grant", {"TTL": _ETCD_LEASE_S})["ID"]
-        return self.put(key, name + EXPIRES, current[1], self._lease)
+        return self.put(key, name + EXPIRES, version, self._lease)
 
     def _call(self, path: str, body: object) -> Any:
         member = self._member
@@ -122,9 +125,9 @@ class Etcd:
         began_s = time.monotonic()
         try:
             headers = self._login(url)
-            reply = call_json(
+            _, reply = call_json(
                 "POST", url + path, body, timeout_s=self._limit_s, context=self._context, headers=headers
-            )[1]
+            )
         except ApiError as error:
             self._member = (member + 1) % len(self._urls)
             if time.monotonic() - began_s >= self._limit_s:  # It doubles once all members have been too slow.
@@ -141,13 +144,14 @@ class Etcd:
         """Return the headers for a call, and get a token first if one is needed."""
         if self._credentials and not self._token:
             try:
-                self._token = call_json(
+                _, reply = call_json(
                     "POST",
                     url + "auth/authenticate",
                     self._credentials,
                     timeout_s=_ETCD_LOGIN_S,
                     context=self._context,
-                )[1]["token"]
+                )
+                self._token = reply["token"]
             except ApiError as error:
                 if "authentication is not enabled" not in str(error):
                     raise
@@ -166,9 +170,8 @@ class Leases:
         status, lease = self._api.call("GET", f"{self._path}/{self._name_of(key)}", allowed=(404,))
         if status == 404:
             return "", ""
-        return lease["metadata"].get("annotations", {}).get(_ANNOTATION, ""), lease["metadata"][
-            "resourceVersion"
-        ]
+        metadata = lease["metadata"]
+        return metadata.get("annotations", {}).get(_ANNOTATION, ""), metadata["resourceVersion"]
 
     def put(self, key: str, value: str, version: str) -> bool:
         name = self._name_of(key)
@@ -178,19 +181,23 @@ class Leases:
             "labels": {"torchft-plus/store": self._name},
         }
         lease = {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata}
-        if not version:
-            return self._api.call("POST", self._path, lease, allowed=(409,))[0] != 409
-        metadata["resourceVersion"] = version
-        return self._api.call("PUT", f"{self._path}/{name}", lease, allowed=(409,))[0] != 409
+        if version:
+            metadata["resourceVersion"] = version
+            status, _ = self._api.call("PUT", f"{self._path}/{name}", lease, allowed=(409,))
+        else:
+            status, _ = self._api.call("POST", self._path, lease, allowed=(409,))
+        return status != 409  # A conflict means that another write came first.
 
     def _name_of(self, key: str) -> str:
         return f"{self._name}-{hashlib.sha256(key.encode()).hexdigest()[:16]}"
 
 
 def _etcd_credentials() -> dict[str, str] | None:
-    if not (name := os.environ.get("ETCDCTL_USER")):
+    name = os.environ.get("ETCDCTL_USER")
+    if not name:
         return None
-    if not (password := os.environ.get("ETCDCTL_PASSWORD")):
+    password = os.environ.get("ETCDCTL_PASSWORD")
+    if not password:
         name, _, password = name.partition(":")
     if not password:
         raise ValueError("ETCDCTL_USER has no password: set it to user:password, or set ETCDCTL_PASSWORD")

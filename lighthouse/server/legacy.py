@@ -29,12 +29,12 @@ class LegacyTrainers:
     def __init__(self) -> None:
         self._protocols: dict[Process, int] = {}
 
-    def has_met(self, process: Process) -> bool:
+    def knows(self, process: Process) -> bool:
         """Return whether ``process`` was identified or refused before."""
         return process in self._protocols
 
     def remember(self, process: Process, protocol: int = UNVERSIONED) -> None:
-        """Record that ``process`` was met, and its protocol if that is known."""
+        """Record that ``process`` has connected, and its protocol if that is known."""
         self._protocols[process] = protocol
         if len(self._protocols) > MAX_REMEMBERED:
             del self._protocols[next(iter(self._protocols))]

@@ -31,7 +31,8 @@ def give_order(job: Job, order: str, replica_id: str, now_ms: int, min_replicas:
             f"the trainers speak {describe_protocol(1)}, which has no {order} order: send them SIGTERM instead"
         )
     members = {member.process for member in view.quorum.members} if view.quorum is not None else set()
-    if order == "drain" and len((members & present) - targets - successors) < min_replicas:
+    remaining = (members & present) - targets - successors
+    if order == "drain" and len(remaining) < min_replicas:
         raise ValueError(
             f"without {replica_id} fewer than min_replicas ({min_replicas}) groups would train: stop the run instead"
         )

@@ -97,5 +97,6 @@ class ScaleOrders:
 
     def answered(self, event: Event) -> None:
         """Receive a launcher's ``answer`` event."""
-        if (answer := self._answers.get(event.text("id"))) is not None and not answer.done():
+        answer = self._answers.get(event.text("id"))
+        if answer is not None and not answer.done():
             answer.set_result(event)

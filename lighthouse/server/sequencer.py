@@ -21,12 +21,12 @@ StartCall = Callable[[Operation], "asyncio.Future[None] | None"]
 
 
 def call_here(call: Operation) -> None:
-    """A ``StartCall`` for a store that cannot block."""
+    """Make the call at once. This is the ``StartCall`` for a store that cannot block."""
     call()
 
 
 def call_on(io_queue: IoQueue, call: Operation) -> asyncio.Future[None]:
-    """With an I/O queue, a ``StartCall`` that uses its thread."""
+    """Start the call on the thread of ``io_queue``, and return a future for its end."""
     loop = asyncio.get_running_loop()
     ended: asyncio.Future[None] = loop.create_future()
 
@@ -45,6 +45,7 @@ def call_on(io_queue: IoQueue, call: Operation) -> asyncio.Future[None]:
 
 class Sequencer:
     """Runs operations one after the other.
+
     While an operation waits for the store, the rest of it and all later operations wait too.
 
     To the cores, a slow store is therefore a pause of the Lighthouse, but the event loop keeps running. The operations
@@ -65,14 +66,22 @@ class Sequencer:
         self._start_call = start_call
         self._begin_batch = begin_batch
         self._fail = fail
+        # The remaining parts of the current operation, which ``then`` has deferred. They run before any other
+        # operation.
         self._rest: deque[Operation] = deque()
-        """The remaining parts of the current operation."""
+        # The operations of the current batch that have not begun.
         self._batch: deque[Operation] = deque()
+        # The next batch consists of what ``begin_batch`` returns, then ``_later``, and then ``_last``.
         self._later: list[Operation] = []
+        # The operations from ``add_last``.
         self._last: list[Operation] = []
-        """The next batch consists of ``_later`` and then these."""
+        # The call of the store that is under way.
+        # Invariant: there is at most one, and no operation begins while there is one.
         self._call: asyncio.Future[None] | None = None
-        self._is_running = self._is_closed = False
+        # True while ``_run`` is on the stack, so that an operation which adds another does not run it inside
+        # itself.
+        self._is_running = False
+        self._is_closed = False
 
     @property
     def is_waiting(self) -> bool:
@@ -112,33 +121,40 @@ class Sequencer:
 
     def _ended(self, call: asyncio.Future[None]) -> None:
         self._call = None
-        if isinstance(error := call.exception(), Exception):
+        error = call.exception()
+        if isinstance(error, Exception):
             self.close()
             self._fail(error)
         self._run()
 
     def _run(self) -> None:
+        """Run operations until none is left, or one waits for the store."""
         if self._is_running:
             return
         self._is_running = True
         try:
-            while not (self.is_waiting or self._is_closed) and (
-                self._rest or self._batch or self._later or self._last
-            ):
+            while not (self.is_waiting or self._is_closed):
                 if self._rest:
-                    # What this part defers precedes the other parts.
-                    others = self._rest
-                    self._rest = deque()
-                    others.popleft()()
-                    self._rest += others
+                    self._run_next_part()
                 elif self._batch:
-                    self._batch.popleft()()
-                else:
+                    operation = self._batch.popleft()
+                    operation()
+                elif self._later or self._last:
                     self._batch = deque([*self._begin_batch(), *self._later, *self._last])
                     self._later = []
                     self._last = []
+                else:
+                    break
         except (Superseded, StorageError) as error:
             self.close()
             self._fail(error)
         finally:
             self._is_running = False
+
+    def _run_next_part(self) -> None:
+        """Run the first part in ``_rest``. What it defers precedes the other parts."""
+        others = self._rest
+        self._rest = deque()
+        part = others.popleft()
+        part()
+        self._rest += others

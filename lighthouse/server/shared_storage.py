@@ -93,7 +93,8 @@ class SharedStorage:
 
     def load(self, job_id: str) -> Record | None:
         """See Storage."""
-        return self._decode(self._retrying(lambda: self._kv_store.get(f"job/{job_id}"))[0])
+        value, _ = self._retrying(lambda: self._kv_store.get(f"job/{job_id}"))
+        return self._decode(value)
 
     def epoch(self, job_id: str) -> int | None:
         """See Storage."""
@@ -109,7 +110,8 @@ class SharedStorage:
         return self._write(job_id, record, lambda old: old == loaded)
 
     def _write(self, job_id: str, record: Record, may_replace: Callable[[Record | None], bool]) -> bool:
-        key, value = f"job/{job_id}", self._encode(record)
+        key = f"job/{job_id}"
+        value = self._encode(record)
 
         def attempt() -> bool:
             stored, version = self._kv_store.get(key)
@@ -185,13 +187,11 @@ class SharedStorage:
         try:
             fields = json.loads(value)
             check_format(f"the record in the store {self._name}", fields.get("format"), RECORD_FORMAT)
-            quorum = fields["quorum"] and wire.quorum_in(
-                pb.Quorum.FromString(base64.b64decode(fields["quorum"]))
-            )
+            quorum = None
+            if fields["quorum"]:
+                quorum = wire.quorum_in(pb.Quorum.FromString(base64.b64decode(fields["quorum"])))
             gone = tuple((Process(name, incarnation), why) for name, incarnation, why in fields["gone"])
-            return Record(
-                fields["epoch"], quorum or None, fields["ended"], gone, finished_in(fields.get("finished"))
-            )
+            return Record(fields["epoch"], quorum, fields["ended"], gone, finished_in(fields.get("finished")))
         except FormatError as error:
             raise StorageError(str(error)) from error
         except (wire.WireError, wire.DecodeError, ValueError, KeyError, TypeError, AttributeError) as error:

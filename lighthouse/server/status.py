@@ -15,7 +15,7 @@ _STATES = {"overdue": "stalled", "excluded": "evicted"}
 
 
 def job_status(job_id: str, view: JobView) -> pb.JobStatus:
-    """Convert a job's snapshot to protobuf."""
+    """Convert a job's view to protobuf."""
     return pb.JobStatus(
         job_id=job_id,
         epoch=view.epoch,

@@ -94,7 +94,8 @@ class MemoryStorage:
         """See Storage."""
         with self._lock:
             stored = self._records.get(job_id)
-            if (stored.epoch if stored is not None else None) != expected_epoch:
+            stored_epoch = stored.epoch if stored is not None else None
+            if stored_epoch != expected_epoch:
                 return False
             self._records[job_id] = record
             return True
@@ -129,6 +130,7 @@ class SqliteStorage:
             path.parent.mkdir(parents=True, exist_ok=True)
             file = path.resolve()
             self._lock_folder = None if has_locks(file.parent) else Path(f"{file}.lock")
+            # The VFS "unix-none" takes no locks, which the lock folder then replaces.
             self._database = sqlite3.connect(
                 file.as_uri() + ("?vfs=unix-none" if self._lock_folder else ""),
                 timeout=service.STORE.s,
@@ -138,8 +140,9 @@ class SqliteStorage:
             )
             with self._locked():
                 self._database.execute("PRAGMA synchronous = FULL")
+                # The journal is kept between writes, so that its reserved space is too.
                 self._database.execute("PRAGMA journal_mode = PERSIST")
-                self._create()
+                self._create_or_upgrade()
                 self._reserve()
         except FormatError as error:
             self._database.close()
@@ -149,22 +152,11 @@ class SqliteStorage:
         finally:
             notice.cancel()
 
-    @contextlib.contextmanager
-    def _locked(self) -> Generator[None]:
-        with self._in_use, folder_lock(self._lock_folder) if self._lock_folder else contextlib.nullcontext():
-            yield
-
-    def _row(self, query: str, job_id: str) -> Any:
-        with self._locked():
-            return self._database.execute(query, (job_id,)).fetchone()
-
-    def _change(self, statement: str, values: tuple[object, ...]) -> bool:
-        with self._locked():
-            return self._database.execute(statement, values).rowcount == 1
-
-    def _create(self) -> None:
+    def _create_or_upgrade(self) -> None:
+        """Bring the schema to ``SCHEMA_VERSION`` in one transaction. Raises FormatError."""
         self._database.execute("BEGIN IMMEDIATE")
         version = self._database.execute("PRAGMA user_version").fetchone()[0]
+        # A new file has version 0.
         if version and check_format(f"the store {self._path}", version, SCHEMA_VERSION) < OLDER_VERSION:
             raise FormatError(
                 f"the store {self._path} has format version {version}, which no release wrote: delete it"
@@ -196,20 +188,8 @@ class SqliteStorage:
 
     def load(self, job_id: str) -> Record | None:
         """See Storage."""
-        return self._read(job_id)[1]
-
-    def _read(self, job_id: str) -> tuple[tuple[object, ...], Record | None]:
-        """Return the job's columns, and the record that they encode."""
-        try:
-            row = self._row("SELECT epoch, quorum, ended, gone, finished FROM job WHERE job_id = ?", job_id)
-            if row is None:
-                return (), None
-            quorum = pb.Quorum.FromString(row[1]) if row[1] is not None else None
-            gone = tuple((Process(name, incarnation), why) for name, incarnation, why in json.loads(row[3]))
-            q_last = wire.quorum_in(quorum) if quorum is not None else None
-            return row, Record(row[0], q_last, bool(row[2]), gone, finished_in(json.loads(row[4])))
-        except (sqlite3.Error, wire.WireError, wire.DecodeError, ValueError, TypeError) as error:
-            raise StorageError(f"the store {self._path} cannot be read: {error}") from error
+        _, record = self._read(job_id)
+        return record
 
     def epoch(self, job_id: str) -> int | None:
         """See Storage."""
@@ -227,6 +207,27 @@ class SqliteStorage:
         """See Storage."""
         columns, stored = self._read(job_id)
         return stored == loaded and self._write(job_id, record, columns)
+
+    def close(self) -> None:
+        """See Storage."""
+        with self._in_use:
+            self._database.close()
+
+    def _read(self, job_id: str) -> tuple[tuple[object, ...], Record | None]:
+        """Return the job's columns, and the record that they encode."""
+        try:
+            row = self._row("SELECT epoch, quorum, ended, gone, finished FROM job WHERE job_id = ?", job_id)
+            if row is None:
+                return (), None
+            epoch, quorum_bytes, ended, gone_json, finished_json = row
+            quorum = pb.Quorum.FromString(quorum_bytes) if quorum_bytes is not None else None
+            gone = tuple(
+                (Process(name, incarnation), why) for name, incarnation, why in json.loads(gone_json)
+            )
+            q_last = wire.quorum_in(quorum) if quorum is not None else None
+            return row, Record(epoch, q_last, bool(ended), gone, finished_in(json.loads(finished_json)))
+        except (sqlite3.Error, wire.WireError, wire.DecodeError, ValueError, TypeError) as error:
+            raise StorageError(f"the store {self._path} cannot be read: {error}") from error
 
     def _write(self, job_id: str, record: Record, expected: tuple[object, ...]) -> bool:
         """Write if the job's first columns have the ``expected`` values. Without any, the job must be new."""
@@ -248,10 +249,19 @@ class SqliteStorage:
         except sqlite3.Error as error:
             raise StorageError(f"the store {self._path} cannot be written: {error}") from error
 
-    def close(self) -> None:
-        """See Storage."""
-        with self._in_use:
-            self._database.close()
+    def _row(self, query: str, job_id: str) -> Any:
+        with self._locked():
+            return self._database.execute(query, (job_id,)).fetchone()
+
+    def _change(self, statement: str, values: tuple[object, ...]) -> bool:
+        with self._locked():
+            return self._database.execute(statement, values).rowcount == 1
+
+    @contextlib.contextmanager
+    def _locked(self) -> Generator[None]:
+        between_processes = folder_lock(self._lock_folder) if self._lock_folder else contextlib.nullcontext()
+        with self._in_use, between_processes:
+            yield
 
 
 def finished_out(run: FinishedRun | None) -> object:
@@ -260,7 +270,7 @@ def finished_out(run: FinishedRun | None) -> object:
 
 
 def finished_in(value: Any) -> FinishedRun | None:
-    """The inverse of ``finished_out``. Raises ValueError or TypeError."""
+    """Decode the result of ``finished_out``. Raises ValueError or TypeError."""
     if value is None:
         return None
     quorum_id, step, missed = value
@@ -269,7 +279,7 @@ def finished_in(value: Any) -> FinishedRun | None:
 
 
 def state_folder() -> Path:
-    """Our part of the user's folder for state (XDG); raises StorageError."""
+    """Return our part of the user's folder for state (XDG). Raises StorageError."""
     state = os.environ.get("XDG_STATE_HOME")
     try:
         folder = Path(state) if state else Path.home() / ".local" / "state"
@@ -279,7 +289,7 @@ def state_folder() -> Path:
 
 
 def default_path(port: int) -> Path:
-    """The store of a Lighthouse on ``port``, in the ``state_folder``; raises StorageError."""
+    """Return the store of a Lighthouse on ``port``, in the ``state_folder``. Raises StorageError."""
     try:
         return state_folder() / f"lighthouse-{port}.sqlite"
     except StorageError as error:

@@ -40,7 +40,7 @@ class Traces:
         self._provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter(timeout=service.MONITORING.s)))
 
     def send(self, job_id: str, failure: Failure) -> None:
-        """Send the trace of a recovered failure, with one span between each two moments of its timeline."""
+        """Send the trace of a recovered failure, with one span between each two entries of its timeline."""
         if self._provider is None:
             return
         trace: Any = importlib.import_module("opentelemetry.trace")
@@ -58,11 +58,12 @@ class Traces:
         root = tracer.start_span("recovery", start_time=at_ns(0), attributes=attributes)
         context = trace.set_span_in_context(root)
         since_s = 0.0
-        for moment in sorted(failure.moments, key=lambda moment: moment.after_s):
+        for entry in sorted(failure.moments, key=lambda entry: entry.after_s):
             span = tracer.start_span(
-                moment.name, context, start_time=at_ns(since_s), attributes={"note": moment.note}
+                entry.name, context, start_time=at_ns(since_s), attributes={"note": entry.note}
             )
-            span.end(at_ns(since_s := max(since_s, moment.after_s)))
+            since_s = max(since_s, entry.after_s)
+            span.end(at_ns(since_s))
         root.end(at_ns(failure.after(HEALED) or since_s))
 
     def close(self) -> None:

@@ -43,6 +43,7 @@ class WeightsService:
                 if read_only:
                     return await context.abort(grpc.StatusCode.UNAUTHENTICATED, CANNOT_PUBLISH)
                 if self._directory.note_learner(topic, _learner(request, now_ms), request.leaving):
+                    # Wake the waiting readers. Later ones wait on a new event.
                     self._changed.set()
                     self._changed = asyncio.Event()
                 return b""
@@ -56,7 +57,9 @@ class WeightsService:
             return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
         if not sent.HasField("query"):
             return b""
-        return (await self._find(topic, request, version and position(version))).SerializeToString()
+        after = position(version) if version is not None else None
+        reply = await self._find(topic, request, after)
+        return reply.SerializeToString()
 
     def readers(self, job_id: str) -> list[pb.ReaderStatus]:
         """Return the status of a job's readers."""
@@ -68,12 +71,14 @@ class WeightsService:
             if (held := reader.version) is not None:
                 newest = self._directory.newest((job_id, name)) or held
                 status.head.CopyFrom(pb.Head(**asdict(held.head)))
-                status.digest, status.age_ms = held.digest, now_ms - held.published_ms
+                status.digest = held.digest
+                status.age_ms = now_ms - held.published_ms
                 status.steps_behind = max(0, newest.head.step - held.head.step)
             found.append(status)
         return found
 
     async def _find(self, topic: Topic, request: pb.WeightsRequest, after: Head | None) -> pb.WeightsReply:
+        """Wait for a version that follows ``after``, and return where to download it. Empty if none comes in time."""
         query = request.reader.query
         directory = self._directory
         failed = {(failure.address, failure.digest) for failure in query.failed}
