@@ -59,7 +59,10 @@ def _look(paths: Sequence[str], is_local: bool) -> list[str]:
 
 
 def _look_in_store(paths: Sequence[str]) -> list[str]:
-    """A folder that shows nothing proves nothing: the launcher's account may not see it."""
+    """Return the leading ``paths`` that the store lacks.
+
+    A folder that shows nothing proves nothing: the launcher's account may not see it.
+    """
     missing: list[str] = []
     for path in paths:
         folder, _, name = path.rpartition("/")

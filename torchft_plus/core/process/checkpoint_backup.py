@@ -81,7 +81,8 @@ class CheckpointBackup:
                 self._keep(start, entry)
         files = _children(self._known)
         for file in random.Random().sample(files, min(len(files), _CHECKED_PER_SAVE)):
-            if (known := _read(file)) is not None and not os.path.lexists(known.path):
+            known = _read(file)
+            if known is not None and not os.path.lexists(known.path):
                 ownership.remove_own(file, self.folder)
 
     def forget(self, path: str) -> None:

@@ -27,7 +27,10 @@ def available_bytes() -> float:
 
 
 def _own_cgroups(mount: Path) -> set[Path]:
-    """A container sees its group at the mount. SLURM sets the limit on one of the groups above the process's."""
+    """Return the folders of the cgroups that may limit this process.
+
+    A container sees its group at the mount. SLURM sets the limit on one of the groups above the process's.
+    """
     folders = {mount}
     with contextlib.suppress(OSError):
         for line in Path("/proc/self/cgroup").read_text().splitlines():

@@ -57,7 +57,8 @@ def serve(replica_id: str, rank: int) -> None:
     _own.replica_id = replica_id
     _own.rank = rank
     _own.training_thread = threading.get_ident()
-    if (name := os.environ.get(VARIABLE)) and _own.serving_pid != os.getpid():
+    name = os.environ.get(VARIABLE)
+    if name and _own.serving_pid != os.getpid():
         link = socket.socket(socket.AF_UNIX)
         try:
             link.settimeout(service.STACKS_LINK.s)

@@ -72,7 +72,10 @@ def wait() -> None:
 
 
 def _close_backup() -> None:
-    """The links of a standby's start would otherwise keep all later checkpoints on the disk."""
+    """Remove this incarnation's links from the checkpoint backup.
+
+    The links of a standby's start would otherwise keep all later checkpoints on the disk.
+    """
     if (backup := backup_of_run()) is not None:
         with contextlib.suppress(OSError):
             for fields in backup.close(os.environ["TORCHFT_PLUS_INCARNATION"]).warnings():

@@ -42,7 +42,10 @@ def claim_rank() -> socket.socket:
 
 
 def _end_with(pidfd: int) -> None:
-    """If the launcher dies, the kernel kills only the rank's first process."""
+    """Kill this process once the one behind ``pidfd`` has ended.
+
+    If the launcher dies, the kernel kills only the rank's first process.
+    """
     poller = select.poll()
     poller.register(pidfd, select.POLLIN)
     poller.poll()

@@ -132,7 +132,10 @@ def _obey_only(rank_pid: int, numbers: Collection[int], terminated: _Flag | None
 
 
 def _unblock_in_subprocesses(numbers: Collection[int]) -> None:
-    """A program that the dataset starts would inherit the mask, and could not be terminated."""
+    """Unblock these signals while a subprocess is started.
+
+    A program that the dataset starts would inherit the mask, and could not be terminated.
+    """
     start = subprocess.Popen.__init__
 
     @functools.wraps(start)

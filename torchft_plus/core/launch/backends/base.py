@@ -59,7 +59,8 @@ class AgentCommand:
     def host_environment(self) -> dict[str, str]:
         """Return the environment for an agent. ``TORCHFT_PLUS_BIND`` is dropped if it is the launcher's own address."""
         environment = dict(self.environment)
-        if (bind := environment.get(BIND_VARIABLE)) and not is_interface(bind):
+        bind = environment.get(BIND_VARIABLE)
+        if bind and not is_interface(bind):
             with contextlib.suppress(
                 ValueError
             ):  # An unknown name may be an interface that only the hosts have.

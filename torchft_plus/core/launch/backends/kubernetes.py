@@ -163,7 +163,10 @@ class KubernetesBackend(Backend):
         self._run.end()
 
     def _stop(self) -> None:
-        """The thread makes at most one more call, which has a deadline. A later one could undo the run's end."""
+        """Stop the thread, and wait for it.
+
+        The thread makes at most one more call, which has a deadline. A later one could undo the run's end.
+        """
         self._closing.set()
         self._wake.set()
         self._thread.join()

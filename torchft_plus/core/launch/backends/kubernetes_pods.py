@@ -92,7 +92,8 @@ class HostPods:
         }
         writes: list[Write] = []
         for uid in sorted(overdue.union(self._given_up.values()).difference(self._lingering)):
-            if (pod := self._pods.get(uid)) is not None and pod.is_current:
+            pod = self._pods.get(uid)
+            if pod is not None and pod.is_current:
                 note = f"Deleted the pod {pod.name}. If its node is faulty, run: kubectl cordon {pod.node}"
                 writes.append(delete_pod(self._paths, pod.name, uid, note))
         for pod in map(self._pods.__getitem__, sorted(self._lingering)):

@@ -357,7 +357,10 @@ class Reconciler:
         return first is not None and first.is_shared and not (first.is_deleted or first.ending)
 
     def _can_switch(self, job_set: JobSet) -> bool:
-        """Under Kueue, only Kueue may suspend and resume a JobSet."""
+        """Return whether the launcher can turn this JobSet off and on.
+
+        Under Kueue, only Kueue may suspend and resume a JobSet.
+        """
         if job_set.is_shared:
             return False
         return self._workloads is not None if job_set.has_queue else job_set.is_on_demand

@@ -151,13 +151,19 @@ class KubernetesRun:
         return Write("PATCH", f"{self.paths.job_sets}/{job_set.name}/status", body, "complete a JobSet")
 
     def _hurry_other_containers(self) -> None:
-        """No rank is left to save, and a container that ignores SIGTERM would hold the GPUs for the whole grace period."""
+        """Delete the pods whose other containers still run.
+
+        No rank is left to save, and a container that ignores SIGTERM would hold the GPUs for the whole grace period.
+        """
         for pod in list_all(self.api, self.paths.agent_pods, read_pod)[0]:
             if pod.has_other_containers and not pod.has_ended:
                 self.send(delete_pod(self.paths, pod.name, pod.uid, has_exited=True))
 
     def _own_pod(self) -> Json | None:
-        """A pod has its name as its hostname, unless it is on the node's network, where meshes inject nothing."""
+        """Return this process's pod, or None if it is not found.
+
+        A pod has its name as its hostname, unless it is on the node's network, where meshes inject nothing.
+        """
         selectors = (
             f"labelSelector={RUN_LABEL}={self.paths.name}&fieldSelector=metadata.name={socket.gethostname()}"
         )

@@ -192,7 +192,10 @@ class MeshAgents:
         return None
 
     def _report_failure(self, host: str, why: str) -> None:
-        """A failed start says nothing about an earlier agent of the host, which may be paused or cut off."""
+        """Report a host whose first agent cannot start as lost, and otherwise only warn.
+
+        A failed start says nothing about an earlier agent of the host, which may be paused or cut off.
+        """
         if host not in self._seen:
             self._losses.put(Loss(host, f"Monarch cannot start its agent: {why}"))
         elif host not in self._warned and not self._is_over.is_set():

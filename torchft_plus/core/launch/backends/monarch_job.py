@@ -256,7 +256,10 @@ class SlurmSubmission(Submission):
             self.id = ""
 
     def _give_up_avoiding(self) -> None:
-        """The next job may have any node. The fault may lie elsewhere, and the cluster may have no other."""
+        """Fail this job, which waits for other nodes than the avoided ones.
+
+        The next job may have any node. The fault may lie elsewhere, and the cluster may have no other.
+        """
         self.fail(f"SLURM has no other node than {self._avoided} for now", Cause.LOST)
 
     def _serve(self) -> None:

@@ -92,7 +92,7 @@ class JobsBackend(Backend):
         return [loss for one in submissions if one.agents is not None for loss in one.agents.poll()]
 
     def close(self, keep_agents: bool) -> None:
-        """No launcher can adopt the jobs, so they end even with ``keep_agents``."""
+        """End the jobs even with ``keep_agents``, because no launcher can adopt them."""
         self._thread.close()
         self._scheduler.close()
         self._context.guard.close(deadlines.RELEASE_HOSTS.s)

@@ -151,7 +151,10 @@ def make(context: BackendContext) -> Backend:
 
 
 def _output_option(log: Path) -> str:
-    """With %t in the name the node writes the file. Otherwise srun would, which may end before the agent."""
+    """Return srun's option for an agent's log.
+
+    With %t in the name the node writes the file. Otherwise srun would, which may end before the agent.
+    """
     return f"--output={str(log.with_suffix('')).replace('%', '%%')}.%t.log"
 
 

@@ -58,7 +58,8 @@ def inherited_options(description: str) -> list[str]:
     """Return the ``sbatch`` options that request a node like those in the output of ``scontrol show job``."""
     options: list[str] = []
     for key, flag in _INHERITED.items():
-        if (found := re.search(rf"(?:^|\s){key}=(\S+)", description)) and found[1] != "(null)":
+        found = re.search(rf"(?:^|\s){key}=(\S+)", description)
+        if found and found[1] != "(null)":
             value = re.sub("gres[:/]", "", found[1]).replace("=", ":") if flag == "--gres" else found[1]
             options.append(f"{flag}={value}")
     return options

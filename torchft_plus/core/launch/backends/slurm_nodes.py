@@ -211,7 +211,7 @@ class SlurmNodesBackend(Backend):
                 self._ask_for_step(host)
 
     def _ask_for_step(self, host: str) -> None:
-        """A wrong guess does no harm, because a node's second step ends at once."""
+        """Ask for a step on ``host``. A wrong guess does no harm, because a node's second step ends at once."""
         with contextlib.suppress(OSError), (self._folder / "wanted").open("a") as file:
             file.write(f"{host}\n")
 

@@ -74,7 +74,8 @@ class HostChecks:
 
     def repeat(self, host: str) -> None:
         """Resend an unanswered order, which may have been lost with the agent's connection."""
-        if (check := self._checks.get(host)) is not None and check.id:
+        check = self._checks.get(host)
+        if check is not None and check.id:
             order = pb.CheckHost(check=check.id, host=host, slot=self._fleet.slot_of(host))
             self._fleet.send(host, pb.HostOrder(check=order))
 
@@ -84,7 +85,8 @@ class HostChecks:
 
     def finish(self, host: str, result: pb.CheckResult, now_s: float) -> None:
         """Handle an agent's answer."""
-        if (check := self._checks.get(host)) is None or check.id != result.check:
+        check = self._checks.get(host)
+        if check is None or check.id != result.check:
             return
         self._log.emit("host_check", host=host, passed=not result.failure, reason=result.failure)
         if result.failure:

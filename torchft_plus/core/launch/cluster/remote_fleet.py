@@ -177,7 +177,8 @@ class RemoteFleet:
         return 0
 
     def send(self, host: str, order: pb.HostOrder) -> None:
-        if (agent := self._agents.get(host)) is not None and agent.stream is not None:
+        agent = self._agents.get(host)
+        if agent is not None and agent.stream is not None:
             agent.stream.send(order)
 
     def poll(self, now_s: float, lighthouse: str, calm: bool, runs: Runs) -> Updates:
@@ -418,7 +419,8 @@ class RemoteFleet:
         if report.HasField("hello"):
             return events
         # After an adoption, lines that the previous launcher received are not resent, so the first gap is not a loss.
-        if (dropped := report.first_line - agent.lines_taken) > 0 and (agent.lines_taken or not self._adopts):
+        dropped = report.first_line - agent.lines_taken
+        if dropped > 0 and (agent.lines_taken or not self._adopts):
             events.append(
                 Event("agent", 0, time.time(), "dropped", fields={"lines": dropped, "unseen": dropped})
             )

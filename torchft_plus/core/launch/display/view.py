@@ -337,7 +337,8 @@ class View:
         text = self._slowdown.add(event) or self._programs.add(event) or text
         text = self._suspects.add(event) or text
         if event.kind == "batches_skipped":
-            if (step := event.integer("step")) > self._skipped_step + 1 or not self._skipped_step:
+            step = event.integer("step")
+            if step > self._skipped_step + 1 or not self._skipped_step:
                 text = f"from step {step} on, the batches of absent groups are skipped"
             self._skipped_step = max(self._skipped_step, step)
         elif event.kind == "schedule":

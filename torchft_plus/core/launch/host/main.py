@@ -213,7 +213,7 @@ class _Service:
         self._follower.close()
 
     def _on_sigterm(self, *_: object) -> None:
-        """The loop acts on it, because a handler may run in the middle of any other call."""
+        """Note the signal. The loop acts on it, because a handler may run in the middle of any other call."""
         self._is_signalled = True
 
     def _wait(self) -> None:
@@ -257,7 +257,8 @@ class _Service:
             self._read_lines += 1
         self._report(incarnations, is_new, now_s)
         # A result that is lost with the stream does no harm: the launcher repeats its order.
-        if (checks := self._agent.checker.poll(now_s)) and self._uplink and self._sent_lines is not None:
+        checks = self._agent.checker.poll(now_s)
+        if checks and self._uplink and self._sent_lines is not None:
             report = pb.HostReport(first_line=self._sent_lines, sent_s=time.time())
             report.checks.extend(result for _, result in checks)
             self._uplink.send(report)

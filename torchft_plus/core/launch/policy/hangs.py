@@ -118,7 +118,8 @@ class HangClocks:
         for name, observation in watched.items():
             if observation.is_suspect or observation.is_working:
                 clock = self._clocks[name] = _Clock(observation.progress_count)
-                if (old := before.get(name)) is not None and old.progress_count == observation.progress_count:
+                old = before.get(name)
+                if old is not None and old.progress_count == observation.progress_count:
                     clock.still_ms = old.still_ms + passed_ms
                     clock.out_ms = old.out_ms + passed_ms
         holders = {

@@ -434,5 +434,8 @@ class Placement:
 
 
 def _is_hopeless(host: Host) -> bool:
-    """A host that the scheduler has given up is used for as long as its agent answers."""
+    """Return whether the host is of no further use.
+
+    A host that the scheduler has given up is used for as long as its agent answers.
+    """
     return host.availability is HostAvailability.HOPELESS and host.state is not HostState.UP

@@ -277,7 +277,10 @@ class Provisioner:
         return requests
 
     def _request_more(self, missing: int, reserve: list[Allocation]) -> list[Request]:
-        """The next ``observe`` makes these part of the run, even if the scheduler has refused them by then."""
+        """Request allocations from ``reserve`` until they cover the ``missing`` hosts.
+
+        The next ``observe`` makes these part of the run, even if the scheduler has refused them by then.
+        """
         requests: list[Request] = []
         for allocation in reserve:
             if missing > 0:

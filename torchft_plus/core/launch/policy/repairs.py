@@ -127,7 +127,10 @@ class Repairs:
         return suspicion is not None and suspicion.needs_host and group.phase in (Phase.RUNNING, Phase.KILLED)
 
     def _has_spares(self, group: SupervisedGroup, now_ms: int) -> bool:
-        """The spares for the groups that have been killed, and have yet to move, are taken."""
+        """Return whether enough spares are free for the group's faulty hosts.
+
+        The spares for the groups that have been killed, and have yet to move, are taken.
+        """
         moving = [
             other
             for other in self._placement.groups.values()

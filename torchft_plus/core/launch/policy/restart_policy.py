@@ -255,7 +255,8 @@ class RestartPolicy:
         """Handle expired deadlines, and return the effects in order."""
         self._now_ms = now_ms
         for group in self.groups.values():
-            if (deadline_ms := group.deadline_ms()) is not None and now_ms >= deadline_ms:
+            deadline_ms = group.deadline_ms()
+            if deadline_ms is not None and now_ms >= deadline_ms:
                 self._expire(group)
         return self._take_effects()
 

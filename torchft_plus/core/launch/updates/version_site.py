@@ -145,7 +145,10 @@ class _Open:
         return _STOCK_OPEN(file, mode, *arguments, **options)
 
     def _warn_if_edited(self, path: str, copy: str) -> None:
-        """A script that reads a file again may be waiting for an edit, or may rely on the version's contents."""
+        """Warn if the original of a copy has been edited since it was last read.
+
+        A script that reads a file again may be waiting for an edit, or may rely on the version's contents.
+        """
         edited_ns = os.stat(path).st_mtime_ns
         if self._edited_ns.get(copy, edited_ns) != edited_ns:
             print(
