@@ -21,7 +21,7 @@ from torchft_plus.core.sentinel.whole_digest import WholeDigest
 from torchft_plus.core.state.joiner.catch_up import CatchUp
 
 STEPS = 5
-fetch_state, record, replay_update = System.fetch_state, CatchUp.record, CatchUp._run
+fetch_state, record, replay_update = System.fetch_state, CatchUp.record, CatchUp._replay_update
 last_record_s, recorded = 0.0, 0
 patience_s = 15.0 if os.environ.get("TRAINER_MUST_REPLAY") else 1.5
 
@@ -61,6 +61,6 @@ def replay_badly(self, update):
 if __name__ == "__main__":
     System.fetch_state, CatchUp.record = staticmethod(fetch_slowly), count_record
     if os.environ.get("TRAINER_REPLAY"):
-        CatchUp._run = replay_badly
+        CatchUp._replay_update = replay_badly
     sys.path.insert(0, str(Path(os.environ["TRAINER_INNER"]).parent))
     runpy.run_path(os.environ["TRAINER_INNER"], run_name="__main__")

@@ -251,7 +251,7 @@ def test_the_thread_that_drops_a_version_creates_no_cuda_context() -> None:
 
 def _share_a_download(rank: Rank) -> list[int]:
     fake = Fake()
-    fake["jitter_us"], siblings.LEAST_BYTES, siblings.MEETING_S = 2_000, 1, 60
+    fake["jitter_us"], siblings.LEAST_BYTES, siblings.WAIT_S = 2_000, 1, 60
     (donor, model), joiners = _replica(1.0), [_replica(0.0), _replica(0.0)]
     addresses = [StateServer(registry).address for registry, _ in joiners]
     donors = [_serve(donor).address for _ in joiners]

@@ -72,7 +72,7 @@ class Group:
 @pytest.fixture
 def stack(monkeypatch):
     monkeypatch.setattr(siblings, "LEAST_BYTES", 1)
-    monkeypatch.setattr(siblings, "MEETING_S", 30)
+    monkeypatch.setattr(siblings, "WAIT_S", 30)
     monkeypatch.setattr(shares, "LEAST_PIECES", 1)
     monkeypatch.setattr("torchft_plus.core.state.joiner.fetch.is_too_slow", lambda *_: False)
     with ExitStack() as stack:
@@ -112,18 +112,18 @@ def test_tensors_that_a_rank_already_holds_are_passed_on(stack):
 
 
 def test_a_rank_downloads_alone_if_its_sibling_is_not_fetching(stack, monkeypatch):
-    monkeypatch.setattr(siblings, "MEETING_S", 0.05)
+    monkeypatch.setattr(siblings, "WAIT_S", 0.05)
     assert Group(stack, (1, 1)).fetch(0).sibling_bytes == 0
 
 
 def test_ranks_that_have_met_different_siblings_do_not_wait_for_each_other(stack, monkeypatch):
-    group, meet = Group(stack, (1, 1, 1)), _Fetch._meet_sibling
+    group, meet = Group(stack, (1, 1, 1)), _Fetch._connect_to_sibling
     first, _, last = sorted(server.address for _, server in group.ranks)
 
     def miss_one(fetch, address, *rest):
         return None if (fetch._host_ranks[0], address) == (first, last) else meet(fetch, address, *rest)
 
-    monkeypatch.setattr(_Fetch, "_meet_sibling", miss_one)
+    monkeypatch.setattr(_Fetch, "_connect_to_sibling", miss_one)
     assert not any(report.notes for report in group.fetch_all())
 
 

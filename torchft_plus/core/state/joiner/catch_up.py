@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import itertools
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -29,154 +28,10 @@ from torchft_plus.core.state.model.memory import bytes_of, is_plain_memory, lies
 from torchft_plus.core.state.model.registry import StateRegistry, attributes_of
 from torchft_plus.core.state.model.staging import copy_through_ring
 
-
-@dataclass(frozen=True, slots=True)
-class _Sharding:
-    """The sharding of a DTensor over its mesh."""
-
-    mesh: DeviceMesh
-    placements: tuple[Placement, ...]
-    shape: torch.Size
-    stride: tuple[int, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class _Gradient:
-    """A copy of a gradient, or of a DTensor gradient's local shard."""
-
-    local: torch.Tensor
-    device: torch.device
-    layout: _Sharding | None
-
-    def restore(self) -> torch.Tensor:
-        """Return the gradient on its original device. Call on the stream on which it was copied."""
-        local = self.local.to(self.device, non_blocking=True)
-        layout = self.layout
-        if layout is None:
-            return local
-        return DTensor.from_local(
-            local, layout.mesh, layout.placements, run_check=False, shape=layout.shape, stride=layout.stride
-        )
-
-
-class _Copier:
-    """Copies the gradients of one recovery: on their GPU while it has room, and then to the host.
-
-    The room is measured once, at the first copy. By then the optimizer's state is allocated, and a script that computes
-    while it catches up has run a backward pass.
-
-    Args:
-        step_bytes: Returns the size of one step's gradients, which is left free for the replay.
-    """
-
-    def __init__(self, step_bytes: Callable[[], int]) -> None:
-        self._step_bytes = step_bytes
-        self._room: dict[torch.device, int] = {}
-        self._pending: list[tuple[torch.Tensor, torch.Tensor]] = []
-        """The (target, source) bytes that ``finish`` copies to the host."""
-
-    def copy(self, tensor: torch.Tensor) -> torch.Tensor:
-        """Return a copy, which is valid after ``finish``."""
-        if tensor.is_cuda and tensor.layout is torch.strided:
-            if tensor.device not in self._room:
-                self._room[tensor.device] = spare_bytes(tensor.device) - self._step_bytes()
-            if tensor.nbytes <= self._room[tensor.device]:
-                self._room[tensor.device] -= tensor.nbytes
-                with suppress(torch.OutOfMemoryError):
-                    return tensor.clone()
-        if lies_on_host(tensor):
-            return tensor.clone()
-        is_dense = type(tensor) is torch.Tensor and tensor.layout is torch.strided
-        if not (tensor.is_cuda and is_dense and is_plain_memory(tensor)):
-            return tensor.to("cpu", copy=True)
-        host = torch.empty_like(tensor, device="cpu")
-        self._pending.append((bytes_of(host), bytes_of(tensor)))
-        return host
-
-    def finish(self) -> None:
-        """Complete the copies to the host."""
-        pending = self._pending
-        self._pending = []
-        if pending:
-            targets, sources = zip(*pending, strict=True)
-            copy_through_ring(targets, sources, written(sources))
-
-
-def _save_gradient(gradient: torch.Tensor | None, copier: _Copier) -> _Gradient | None:
-    if gradient is None:
-        return None
-    if not isinstance(gradient, DTensor):
-        return _Gradient(copier.copy(gradient.detach()), gradient.device, None)
-    layout = _Sharding(
-        gradient.device_mesh, tuple(gradient.placements), gradient.shape, tuple(gradient.stride())
-    )
-    with torch.no_grad():
-        local = gradient.to_local()
-    return _Gradient(copier.copy(local), local.device, layout)
-
-
 Options = dict[str, Any]
+"""The entries of an optimizer's parameter group."""
 LEAST_STEPS = 2
 """Minimum number of steps replayed at a boundary, regardless of the time budget."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Part:
-    """The gradients and options that one optimizer would have used."""
-
-    optimizer: Optimizer
-    gradients: tuple[_Gradient | None, ...]
-    options: tuple[Options, ...]
-    size_bytes: int
-
-
-@dataclass(frozen=True, slots=True)
-class _Update:
-    """One call of the step of an optimizer, or of a container of several."""
-
-    parts: tuple[_Part, ...]
-    container: Optimizer | None
-
-    def run(self) -> None:
-        """Run the real step. Stepping a container also runs the container's own hooks."""
-        if self.container is not None:
-            self.container.step()
-            return
-        for part in self.parts:
-            part.optimizer.step()
-
-
-@dataclass(slots=True)
-class _Step:
-    """A committed step. It has no updates if it was skipped."""
-
-    head: Head | None
-    updates: tuple[_Update, ...]
-    buffers: tuple[torch.Tensor, ...] = ()
-    """Values of the shared buffers after the reduction, which optimizer hooks may read."""
-
-    def size_bytes(self) -> int:
-        return sum(part.size_bytes for update in self.updates for part in update.parts)
-
-
-def _record_bytes(optimizer: Optimizer) -> int:
-    """Return the memory needed to copy an optimizer's gradients."""
-    gradients = [parameter.grad for parameter in _parameters(optimizer) if parameter.grad is not None]
-    locals_ = [gradient.to_local() if isinstance(gradient, DTensor) else gradient for gradient in gradients]
-    return sum(tensor.numel() * tensor.element_size() for tensor in locals_)
-
-
-def _save_part(optimizer: Optimizer, copier: _Copier) -> _Part:
-    # A scheduler warns if it steps before optimizer.step() was called. That call is only deferred here.
-    vars(optimizer)["_opt_called"] = True
-    gradients = tuple(_save_gradient(parameter.grad, copier) for parameter in _parameters(optimizer))
-    copier.finish()
-    return _Part(
-        optimizer,
-        gradients,
-        tuple(_copy_options(group) for group in optimizer.param_groups),
-        _record_bytes(optimizer),
-    )
 
 
 @with_old_names
@@ -230,9 +85,13 @@ class CatchUp:
             raise StateError(f"max_bytes is {max_bytes}: it must be at least 1")
         self._registry = registry
         self.max_bytes = max_bytes
-        self._advanced: set[tuple[int, int, str]] = set()
+        # The options that an optimizer's own step changes, as (id of the optimizer, index of the group, key). A replay
+        # finds them, and from then on does not overwrite them with recorded values.
+        self._counter_options: set[tuple[int, int, str]] = set()
+        # The steps that are recorded and not yet replayed, oldest first. Empty while the catch-up is abandoned.
         self._steps: deque[_Step] = deque()
-        self._size_bytes = self._peak_bytes = self._most_steps = 0
+        # Invariant: the sum of ``size_bytes()`` over ``_steps``, which ``record`` keeps within ``max_bytes``.
+        self._size_bytes = 0
         self.buffers = buffers
         self.checks_load = checks_load
         self.replaying: Head | None = None
@@ -247,58 +106,30 @@ class CatchUp:
     def reset(self) -> None:
         """Discard all catch-up state, because this replica is in sync or will join at another base."""
         self._base: Head | None = None
+        # Invariant: True only if there is a base. No step is recorded and no snapshot loaded before it is True.
         self._values_taken = False
-        self._loaded: Head | None = None
-        self._overflown = self._collective = False
-        self._applied = self._largest_bytes = 0
+        # The head of the snapshot that ``replay`` has loaded. From then on ``_steps`` holds only later steps.
+        self._loaded_head: Head | None = None
+        self._abandoned = False
+        # Whether any step recorded since ``begin`` may communicate with other ranks.
+        self._may_be_collective = False
+        self._applied_steps = 0
         self._copier = _Copier(self._registry.gradient_bytes)
-        self._clear()
-        self._peak_bytes = self._most_steps = 0
-        self._advanced.clear()
-
-    def _clear(self) -> None:
-        self._steps.clear()
-        self._size_bytes = 0
-
-    @property
-    def values_taken(self) -> bool:
-        """Whether ``take_values`` has succeeded, so that steps can be recorded."""
-        return self._values_taken
-
-    @property
-    def base(self) -> Head | None:
-        """The head at which this replica joined, or None before ``begin``."""
-        return self._base
-
-    @property
-    def applied_steps(self) -> int:
-        """Number of steps with updates recorded since ``begin``."""
-        return self._applied
-
-    @property
-    def abandoned(self) -> bool:
-        """Whether this catch-up was abandoned. Cleared by ``begin``."""
-        return self._overflown
+        self._clear_steps()
+        # Maxima since ``begin``: of one step's size, of ``_size_bytes``, and of the length of ``_steps``.
+        self._largest_step_bytes = 0
+        self._peak_bytes = 0
+        self._most_steps = 0
+        self._counter_options.clear()
 
     def abandon(self) -> None:
         """Discard the recorded steps and stop recording until the next ``begin``."""
-        self._overflown = True
-        self._clear()
+        self._abandoned = True
+        self._clear_steps()
 
-    @property
-    def recorded_steps(self) -> int:
-        """Number of steps waiting to be replayed."""
-        return len(self._steps)
-
-    @property
-    def size_bytes(self) -> int:
-        """Memory of the recorded gradients."""
-        return self._size_bytes
-
-    @property
-    def peak(self) -> tuple[int, int]:
-        """The largest number of steps queued at once since ``begin``, and their peak memory in bytes."""
-        return self._most_steps, self._peak_bytes
+    def _clear_steps(self) -> None:
+        self._steps.clear()
+        self._size_bytes = 0
 
     def take_values(self, timeout_ms: int) -> bool:
         """Apply the base's plain values as soon as a manifest has arrived. Call only while this replica is at the base.
@@ -349,46 +180,45 @@ class CatchUp:
             raise StateError(
                 "a step cannot be recorded before take_values: the optimizer's options have not been received yet"
             )
-        if self._overflown:
+        if self._abandoned:
             return
-        if self._size_bytes + sum(map(_record_bytes, optimizers)) > self.max_bytes:
-            self._overflow()
-        update = _Update(tuple(_save_part(optimizer, self._copier) for optimizer in optimizers), container)
-        self._collective = self._collective or may_be_collective(optimizers, container)
-        last = self._steps[-1] if self._steps else None
-        if last is not None and head is not None and last.head == head:
-            before = last.size_bytes()
-            last.updates += (update,)
+        needed_bytes = sum(map(_record_bytes, optimizers))
+        if self._size_bytes + needed_bytes > self.max_bytes:
+            self._abandon_as_too_large()
+        parts = tuple(_save_part(optimizer, self._copier) for optimizer in optimizers)
+        update = _Update(parts, container)
+        self._may_be_collective = self._may_be_collective or may_be_collective(optimizers, container)
+
+        continues_last_step = head is not None and bool(self._steps) and self._steps[-1].head == head
+        if continues_last_step:
+            step = self._steps[-1]
+            step.updates += (update,)
         else:
-            before = 0
-            buffers = tuple(buffer.clone() for buffer in self.buffers()) if optimizers or averaged else ()
-            last = _Step(head, (update,) if optimizers else (), buffers)
-            self._steps.append(last)
-            self._applied += 1 if optimizers else 0
-        self._size_bytes += last.size_bytes() - before
-        self._largest_bytes = max(self._largest_bytes, last.size_bytes())
+            step = self._append_step(head, update, averaged=averaged)
+
+        self._size_bytes += sum(part.size_bytes for part in parts)
+        self._largest_step_bytes = max(self._largest_step_bytes, step.size_bytes())
         self._most_steps = max(self._most_steps, len(self._steps))
         self._peak_bytes = max(self._peak_bytes, self._size_bytes)
 
-    def is_full(self) -> bool:
-        """Return whether another step as large as the largest so far would exceed ``max_bytes``."""
-        return self._size_bytes + self._largest_bytes > self.max_bytes
+    def _append_step(self, head: Head | None, update: _Update, *, averaged: bool) -> _Step:
+        """Queue a new step that begins with ``update``, and return it. An update without parts is a skipped step."""
+        step = _Step(head, updates=())
+        if update.parts or averaged:
+            step.buffers = tuple(buffer.clone() for buffer in self.buffers())
+        if update.parts:
+            step.updates = (update,)
+            self._applied_steps += 1
+        self._steps.append(step)
+        return step
 
-    def _overflow(self) -> NoReturn:
+    def _abandon_as_too_large(self) -> NoReturn:
         steps = len(self._steps) + 1
         self.abandon()
         raise StateError(
             f"the gradients of {steps} steps, which were committed while this replica fetched its state, take more than "
             f"{self.max_bytes / 1e6:.1f} MB: raise catch_up_max_mb, or make the transfer faster"
         )
-
-    @property
-    def nearly_in_sync(self) -> bool:
-        """Whether no more steps are left than every boundary replays anyway.
-
-        Always True if the steps may run collectives, because no rank can replay those ahead on its own.
-        """
-        return len(self._steps) <= LEAST_STEPS or self._collective or self._registry.steps_are_collective
 
     def replay(
         self,
@@ -414,79 +244,84 @@ class CatchUp:
                 not the base.
         """
         started = time.monotonic()
-        if self._loaded is None:
-            self._load(received if isinstance(received, LoadPlan) else received.plan)
-        for done in itertools.count(1):
-            if not self._steps:
-                break
+        if self._loaded_head is None:
+            self._load_snapshot(received if isinstance(received, LoadPlan) else received.plan)
+        replayed_steps = 0
+        while self._steps:
             on_step()
-            step = self._steps[0]
-            self.replaying = step.head
-            try:
-                with torch.no_grad():
-                    for buffer, value in zip(self.buffers(), step.buffers, strict=False):
-                        buffer.copy_(value)
-                for update in step.updates:
-                    self._run(update)
-            finally:
-                self.replaying = None
-            self._forget_first()
-            spent = budget_ms is not None and 1000 * (time.monotonic() - started) >= budget_ms
-            if self._steps and spent and done >= LEAST_STEPS:
+            self._replay_oldest_step()
+            replayed_steps += 1
+            is_out_of_time = budget_ms is not None and 1000 * (time.monotonic() - started) >= budget_ms
+            if self._steps and is_out_of_time and replayed_steps >= LEAST_STEPS:
                 return False
         return True
 
-    def _load(self, plan: LoadPlan) -> None:
+    def _load_snapshot(self, plan: LoadPlan) -> None:
+        """Load the fetched tensors, and discard the recorded steps whose results they already contain."""
         fetched_head = plan.manifest.head
-        if self._overflown or not self._values_taken:
-            raise StateError(
-                f"version {head_name(fetched_head)} cannot be caught up: "
-                + ("too many steps were committed" if self._overflown else "take_values() never succeeded")
-            )
-        contained = 0
-        if fetched_head != self._base:
-            heads = [step.head for step in self._steps]
-            if fetched_head not in heads:
-                raise StateError(f"version {head_name(fetched_head)} is neither the base nor a recorded head")
-            contained = heads.index(fetched_head) + 1
+        if self._abandoned or not self._values_taken:
+            reason = "too many steps were committed" if self._abandoned else "take_values() never succeeded"
+            raise StateError(f"version {head_name(fetched_head)} cannot be caught up: {reason}")
+        contained_steps = self._count_steps_up_to(fetched_head)
         self._registry.apply_tensors(plan)
         if self.checks_load and fetched_head.step:
             check_devices(self._registry, plan.manifest)
             check_loaded(self._registry, plan.manifest)
-        for _ in range(contained):
-            self._forget_first()
-        self._loaded = fetched_head
+        for _ in range(contained_steps):
+            self._discard_oldest_step()
+        self._loaded_head = fetched_head
 
-    def _forget_first(self) -> None:
-        self._size_bytes -= self._steps.popleft().size_bytes()
+    def _count_steps_up_to(self, head: Head) -> int:
+        """Return how many recorded steps lead from the base to ``head``. Raises StateError if they never reach it."""
+        if head == self._base:
+            return 0
+        heads = [step.head for step in self._steps]
+        if head not in heads:
+            raise StateError(f"version {head_name(head)} is neither the base nor a recorded head")
+        return heads.index(head) + 1
 
-    def _run(self, update: _Update) -> None:
+    def _replay_oldest_step(self) -> None:
+        step = self._steps[0]
+        self.replaying = step.head
+        try:
+            with torch.no_grad():
+                # Not strict, because a skipped step may have recorded no buffers.
+                for buffer, value in zip(self.buffers(), step.buffers, strict=False):
+                    buffer.copy_(value)
+            for update in step.updates:
+                self._replay_update(update)
+        finally:
+            self.replaying = None
+        self._discard_oldest_step()
+
+    def _replay_update(self, update: _Update) -> None:
         """Run the real step with the recorded gradients and options, then restore the current ones."""
-        kept = [
-            (
-                [parameter.grad for parameter in _parameters(part.optimizer)],
-                [_options(group) for group in part.optimizer.param_groups],
-            )
-            for part in update.parts
+        current_gradients = [
+            [parameter.grad for parameter in _parameters(part.optimizer)] for part in update.parts
+        ]
+        current_options = [
+            [_options(group) for group in part.optimizer.param_groups] for part in update.parts
         ]
         for part in update.parts:
             for parameter, gradient in zip(_parameters(part.optimizer), part.gradients, strict=True):
                 parameter.grad = None if gradient is None else gradient.restore()
             self._set_options(part.optimizer, part.options)
         update.run()
-        for part, (gradients, options) in zip(update.parts, kept, strict=True):
+        for part, gradients, options in zip(update.parts, current_gradients, current_options, strict=True):
             self._note_counters(part)
             self._set_options(part.optimizer, options)
             for parameter, gradient in zip(_parameters(part.optimizer), gradients, strict=True):
                 parameter.grad = gradient
 
     def _note_counters(self, part: _Part) -> None:
+        """Remember the options that the replayed step has changed. Raises StateError if they cannot be right."""
         optimizer = part.optimizer
         for index, (group, recorded) in enumerate(zip(optimizer.param_groups, part.options, strict=True)):
             for key in _changed_options(group, recorded):
                 # The step itself keeps this counter among the options, so it must carry over between replayed steps.
-                self._advanced.add((id(optimizer), index, key))
-        if self._advanced and self._loaded != self._base:
+                self._counter_options.add((id(optimizer), index, key))
+        # Options come from the base, so a counter would lack the steps that a later snapshot contains.
+        if self._counter_options and self._loaded_head != self._base:
             name = type(optimizer).__name__
             raise StateError(
                 f"{name} keeps a counter among its options, so a version later than the base cannot be "
@@ -494,11 +329,223 @@ class CatchUp:
             )
 
     def _set_options(self, optimizer: Optimizer, options: Sequence[Options]) -> None:
+        """Give each group exactly the wanted options, but leave its parameters and its counters alone."""
         for index, (group, wanted) in enumerate(zip(optimizer.param_groups, options, strict=True)):
-            kept = {key for key in group if (id(optimizer), index, key) in self._advanced} | {"params"}
+            kept = {key for key in group if (id(optimizer), index, key) in self._counter_options} | {"params"}
             for key in group.keys() - kept - wanted.keys():
                 del group[key]
             group.update({key: option for key, option in wanted.items() if key not in kept})
+
+    def _discard_oldest_step(self) -> None:
+        self._size_bytes -= self._steps.popleft().size_bytes()
+
+    @property
+    def base(self) -> Head | None:
+        """The head at which this replica joined, or None before ``begin``."""
+        return self._base
+
+    @property
+    def values_taken(self) -> bool:
+        """Whether ``take_values`` has succeeded, so that steps can be recorded."""
+        return self._values_taken
+
+    @property
+    def abandoned(self) -> bool:
+        """Whether this catch-up was abandoned. Cleared by ``begin``."""
+        return self._abandoned
+
+    @property
+    def applied_steps(self) -> int:
+        """Number of steps with updates recorded since ``begin``."""
+        return self._applied_steps
+
+    @property
+    def recorded_steps(self) -> int:
+        """Number of steps waiting to be replayed."""
+        return len(self._steps)
+
+    @property
+    def size_bytes(self) -> int:
+        """Memory of the recorded gradients."""
+        return self._size_bytes
+
+    @property
+    def peak(self) -> tuple[int, int]:
+        """The largest number of steps queued at once since ``begin``, and their peak memory in bytes."""
+        return self._most_steps, self._peak_bytes
+
+    def is_full(self) -> bool:
+        """Return whether another step as large as the largest so far would exceed ``max_bytes``."""
+        return self._size_bytes + self._largest_step_bytes > self.max_bytes
+
+    @property
+    def nearly_in_sync(self) -> bool:
+        """Whether no more steps are left than every boundary replays anyway.
+
+        Always True if the steps may run collectives, because no rank can replay those ahead on its own.
+        """
+        return (
+            len(self._steps) <= LEAST_STEPS or self._may_be_collective or self._registry.steps_are_collective
+        )
+
+
+# --- what is recorded ---
+
+
+@dataclass(slots=True)
+class _Step:
+    """A committed step that waits for its replay. It has no updates if it was skipped."""
+
+    head: Head | None
+    updates: tuple[_Update, ...]
+    buffers: tuple[torch.Tensor, ...] = ()
+    """Values of the shared buffers after the reduction, which optimizer hooks may read."""
+
+    def size_bytes(self) -> int:
+        return sum(part.size_bytes for update in self.updates for part in update.parts)
+
+
+@dataclass(frozen=True, slots=True)
+class _Update:
+    """One call of the step of an optimizer, or of a container of several."""
+
+    parts: tuple[_Part, ...]
+    container: Optimizer | None
+
+    def run(self) -> None:
+        """Run the real step. Stepping a container also runs the container's own hooks."""
+        if self.container is not None:
+            self.container.step()
+            return
+        for part in self.parts:
+            part.optimizer.step()
+
+
+@dataclass(frozen=True, slots=True)
+class _Part:
+    """The gradients and options that one optimizer would have used."""
+
+    optimizer: Optimizer
+    gradients: tuple[_Gradient | None, ...]
+    options: tuple[Options, ...]
+    size_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class _Gradient:
+    """A copy of a gradient, or of a DTensor gradient's local shard."""
+
+    local: torch.Tensor
+    device: torch.device
+    sharding: _Sharding | None
+    """None for a plain tensor."""
+
+    def restore(self) -> torch.Tensor:
+        """Return the gradient on its original device. Call on the stream on which it was copied."""
+        local = self.local.to(self.device, non_blocking=True)
+        sharding = self.sharding
+        if sharding is None:
+            return local
+        return DTensor.from_local(
+            local,
+            sharding.mesh,
+            sharding.placements,
+            run_check=False,
+            shape=sharding.shape,
+            stride=sharding.stride,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class _Sharding:
+    """The sharding of a DTensor over its mesh."""
+
+    mesh: DeviceMesh
+    placements: tuple[Placement, ...]
+    shape: torch.Size
+    stride: tuple[int, ...]
+
+
+# --- copying gradients and options ---
+
+
+def _save_part(optimizer: Optimizer, copier: _Copier) -> _Part:
+    """Copy the gradients and options that ``optimizer`` would step with."""
+    # A scheduler warns if it steps before optimizer.step() was called. That call is only deferred here.
+    vars(optimizer)["_opt_called"] = True
+    gradients = tuple(_save_gradient(parameter.grad, copier) for parameter in _parameters(optimizer))
+    copier.finish()
+    return _Part(
+        optimizer,
+        gradients,
+        tuple(_copy_options(group) for group in optimizer.param_groups),
+        _record_bytes(optimizer),
+    )
+
+
+def _save_gradient(gradient: torch.Tensor | None, copier: _Copier) -> _Gradient | None:
+    if gradient is None:
+        return None
+    if not isinstance(gradient, DTensor):
+        return _Gradient(copier.copy(gradient.detach()), gradient.device, None)
+    sharding = _Sharding(
+        gradient.device_mesh, tuple(gradient.placements), gradient.shape, tuple(gradient.stride())
+    )
+    with torch.no_grad():
+        local = gradient.to_local()
+    return _Gradient(copier.copy(local), local.device, sharding)
+
+
+def _record_bytes(optimizer: Optimizer) -> int:
+    """Return the memory needed to copy an optimizer's gradients."""
+    gradients = [parameter.grad for parameter in _parameters(optimizer) if parameter.grad is not None]
+    locals_ = [gradient.to_local() if isinstance(gradient, DTensor) else gradient for gradient in gradients]
+    return sum(tensor.numel() * tensor.element_size() for tensor in locals_)
+
+
+class _Copier:
+    """Copies the gradients of one recovery: on their GPU while it has room, and then to the host.
+
+    The room is measured once, at the first copy. By then the optimizer's state is allocated, and a script that computes
+    while it catches up has run a backward pass.
+
+    Args:
+        step_bytes: Returns the size of one step's gradients, which is left free for the replay.
+    """
+
+    def __init__(self, step_bytes: Callable[[], int]) -> None:
+        self._step_bytes = step_bytes
+        # The bytes that copies may still take on each GPU. Replayed steps do not give theirs back.
+        self._room: dict[torch.device, int] = {}
+        # The (target, source) bytes that ``finish`` copies to the host.
+        self._pending: list[tuple[torch.Tensor, torch.Tensor]] = []
+
+    def copy(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Return a copy, which is valid after ``finish``."""
+        if tensor.is_cuda and tensor.layout is torch.strided:
+            if tensor.device not in self._room:
+                self._room[tensor.device] = spare_bytes(tensor.device) - self._step_bytes()
+            if tensor.nbytes <= self._room[tensor.device]:
+                self._room[tensor.device] -= tensor.nbytes
+                with suppress(torch.OutOfMemoryError):
+                    return tensor.clone()
+        if lies_on_host(tensor):
+            return tensor.clone()
+        is_dense = type(tensor) is torch.Tensor and tensor.layout is torch.strided
+        can_copy_as_bytes = tensor.is_cuda and is_dense and is_plain_memory(tensor)
+        if not can_copy_as_bytes:
+            return tensor.to("cpu", copy=True)
+        host = torch.empty_like(tensor, device="cpu")
+        self._pending.append((bytes_of(host), bytes_of(tensor)))
+        return host
+
+    def finish(self) -> None:
+        """Complete the copies to the host."""
+        pending = self._pending
+        self._pending = []
+        if pending:
+            targets, sources = zip(*pending, strict=True)
+            copy_through_ring(targets, sources, written(sources))
 
 
 def _parameters(optimizer: Optimizer) -> list[torch.Tensor]:

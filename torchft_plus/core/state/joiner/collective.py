@@ -56,10 +56,13 @@ def may_be_collective(optimizers: Sequence[Optimizer], container: object = None)
         optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks
         for optimizer in optimizers
     )
-    return (hooked and container is None) or not all(map(_is_local, optimizers))
+    if hooked and container is None:  # The owner of a ``CheckedContainer`` answers for the hooks.
+        return True
+    return not all(map(_is_local, optimizers))
 
 
 def _is_local(optimizer: Any) -> bool:
+    """Return whether ``optimizer`` runs torch's own step, and that step needs no other rank."""
     kind = _stepping_class(type(optimizer))
     # A scheduler wraps the instance's step to count calls. Any other replacement is unknown code.
     step = vars(optimizer).get("step")

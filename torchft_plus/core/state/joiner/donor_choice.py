@@ -36,6 +36,7 @@ class DonorChoice:
         self._changed = threading.Condition()
         self._digests: dict[str, str] = {}
         self._failed: set[str] = set()
+        # The chosen digest. The first thread that stops waiting sets it, and later answers do not change it.
         self._chosen: str | None = None
         self._stopped = False
 
@@ -62,7 +63,7 @@ class DonorChoice:
         with self._changed:
             self._digests[donor] = digest
             self._changed.notify_all()
-            self._changed.wait_for(lambda: self._decided(), self._grace_s)
+            self._changed.wait_for(self._can_choose, self._grace_s)
             if self._chosen is None:
                 self._chosen = largest_set(self._digests, self._donors)
                 self._changed.notify_all()
@@ -74,6 +75,6 @@ class DonorChoice:
             self._stopped = True
             self._changed.notify_all()
 
-    def _decided(self) -> bool:
+    def _can_choose(self) -> bool:
         answered = self._digests.keys() | self._failed
         return self._chosen is not None or self._stopped or answered >= set(self._donors)

@@ -153,7 +153,8 @@ class DonorConnection(Connection):
         """
         requests = [self._request("POST", f"/release?{self._reader}&start={a}&end={b}") for a, b in released]
         span = f"first={start // PIECE_BYTES}&last={-(-end // PIECE_BYTES)}&start={start}&end={end}"
-        span += "" if is_checked else "&checksums=0"
+        if not is_checked:
+            span += "&checksums=0"
         requests.append(self._request("GET", f"/pieces?{self._reader}&{span}{self._via}"))
         asked = _Asked(start, end, len(released), is_checked)
         self._stream.write([b"".join(requests)])
@@ -178,9 +179,10 @@ class DonorConnection(Connection):
         for _ in range(asked.releases):
             self._answer(0)
         self._begin_answer(200, asked.content_bytes(self._channel))
+        # Each piece's trailer is read together with the next piece, which saves a wait for a few bytes. So the result
+        # of a piece is known one turn of the loop later.
         previous_trailer: list[memoryview] = []
-        """Destination of the previous piece's trailer. Reading it with the next piece saves a wait for a few bytes."""
-        before = piece_checksum(asked.is_checked)
+        previous_checksum = piece_checksum(asked.is_checked)
         sent = bytearray(TRAILER_BYTES)
         for start, end in asked.pieces:
             checksum = piece_checksum(asked.is_checked)
@@ -189,16 +191,16 @@ class DonorConnection(Connection):
             try:
                 self._receive_parts(previous_trailer, memory, checksum, received)
             except OSError:
-                if previous_trailer and _piece_result(sent, before) is PieceResult.INTACT:
+                if previous_trailer and _piece_result(sent, previous_checksum) is PieceResult.INTACT:
                     # The piece before this one had arrived when the connection broke.
                     yield _settle(staging, PieceResult.INTACT)
                 raise
             if previous_trailer:
-                yield _settle(staging, _piece_result(sent, before))
+                yield _settle(staging, _piece_result(sent, previous_checksum))
             previous_trailer = [memoryview(sent)]
-            before = checksum
+            previous_checksum = checksum
         self._stream.read_into(previous_trailer)
-        yield _settle(staging, _piece_result(sent, before))
+        yield _settle(staging, _piece_result(sent, previous_checksum))
 
     def _receive_parts(
         self,
@@ -207,12 +209,13 @@ class DonorConnection(Connection):
         checksum: Checksum,
         received: Callable[[int], None],
     ) -> None:
-        left_bytes = sum(map(len, previous_trailer))
+        """Receive the previous piece's trailer and then a piece. Only the piece is hashed and counted."""
+        trailer_bytes_left = sum(map(len, previous_trailer))
 
         def take(part: memoryview) -> None:
-            nonlocal left_bytes
-            if left_bytes:
-                left_bytes -= len(part)
+            nonlocal trailer_bytes_left
+            if trailer_bytes_left:
+                trailer_bytes_left -= len(part)
                 return
             checksum.update(part)
             received(len(part))

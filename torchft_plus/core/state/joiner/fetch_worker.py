@@ -7,7 +7,7 @@ import ssl
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.security import describe_tls_error
@@ -21,7 +21,9 @@ from torchft_plus.core.state.transport.http import TooSlow
 from torchft_plus.core.state.transport.stripes import MAX_STRIPE_PIECES, STRIPES_AHEAD, Stripes
 
 _MAX_BAD_PIECES = 32
+"""A connection is given up once this many of its pieces were damaged or torn."""
 _MAX_ANNOUNCED = 64
+"""The most verified ranges that one request reports to the donor."""
 _FIRST_PIECES = 2
 """Size of a connection's stripes until its speed is known."""
 _MOST_SECONDS = 0.5
@@ -30,6 +32,7 @@ _LEAST_SECONDS = 0.01
 _GRACE_SECONDS = deadlines.SLOW_DONOR.s
 _LATE_SECONDS = 1.0
 _LATE_FACTOR = 4.0
+"""A connection is too slow if its outstanding bytes take over this long, and over this many times as long as on the fastest."""
 
 
 class FetchHost(Protocol):
@@ -67,23 +70,6 @@ class FetchHost(Protocol):
         ...
 
 
-def is_too_slow(owed_bytes: int, bytes_per_s: float, seconds: float, best_bytes_per_s: float) -> bool:
-    """Return whether a connection holds up others that would be much faster.
-
-    Args:
-        owed_bytes: Bytes requested on the connection and not yet received.
-        bytes_per_s: The connection's speed.
-        seconds: The time over which that speed was measured.
-        best_bytes_per_s: The speed of the fastest connection, or 0 if unknown.
-    """
-    if not owed_bytes or seconds < _GRACE_SECONDS or not best_bytes_per_s:
-        return False
-    if not bytes_per_s:
-        return True
-    left_s = owed_bytes / bytes_per_s
-    return left_s > _LATE_SECONDS and left_s > _LATE_FACTOR * owed_bytes / best_bytes_per_s
-
-
 class FetchWorker:
     """Fetches stripes over one connection, requesting the next before the previous one has arrived.
 
@@ -111,21 +97,28 @@ class FetchWorker:
         self._host = host
         self.address = address
         self._share = share
+        # The byte ranges outside this donor's share. The first request releases them, and empties this list.
         self._unkept = stripes.outside(share) if share else []
-        """Byte ranges to release with the next request."""
         self._staging = plan.receive_staging()
         self._stripes = stripes
+        # None after a failure, until the next stripe is requested.
         self._connection = connection
+        # The stripes, as ranges ``[first, last)`` of pieces, that are taken from ``_stripes`` and not yet settled, oldest
+        # first. There are at most ``STRIPES_AHEAD``. Each must be settled, or the other workers would wait for it forever.
         self._asked: deque[tuple[int, int]] = deque()
+        # The results for the pieces of ``_asked[0]`` that have arrived so far.
         self._results: list[PieceResult] = []
-        """Results for the pieces received so far of the oldest requested range."""
+        # How many of the verified ranges of ``_stripes`` this connection has released at the donor.
         self._announced = 0
         self._retries = Retries(host.stall_s)
         self._bad_pieces = 0
+        # Set when the donor is dropped for its failures, or by the monitoring thread as too slow. Never cleared.
         self._left_out = False
         self._noted: set[str] = set()
+        # When the wait for ``_asked[0]`` began, and how many bytes have arrived since.
         self._started = time.monotonic()
         self._received_bytes = 0
+        # The speed of the last complete stripe, which sizes the next. 0 until there is one.
         self._last_bytes_per_s = 0.0
         self.best_bytes_per_s = 0.0
         """Highest speed of a stripe."""
@@ -142,7 +135,7 @@ class FetchWorker:
                         break
                     self._receive()
                 except (OSError, StateError) as error:
-                    self._fail(error)
+                    self._handle_failure(error)
             if self._bad_pieces >= _MAX_BAD_PIECES:
                 self._note(f"{self._bad_pieces} pieces were modified while being sent, or arrived corrupted")
             if self._stripes.complete and self._connection is not None:
@@ -153,50 +146,20 @@ class FetchWorker:
             self._disconnect()
             self._staging.finish()
 
-    # --- speed, for the monitoring thread ---
-
-    def pace(self) -> tuple[int, float, float]:
-        """Return the outstanding bytes, the current stripe's speed in bytes/s, and its duration in seconds. Thread-safe."""
-        asked = list(self._asked)
-        if not asked:
-            return 0, 0.0, 0.0
-        received_bytes = self._received_bytes
-        seconds = time.monotonic() - self._started
-        owed_bytes = sum(end - start for start, end in (self._stripes.span(*request) for request in asked))
-        return max(1, owed_bytes - received_bytes), received_bytes / max(seconds, 1e-9), seconds
-
-    @property
-    def is_left_out(self) -> bool:
-        """Whether this worker will take no more stripes."""
-        return self._left_out
-
-    def replace(self) -> None:
-        """Make the worker return its outstanding stripes to the queue and exit. Safe to call from any thread."""
-        self._left_out = True
-        connection = self._connection
-        if connection is not None:
-            connection.abort()
-
-    # --- one stripe ---
-
     def _ask_ahead(self) -> None:
+        """Take and request stripes until ``STRIPES_AHEAD`` are outstanding, or none is available."""
         while len(self._asked) < STRIPES_AHEAD:
+            least_pieces, most_pieces = self._stripe_pieces()
+            # ``take`` waits for outstanding stripes to be settled, so a worker that has one would wait for itself.
             stripe = self._stripes.take(
-                self._host.width, *self._stripe_pieces(), wait=not self._asked, within=self._share
+                self._host.width, least_pieces, most_pieces, wait=not self._asked, within=self._share
             )
             if stripe is None:
                 return
             if not self._asked:
-                self._begin_to_wait()
-            self._asked.append(stripe)
-            if self._connection is None:
-                self._connection = self._host.connect(self.address)
-                self._announced = 0
-            verified = self._stripes.verified_since(self._announced)[:_MAX_ANNOUNCED]
-            start, end = self._stripes.span(*stripe)
-            self._connection.ask(start, end, self._unkept + verified, self._host.checks_pieces(start, end))
-            self._unkept = []
-            self._announced += len(verified)
+                self._restart_measurement()
+            self._asked.append(stripe)  # Before the request, so that a failure gives the stripe back.
+            self._request(stripe)
 
     def _stripe_pieces(self) -> tuple[int, int]:
         """Return the minimum and maximum number of pieces for the next stripe."""
@@ -206,25 +169,34 @@ class FetchWorker:
         most_pieces = max(1, min(MAX_STRIPE_PIECES, int(_MOST_SECONDS * pieces_per_s)))
         return min(most_pieces, int(_LEAST_SECONDS * pieces_per_s)), most_pieces
 
-    def _begin_to_wait(self) -> None:
-        self._started = time.monotonic()
-        self._received_bytes = 0
+    def _request(self, stripe: tuple[int, int]) -> None:
+        """Ask the donor for a stripe, and tell it which bytes it need not keep. Reconnects if necessary."""
+        if self._connection is None:
+            self._connection = self._host.connect(self.address)
+            self._announced = 0
+        verified = self._stripes.verified_since(self._announced)[:_MAX_ANNOUNCED]
+        start, end = self._stripes.span(*stripe)
+        self._connection.ask(start, end, self._unkept + verified, self._host.checks_pieces(start, end))
+        self._unkept = []
+        self._announced += len(verified)
 
-    def _received(self, count: int) -> None:
+    def _receive(self) -> None:
+        """Receive the oldest outstanding stripe, settle it, and measure its speed."""
+        assert self._connection is not None
+        # If the connection breaks, the pieces in ``_results`` need not be fetched again.
+        for result in self._connection.receive(self._staging, self._on_received):
+            self._results.append(result)
+        self._retries.succeeded()
+        self._settle_oldest()
+        self._last_bytes_per_s = self._received_bytes / max(time.monotonic() - self._started, 1e-9)
+        self.best_bytes_per_s = max(self.best_bytes_per_s, self._last_bytes_per_s)
+        self._restart_measurement()
+
+    def _on_received(self, count: int) -> None:
         self._received_bytes += count
         self._host.on_bytes(count)
 
-    def _receive(self) -> None:
-        assert self._connection is not None
-        for result in self._connection.receive(self._staging, self._received):
-            self._results.append(result)
-        self._retries.succeeded()
-        self._settle_first()
-        self._last_bytes_per_s = self._received_bytes / max(time.monotonic() - self._started, 1e-9)
-        self.best_bytes_per_s = max(self.best_bytes_per_s, self._last_bytes_per_s)
-        self._begin_to_wait()
-
-    def _settle_first(self) -> None:
+    def _settle_oldest(self) -> None:
         """Finish the oldest requested range, and requeue its pieces that did not arrive intact."""
         first, last = self._asked.popleft()
         results = dict(enumerate(self._results, first))
@@ -240,7 +212,12 @@ class FetchWorker:
         if len(bad) < last - first:
             self._host.contributed(self.address, self._stripes)
 
-    def _fail(self, error: OSError | StateError) -> None:
+    def _restart_measurement(self) -> None:
+        self._started = time.monotonic()
+        self._received_bytes = 0
+
+    def _handle_failure(self, error: OSError | StateError) -> None:
+        """Disconnect and give the outstanding stripes back. Then pause before a retry, or drop the donor."""
         self._disconnect()
         if self._left_out:
             speed = self._received_bytes / max(time.monotonic() - self._started, 1e-9)
@@ -248,21 +225,18 @@ class FetchWorker:
         elif not self._host.stopped:
             self._note(describe(error))
         self._give_back()
-        self.has_stalled |= is_stall(error)
+        if is_stall(error):
+            self.has_stalled = True
         pause_s = self._retries.failed(error, time.monotonic())
         if pause_s is None:
             self._left_out = True
         else:
             self._host.rest(pause_s)
 
-    def _note(self, what: str) -> None:
-        if what not in self._noted:  # Retries tend to repeat the same few errors, so report each only once.
-            self._host.note(f"donor {self.address}: {what}")
-            self._noted.add(what)
-
     def _give_back(self) -> None:
+        """Settle all outstanding stripes, so that any worker can take their missing pieces."""
         while self._asked:
-            self._settle_first()
+            self._settle_oldest()
             self._received_bytes = 0
 
     def _disconnect(self) -> None:
@@ -270,6 +244,60 @@ class FetchWorker:
             self._host.disconnect(self._connection)
             self._connection = None
             self._staging.abandon()
+
+    def _note(self, what: str) -> None:
+        if what not in self._noted:  # Retries tend to repeat the same few errors, so report each only once.
+            self._host.note(f"donor {self.address}: {what}")
+            self._noted.add(what)
+
+    def pace(self) -> Pace:
+        """Return this connection's progress. Thread-safe."""
+        asked = list(self._asked)
+        if not asked:
+            return Pace(0, 0.0, 0.0)
+        received_bytes = self._received_bytes
+        seconds = time.monotonic() - self._started
+        spans = [self._stripes.span(first, last) for first, last in asked]
+        asked_bytes = sum(end - start for start, end in spans)
+        return Pace(max(1, asked_bytes - received_bytes), received_bytes / max(seconds, 1e-9), seconds)
+
+    @property
+    def is_left_out(self) -> bool:
+        """Whether this worker will take no more stripes."""
+        return self._left_out
+
+    def replace(self) -> None:
+        """Make the worker return its outstanding stripes to the queue and exit. Safe to call from any thread."""
+        self._left_out = True
+        connection = self._connection
+        if connection is not None:
+            connection.abort()
+
+
+class Pace(NamedTuple):
+    """The progress of a connection."""
+
+    owed_bytes: int
+    """Bytes requested on the connection and not yet received."""
+    bytes_per_s: float
+    """The speed of the current stripe."""
+    seconds: float
+    """The time over which that speed was measured."""
+
+
+def is_too_slow(pace: Pace, best_bytes_per_s: float) -> bool:
+    """Return whether a connection holds up others that would be much faster.
+
+    Args:
+        pace: The connection's progress.
+        best_bytes_per_s: The speed of the fastest connection, or 0 if unknown.
+    """
+    if not pace.owed_bytes or pace.seconds < _GRACE_SECONDS or not best_bytes_per_s:
+        return False
+    if not pace.bytes_per_s:
+        return True
+    left_s = pace.owed_bytes / pace.bytes_per_s
+    return left_s > _LATE_SECONDS and left_s > _LATE_FACTOR * pace.owed_bytes / best_bytes_per_s
 
 
 def describe(error: Exception) -> str:

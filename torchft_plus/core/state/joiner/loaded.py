@@ -23,11 +23,10 @@ def check_devices(registry: StateRegistry, manifest: Manifest) -> None:
         for name, entry in source.capture().entries.items()
     }
     for spec in manifest.tensors:
-        if (
-            spec.shared
-            and spec.name in entries
-            and (here := entries[spec.name].local.device.type) != spec.device
-        ):
+        if not spec.shared or spec.name not in entries:
+            continue
+        here = entries[spec.name].local.device.type
+        if here != spec.device:
             raise StateError(
                 f"after loading, tensor {spec.name!r} is on {here} here and on {spec.device} in the other groups, so this"
                 f" group exits before its first update: the code that loads {spec.name.partition('/')[0]!r} must keep"

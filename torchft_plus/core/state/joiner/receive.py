@@ -9,7 +9,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 
 import torch
 
@@ -26,10 +26,10 @@ from torchft_plus.core.state.model.load_plan import LoadPlan, bytes_between, uns
 from torchft_plus.core.state.model.manifest import Manifest, head_name, parse_manifest
 from torchft_plus.core.state.model.registry import StateRegistry
 from torchft_plus.core.state.model.segments import segments_of
+from torchft_plus.core.state.transport.connection import NOT_YET
 from torchft_plus.core.state.transport.link import DIGEST_BYTES, Link, Parcel, Request, Row, plan_orders
 
 _POLL_S = 0.02
-_NOT_YET = 503
 
 
 def receive_state(
@@ -70,6 +70,7 @@ def receive_state(
         if address not in agreeing
     ]
     manifest = manifests[agreeing[0]]
+
     with training_stream():  # Memory allocated here becomes optimizer state.
         plan = registry.plan_load(manifest)
     registry.begin_load(manifest)
@@ -77,15 +78,18 @@ def receive_state(
     planned = plan_orders(segments_of(manifest.tensors), present, len(agreeing))
     orders: dict[int, list[Row]] = {rank: [] for rank in donors.values()}
     orders.update(zip([donors[address] for address in agreeing], planned, strict=True))
-    witness = donors[agreeing[0]] if not all(spec.shared for spec in manifest.tensors) else None
+    # The manifest's digest leaves out the tensors that may differ between replicas. They come from the first donor
+    # alone, so it is asked for their digest.
+    has_unshared = not all(spec.shared for spec in manifest.tensors)
+    digest_rank = donors[agreeing[0]] if has_unshared else None
 
     link = connect()
-    _send_orders(link, orders, witness)
+    _send_orders(link, orders, digest_rank)
     size_bytes = _receive_rounds(link, plan, orders, on_bytes, on_progress)
-    donors_digest = None if witness is None else _receive_digest(link, witness)
+    donors_digest = None if digest_rank is None else _receive_digest(link, digest_rank)
+
     plan.finish()
-    is_intact = plan.state_digest(on_bytes) == manifest.state_digest
-    if not is_intact or (donors_digest is not None and donors_digest != unshared_digest(plan)):
+    if not _is_intact(plan, donors_digest, on_bytes):
         raise DigestError(
             f"version {head_name(head)} was received, but its digest differs from the donors': "
             "a tensor was modified on a donor or on this rank, or was corrupted on its way"
@@ -130,21 +134,27 @@ def _read_manifests(
             try:
                 return read(address)
             except DonorRefusal as refusal:
-                if refusal.status != _NOT_YET or cancel.is_set():
+                if refusal.status != NOT_YET or cancel.is_set():
                     raise
 
     with ThreadPoolExecutor(len(addresses), "state-manifest") as pool:
         answers = {address: pool.submit(read_when_served, address) for address in addresses}
         while wait(answers.values(), _POLL_S).not_done:
-            for connection in list(connections) if cancel.is_set() else ():
-                connection.abort()
+            if cancel.is_set():
+                for connection in list(connections):
+                    connection.abort()
+    return _parse_answers(head, answers)
 
+
+def _parse_answers(head: Head, answers: Mapping[str, Future[bytes]]) -> tuple[dict[str, Manifest], list[str]]:
+    """Return the manifests among the donors' finished answers, and a note for each other answer."""
     manifests: dict[str, Manifest] = {}
     notes: list[str] = []
     parsed: dict[bytes, Manifest] = {}  # Donors usually send the same text, which may have megabytes.
     for address, answer in answers.items():
         try:
-            if (text := answer.result()) not in parsed:
+            text = answer.result()
+            if text not in parsed:
                 parsed[text] = parse_manifest(text, head)
             manifests[address] = parsed[text]
         except (OSError, ValueError, StateError) as error:
@@ -163,17 +173,19 @@ def _agreeing(manifests: Mapping[str, Manifest]) -> list[str]:
 # --- the bytes ---
 
 
-def _send_orders(link: Link, orders: Mapping[int, list[Row]], witness: int | None) -> None:
-    """Send every donor its request, so that one without rows continues too. ``witness`` is asked for its digest."""
+def _send_orders(link: Link, orders: Mapping[int, list[Row]], digest_rank: int | None) -> None:
+    """Send every donor its request, so that one without rows continues too. ``digest_rank`` is asked for its digest."""
 
     def parcel(numbers: Sequence[object], rank: int) -> Parcel:
         return torch.tensor(numbers, dtype=torch.int64, device=link.device).view(-1), rank
 
-    link.exchange(
-        [parcel(Request(len(rows), int(rank == witness)), rank) for rank, rows in orders.items()], []
-    )
-    if with_rows := [parcel(rows, rank) for rank, rows in orders.items() if rows]:
-        link.exchange(with_rows, [])
+    requests = {
+        rank: Request(len(rows), wants_digest=int(rank == digest_rank)) for rank, rows in orders.items()
+    }
+    link.exchange([parcel(request, rank) for rank, request in requests.items()], [])
+    row_parcels = [parcel(rows, rank) for rank, rows in orders.items() if rows]
+    if row_parcels:
+        link.exchange(row_parcels, [])
 
 
 def _receive_rounds(
@@ -213,3 +225,10 @@ def _receive_digest(link: Link, rank: int) -> bytes:
     digest = torch.empty(DIGEST_BYTES, dtype=torch.uint8, device=link.device)
     link.exchange([], [(digest, rank)])
     return digest.cpu().numpy().tobytes()
+
+
+def _is_intact(plan: LoadPlan, donors_digest: bytes | None, on_bytes: Callable[[int], None]) -> bool:
+    """Return whether the shared tensors have the manifest's digest, and the others have ``donors_digest``."""
+    if plan.state_digest(on_bytes) != plan.manifest.state_digest:
+        return False
+    return donors_digest is None or donors_digest == unshared_digest(plan)

@@ -6,12 +6,12 @@ import errno
 
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.joiner.donor_connection import DonorRefusal
+from torchft_plus.core.state.transport.connection import NOT_YET
 from torchft_plus.core.state.transport.http import BrokenOff
 
 MAX_FAILURES = 2
 _FIRST_PAUSE_S = 0.05
 _LAST_PAUSE_S = 1.0
-_NOT_YET = 503
 _UNREACHABLE = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.ENETDOWN, errno.EHOSTDOWN)
 
 
@@ -28,14 +28,16 @@ class Retries:
 
     def __init__(self, patience_s: float) -> None:
         self._patience_s = patience_s
-        self._since: float | None = None
-        self._broken = self._own = 0
+        # When a connection first broke. Like the counts, it covers only the time since the donor last provided data.
+        self._broken_since: float | None = None
+        self._broken_connections = 0
+        self._donor_failures = 0
 
     def succeeded(self) -> None:
         """Reset the counters, because the donor provided data."""
-        self._since = None
-        self._broken = 0
-        self._own = 0
+        self._broken_since = None
+        self._broken_connections = 0
+        self._donor_failures = 0
 
     def failed(self, error: Exception, now: float) -> float | None:
         """Record a failure.
@@ -50,15 +52,17 @@ class Retries:
         if isinstance(error, StateError) and not _is_not_yet(error):
             return None
         if not _broke(error):
-            self._own += 1
-            return 0.0 if self._own < MAX_FAILURES else None
-        self._since = now if self._since is None else self._since
-        if now >= self._since + self._patience_s:
+            self._donor_failures += 1
+            return 0.0 if self._donor_failures < MAX_FAILURES else None
+        if self._broken_since is None:
+            self._broken_since = now
+        if now >= self._broken_since + self._patience_s:
             return None
-        self._broken += 1
-        return (
-            0.0 if self._broken == 1 else min(_LAST_PAUSE_S, _FIRST_PAUSE_S * 2 ** min(self._broken - 2, 32))
-        )
+        self._broken_connections += 1
+        if self._broken_connections == 1:
+            return 0.0
+        doublings = min(self._broken_connections - 2, 32)
+        return min(_LAST_PAUSE_S, _FIRST_PAUSE_S * 2**doublings)
 
 
 def is_stall(error: Exception) -> bool:
@@ -67,7 +71,7 @@ def is_stall(error: Exception) -> bool:
 
 
 def _is_not_yet(error: Exception) -> bool:
-    return isinstance(error, DonorRefusal) and error.status == _NOT_YET
+    return isinstance(error, DonorRefusal) and error.status == NOT_YET
 
 
 def _broke(error: Exception) -> bool:

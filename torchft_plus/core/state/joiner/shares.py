@@ -28,8 +28,8 @@ def shares_of(donors: Sequence[str], pieces: int) -> dict[str, Share]:
 def is_replaceable(shares: dict[str, Share], donor: str, others: set[str]) -> bool:
     """Return whether the donors ``others`` keep everything that ``donor`` keeps."""
     if others - shares.keys():
-        return True
+        return True  # A donor without a share keeps everything.
     wanted = [shares[donor]] if donor in shares else shares.values()
-    return {part for share in wanted for part in share} <= {
-        part for other in others for part in shares[other]
-    }
+    wanted_parts = {part for share in wanted for part in share}
+    kept_parts = {part for other in others for part in shares[other]}
+    return wanted_parts <= kept_parts

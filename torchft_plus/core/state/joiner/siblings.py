@@ -20,12 +20,13 @@ from torchft_plus.core.state.donor.relay import RELAY_PATH
 from torchft_plus.core.state.joiner.donor_connection import DonorConnection, DonorRefusal, PieceResult
 from torchft_plus.core.state.model.load_plan import LoadPlan
 from torchft_plus.core.state.model.manifest import PIECE_BYTES, Manifest
+from torchft_plus.core.state.transport.connection import NOT_YET
 from torchft_plus.core.state.transport.stripes import Stripes
 
 LEAST_BYTES = 64 << 20
 """A smaller download is not shared, because waiting for the siblings would take longer than it saves."""
 BLOCK_PIECES = 2
-MEETING_S = deadlines.SIBLINGS_MEET.s
+WAIT_S = deadlines.SIBLINGS_MEET.s
 """How long a rank waits for its siblings to receive their manifests."""
 
 Block = tuple[int, int]
@@ -42,19 +43,19 @@ def _shared_spans(manifest: Manifest) -> list[tuple[int, int]]:
 
 
 def take_blocks(
-    manifest: Manifest, stripes: Stripes, ranks: Sequence[str], met: Sequence[str]
+    manifest: Manifest, stripes: Stripes, ranks: Sequence[str], connected: Sequence[str]
 ) -> dict[str, deque[Block]]:
-    """Take the blocks of the siblings ``met`` out of ``stripes``, before any connection has taken a piece.
+    """Take the blocks of the ``connected`` siblings out of ``stripes``, before any connection has taken a piece.
 
     ``ranks`` are all ranks of the host, beginning with this one. A block's offset puts them in an order, and its owner is
-    the first that this rank has met or is. So no two ranks wait for each other, even if they have met different siblings or
-    already hold different tensors. A piece with bytes that are not shared always comes from this rank's donors.
+    the first that is this rank or connected to it. So no two ranks wait for each other, even if they have reached different
+    siblings or already hold different tensors. A piece with bytes that are not shared always comes from this rank's donors.
     """
     shared = RangeSet()
     own = ranks[0]
     ring = sorted(ranks)
     owners = [
-        next(rank for rank in ring[first:] + ring[:first] if rank == own or rank in met)
+        next(rank for rank in ring[first:] + ring[:first] if rank == own or rank in connected)
         for first in range(len(ring))
     ]
     for span in _shared_spans(manifest):
@@ -62,12 +63,17 @@ def take_blocks(
 
     def owner_of(piece: int) -> str:
         start, end = stripes.span(piece, piece + 1)
-        return owners[start // (BLOCK_PIECES * PIECE_BYTES) % len(ring)] if shared.covers(start, end) else own
+        if not shared.covers(start, end):
+            return own
+        block_number = start // (BLOCK_PIECES * PIECE_BYTES)
+        return owners[block_number % len(ring)]
 
-    blocks = {address: deque[Block]() for address in met}
+    blocks = {address: deque[Block]() for address in connected}
     for owner, run in groupby(range(stripes.pieces), owner_of):
         pieces = list(run)
-        while owner != own and (block := stripes.take(1, wait=False, within=[(pieces[0], pieces[-1] + 1)])):
+        if owner == own:
+            continue
+        while block := stripes.take(1, wait=False, within=[(pieces[0], pieces[-1] + 1)]):
             blocks[owner].append(block)
     return blocks
 
@@ -91,7 +97,7 @@ class SiblingConnection(DonorConnection):
                 self._answer(0)
                 return
             except DonorRefusal as error:
-                if error.status != 503:
+                if error.status != NOT_YET:
                     raise
 
     def fetch(
@@ -114,12 +120,14 @@ class SiblingConnection(DonorConnection):
         staging = plan.receive_staging()
         try:
             while blocks:
-                start, end = stripes.span(*blocks[0])
+                first, last = blocks[0]
+                start, end = stripes.span(first, last)
                 self.wait(start, end, self._stall_s / 2)
                 self.ask(start, end, ())
-                results = enumerate(self.receive(staging, on_bytes), blocks[0][0])
+                results = enumerate(self.receive(staging, on_bytes), first)
                 bad = [piece for piece, result in results if result is not PieceResult.INTACT]
-                stripes.settle(*blocks.popleft(), bad, end - start)
+                blocks.popleft()  # Only now, so that an error above returns this block with the rest.
+                stripes.settle(first, last, bad, end - start)
                 on_block(end - start)
         finally:
             staging.finish()

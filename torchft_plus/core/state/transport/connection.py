@@ -22,6 +22,8 @@ from torchft_plus.core.state.transport.http import (
 )
 
 _MAX_SENTENCE_BYTES = 4096
+NOT_YET = 503
+"""The status of a refusal after which the same request may still succeed."""
 
 
 class DonorRefusal(StateError):
