@@ -39,7 +39,9 @@ class DataLayout:
         for spec in specs:
             if spec.device != "cpu" or not spec.size_bytes:
                 continue
-            start = host.pop()[0] if host and host[-1][1] == spec.offset else spec.offset
+            start = spec.offset
+            if host and host[-1][1] == start:  # Merge with the range that ends here.
+                start, _ = host.pop()
             host.append((start, spec.end))
         return cls(specs[-1].end if specs else 0, tuple(host))
 

@@ -39,6 +39,7 @@ class Offer:
     readers: set[object] = field(default_factory=set[object])
     """The open connections that have presented ``key``."""
     requests: int = 0
+    """Counts their requests, so that ``drain`` can tell whether they still read."""
 
 
 class Relay:
@@ -67,7 +68,10 @@ class Relay:
         seen = -1
         deadline = 0.0
         with self._changed:
-            while (offer := self._offer) and offer.readers and not cancel.is_set():
+            while not cancel.is_set():
+                offer = self._offer
+                if offer is None or not offer.readers:
+                    return
                 if offer.requests != seen:
                     seen = offer.requests
                     deadline = time.monotonic() + stall_s
@@ -159,20 +163,23 @@ class RelaySession:
             return self._inner.answer(request, max_wait_ms)
         name, _, action = request.path.removeprefix(RELAY_PATH).partition("/")
         try:
-            if request.method != "GET" or action not in ("wait", "pieces") or not (head := parse_head(name)):
+            is_known = request.method == "GET" and action in ("wait", "pieces")
+            head = parse_head(name) if is_known else None
+            if not head:
                 raise HttpError(404, "unknown request: use GET /v1/relay/{step}-{quorum_id}/wait or /pieces")
-            span = request.integer("start"), request.integer("end")
-            if span[0] > span[1]:
+            start = request.integer("start")
+            end = request.integer("end")
+            if start > end:
                 raise HttpError(416, "start must not exceed end")
             wait_s = min(request.integer("wait_ms", 0), max_wait_ms) / 1000
-            offer = self._relay.acquire(self, head, request.query.get("reader", ""), span, wait_s)
+            offer = self._relay.acquire(self, head, request.query.get("reader", ""), (start, end), wait_s)
         except HttpError as error:
             send_error(self._stream, error.status, str(error), request.method != "HEAD")
             return True
         if action == "wait":
             send_body(self._stream, b"", "text/plain", request)
         else:
-            self._send(offer, *span)
+            self._send(offer, start, end)
         return True
 
     def _send(self, offer: Offer, start: int, end: int) -> None:

@@ -49,6 +49,7 @@ class Pin:
     """Keeps a snapshot for readers that are expected, or that have connected and not yet released all of it."""
 
     expected: int
+    """How many readers were announced. Until as many have connected, every byte is needed."""
     deadline: float
     """Time on the store's clock at which the pin expires, unless a reader makes a request first."""
     released: dict[str, RangeSet] = field(default_factory=dict[str, RangeSet])
@@ -92,6 +93,7 @@ class ServedSnapshot:
     ) -> None:
         self.head = head
         self.pin: Pin | None = None
+        """The store's pin for this head, if it has one. Only the store sets it."""
         self.copies_ahead = False
         """Whether the store has started a thread for ``copy_ahead``."""
         self._changed = changed
@@ -101,12 +103,14 @@ class ServedSnapshot:
         self.memory = SnapshotMemory(
             head_name(head), self._segments, snapshot.entries, self.needs, changed, block
         )
+        # One for each response in progress.
         self._holds: list[Hold] = []
         self._values = snapshot.values
         self._trees = snapshot.trees
         self._signature = signature
         self._moves = dict(moves or {})
         self._attributes = snapshot.attributes
+        # Both are computed by the first reader that asks, so the training thread does not pay for them.
         self._header: bytes | None = None
         self._manifest: bytes | None = None
         self._manifest_lock = Lock()
@@ -116,8 +120,10 @@ class ServedSnapshot:
         """Size of the data."""
         return self.specs[-1].end if self.specs else 0
 
+    # --- what readers are sent ---
+
     def header(self) -> bytes:
-        """Header of the safetensors file; made on first use, any thread."""
+        """Return the header of the safetensors file, computing it on first use. Safe to call from any thread."""
         if self._header is None:
             self._header = safetensors_header(self.head, self.specs)
         return self._header
@@ -132,11 +138,11 @@ class ServedSnapshot:
         """
         with self._manifest_lock:
             if self._manifest is None:
-                self._manifest = self._describe(self._checksums(shared_indices(self._segments)))
+                self._manifest = self._encode_manifest(self._checksums(shared_indices(self._segments)))
             return self._manifest
 
     @gc_paused()
-    def _describe(self, checksums: dict[int, str]) -> bytes:
+    def _encode_manifest(self, checksums: dict[int, str]) -> bytes:
         return Manifest(
             self.head,
             self._signature,
@@ -149,10 +155,6 @@ class ServedSnapshot:
             tuple(checksums.get(index, "") for index in range(len(self._segments))),
             self._attributes,
         ).to_bytes()
-
-    def unshared_digest(self) -> bytes:
-        """Return the digest of the segments that the manifest's digest leaves out. Not for the training thread."""
-        return bytes.fromhex(state_digest(self._checksums(unshared_indices(self._segments))))
 
     def bytes_between(self, start: int, end: int) -> torch.Tensor:
         """Return bytes of one segment without a copy, for use on this thread's stream. Acquires the lock itself.
@@ -167,51 +169,54 @@ class ServedSnapshot:
         ((memory, first, last),) = piece.spans
         return memory.tensor[first:last]
 
+    def unshared_digest(self) -> bytes:
+        """Return the digest of the segments that the manifest's digest leaves out. Not for the training thread."""
+        return bytes.fromhex(state_digest(self._checksums(unshared_indices(self._segments))))
+
     def _checksums(self, indices: Sequence[int]) -> dict[int, str]:
         """Return the checksums of some segments, read in place with one wait for the accelerator.
 
         A range that training took back while it was read is read again. By then it is a copy, which cannot change.
         """
         hasher = Hasher()
-        ranges = unread = ranges_of(self._segments, indices)
+        ranges = ranges_of(self._segments, indices)
+        unread = ranges
+        # The ranges that the hasher has only queued. Whether they were intact is known after ``hasher.finish``.
         queued: dict[Range, Piece] = {}
-        again: list[Range] = []
+        torn: list[Range] = []
 
         def add(key: Range) -> None:
-            segment = self._segments[key[0]]
+            index, start, end = key
+            segment = self._segments[index]
             with self._changed:
-                piece = self.memory.read(segment.offset + key[1], segment.offset + key[2], copy=False)
+                piece = self.memory.read(segment.offset + start, segment.offset + end, copy=False)
             for event in piece.written:
                 event.wait()
-            data = next((memory.tensor[a:b] for memory, a, b in piece.spans), _NO_BYTES)
-            if not hasher.add(key, data, segment.device):
+            data = next((memory.tensor[first:last] for memory, first, last in piece.spans), _NO_BYTES)
+            is_hashed = hasher.add(key, data, segment.device)
+            if not is_hashed:
                 queued[key] = piece
             elif not self._is_intact(piece):
-                again.append(key)
+                torn.append(key)
 
         while unread:
             for_each_range(add, unread, lambda index: self._segments[index].device == "cpu")
             hasher.finish()
-            unread = again + [key for key, piece in queued.items() if not self._is_intact(piece)]
+            unread = torn + [key for key, piece in queued.items() if not self._is_intact(piece)]
             queued.clear()
-            again.clear()
+            torn.clear()
         return checksums_from(ranges, hasher.finish())
 
     def _is_intact(self, piece: Piece) -> bool:
         with self._changed:
             return self.memory.is_intact(piece)
 
-    # --- readers ---
+    # --- what readers still need ---
 
     def add_reader(self, reader: str) -> None:
         """Add a reader. The snapshot is kept until the reader has released everything or the pin expires."""
         if self.pin is not None and len(self.pin.released) < _MAX_READERS:
             self.pin.released.setdefault(reader, RangeSet())
-
-    def release(self, reader: str, start: int, end: int) -> None:
-        """Record that ``reader`` has verified data bytes ``[start, end)`` and will not request them again."""
-        if self.pin is not None and reader in self.pin.released:
-            self.pin.released[reader].add(start, end)
 
     @contextmanager
     def hold(self, start: int, end: int) -> Generator[Hold]:
@@ -225,12 +230,23 @@ class ServedSnapshot:
             with self._changed:
                 self._holds.remove(hold)
 
+    def release(self, reader: str, start: int, end: int) -> None:
+        """Record that ``reader`` has verified data bytes ``[start, end)`` and will not request them again."""
+        if self.pin is not None and reader in self.pin.released:
+            self.pin.released[reader].add(start, end)
+
     def is_held(self) -> bool:
-        """True while a response is being sent."""
+        """Return whether a response is being sent."""
         return bool(self._holds)
 
+    def is_wanted(self) -> bool:
+        """Return whether a response is being sent, or a reader may still request some of the data."""
+        if self.is_held():
+            return True
+        return self.pin is not None and self.pin.needs(0, self.size_bytes)
+
     def needs(self, start: int, end: int) -> bool:
-        """True if a reader may still need data bytes ``[start, end)``."""
+        """Return whether a reader may still need data bytes ``[start, end)``."""
         if self.pin is not None and self.pin.needs(start, end):
             return True
         return any(hold.start < end and start < hold.end for hold in self._holds)

@@ -84,14 +84,16 @@ class SnapshotMemory:
         self._changed = changed
         self._starts = [segment.offset for segment in segments]
         self._lengths = [segment.size_bytes for segment in segments]
+        # For each segment, the training tensor's bytes, or their copy, or None if they were released or lost.
         self._memory: list[Bytes | None] = []
+        # Whether each entry of ``_memory`` is a copy. Invariant: once ``live`` is False, all but the copies are None.
         self._copied: list[bool] = []
         self._guards: list[tuple[torch.Tensor, int]] = []
         """Each training tensor, and its version counter when this snapshot was captured."""
         self.lost: list[str] = []
         """Names of tensors that a reader needed and that were modified before they were copied."""
         for segment in segments:
-            entry = entries[segment.first][1]
+            _, entry = entries[segment.first]
             self._guards.append((entry.local, version_of(entry.local)))
             data = gather([segment_entry.local for _, segment_entry in entries[segment.first : segment.last]])
             copied = segment.is_batch or not is_plain_memory(entry.local)
@@ -131,7 +133,6 @@ class SnapshotMemory:
         Raises:
             StateError: The bytes were released or lost.
         """
-        live = False
         spans: list[Span] = []
         tensors: list[int] = []
         for index, first, last in parts_between(self._lengths, self._starts, start, end):
@@ -146,7 +147,6 @@ class SnapshotMemory:
                     else "was released when training continued"
                 )
                 raise StateError(f"tensor {name!r} of version {self._name} {why}")
-            live = live or not self._copied[index]
             spans.append((memory, first, last))
             if not self._copied[index]:
                 tensors.append(index)
@@ -159,11 +159,13 @@ class SnapshotMemory:
             if any(self._is_lost(index) for index in tensors):
                 raise StateError(f"a tensor of version {self._name} was changed while it was copied")
             return Piece(False, tuple((Bytes(copied), 0, len(copied)) for copied in copies), done)
-        return Piece(live, tuple(spans), self._written, tuple(tensors))
+        return Piece(bool(tensors), tuple(spans), self._written, tuple(tensors))
 
     def is_intact(self, piece: Piece) -> bool:
         """Return whether none of ``piece`` was handed back to training, or modified by it, since it was looked up."""
-        return not piece.live or (self.live and not any(self._has_moved(index) for index in piece.tensors))
+        if not piece.live:
+            return True
+        return self.live and not any(self._has_moved(index) for index in piece.tensors)
 
     def _has_moved(self, index: int) -> bool:
         tensor, before = self._guards[index]
@@ -182,7 +184,7 @@ class SnapshotMemory:
     def copy_ahead(self) -> None:
         """Copy everything that readers need, in the background.
 
-        Call from one thread at a time, and not from the training thread. ``detach`` may be called at any moment,
+        Call from one thread at a time, and not from the training thread. ``detach`` may be called at any time,
         and shares the remaining work.
 
         Raises:
@@ -226,9 +228,8 @@ class SnapshotMemory:
         Returns:
             Objects to free on a thread that may block, because the kernel takes 0.2 s to reclaim a gigabyte.
         """
-        kept: list[object] = (
-            [self._block, *self._memory] if self._copied_bytes or self._block is not None else []
-        )
+        has_own_memory = self._copied_bytes > 0 or self._block is not None
+        kept: list[object] = [self._block, *self._memory] if has_own_memory else []
         self._uncopied = []
         self._block = None
         self._copied = [False] * len(self._memory)
@@ -256,14 +257,15 @@ class SnapshotMemory:
             batch = self._uncopied.pop()  # back to front, because readers start at the front
             sources = self._needed(batch)
             on_host = any(map(lies_on_host, sources.values()))
-            pins = self.recurs and not on_host
-            targets = self._targets(sources) if sources and not pins else []
-            self._in_hand = self._in_hand or ahead
+            to_pinned = self.recurs and not on_host
+            targets = self._targets(sources) if sources and not to_pinned else []
+            if ahead:
+                self._in_hand = True
         try:
             if sources:
                 if on_host:
                     copy_on_host(targets, list(sources.values()))
-                elif pins:
+                elif to_pinned:
                     targets = copy_to_pinned(list(sources.values()), self._written)
                 else:
                     copy_through_ring(targets, list(sources.values()), self._written)
@@ -279,32 +281,30 @@ class SnapshotMemory:
     def _has_headroom(self) -> bool:
         """Return whether the GPU has room for what readers need. Call after a backward, when the step's peak is known."""
         with self._changed:
-            there = {
+            on_device = {
                 index: tensor for index, tensor in self._live_tensors().items() if not lies_on_host(tensor)
             }
             segments = self._segments
-            needed = [index for index in there if self._needs(segments[index].offset, segments[index].end)]
+            needed = [
+                index for index in on_device if self._needs(segments[index].offset, segments[index].end)
+            ]
         # An optimizer's new state is as large as if the whole snapshot were needed.
-        size_bytes = sum(len(there[index]) for index in (there if self.may_grow else needed))
+        size_bytes = sum(len(on_device[index]) for index in (on_device if self.may_grow else needed))
         return all(
             has_headroom(device, size_bytes, self.may_grow)
-            for device in {memory.device for memory in there.values()}
+            for device in {memory.device for memory in on_device.values()}
         )
 
     def _for_host(self, tensors: dict[int, torch.Tensor]) -> list[tuple[int, ...]]:
         """Batch the tensors whose copies go to the host. A batch never mixes host and accelerator tensors."""
-        return [
-            batch
-            for on_host in ((True,) if self._stays_on_device else (True, False))
-            for batch in batches(
-                (
-                    (index, len(tensor))
-                    for index, tensor in tensors.items()
-                    if lies_on_host(tensor) == on_host
-                ),
-                None if on_host or self.recurs else _ACCELERATOR_BATCH_BYTES,
+        result: list[tuple[int, ...]] = []
+        for on_host in (True,) if self._stays_on_device else (True, False):
+            sizes = (
+                (index, len(tensor)) for index, tensor in tensors.items() if lies_on_host(tensor) == on_host
             )
-        ]
+            limit_bytes = None if on_host or self.recurs else _ACCELERATOR_BATCH_BYTES
+            result += batches(sizes, limit_bytes)
+        return result
 
     def _copy_accelerator(self) -> None:
         # The copies run on the current stream, ahead of the training thread's updates, so that thread need not wait.
@@ -318,6 +318,7 @@ class SnapshotMemory:
                 self._keep(sources, copies)
 
     def _needed(self, batch: Iterable[int]) -> dict[int, torch.Tensor]:
+        """Return the live tensors of ``batch`` that a reader needs. One that was modified is marked as lost instead."""
         needed: dict[int, torch.Tensor] = {}
         for index in batch:
             memory = self._memory[index]
@@ -336,6 +337,7 @@ class SnapshotMemory:
         return [self._block[self._starts[index] : self._segments[index].end] for index in indices]
 
     def _keep(self, sources: dict[int, torch.Tensor], copies: Sequence[torch.Tensor]) -> None:
+        """Replace live tensors with their copies, unless they were modified or dropped during the copy."""
         for (index, source), kept in zip(sources.items(), copies, strict=True):
             memory = self._memory[index]
             if memory is None or memory.tensor is not source:

@@ -23,7 +23,7 @@ from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.model.flags import BOOLEANS, Flags
 from torchft_plus.core.state.model.forward_values import ForwardValues, Rows
-from torchft_plus.core.state.model.movement import CLOSE_STEPS
+from torchft_plus.core.state.model.movement import DEEP_CHECK_STEPS
 from torchft_plus.core.state.model.watched_modules import ABSENT, WatchedModules, is_mode, is_scalar
 
 logger = get_logger("core.state.model.attributes", former="state.model.attributes")
@@ -177,7 +177,9 @@ class ChangedAttributes:
         self._is_first_forward = step == 0 and not self._steps
         self._steps += in_sync
         # Later searches take two steps in a row, so that they also see the code between the steps.
-        if in_sync and (self._steps <= CLOSE_STEPS or step.bit_count() == 1 or (step - 1).bit_count() == 1):
+        if in_sync and (
+            self._steps <= DEEP_CHECK_STEPS or step.bit_count() == 1 or (step - 1).bit_count() == 1
+        ):
             self._learn()
         else:
             self._last_look = None
@@ -226,7 +228,9 @@ class ChangedAttributes:
         self.forward_ended()  # Under manual optimization, the step ends within the forward.
         if self._last_look is not None:
             self._learn()
-            if self._steps == 1 or self._steps > CLOSE_STEPS:  # Most caches are filled in the first step.
+            if (
+                self._steps == 1 or self._steps > DEEP_CHECK_STEPS
+            ):  # Most caches are filled in the first step.
                 self.modules.remember_objects()
         if self._repeated_flags and self._guarded_weights() != self._resumed_weights:
             self._warn(

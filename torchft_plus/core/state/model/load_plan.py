@@ -26,7 +26,10 @@ from torchft_plus.core.state.model.staging import Bytes, ReceiveStaging, Span
 
 
 class LoadPlan:
-    """Receive memory for each segment of a manifest: the target if it is one contiguous tensor, else a bounce buffer.
+    """The memory into which a joiner receives each segment of a manifest.
+
+    That is the target itself if the segment is one contiguous tensor, and otherwise a bounce buffer. The calls come
+    in this order: ``reuse``, the writes, ``finish``, ``state_digest`` and ``complete_tensors``.
 
     The bytes are written directly, without autograd's knowledge. The tensors must not be used in any computation
     until the snapshot is applied.
@@ -44,6 +47,7 @@ class LoadPlan:
         self, manifest: Manifest, targets: Sequence[torch.Tensor], held: Mapping[str, torch.Tensor]
     ) -> None:
         self.manifest = manifest
+        # Emptied by ``reuse`` and by ``finish``, so that the plan does not keep replaced tensors alive.
         self._held = held
         self._targets = tuple(targets)
         self._segments = segments_of(manifest.tensors)
@@ -59,7 +63,9 @@ class LoadPlan:
                     f"tensor {spec.name!r} was expanded, so its elements share memory and it cannot be received: "
                     "register the tensor that it was expanded from"
                 )
+        # The segments whose bounce buffer ``complete_tensors`` has yet to copy into their targets.
         self._bounced: set[int] = set()
+        # The receive memory of each segment. A bounce buffer is freed once it is copied.
         self._memory: list[Bytes] = []
         for index, segment in enumerate(self._segments):
             local = local_tensor(targets[segment.first], segment.name)
@@ -68,32 +74,11 @@ class LoadPlan:
                 self._bounced.add(index)
             # ``data`` has its own version counter, so our copies to a GPU are not mistaken for writes by the script.
             self._memory.append(Bytes(bytes_of(local).data))
+        # Events to wait for before writing: work queued earlier may still use newly allocated accelerator memory.
         self._ready = written(memory.tensor for memory in self._memory)
-        """Events to wait for before writing: work queued earlier may still use newly allocated accelerator memory."""
-        self._written_to = [_touched(target) for target in self._targets]
+        # Each target's version counter and address when the plan was made, for ``overwritten``.
+        self._targets_at_start = [_version_and_address(target) for target in self._targets]
         self._complete = False
-
-    def overwritten(self) -> list[str]:
-        """Return the names of targets that were modified or given other memory since the plan was made.
-
-        The bytes received for these tensors are lost. Raw writes (including ours) and writes to ``tensor.data`` are
-        not detected.
-        """
-        pairs = zip(self.manifest.tensors, self._targets, self._written_to, strict=True)
-        return [spec.name for spec, target, before in pairs if _touched(target) != before]
-
-    def receive_staging(self) -> ReceiveStaging:
-        """Return the receive buffers for one connection."""
-        return ReceiveStaging(self._spans, self._ready)
-
-    def _spans(self, start: int, end: int) -> list[Span]:
-        parts = parts_between(self._lengths, self._starts, start, end)
-        return [(self._memory[index], first, last) for index, first, last in parts]
-
-    def copy_from(self, between: Callable[[int, int], torch.Tensor]) -> None:
-        """Fill all tensors instead of receiving them. ``between`` returns a range of the snapshot's data as a uint8 tensor."""
-        for memory, segment in zip(self._memory, self._segments, strict=True):
-            memory.tensor.copy_(between(segment.offset, segment.end))
 
     def reuse(
         self, kept: Mapping[str, torch.Tensor], on_bytes: Callable[[int], None]
@@ -110,16 +95,10 @@ class LoadPlan:
             The byte ranges of the data that were filled, in order.
         """
         segments = self._segments
-        specs = self.manifest.tensors
         theirs = self.manifest.checksums
         held = {**self._held, **kept}
         self._held = {}
-        sources: dict[int, list[torch.Tensor]] = {}
-        if theirs:
-            for index in shared_indices(segments):
-                own = specs[segments[index].first : segments[index].last]
-                if all(spec.name in held and held[spec.name].nbytes == spec.size_bytes > 0 for spec in own):
-                    sources[index] = [held[spec.name] for spec in own]
+        sources = self._held_segments(held) if theirs else {}
 
         def fill(index: int) -> torch.Tensor:
             data = gather(sources[index])
@@ -128,11 +107,44 @@ class LoadPlan:
 
         for event in self._ready:
             event.wait()
+        # Comparing the first bytes spares the full checksum of most segments that differ.
         likely = passing_probe(segments, sources, lambda index: _probed(sources[index]), theirs)
         ours = checksums_of(segments, likely, fill, on_bytes)
         return [
             (self._starts[index], segments[index].end) for index in likely if ours[index] == theirs[index]
         ]
+
+    def _held_segments(self, held: Mapping[str, torch.Tensor]) -> dict[int, list[torch.Tensor]]:
+        """Return the tensors of each shared segment for which ``held`` has all of them in the right size, by its index."""
+        found: dict[int, list[torch.Tensor]] = {}
+        for index in shared_indices(self._segments):
+            segment = self._segments[index]
+            specs = self.manifest.tensors[segment.first : segment.last]
+            if all(spec.name in held and held[spec.name].nbytes == spec.size_bytes > 0 for spec in specs):
+                found[index] = [held[spec.name] for spec in specs]
+        return found
+
+    def receive_staging(self) -> ReceiveStaging:
+        """Return the receive buffers for one connection."""
+        return ReceiveStaging(self._spans, self._ready)
+
+    def _spans(self, start: int, end: int) -> list[Span]:
+        parts = parts_between(self._lengths, self._starts, start, end)
+        return [(self._memory[index], first, last) for index, first, last in parts]
+
+    def copy_from(self, between: Callable[[int, int], torch.Tensor]) -> None:
+        """Fill all tensors instead of receiving them. ``between`` returns a range of the snapshot's data as a uint8 tensor."""
+        for memory, segment in zip(self._memory, self._segments, strict=True):
+            memory.tensor.copy_(between(segment.offset, segment.end))
+
+    def overwritten(self) -> list[str]:
+        """Return the names of targets that were modified or given other memory since the plan was made.
+
+        The bytes received for these tensors are lost. Raw writes (including ours) and writes to ``tensor.data`` are
+        not detected.
+        """
+        pairs = zip(self.manifest.tensors, self._targets, self._targets_at_start, strict=True)
+        return [spec.name for spec, target, before in pairs if _version_and_address(target) != before]
 
     def finish(self) -> None:
         """Record that all bytes have been received, verified and copied to their destination."""
@@ -161,7 +173,8 @@ class LoadPlan:
             raise StateError("the state was not received completely and cannot be applied")
         specs = self.manifest.tensors
         while self._bounced:
-            segment = self._segments[index := self._bounced.pop()]
+            index = self._bounced.pop()
+            segment = self._segments[index]
             memory = self._memory[index]
             pairs = zip(
                 self._targets[segment.first : segment.last], specs[segment.first : segment.last], strict=True
@@ -193,7 +206,7 @@ def _probed(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     return gather(tensors)
 
 
-def _touched(target: torch.Tensor) -> tuple[int, int]:
+def _version_and_address(target: torch.Tensor) -> tuple[int, int]:
     local = local_of(target.detach()) if isinstance(target, DTensor) else target
     return version_of(local), local.data_ptr()
 

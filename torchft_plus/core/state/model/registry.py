@@ -30,7 +30,12 @@ from torchft_plus.core.state.model.memory import (
     memory_of,
 )
 from torchft_plus.core.state.model.module_hooks import ExtraState, find_extra_state
-from torchft_plus.core.state.model.movement import CLOSE_STEPS, Movement, describe_moves, is_close_step
+from torchft_plus.core.state.model.movement import (
+    DEEP_CHECK_STEPS,
+    Movement,
+    describe_moves,
+    is_deep_check_step,
+)
 from torchft_plus.core.state.model.probing import following, is_saved_directly
 from torchft_plus.core.state.model.snapshot import Snapshot, manifest_order
 from torchft_plus.core.state.model.sources import (
@@ -49,6 +54,9 @@ from torchft_plus.core.state.model.watchlist import RegisteredTensors
 # of the joiner's own, plus the floor.
 _MAX_GROWTH = 32
 _MAX_GROWTH_FLOOR_BYTES = 64 << 20
+
+_KeptBuffers = dict[tuple[int, torch.Size], tuple[torch.Tensor, torch.Tensor]]
+"""Each buffer that a forward changes and its copy from the step boundary, by the buffer's address and shape."""
 
 
 class StateRegistry:
@@ -96,19 +104,30 @@ class StateRegistry:
         self._shard = shard
         self._growth_floor_bytes = growth_floor_bytes
         self._sources: dict[str, StateSource] = {}
-        self._holds_state = True
+
+        # Guards changes to the next two fields, which the fetch thread and the training thread share.
         self._changed = threading.Condition()
+        # False from ``begin_load`` until ``apply_tensors``, even if the fetch fails: the tensors may then hold a
+        # mixture of this rank's bytes and the donor's.
+        self._holds_state = True
+        # The manifest of the last ``begin_load``. Invariant: None exactly if ``_holds_state`` is True.
         self._loading: Manifest | None = None
+        # The last load plan, until ``apply_tensors`` applies a plan or ``plan_load`` starts to make another.
         self._plan: LoadPlan | None = None
-        self._beside: set[str] = set()
-        """Tensors that the training loop writes to during a fetch. They are received into separate memory."""
+        # The tensors of the last load plan that are received into newly allocated memory rather than in place.
         self._allocated: set[str] = set()
-        """Tensors of the last load plan that are received into newly allocated memory rather than in place."""
+        # The tensors that the training loop has written to during a fetch. Later fetches receive them into separate
+        # memory. The set only grows.
+        self._received_separately: set[str] = set()
+        # The reason that ``tear`` was given. It is never cleared.
+        self._torn: str | None = None
+
+        # The number of calls of ``check`` since the last registration.
         self._checks = 0
         self._on_check: Callable[[Iterable[torch.Tensor]], object] = lambda tensors: None
+        # Dtype and shape, at the first of those calls, of the tensors that a joiner must create itself.
         self._at_start: dict[str, str] = {}
-        """Dtype and shape, at the first check, of the tensors that a joiner must create itself."""
-        self._torn: str | None = None
+
         self._attributes = ChangedAttributes()
         self.steps_are_collective = False
         """Set to True if an optimizer step communicates within the group. A joiner's ranks then replay in lockstep."""
@@ -164,11 +183,11 @@ class StateRegistry:
             manager.state.register_module("ema", ema_model, advanced_by_optimizer=True)
         """
         holders = dict(find_extra_state(module))
+        # The names in ``local_buffers`` that are keys of extra state. All others must be buffers.
         local: set[str] = set()
         if local_buffers:
-            local = {prefix + key for prefix, holder in holders.items() for key in holder.get()} & set(
-                local_buffers
-            )
+            extra_keys = {prefix + key for prefix, holder in holders.items() for key in holder.get()}
+            local = extra_keys & set(local_buffers)
         buffers = [buffer for buffer in local_buffers if buffer not in local]
         sources: list[StateSource] = [
             ModuleSource(name, module, buffers, advanced_by_optimizer=advanced_by_optimizer)
@@ -321,19 +340,9 @@ class StateRegistry:
         )
 
     def _add(self, *sources: StateSource) -> None:
+        """Register all of ``sources``, or none if one of them is invalid."""
         for source in sources:
-            if (
-                not source.name
-                or "/" in source.name
-                or not source.name.isprintable()
-                or len(source.name) > 200
-            ):
-                raise StateError(
-                    f"{source.name[:80]!r} cannot be the name of registered state: "
-                    'use 1 to 200 printable characters without "/"'
-                )
-            if source.name in self._sources:
-                raise StateError(f"state named {source.name!r} is registered already: choose another name")
+            self._check_name(source.name)
             source.scope.tensors = self._parameters
             source.scope.registering = True
             source.capture()  # fail now if the state could not be sent later
@@ -343,6 +352,16 @@ class StateRegistry:
         self.movement.copied += [
             source for source in sources if isinstance(source, ExtraStateSource | BoundarySource)
         ]
+
+    def _check_name(self, name: str) -> None:
+        is_valid = bool(name) and "/" not in name and name.isprintable() and len(name) <= 200
+        if not is_valid:
+            raise StateError(
+                f"{name[:80]!r} cannot be the name of registered state: "
+                'use 1 to 200 printable characters without "/"'
+            )
+        if name in self._sources:
+            raise StateError(f"state named {name!r} is registered already: choose another name")
 
     def _parameters(self) -> Iterator[torch.Tensor]:
         """Yield tensors that show this rank's devices and meshes. Under ZeRO-3, only plain tensors are registered."""
@@ -367,8 +386,8 @@ class StateRegistry:
             UnsupportedStateError: A restarted group could not receive the state.
         """
         self._checks += 1
-        due = is_close_step(step)
-        if not due and self._checks > CLOSE_STEPS:
+        due = is_deep_check_step(step)
+        if not due and self._checks > DEEP_CHECK_STEPS:
             return
         for source in self._sources.values():
             if isinstance(source, ExtraStateSource):
@@ -378,6 +397,10 @@ class StateRegistry:
         entries = self.snapshot().entries
         self.watchlist.refresh()
         self._on_check(entry.local for _, entry in entries)
+        self._check_fixed_tensors(entries)
+
+    def _check_fixed_tensors(self, entries: Iterable[tuple[str, CapturedTensor]]) -> None:
+        """Raise UnsupportedStateError if a tensor that a joiner must create itself differs from the first check's."""
         now = {
             name: f"{dtype_name(entry.local.dtype)}{list(entry.local.shape)}"
             for name, entry in entries
@@ -385,49 +408,17 @@ class StateRegistry:
         }
         if self._checks == 1:
             self._at_start = now
-        if now != self._at_start:
-            for name in sorted(now.keys() | self._at_start.keys()):
-                if now.get(name) != self._at_start.get(name):
-                    raise UnsupportedStateError(
-                        f"tensor {name!r} was {self._at_start.get(name, 'missing')} before the first step and is "
-                        f"{now.get(name, 'missing')} now, so a restarted group could not receive it: create it before "
-                        "the first step, or register it with register_state_dict"
-                    )
+        if now == self._at_start:
+            return
+        for name in sorted(now.keys() | self._at_start.keys()):
+            if now.get(name) != self._at_start.get(name):
+                raise UnsupportedStateError(
+                    f"tensor {name!r} was {self._at_start.get(name, 'missing')} before the first step and is "
+                    f"{now.get(name, 'missing')} now, so a restarted group could not receive it: create it before "
+                    "the first step, or register it with register_state_dict"
+                )
 
-    def _source_of(self, tensor_name: str) -> StateSource:
-        return self._sources[tensor_name.partition("/")[0]]
-
-    # --- reading ---
-
-    def holds(self, owner: object) -> bool:
-        """Return whether registered functions save ``owner`` (a scheduler, say), or values that follow its numbers."""
-        sources = self._sources.values()
-        numbers = cast("dict[str, Any]", owner if isinstance(owner, dict) else getattr(owner, "__dict__", {}))
-        return is_saved_directly(sources, owner) or bool(following(sources, [numbers]))
-
-    @property
-    def sources(self) -> Mapping[str, StateSource]:
-        """The registered sources, by name."""
-        return self._sources
-
-    @property
-    def holds_state(self) -> bool:
-        """Whether the state is consistent. False from the start of a fetch until it is applied, and after ``tear``."""
-        return self._holds_state and self._torn is None
-
-    def tear(self, why: str) -> None:
-        """Mark the state as partially updated. It then has no digest and is not served to joiners.
-
-        Args:
-            why: The reason, for error messages.
-        """
-        self._torn = why
-
-    def expanded(self) -> str | None:
-        """Return the name of an expanded tensor, which a fetch cannot write to in place, or None if there is none."""
-        in_place = (source for source in self._sources.values() if not source.has_tree)
-        entries = (pair for source in in_place for pair in source.capture().entries.items())
-        return next((name for name, entry in entries if is_expanded(entry.local)), None)
+    # --- reading the state, as a donor does ---
 
     def snapshot(self) -> Snapshot:
         """Return references to all tensors and copies of all plain values.
@@ -437,7 +428,68 @@ class StateRegistry:
         """
         return replace(self._snapshot(self._sources), attributes=self._attributes.capture())
 
-    def _own(self) -> Snapshot:
+    def snapshot_of_boundary(self) -> Snapshot:
+        """Return a snapshot of the state as it was when the current step began.
+
+        Buffers always come from the copies kept for rollback, because BatchNorm updates them without advancing
+        their version counter. Tensors that were ever seen modified within a step are marked to be copied
+        immediately.
+
+        Raises:
+            ModifiedInStepError: A tensor has changed since the boundary, and there is no copy of its earlier value.
+            StateError: See ``snapshot``.
+        """
+        snapshot = self._snapshot(self._sources, of_boundary=True)
+        snapshot = replace(snapshot, attributes=self._attributes.capture(of_boundary=True))
+        moved = self.movement.moved_within_step()
+        kept = {(tensor.data_ptr(), tensor.shape): (tensor, copy) for tensor, copy in self.kept_at_boundary()}
+        if not (kept or moved or self.movement.within_step):
+            return snapshot
+        unseen = dict(kept)  # The kept buffers that are no entry of the snapshot.
+        modified = set(moved)  # The tensors whose value at the boundary is lost.
+        entries: list[tuple[str, CapturedTensor]] = []
+        for name, entry in snapshot.entries:
+            key = (entry.local.data_ptr(), entry.local.shape)
+            is_kept = key in kept
+            if is_kept:
+                unseen.pop(key, None)
+                _, copy = kept[key]
+                entry = replace(entry, local=local_tensor(copy, name))
+            if is_kept or not entry.shared:
+                modified.discard(name)
+            if is_kept or name in self.movement.within_step:
+                entry = replace(entry, changes_in_forward=True)
+            entries.append((name, entry))
+        if self.watchlist.has_callables:
+            # A save function may have returned a copy of a buffer, which the loop above cannot recognize.
+            unseen_has_changed = not all(torch.equal(buffer, copy) for buffer, copy in unseen.values())
+            if unseen_has_changed or self._has_copied_buffer(snapshot, kept):
+                modified.add("a buffer")
+        else:
+            modified &= {name for name, _ in entries}
+        if modified:
+            raise ModifiedInStepError(
+                f"tensor {min(modified)!r} was changed within the step, after the step boundary that this version belongs to"
+            )
+        return replace(snapshot, entries=tuple(entries))
+
+    def _has_copied_buffer(self, snapshot: Snapshot, kept: _KeptBuffers) -> bool:
+        """Return whether a save function has returned a copy of a changed buffer that is also registered directly."""
+        saved = [
+            entry.local
+            for name, entry in snapshot.entries
+            if entry.shared
+            and isinstance(self._sources.get(name.partition("/")[0]), StateDictSource)
+            and (entry.local.data_ptr(), entry.local.shape) not in kept
+        ]
+        return any(
+            not torch.equal(now, before) and torch.equal(tensor.to(now.device), now)
+            for now, before in kept.values()
+            for tensor in saved
+            if (tensor.shape, tensor.dtype) == (now.shape, now.dtype)
+        )
+
+    def _snapshot_without_extra_state(self) -> Snapshot:
         """Return the state that a fetch may write to, without extra state, which is safe to read only between steps."""
         sources = self._sources.items()
         return self._snapshot(
@@ -458,65 +510,12 @@ class StateRegistry:
                 trees[name] = captured.tree
         return Snapshot(tuple(sorted(entries.items(), key=manifest_order)), values, trees)
 
-    def snapshot_of_boundary(self) -> Snapshot:
-        """Return a snapshot of the state as it was when the current step began.
-
-        Buffers always come from the copies kept for rollback, because BatchNorm updates them without advancing
-        their version counter. Tensors that were ever seen modified within a step are marked to be copied
-        immediately.
-
-        Raises:
-            DisplacedError: A tensor has changed since the boundary, and there is no copy of its earlier value.
-            StateError: See ``snapshot``.
-        """
-        snapshot = self._snapshot(self._sources, of_boundary=True)
-        snapshot = replace(snapshot, attributes=self._attributes.capture(of_boundary=True))
-        moved = self.movement.moved_within_step()
-        kept = {(tensor.data_ptr(), tensor.shape): (tensor, copy) for tensor, copy in self.kept_at_boundary()}
-        if not (kept or moved or self.movement.within_step):
-            return snapshot
-        unseen = dict(kept)
-        modified = set(moved)
-        entries: list[tuple[str, CapturedTensor]] = []
-        for name, entry in snapshot.entries:
-            key = (entry.local.data_ptr(), entry.local.shape)
-            if key in kept:
-                unseen.pop(key, None)
-                entry = replace(entry, local=local_tensor(kept[key][1], name))
-            if key in kept or not entry.shared:
-                modified.discard(name)
-            if key in kept or name in self.movement.within_step:
-                entry = replace(entry, changes_in_forward=True)
-            entries.append((name, entry))
-        if not self.watchlist.has_callables:
-            modified &= {name for name, _ in entries}
-        elif not all(torch.equal(*pair) for pair in unseen.values()) or self._has_copied_buffer(
-            snapshot, kept
-        ):
-            modified.add("a buffer")  # A save function may have returned a copy of the buffer.
-        if modified:
-            raise ModifiedInStepError(
-                f"tensor {min(modified)!r} was changed within the step, after the step boundary that this version belongs to"
-            )
-        return replace(snapshot, entries=tuple(entries))
-
-    def _has_copied_buffer(
-        self, snapshot: Snapshot, kept: dict[tuple[int, torch.Size], tuple[torch.Tensor, torch.Tensor]]
-    ) -> bool:
-        """Return whether a save function has returned a copy of a changed buffer that is also registered directly."""
-        saved = [
-            entry.local
-            for name, entry in snapshot.entries
-            if entry.shared
-            and isinstance(self._sources.get(name.partition("/")[0]), StateDictSource)
-            and (entry.local.data_ptr(), entry.local.shape) not in kept
-        ]
-        return any(
-            not torch.equal(now, before) and torch.equal(tensor.to(now.device), now)
-            for now, before in kept.values()
-            for tensor in saved
-            if (tensor.shape, tensor.dtype) == (now.shape, now.dtype)
-        )
+    def signature(self) -> dict[str, str]:
+        """Return the settings that must match across replicas, such as each optimizer's ``fused`` flag."""
+        fields = {"shard": self._shard, "torch": torch.__version__.partition("+")[0]}
+        for source in self._sources.values():
+            fields |= source.signature()
+        return fields
 
     def digest(self) -> str:
         """Return the hex xxh3_128 of all shared state: tensor names, dtypes, shapes and bytes, and plain values.
@@ -539,43 +538,7 @@ class StateRegistry:
             state.update(canonical({name: value for name, value in part.items() if name in shared}).encode())
         return state.hexdigest()
 
-    def signature(self) -> dict[str, str]:
-        """Return the settings that must match across replicas, such as each optimizer's ``fused`` flag."""
-        fields = {"shard": self._shard, "torch": torch.__version__.partition("+")[0]}
-        for source in self._sources.values():
-            fields |= source.signature()
-        return fields
-
-    def size_bytes(self) -> int:
-        """Return the total size of this rank's registered tensors, in bytes."""
-        return sum(entry.local.numel() * entry.local.element_size() for _, entry in self.snapshot().entries)
-
-    def gradient_bytes(self) -> int:
-        """Return the size in bytes of one step's gradients for all registered optimizers, which catch-up stores per step."""
-        sources = self._sources.values()
-        return sum(source.gradient_bytes() for source in sources if isinstance(source, OptimizerSource))
-
-    def optimizers(self) -> list[Optimizer]:
-        """Return the registered optimizers."""
-        return [source.optimizer for source in self._sources.values() if isinstance(source, OptimizerSource)]
-
-    def missing(self, tensors: Iterable[tuple[str, torch.Tensor]]) -> list[str]:
-        """Return the names of the ``tensors`` that share no storage with a registered tensor, so a joiner would lack them."""
-        held = {entry.local.untyped_storage().data_ptr() for _, entry in self.snapshot().entries}
-        locals_ = [(name, leaf) for name, tensor in tensors for leaf in leaves(tensor)[:1]]
-        return [
-            name
-            for name, local in locals_
-            if local.numel() and local.untyped_storage().data_ptr() not in held
-        ]
-
-    def obstacles_to_catch_up(self) -> tuple[str, ...]:
-        """Return a message for each part of the state that replay would not update. Empty if catch-up is safe."""
-        obstacles = [source.obstacle_to_catch_up() for source in self._sources.values()]
-        named = tuple(obstacle for obstacle in obstacles if obstacle is not None)
-        return named + describe_moves(self.movement.outside)
-
-    # --- loading ---
+    # --- loading a donor's state, in the order of the calls ---
 
     @gc_paused()
     def plan_load(self, manifest: Manifest) -> LoadPlan:
@@ -589,16 +552,30 @@ class StateRegistry:
         mismatch = describe_mismatch(self.signature(), manifest.signature)
         if mismatch is not None:
             raise StateError(mismatch)
-        snapshot = self._own()
+        snapshot = self._snapshot_without_extra_state()
         own = dict(snapshot.entries)
-        held = sum(entry.local.nbytes for entry in own.values())
-        floor = self._growth_floor_bytes
-        if floor is not None and manifest.size_bytes > _MAX_GROWTH * held + floor:
-            raise StateError(
-                f"the donor's state has {manifest.size_bytes} bytes, more than {_MAX_GROWTH} times the {held} bytes registered here"
-            )
+        self._check_growth(manifest, sum(entry.local.nbytes for entry in own.values()))
         reusable = _reusable(snapshot, manifest)
         self._plan = None  # A GPU may not have room for the memory of two plans.
+        targets, allocated = self._find_targets(manifest, own, reusable)
+        self._check_complete(own.keys() - {spec.name for spec in manifest.tensors}, manifest)
+        plan = LoadPlan(manifest, targets, {name: entry.local for name, entry in own.items()})
+        self._plan = plan
+        self._allocated = allocated
+        return plan
+
+    def _check_growth(self, manifest: Manifest, held_bytes: int) -> None:
+        floor = self._growth_floor_bytes
+        if floor is not None and manifest.size_bytes > _MAX_GROWTH * held_bytes + floor:
+            raise StateError(
+                f"the donor's state has {manifest.size_bytes} bytes, more than {_MAX_GROWTH} times the {held_bytes} bytes "
+                "registered here"
+            )
+
+    def _find_targets(
+        self, manifest: Manifest, own: Mapping[str, CapturedTensor], reusable: set[str]
+    ) -> tuple[list[torch.Tensor], set[str]]:
+        """Return the tensor that receives each of the manifest's, and the names of those that are newly allocated."""
         targets: list[torch.Tensor] = []
         allocated: set[str] = set()
         for spec in manifest.tensors:
@@ -607,28 +584,21 @@ class StateRegistry:
                 raise StateError(f"the donor has a tensor {spec.name!r} that is not registered here")
             entry = own.get(spec.name)
             if source.has_tree and spec.name not in reusable:
-                entry = None
+                entry = (
+                    None  # The donor's tree determines the layout, so a tensor with another one is of no use.
+                )
             target = source.target(spec, entry)
-            if spec.name in self._beside and entry is not None and target is entry.tensor:
+            is_in_place = entry is not None and target is entry.tensor
+            if is_in_place and spec.name in self._received_separately:
                 target = allocate(spec, [target])
-            if entry is None or target is not entry.tensor:
+                is_in_place = False
+            if not is_in_place:
                 allocated.add(spec.name)
             targets.append(target)
-        self._check_complete(own.keys() - {spec.name for spec in manifest.tensors}, manifest)
-        plan = self._plan = LoadPlan(manifest, targets, {name: entry.local for name, entry in own.items()})
-        self._allocated = allocated
-        return plan
-
-    def overwritten(self) -> list[str]:
-        """Return the names of tensors that were modified since the current or finished fetch began to write to them.
-
-        Fetches that start after this call receive those tensors into separate memory.
-        """
-        names = [] if self._plan is None else self._plan.overwritten()
-        self._beside.update(names)
-        return names
+        return targets, allocated
 
     def _check_complete(self, missing: Iterable[str], manifest: Manifest) -> None:
+        """Raise StateError if the donor lacks state that is registered here, or has values or trees that are not."""
         for name in sorted(missing):
             if not self._source_of(name).can_replace(name):
                 raise StateError(f"tensor {name!r} is registered here but the donor does not have it")
@@ -673,6 +643,15 @@ class StateRegistry:
         for name, value in values.items():
             self._sources[name].apply_values(value)
 
+    def overwritten(self) -> list[str]:
+        """Return the names of tensors that were modified since the current or finished fetch began to write to them.
+
+        Fetches that start after this call receive those tensors into separate memory.
+        """
+        names = [] if self._plan is None else self._plan.overwritten()
+        self._received_separately.update(names)
+        return names
+
     @gc_paused()
     def apply_tensors(self, plan: LoadPlan) -> None:
         """Load the tensors and trees of a complete, verified snapshot. Call on the training thread.
@@ -682,22 +661,10 @@ class StateRegistry:
         """
         tensors = plan.complete_tensors()
         specs = {spec.name: spec for spec in plan.manifest.tensors}
-        own = dict(self._own().entries)
+        own = dict(self._snapshot_without_extra_state().entries)
+        # The newly allocated tensors that ``arrange`` has yet to give the donor's layout.
         unarranged = specs.keys() & self._allocated
-        for name, entry in own.items():
-            if tensors.get(name) is entry.tensor and name not in unarranged:
-                continue  # It was received in place.
-            source = self._source_of(name)
-            if source.has_tree:
-                continue
-            if name not in specs:
-                source.replace(name, None)
-            elif fits(entry.local, specs[name]):
-                if tensors[name] is not entry.tensor:
-                    with torch.no_grad():
-                        entry.local.copy_(local_of(tensors[name]))
-                tensors[name] = entry.tensor
-                unarranged.discard(name)
+        self._update_own_tensors(own, specs, tensors, unarranged)
 
         def tensor(name: str) -> torch.Tensor:
             if name not in tensors:
@@ -717,7 +684,101 @@ class StateRegistry:
         self.watchlist.refresh()
         with self._changed:
             self._holds_state = True
-            self._loading = self._plan = None
+            self._loading = None
+            self._plan = None
+
+    def _update_own_tensors(
+        self,
+        own: Mapping[str, CapturedTensor],
+        specs: Mapping[str, TensorSpec],
+        tensors: dict[str, torch.Tensor],
+        unarranged: set[str],
+    ) -> None:
+        """Copy received tensors into this rank's own where they fit, and remove own tensors that the donor lacks.
+
+        An own tensor that is updated takes the received one's place in ``tensors``, and leaves ``unarranged``. Sources
+        with a tree are skipped, because they load their tensors themselves.
+        """
+        for name, entry in own.items():
+            if tensors.get(name) is entry.tensor and name not in unarranged:
+                continue  # It was received in place.
+            source = self._source_of(name)
+            if source.has_tree:
+                continue
+            if name not in specs:
+                source.replace(name, None)
+            elif fits(entry.local, specs[name]):
+                if tensors[name] is not entry.tensor:
+                    with torch.no_grad():
+                        entry.local.copy_(local_of(tensors[name]))
+                tensors[name] = entry.tensor
+                unarranged.discard(name)
+
+    # --- whether the state is consistent ---
+
+    @property
+    def holds_state(self) -> bool:
+        """Whether the state is consistent. False from the start of a fetch until it is applied, and after ``tear``."""
+        return self._holds_state and self._torn is None
+
+    def tear(self, why: str) -> None:
+        """Mark the state as partially updated. It then has no digest and is not served to joiners.
+
+        Args:
+            why: The reason, for error messages.
+        """
+        self._torn = why
+
+    # --- what is registered ---
+
+    @property
+    def sources(self) -> Mapping[str, StateSource]:
+        """The registered sources, by name."""
+        return self._sources
+
+    def _source_of(self, tensor_name: str) -> StateSource:
+        return self._sources[tensor_name.partition("/")[0]]
+
+    def holds(self, owner: object) -> bool:
+        """Return whether registered functions save ``owner`` (a scheduler, say), or values that follow its numbers."""
+        sources = self._sources.values()
+        numbers = cast("dict[str, Any]", owner if isinstance(owner, dict) else getattr(owner, "__dict__", {}))
+        return is_saved_directly(sources, owner) or bool(following(sources, [numbers]))
+
+    def optimizers(self) -> list[Optimizer]:
+        """Return the registered optimizers."""
+        return [source.optimizer for source in self._sources.values() if isinstance(source, OptimizerSource)]
+
+    def size_bytes(self) -> int:
+        """Return the total size of this rank's registered tensors, in bytes."""
+        return sum(entry.local.numel() * entry.local.element_size() for _, entry in self.snapshot().entries)
+
+    def gradient_bytes(self) -> int:
+        """Return the size in bytes of one step's gradients for all registered optimizers, which catch-up stores per step."""
+        sources = self._sources.values()
+        return sum(source.gradient_bytes() for source in sources if isinstance(source, OptimizerSource))
+
+    def missing(self, tensors: Iterable[tuple[str, torch.Tensor]]) -> list[str]:
+        """Return the names of the ``tensors`` that share no storage with a registered tensor, so a joiner would lack them."""
+        held = {entry.local.untyped_storage().data_ptr() for _, entry in self.snapshot().entries}
+        locals_ = [(name, leaf) for name, tensor in tensors for leaf in leaves(tensor)[:1]]
+        return [
+            name
+            for name, local in locals_
+            if local.numel() and local.untyped_storage().data_ptr() not in held
+        ]
+
+    def expanded(self) -> str | None:
+        """Return the name of an expanded tensor, which a fetch cannot write to in place, or None if there is none."""
+        in_place = (source for source in self._sources.values() if not source.has_tree)
+        entries = (pair for source in in_place for pair in source.capture().entries.items())
+        return next((name for name, entry in entries if is_expanded(entry.local)), None)
+
+    def obstacles_to_catch_up(self) -> tuple[str, ...]:
+        """Return a message for each part of the state that replay would not update. Empty if catch-up is safe."""
+        obstacles = [source.obstacle_to_catch_up() for source in self._sources.values()]
+        named = tuple(obstacle for obstacle in obstacles if obstacle is not None)
+        return named + describe_moves(self.movement.outside)
 
 
 def register_for_script(state: StateRegistry, name: str, owner: Any) -> None:

@@ -31,6 +31,9 @@ _OTHERS = "others"
 _OPTIONS = "options"
 """Keys of an optimizer's tree, besides the indices of its parameters."""
 
+Owned = dict[str, torch.Tensor | None]
+"""A module's own table of parameters or of buffers."""
+
 
 @dataclass(slots=True)  # Never modified. A frozen one takes three times as long to create.
 class CapturedTensor:
@@ -52,7 +55,9 @@ class Captured:
 
     entries: dict[str, CapturedTensor] = field(default_factory=dict[str, CapturedTensor])
     values: Json = None
+    """The plain values that advance with the step. A joiner loads them before the tensors arrive."""
     tree: Json = None
+    """Nested state that refers to ``entries`` by name. A joiner loads it after the tensors have arrived."""
 
     def add(
         self, name: str, tensor: torch.Tensor, *, shared: bool = True, changes_in_forward: bool = False
@@ -121,7 +126,7 @@ class StateSource(ABC):
         return self.capture()
 
     def signature(self) -> dict[str, str]:
-        """Fields that replicas must have in common, by name."""
+        """Return the fields that replicas must have in common, by name."""
         return {}
 
     def target(self, spec: TensorSpec, own: CapturedTensor | None) -> torch.Tensor:
@@ -192,6 +197,7 @@ class ModuleSource(StateSource):
         super().__init__(name)
         self.advanced_by_optimizer = advanced_by_optimizer
         self._parameters = _parameters(module)
+        # For each submodule: the prefix of its names, its table of buffers, and the keys that are not persistent.
         self._owners = [
             (f"{prefix}." if prefix else "", cast("Owned", owner._buffers), owner._non_persistent_buffers_set)  # pyright: ignore[reportPrivateUsage]
             for prefix, owner in module.named_modules()
@@ -243,20 +249,27 @@ class ModuleSource(StateSource):
     def replace(self, name: str, tensor: torch.Tensor | None) -> None:
         slot = self._buffer_slot(name)
         assert slot is not None
-        slot[0][slot[1]] = tensor
+        owned, key = slot
+        owned[key] = tensor
 
     def _buffer_slot(self, name: str) -> tuple[Owned, str] | None:
+        """Return the dict and key under which a buffer of this name is or would be stored, or None if it is no buffer."""
         key = name.removeprefix(f"{self.name}/")
         if key in self._parameters or "/" in key:
             return None
+        if key in self.buffers:
+            return self.buffers[key]
+        # The donor's forward may have registered a buffer that does not exist here yet.
         attribute = key.rpartition(".")[2]
-        owners = (owned for prefix, owned, _ in self._owners if prefix + attribute == key)
-        return self.buffers.get(key) or next(((owned, attribute) for owned in owners), None)
+        for prefix, owned, _ in self._owners:
+            if prefix + attribute == key:
+                return owned, attribute
+        return None
 
     def parameters(self) -> list[tuple[str, torch.Tensor]]:
-        """Names and parameters as the module holds them at this moment."""
+        """Return the names and parameters that the module currently holds."""
         return [
-            (name, parameter if owned is None else _or(owned.get(key), parameter))
+            (name, parameter if owned is None else _or_registered(owned.get(key), parameter))
             for name, (owned, key, parameter) in self._parameters.items()
         ]
 
@@ -280,18 +293,15 @@ class ModuleSource(StateSource):
         if key not in self._parameters:
             return None
         held, attribute, parameter = self._parameters[key]
-        return parameter if held is None else _or(held.get(attribute), parameter)
+        return parameter if held is None else _or_registered(held.get(attribute), parameter)
 
     def _present_buffers(self) -> list[tuple[str, torch.Tensor]]:
         found = [(name, owned.get(key)) for name, (owned, key) in self.buffers.items()]
         return [(name, buffer) for name, buffer in found if buffer is not None]
 
 
-def _or(tensor: torch.Tensor | None, registered: torch.Tensor) -> torch.Tensor:
+def _or_registered(tensor: torch.Tensor | None, registered: torch.Tensor) -> torch.Tensor:
     return registered if tensor is None else tensor
-
-
-Owned = dict[str, torch.Tensor | None]
 
 
 def _parameters(module: nn.Module) -> dict[str, tuple[Owned | None, str, torch.Tensor]]:
@@ -326,39 +336,11 @@ class OptimizerSource(StateSource):
         super().__init__(name)
         self.optimizer = optimizer
         self.scope.packages = frozenset[str]().union(
-            *(packages_of(type(part)) for part in self._all().values())
+            *(packages_of(type(part)) for part in self._optimizers().values())
         )
-
-    def _all(self) -> dict[str, Optimizer]:
-        """Return this optimizer and those that it wraps (ZeRO, SAM, Lookahead), by the prefix of their keys."""
-        found = {"": self.optimizer}
-        pending = [("", self.optimizer)]
-        while pending:
-            prefix, outer = pending.pop()
-            for key, value in vars(outer).items():
-                items = (
-                    enumerate(cast("Sequence[object]", value))
-                    if isinstance(value, list | tuple)
-                    else [("", value)]
-                )
-                for index, inner in items:
-                    if isinstance(inner, Optimizer) and not any(inner is known for known in found.values()):
-                        found[name := f"{prefix}{key}{index}."] = inner
-                        pending.append((name, inner))
-        return found
-
-    def _is_custom(self) -> bool:
-        optimizer = self.optimizer
-        save = optimizer.state_dict
-        # ZeRO's needs a collective first and adds nothing to its inner optimizer. torch's other overrides do add state.
-        in_torch = (getattr(save, "__module__", None) or "").startswith(
-            "torch.distributed.optim.post_localSGD"
-        )
-        hooks = [vars(optimizer).get(f"_optimizer_state_dict_{when}_hooks", {}) for when in ("pre", "post")]
-        return in_torch or is_custom(save) or any(is_custom(hook) for some in hooks for hook in some.values())
 
     def stepped(self) -> list[torch.Tensor]:
-        """The parameters that this optimizer steps."""
+        """Return the parameters that this optimizer steps."""
         return _stepped(self.optimizer)
 
     def gradient_bytes(self) -> int:
@@ -379,8 +361,20 @@ class OptimizerSource(StateSource):
                     fields[f"{self.name}.group {index}.{flag}"] = str(group[flag])
         return fields
 
+    def find(self, name: str) -> torch.Tensor | None:
+        _, index, *keys = name.split("/")
+        parameter = self._parameter(index)
+        if parameter is None or len(keys) != 1:
+            return None
+        state = self.optimizer.state.get(parameter)
+        found = state.get(keys[0]) if isinstance(state, dict) else None  # pyright: ignore
+        return found if isinstance(found, torch.Tensor) else None
+
+    # --- capturing ---
+
     def capture(self) -> Captured:
-        captured, custom = Captured(), self._is_custom()
+        captured = Captured()
+        custom = self._has_custom_state_dict()
         tree = self._states(custom)
         names: dict[int, Json] = {}
 
@@ -402,8 +396,8 @@ class OptimizerSource(StateSource):
     def _states(self, custom: bool) -> dict[str, Any]:
         """Return the state of each parameter, and what else the optimizers keep in ``state``."""
         tree: dict[str, Any] = {}
-        groups = {id(group) for group in self.optimizer.param_groups}
-        for prefix, optimizer in self._distinct().items():
+        outer_groups = {id(group) for group in self.optimizer.param_groups}
+        for prefix, optimizer in self._distinct_optimizers().items():
             states = cast("dict[Any, Any]", optimizer.state)
             parameters = _stepped(optimizer)
             found = [
@@ -415,29 +409,20 @@ class OptimizerSource(StateSource):
             if len(found) != len(states):
                 ids = set(map(id, parameters))
                 tree[prefix + _OTHERS] = {key: state for key, state in states.items() if id(key) not in ids}
-            if prefix:
-                own = [group for group in optimizer.param_groups if id(group) not in groups]
+            if prefix:  # The outermost optimizer's options are sent as plain values.
+                own = [group for group in optimizer.param_groups if id(group) not in outer_groups]
                 tree[prefix + _OPTIONS] = [_options(group) for group in own]
-        return {key: self._carriable(state) for key, state in tree.items()} if custom else tree
+        return {key: self._without_unsendable(state) for key, state in tree.items()} if custom else tree
 
-    def _distinct(self) -> dict[str, Optimizer]:
-        """Return the optimizers with distinct ``state``. A wrapper may expose its inner optimizer's state as its own."""
-        by_state = {
-            id(optimizer.state): (key, optimizer)
-            for key, optimizer in reversed(self._all().items())
-            if hasattr(optimizer, "state")
-        }
-        return dict(reversed(by_state.values()))
-
-    def _carriable(self, state: Any) -> Any:
+    def _without_unsendable(self, state: Any) -> Any:
         """Omit what cannot be sent, since the optimizer's own ``state_dict`` converts or drops it."""
         if not isinstance(state, dict):
             return state
         items = cast("dict[Any, Any]", state)
-        kept = {key: value for key, value in items.items() if self._can_carry(key, value)}
+        kept = {key: value for key, value in items.items() if self._can_send(key, value)}
         return items if len(kept) == len(items) else kept
 
-    def _can_carry(self, key: object, value: object) -> bool:
+    def _can_send(self, key: object, value: object) -> bool:
         if isinstance(value, torch.Tensor) and isinstance(key, str):
             return True
         try:
@@ -446,22 +431,7 @@ class OptimizerSource(StateSource):
             return False
         return True
 
-    def _known_objects(self, custom: bool) -> dict[str, Any]:
-        """Return the objects that also exist on a joiner, so that the state may refer to them."""
-        known: dict[str, Any] = {
-            f"optimizer {prefix}": optimizer for prefix, optimizer in self._all().items()
-        }
-        known |= {f"group {index}": group for index, group in enumerate(self.optimizer.param_groups)}
-        if custom:
-            known |= {f"parameter {index}": parameter for index, parameter in enumerate(self.stepped())}
-        return known
-
-    def find(self, name: str) -> torch.Tensor | None:
-        _, index, *keys = name.split("/")
-        parameter = self._parameter(index)
-        state = None if parameter is None or len(keys) != 1 else self.optimizer.state.get(parameter)
-        found = state.get(keys[0]) if isinstance(state, dict) else None  # pyright: ignore
-        return found if isinstance(found, torch.Tensor) else None
+    # --- loading ---
 
     def target(self, spec: TensorSpec, own: CapturedTensor | None) -> torch.Tensor:
         paged = self._paged_buffer(spec) if own is None else None
@@ -475,7 +445,7 @@ class OptimizerSource(StateSource):
         parameter = self._parameter(spec.name.partition("/")[2].partition("/")[0])
         if parameter is None or spec.device != "cpu" or spec.shape != parameter.shape:
             return None
-        optimizers = cast("Iterable[Any]", self._all().values())
+        optimizers = cast("Iterable[Any]", self._optimizers().values())
         for optimizer in optimizers:
             if vars(optimizer).get("is_paged") and hasattr(optimizer, "get_state_buffer"):
                 buffer = optimizer.get_state_buffer(parameter, dtype=dtype_by_name(spec.dtype))
@@ -487,14 +457,6 @@ class OptimizerSource(StateSource):
         if parameter is not None:
             yield parameter
         yield from super().related(spec)
-
-    def _parameter(self, index: str) -> torch.Tensor | None:
-        number = int(index) if index.isdecimal() and len(index) < 10 else -1
-        for group in self.optimizer.param_groups:
-            if 0 <= number < len(group["params"]):
-                return group["params"][number]
-            number -= len(group["params"])
-        return None
 
     def apply_values(self, values: Json) -> None:
         groups = self.optimizer.param_groups
@@ -508,7 +470,7 @@ class OptimizerSource(StateSource):
             _set_options(group, options)
 
     def apply_tree(self, tree: Json, tensor: DecodeTensor) -> None:
-        custom = self._is_custom()
+        custom = self._has_custom_state_dict()
         objects = self._known_objects(custom)
         encode(self._states(custom), self.name, lambda *_: None, self.scope, objects)
         decoded = decode(tree, self.name, tensor, self.scope, objects)
@@ -525,14 +487,18 @@ class OptimizerSource(StateSource):
             }  # pyright: ignore
             self._load_state_dict(state_dict)
         # This comes last, because load_state_dict casts state to the dtype of its parameter.
-        groups = {id(group) for group in self.optimizer.param_groups}
-        for prefix, optimizer in self._distinct().items():
+        self._install_states(states, merge=custom)
+
+    def _install_states(self, states: dict[str, Any], *, merge: bool) -> None:
+        """Move the donor's result of ``_states`` into the optimizers. Raises StateError if an entry has no place here."""
+        outer_groups = {id(group) for group in self.optimizer.param_groups}
+        for prefix, optimizer in self._distinct_optimizers().items():
             mine = states.pop(prefix + _OTHERS, {})
             for index, parameter in enumerate(_stepped(optimizer)):
                 if f"{prefix}{index}" in states:
                     mine[parameter] = states.pop(f"{prefix}{index}")
-            _install(cast("dict[Any, Any]", optimizer.state), mine, merge=custom)
-            own = [group for group in optimizer.param_groups if id(group) not in groups]
+            _install(cast("dict[Any, Any]", optimizer.state), mine, merge=merge)
+            own = [group for group in optimizer.param_groups if id(group) not in outer_groups]
             for group, options in zip(own, states.pop(prefix + _OPTIONS, ()), strict=False):
                 _set_options(group, options)
         if states:
@@ -549,6 +515,67 @@ class OptimizerSource(StateSource):
             for key in _options(group):
                 del group[key]
             group.update(kept)
+
+    # --- the optimizer's structure ---
+
+    def _optimizers(self) -> dict[str, Optimizer]:
+        """Return this optimizer and those that it wraps (ZeRO, SAM, Lookahead), by the prefix of their keys."""
+        found = {"": self.optimizer}
+        pending = [("", self.optimizer)]
+        while pending:
+            prefix, outer = pending.pop()
+            for key, value in vars(outer).items():
+                items = (
+                    enumerate(cast("Sequence[object]", value))
+                    if isinstance(value, list | tuple)
+                    else [("", value)]
+                )
+                for index, inner in items:
+                    if isinstance(inner, Optimizer) and not any(inner is known for known in found.values()):
+                        name = f"{prefix}{key}{index}."
+                        found[name] = inner
+                        pending.append((name, inner))
+        return found
+
+    def _distinct_optimizers(self) -> dict[str, Optimizer]:
+        """Return the optimizers with distinct ``state``. A wrapper may expose its inner optimizer's state as its own."""
+        # In reverse, so that the first of the optimizers that share a state is the one that stays.
+        by_state = {
+            id(optimizer.state): (key, optimizer)
+            for key, optimizer in reversed(self._optimizers().items())
+            if hasattr(optimizer, "state")
+        }
+        return dict(reversed(by_state.values()))
+
+    def _has_custom_state_dict(self) -> bool:
+        """Return whether the optimizer's ``state_dict()`` is overridden or has hooks, so that it must be sent too."""
+        optimizer = self.optimizer
+        save = optimizer.state_dict
+        # ZeRO's needs a collective first and adds nothing to its inner optimizer. torch's other overrides do add state.
+        in_torch = (getattr(save, "__module__", None) or "").startswith(
+            "torch.distributed.optim.post_localSGD"
+        )
+        hooks = [vars(optimizer).get(f"_optimizer_state_dict_{when}_hooks", {}) for when in ("pre", "post")]
+        return in_torch or is_custom(save) or any(is_custom(hook) for some in hooks for hook in some.values())
+
+    def _known_objects(self, custom: bool) -> dict[str, Any]:
+        """Return the objects that also exist on a joiner, so that the state may refer to them."""
+        known: dict[str, Any] = {
+            f"optimizer {prefix}": optimizer for prefix, optimizer in self._optimizers().items()
+        }
+        known |= {f"group {index}": group for index, group in enumerate(self.optimizer.param_groups)}
+        if custom:
+            known |= {f"parameter {index}": parameter for index, parameter in enumerate(self.stepped())}
+        return known
+
+    def _parameter(self, index: str) -> torch.Tensor | None:
+        """Return the parameter whose index across all groups a part of a tensor's name spells, or None."""
+        number = int(index) if index.isdecimal() and len(index) < 10 else -1
+        for group in self.optimizer.param_groups:
+            if 0 <= number < len(group["params"]):
+                return group["params"][number]
+            number -= len(group["params"])
+        return None
 
 
 def _stepped(optimizer: Optimizer) -> list[torch.Tensor]:
@@ -567,6 +594,7 @@ def _set_options(group: dict[str, Any], options: Mapping[str, Any]) -> None:
 
 
 def _install(own: dict[Any, Any], states: Mapping[Any, Any], *, merge: bool) -> None:
+    """Put ``states`` into an optimizer's ``state``. Without ``merge``, nothing of its old content stays."""
     if not merge:
         own.clear()
     for key, state in states.items():
@@ -676,7 +704,9 @@ class StateDictSource(StateSource):
         local = {leaf.data_ptr() for tensor in self._local() for leaf in leaves(tensor)}
 
         def add(path: str, tensor: torch.Tensor) -> Json:
-            shared = self.shared and not (local and local_tensor(tensor, path).data_ptr() in local)
+            shared = self.shared
+            if shared and local:
+                shared = local_tensor(tensor, path).data_ptr() not in local
             return captured.add(path, tensor, shared=shared, changes_in_forward=self._changes_in_forward)
 
         captured.tree = encode(self._save(), self.name, add, self.scope)
