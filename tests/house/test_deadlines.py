@@ -34,7 +34,7 @@ NOT_DEADLINES = {
     "torchft_plus/core/manager/job/peers/barriers.py": "_BUSY_AFTER_MS _LONG_LOAD_S",
     "torchft_plus/core/reduce/recorded_work.py": "PATIENCE_S",
     "torchft_plus/tools/render/slurm.py": "WARNING_S",
-    "torchft_plus/core/state/donor/snapshot_store.py": "_KEEPING_S",
+    "torchft_plus/core/state/donor/snapshot_store.py": "_EARLY_CAPTURE_S",
     "torchft_plus/core/state/joiner/fetch_worker.py": "_LATE_SECONDS _LEAST_SECONDS _MOST_SECONDS",
     "torchft_plus/tools/verify/record.py": "_CLOCK_SLACK_S",
     "torchft_plus/tools/verify/session.py": "TRAINING_S",

@@ -19,7 +19,7 @@ from torch import nn
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import ConstantBatch, Manager, ProcessGroupNCCL
 from torchft_plus.core.reduce.finite import read_scalars
-from torchft_plus.core.state.model.movement import CONTENT_BYTES, _looks
+from torchft_plus.core.state.model.movement import CONTENT_BYTES, _fingerprints
 
 pytestmark = pytest.mark.timeout(1200)
 
@@ -79,11 +79,11 @@ def _close_check(_: Rank) -> None:
     sizes = [CONTENT_BYTES // 2, 3, 8] * 40
     tensors, fake = [torch.ones(size + 1, dtype=torch.bfloat16, device="cuda")[1:] for size in sizes], Fake()
     fake["launches"] = 0
-    before = _looks(tensors)
+    before = _fingerprints(tensors)
     assert fake["launches"] <= 20 and fake["host_syncs"] == 1
     for index in (changed := [0, 4, 8, 117]):
         tensors[index].data[-1:].neg_()
-    assert [index for index, look in enumerate(_looks(tensors)) if look != before[index]] == changed
+    assert [index for index, look in enumerate(_fingerprints(tensors)) if look != before[index]] == changed
 
 
 def test_a_close_check_finds_each_changed_tensor_with_few_launches() -> None:
@@ -151,7 +151,7 @@ def test_the_shipped_amd_job_costs_little_more_than_stock_hsdp(tmp_path: Path) -
     ]
     stock = steps_of_ranks("stock", hsdp, ranks)[0]
     assert len(ours) == 4 and not (tmp_path / "misordered").exists()
-    ordinary = 6  # The steps before it have a close check, or time the first digest.
+    ordinary = 6  # The steps before it have a deep check, or time the first digest.
     for steps in ours:
         assert steps[ordinary]["host_syncs"] <= stock[ordinary]["host_syncs"] + 2
         assert steps[ordinary]["syncs_after_backward"] == 1

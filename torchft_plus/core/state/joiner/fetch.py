@@ -221,7 +221,7 @@ class _Fetch:
         # Held while the load is planned, which may take long. It is never acquired while ``_changed`` is held.
         self._planning = threading.Lock()
 
-        # Guards changes to ``stopped`` and to the fields of this paragraph.
+        # Guards changes to ``stopped``, and to the fields from here to ``_sibling_bytes``.
         self._changed = threading.Condition()
         # Set once, from the first accepted manifest, and never after ``stopped``. No worker exists before.
         self._load: _Load | None = None

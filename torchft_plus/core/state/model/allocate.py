@@ -20,7 +20,7 @@ from torchft_plus.core.state.model.strides import span, unusual_strides, with_st
 
 
 def fits(local: torch.Tensor, spec: TensorSpec) -> bool:
-    """True if ``local`` has the shape and dtype of ``spec``."""
+    """Return whether ``local`` has the shape and dtype of ``spec``."""
     return local.dtype == dtype_by_name(spec.dtype) and local.shape == spec.shape
 
 
@@ -40,14 +40,8 @@ def allocate(spec: TensorSpec, known: Iterable[torch.Tensor]) -> torch.Tensor:
     if on_host and spec.strides is None:
         return with_huge_pages(torch.empty(spec.shape, dtype=dtype, device="cpu"))
     known, again = itertools.tee(known)
-    like = next(
-        (
-            tensor
-            for tensor in itertools.islice(known, 1 if on_host else None)
-            if tensor.device.type == spec.device
-        ),
-        None,
-    )
+    candidates = itertools.islice(known, 1 if on_host else None)
+    like = next((tensor for tensor in candidates if tensor.device.type == spec.device), None)
     if like is not None and _laid_out_alike(spec, like):
         return torch.empty_like(like, dtype=dtype, requires_grad=False)
     local = torch.empty(spec.shape, dtype=dtype, device="cpu" if like is None else like.device)
@@ -82,8 +76,9 @@ def arrange(spec: TensorSpec, received: torch.Tensor, base: Callable[[str], torc
     """
     local = local_of(received)
     if spec.view_of is not None:
-        whole = base(spec.view_of[0])
-        view = _view(spec, local_of(whole).detach(), spec.view_of[1])
+        base_name, offset_bytes = spec.view_of
+        whole = base(base_name)
+        view = _view(spec, local_of(whole).detach(), offset_bytes)
         # A conjugate view has other values than its memory, and stays a copy.
         arranged = view if torch.equal(plain(view), plain(local)) else local
         same = arranged.is_set_to(local_of(whole).detach()) and arranged.dtype == whole.dtype

@@ -109,7 +109,7 @@ class ChangedAttributes:
         # The running step.
         self._steps = 0
         """The steps that this process has begun in sync."""
-        self._last_look: dict[str, str | None] | None = None
+        self._last_search: dict[str, str | None] | None = None
         """The changed attributes at the last search. None unless the running step is searched."""
         self._at_boundary: dict[str, str | None] = {}
         """See ``keep_boundary``."""
@@ -175,14 +175,14 @@ class ChangedAttributes:
     def step_begins(self, step: int, *, in_sync: bool, begins_iteration: bool) -> None:
         """Call at the boundary after ``step`` commits. A joiner enters the loop only where ``begins_iteration``."""
         self._is_first_forward = step == 0 and not self._steps
-        self._steps += in_sync
+        if in_sync:
+            self._steps += 1
         # Later searches take two steps in a row, so that they also see the code between the steps.
-        if in_sync and (
-            self._steps <= DEEP_CHECK_STEPS or step.bit_count() == 1 or (step - 1).bit_count() == 1
-        ):
-            self._learn()
+        is_searched = self._steps <= DEEP_CHECK_STEPS or step.bit_count() == 1 or (step - 1).bit_count() == 1
+        if in_sync and is_searched:
+            self._count_changes()
         else:
-            self._last_look = None
+            self._last_search = None
         if begins_iteration:
             self.keep_boundary()
 
@@ -198,7 +198,7 @@ class ChangedAttributes:
     def forward_begins(self) -> None:
         """Call before each training forward of a step."""
         if self._is_first_forward and (self._flags.hooks or self.modules.has_class_of_script()):
-            self._before_first = _BeforeForward(self._look(), self.modules.sums())
+            self._before_first = _BeforeForward(self._search(), self.modules.sums())
         self._is_first_forward = False
         self.forwards.forward_begins()
 
@@ -215,7 +215,7 @@ class ChangedAttributes:
         Their effect must then lie elsewhere, and the first forward of another process will repeat it.
         """
         changed = {
-            key: value for key, value in self._look().items() if value and value != before.values.get(key)
+            key: value for key, value in self._search().items() if value and value != before.values.get(key)
         }
         flags = {
             key: value for key, value in changed.items() if value in BOOLEANS and self.modules.is_plain(key)
@@ -226,11 +226,10 @@ class ChangedAttributes:
     def step_computed(self) -> None:
         """Call before the vote, where a joiner may still ask for the state."""
         self.forward_ended()  # Under manual optimization, the step ends within the forward.
-        if self._last_look is not None:
-            self._learn()
-            if (
-                self._steps == 1 or self._steps > DEEP_CHECK_STEPS
-            ):  # Most caches are filled in the first step.
+        if self._last_search is not None:
+            self._count_changes()
+            # Most caches are filled in the first step.
+            if self._steps == 1 or self._steps > DEEP_CHECK_STEPS:
                 self.modules.remember_objects()
         if self._repeated_flags and self._guarded_weights() != self._resumed_weights:
             self._warn(
@@ -253,7 +252,7 @@ class ChangedAttributes:
     def _check_effects(self) -> None:
         """Report what the flags of a donor or a checkpoint stand for, if this process's first step has not repeated it."""
         if self._flags.awaits:
-            self._look()
+            self._search()
             keys, paths = self._flags.take_lacking()
             self._warn(
                 keys, "they changed together with a hook or an object, and this process has not run that code"
@@ -270,11 +269,11 @@ class ChangedAttributes:
                 named,
             )
 
-    def _learn(self) -> None:
-        """Count the changes since the last look, which is less than a step ago."""
-        before = self._last_look
-        now = self._look()
-        self._last_look = now
+    def _count_changes(self) -> None:
+        """Count the changes since the last search, which is less than a step ago."""
+        before = self._last_search
+        now = self._search()
+        self._last_search = now
         if before is None:
             return
         for key, value in now.items():
@@ -289,7 +288,7 @@ class ChangedAttributes:
         """Return the changes for ``receive``. ``of_boundary`` returns those with which the running step began."""
         if not self.modules.has_begun:
             return self._loaded.to_text()
-        values = self._look()
+        values = self._search()
         withheld = self._withheld(values)
         if of_boundary:
             values |= {key: value for key, value in self._at_boundary.items() if key in values}
@@ -312,7 +311,7 @@ class ChangedAttributes:
 
         Left out are modes, because it has skipped evaluations, and what changes in every step, such as the last loss.
         """
-        values = self._look()
+        values = self._search()
         left_out = self._restless | self.forwards.carried | self._withheld(values)
         own = {
             key: value
@@ -323,7 +322,7 @@ class ChangedAttributes:
         compared = sorted((key, value) for key, value in (own | theirs).items() if not is_mode(key))
         return json.dumps(compared) if self.modules.roots else ""
 
-    def _look(self) -> dict[str, str | None]:
+    def _search(self) -> dict[str, str | None]:
         """Search for new changes. Return the text of every changed attribute, or None where it cannot be told."""
         evaluating = self.modules.evaluating()
         for key, initial in self.modules.changed(evaluating).items():
@@ -342,11 +341,13 @@ class ChangedAttributes:
         return self.modules.has_new_objects(key.rpartition(".")[0], left_out=busy)
 
     def _note(self, key: str, initial: str) -> None:
+        """Record that the attribute ``key`` has changed from the text ``initial``."""
         self._initial.setdefault(key, initial)
         if _is_number(self.modules.read(key)):
             self._numbers.add(key)
 
     def _withheld(self, keys: Collection[str]) -> set[str]:
+        """Return those of ``keys`` whose changes must stay in this process."""
         return self.modules.beside_other_objects(keys) | (self._flags.tied.keys() & keys)
 
     # --- receiving ---
@@ -389,7 +390,8 @@ class ChangedAttributes:
     def _load(self, changes: _Changes) -> None:
         """Apply what is possible now, so that the script continues from it. ``training_begins`` does the rest."""
         for key, (_, now) in self._loaded.changed.items():
-            if (before := self._before_load[key]) and self.modules.read(key) == now:
+            before = self._before_load[key]
+            if before and self.modules.read(key) == now:  # Undo an earlier load.
                 self.modules.write(key, before)
         self._loaded = changes
         self._before_load = {key: self.modules.read(key) for key in changes.changed}
@@ -398,7 +400,8 @@ class ChangedAttributes:
                 self.modules.write(key, now)
 
     def _take_over(self, changes: _Changes) -> None:
-        own = self._look()
+        """Give the attributes the sender's values, in a process whose training has begun."""
+        own = self._search()
         withheld = self._withheld([*own, *changes.changed]) | set(changes.withheld)
         for key, value in own.items():  # The sender has changed these back, or has never changed them.
             is_known = key not in withheld and (changes.has_modes or not is_mode(key))
@@ -414,7 +417,7 @@ class ChangedAttributes:
             else:
                 self._declined[key] = ABSENT if now == was else now
         self._at_boundary = {}
-        self._last_look = None
+        self._last_search = None
         self._flags.seen |= self._received
         self._warn(
             [
@@ -435,6 +438,7 @@ class ChangedAttributes:
         self._received = {}
 
     def _warn(self, keys: Iterable[str], reason: str) -> None:
+        """Report that ``keys`` are not restored. Each attribute is reported only once."""
         new = sorted(set(keys) - self._warned_of)
         self._warned_of.update(new)
         if new:
@@ -461,8 +465,12 @@ class ChangedAttributes:
 
 def listed(keys: Iterable[str]) -> str:
     """Return the names of a few attributes or modules, for a message."""
-    names = [repr(name) if (name := key.partition(".")[2]) else "the model" for key in sorted(keys)]
-    return ", ".join(names[:_NAMED]) + (f" and {len(names) - _NAMED} more" if len(names) > _NAMED else "")
+    paths = [key.partition(".")[2] for key in sorted(keys)]
+    names = [repr(path) if path else "the model" for path in paths]
+    text = ", ".join(names[:_NAMED])
+    if len(names) > _NAMED:
+        text += f" and {len(names) - _NAMED} more"
+    return text
 
 
 def _is_number(text: str | None) -> bool:

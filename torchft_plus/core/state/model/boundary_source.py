@@ -35,7 +35,8 @@ class BoundarySource(StateDictSource):
 
     def step_begins(self) -> None:
         """See ``Copied``."""
-        self._kept = kept = self.capture()
+        kept = self.capture()
+        self._kept = kept
         for name in self._movement.within_step & kept.entries.keys():
             kept.copy_tensor(name)
         self._movement.begin(catching_up=False, replayed=False)

@@ -46,13 +46,13 @@ def for_each_range(
     call: Callable[[Range], None], ranges: Sequence[Range], on_host: Callable[[int], bool]
 ) -> None:
     """Call ``call`` with each range: on several threads for the segments ``on_host``, and on this one for the others."""
-    here = [key for key in ranges if on_host(key[0])]
-    for key in ranges:
-        if not on_host(key[0]):
-            call(key)
-    size_bytes = sum(last - first for _, first, last in here)
+    host_ranges = [(index, first, last) for index, first, last in ranges if on_host(index)]
+    for index, first, last in ranges:
+        if not on_host(index):
+            call((index, first, last))
+    size_bytes = sum(last - first for _, first, last in host_ranges)
     threads = min(_MOST_THREADS, os.cpu_count() or 1, size_bytes // _LEAST_BYTES_A_THREAD)
-    map_on_helpers(call, here, threads, "state")
+    map_on_helpers(call, host_ranges, threads, "state")
 
 
 class Hasher:
@@ -84,7 +84,7 @@ class Hasher:
     def finish(self) -> dict[Range, bytes]:
         """Wait once for each accelerator, and return the hashes of all ranges."""
         while self._queued:
-            queued = self._queued.popitem()[1]
+            _, queued = self._queued.popitem()
             sums = torch.cat(list(queued.values())).cpu().numpy()
             start = 0
             for key, part in queued.items():
@@ -97,7 +97,8 @@ def checksums_from(ranges: Sequence[Range], hashes: dict[Range, bytes]) -> dict[
     """Return the checksums by segment index, given the hashes of all ``ranges_of`` those segments."""
     parts: dict[int, list[bytes]] = {}
     for key in ranges:
-        parts.setdefault(key[0], []).append(hashes[key])
+        index, _, _ = key
+        parts.setdefault(index, []).append(hashes[key])
     return {
         index: own[0][:_PROBE_HASH_BYTES].hex() + xxhash.xxh3_128_hexdigest(b"".join(own))
         for index, own in parts.items()
@@ -118,7 +119,8 @@ def checksums_of(
         bytes_at: Returns the bytes of the segment with this index. Called once for each.
         on_bytes: Called, on any thread, with the size of each range that was read. It may raise to stop.
     """
-    hasher, ranges = Hasher(), ranges_of(segments, indices)
+    hasher = Hasher()
+    ranges = ranges_of(segments, indices)
     data: dict[int, torch.Tensor] = {}
 
     def add(key: Range) -> None:
@@ -126,7 +128,7 @@ def checksums_of(
         hasher.add(key, data[index][first:last], segments[index].device)
         on_bytes(last - first)
 
-    for index in dict.fromkeys(key[0] for key in ranges):
+    for index in dict.fromkeys(index for index, _, _ in ranges):
         data[index] = bytes_at(index)
         on_bytes(0)
     for_each_range(add, ranges, lambda index: segments[index].device == "cpu" and data[index].is_cpu)

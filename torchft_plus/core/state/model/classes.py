@@ -59,7 +59,8 @@ def _all_classes() -> Iterator[type]:
     seen: set[int] = set()
     pending: list[type] = [object]
     while pending:
-        yield (kind := pending.pop())
+        kind = pending.pop()
+        yield kind
         children = [child for child in type.__subclasses__(kind) if id(child) not in seen]
         seen.update(map(id, children))
         pending += children

@@ -42,10 +42,16 @@ class ExtraStateSource(StateDictSource):
         self._wanted = wanted
         self._active: set[str] = set()
         """Holders that have returned an entry. The others only rename keys, and are not queried in every step."""
+        # The last copy of the entries. None before the first, and after a donor's entries were loaded.
         self._kept: Captured | None = None
         self._signatures: list[object] | None = None
         """Those of the active holders when ``_kept`` was made, if all have one."""
-        self._frozen = self._fresh = self._changes = False
+        # Whether ``capture`` returns ``_kept``, as it does from ``step_begins`` until the optimizer steps.
+        self._frozen = False
+        # Whether ``has_changed`` has updated ``_kept`` at this boundary, so that ``step_begins`` need not.
+        self._fresh = False
+        # Whether shared entries have ever changed between two boundaries. It is never cleared.
+        self._changes = False
         self.look_for_entries()
 
     def look_for_entries(self) -> None:
@@ -107,7 +113,8 @@ class ExtraStateSource(StateDictSource):
         if self._kept is not None and signatures == self._signatures:
             return self._kept
         self._signatures = None if any(signature is None for signature in signatures) else signatures
-        kept = self._kept = super().capture()
+        kept = super().capture()
+        self._kept = kept
         for name in kept.entries:
             kept.copy_tensor(name)
         return kept

@@ -25,9 +25,10 @@ class Flags:
         self.guarded: set[str] = set()
         """The paths of the modules and parameters that got a hook while an attribute changed."""
         self.hooks: Counter[str] = Counter()
-        """How many of the script's hooks each path had at the last look."""
+        """How many of the script's hooks each path had at the last search."""
         self.seen: dict[str, str | None] = {}
-        """The changed attributes at the last look, or as they were received since."""
+        """The changed attributes at the last search, or as they were received since."""
+        # The sender's tied attributes and guarded paths, from ``receive`` until ``take_lacking``.
         self._awaited: set[str] = set()
         self._awaited_hooks: set[str] = set()
 
@@ -38,7 +39,7 @@ class Flags:
         hooks: Counter[str],
         has_other_objects: Callable[[str], bool],
     ) -> None:
-        """Take the result of a look at the modules.
+        """Take the result of a search of the modules.
 
         Args:
             values, initial: The current and the initial values of the attributes that have ever changed.
@@ -75,7 +76,7 @@ class Flags:
         return bool(self._awaited or self._awaited_hooks)
 
     def take_lacking(self) -> tuple[list[str], list[str]]:
-        """Return the sender's tied attributes, and the paths of its hooks, that this process lacked at the last look."""
+        """Return the sender's tied attributes, and the paths of its hooks, that this process lacked at the last search."""
         keys = [key for key in self._awaited if key not in self.tied or self.seen.get(key) != self.tied[key]]
         paths = sorted(self._awaited_hooks - self.hooks.keys())
         self._awaited = set()

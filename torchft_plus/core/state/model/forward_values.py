@@ -32,7 +32,7 @@ class ForwardValues:
     def __init__(self, read: Callable[[str], str | None], write: Callable[[str, str], object]) -> None:
         self._read = read
         self._write = write
-        self._look: Callable[[], Marks] = dict
+        self._search: Callable[[], Marks] = dict
         self.most_carried = 0
         self.has_split = False
         """Whether this process has computed a part of an accumulation."""
@@ -51,7 +51,9 @@ class ForwardValues:
         """The number of the accumulation in which each value was first seen to change."""
         self._named: set[str] = set()
         self._reported: set[str] = set()
+        # The number of the running accumulation, counted over all steps of this process. 0 before the first step.
         self._accumulation = 0
+        # The modules are searched up to and including the accumulation with this number.
         self._watched_until = _WATCHED_ACCUMULATIONS
         self._before_forward: Marks | None = None
         self._before_accumulation: Marks | None = None
@@ -66,11 +68,13 @@ class ForwardValues:
         self._is_first_step = False
         self._is_disturbed = False
         """Whether this process has ever differed from one rank of the stock job."""
-        self._step_has_forward = self._accumulation_has_forward = self._in_forward = False
+        self._step_has_forward = False
+        self._accumulation_has_forward = False
+        self._in_forward = False
 
     def search_with(self, look: Callable[[], Marks]) -> None:
         """Name the function that searches the modules. Call before the first ``step_begins``."""
-        self._look = look
+        self._search = look
 
     def step_begins(self, step: int, rank: int | None, counts: bool) -> None:
         """Call after ``step`` commits. ``rank`` and ``counts`` describe the only accumulation of a flat loop."""
@@ -83,7 +87,8 @@ class ForwardValues:
         self._computed = {}
         self._counts = counts
         self._accumulation += 1
-        self._step_has_forward = self._accumulation_has_forward = False
+        self._step_has_forward = False
+        self._accumulation_has_forward = False
 
     def accumulation_begins(self, rank: int, counts: bool, is_whole: bool) -> None:
         """Call before the script gets the first batch of an accumulation."""
@@ -93,22 +98,24 @@ class ForwardValues:
         self._rank = str(rank)
         self._ranks.append(self._rank)
         self._counts = counts
-        self._accumulation += is_further
+        if is_further:  # ``step_begins`` has counted the step's first accumulation.
+            self._accumulation += 1
         self._accumulation_has_forward = False
         if self._rank not in self._last_ranks:
             self._watched_until = self._accumulation + _WATCHED_ACCUMULATIONS - 1
-        self._is_disturbed |= is_further or not is_whole
+        if is_further or not is_whole:
+            self._is_disturbed = True
         if not is_whole:
             self.has_split = True
             self._named |= self.carried
         # This also finds the changes of code that bypasses the wrapper. The first accumulation includes the step's hooks.
         if is_further and self._accumulation <= self._watched_until:
-            self._before_accumulation = self._look()
+            self._before_accumulation = self._search()
 
     def accumulation_ended(self) -> None:
         """Call when the script has computed the last batch of an accumulation."""
         if self._before_accumulation is not None:
-            self.drifting |= self._repeated(_changed(self._before_accumulation, self._look()))
+            self.drifting |= self._repeated(_changed(self._before_accumulation, self._search()))
             self._before_accumulation = None
 
     def forward_begins(self) -> None:
@@ -127,8 +134,10 @@ class ForwardValues:
                 if self._counts:
                     self._named |= self._unknown | (self.carried - row.keys())
             self._put(row)
-        self._step_has_forward = self._accumulation_has_forward = self._in_forward = True
-        self._before_forward = self._look() if self._accumulation <= self._watched_until else None
+        self._step_has_forward = True
+        self._accumulation_has_forward = True
+        self._in_forward = True
+        self._before_forward = self._search() if self._accumulation <= self._watched_until else None
 
     def forward_ended(self) -> None:
         """Call after that forward."""
@@ -136,7 +145,7 @@ class ForwardValues:
             return
         self._in_forward = False
         if self._before_forward is not None:
-            self._classify(_changed(self._before_forward, self._look()))
+            self._classify(_changed(self._before_forward, self._search()))
             self._before_forward = None
         self._left = {key: self._read(key) for key in self.carried}
         if self._counts:
@@ -154,8 +163,11 @@ class ForwardValues:
     def step_ended(self, committed: Rows | None) -> None:
         """Take the results of all contributors, or None if this group has not committed the step."""
         self._rank = None
-        self._is_disturbed |= committed is None
-        if committed is None or not (committed or (self.carried and self._computed)):
+        if committed is None:
+            self._is_disturbed = True
+            return
+        has_own_results = bool(self.carried and self._computed)
+        if not committed and not has_own_results:
             return
         self.rows |= self._computed | committed
         self._carry_rows()
@@ -182,6 +194,7 @@ class ForwardValues:
         self.carried |= {key for row in self.rows.values() for key in row} - self.drifting
 
     def _put(self, row: Mapping[str, str]) -> None:
+        """Set the carried attributes to the values in ``row``."""
         for key in self.carried:
             if key in row:
                 self._write(key, row[key])
@@ -202,6 +215,7 @@ class ForwardValues:
                 self.rows = {rank: row | {key: text} for rank, row in self.rows.items()}
 
     def _classify(self, changed: set[str]) -> None:
+        """Carry each attribute that forwards keep changing, or give it up if it cannot be carried."""
         # A number may describe a tensor that has changed with it, like the length of a cache.
         with_others = {key.rpartition(".")[0] for key in changed if not self._read(key)}
         for key in sorted(self._repeated(changed) | (changed & self.carried)):

@@ -133,7 +133,7 @@ class Manifest:
         return self.tensors[-1].end if self.tensors else 0
 
     def to_bytes(self) -> bytes:
-        """The manifest as JSON."""
+        """Return the manifest as JSON."""
         document = {
             "format": FORMAT,
             "head": {"step": self.head.step, "quorum_id": self.head.quorum_id, "digest": self.head.digest},

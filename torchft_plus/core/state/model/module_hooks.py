@@ -64,9 +64,11 @@ class HookedState(ExtraState):
 
     def get(self) -> dict[str, Any]:
         """Return the entries that are neither parameters nor buffers, nor computed from these alone."""
-        return self._split()[1]
+        _, extra = self._split()
+        return extra
 
     def _split(self) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the module's whole state dict, and the extra entries in it."""
         with _Derived(self._tensors) as derived:
             whole = self.module.state_dict()
         return whole, {key: value for key, value in whole.items() if not derived.has(value)}
@@ -113,7 +115,7 @@ class QuantizedState(HookedState):
     """The scales of a layer of bitsandbytes. Reading them as entries would make the host wait for the device."""
 
     def signature(self) -> object:
-        """Return the identities and versions of the scales, and the plain values beside them."""
+        """Return the identities and version counters of the scales, and the plain values beside them."""
         layer: Any = self.module
         inner = getattr(layer.weight, "quant_state", None)
         owners = layer.weight, getattr(layer, "state", None), inner, getattr(inner, "state2", None)
@@ -148,7 +150,8 @@ def find_extra_state(module: nn.Module, prefix: str = "") -> Iterator[tuple[str,
     if _customises(
         module, ("state_dict", "_save_to_state_dict"), ("_state_dict_hooks", "_state_dict_pre_hooks")
     ):
-        yield prefix, (QuantizedState if _is_only_quantized(module) else HookedState)(module)
+        holder_class = QuantizedState if _is_only_quantized(module) else HookedState
+        yield prefix, holder_class(module)
         return
     if type(module).get_extra_state is not nn.Module.get_extra_state:
         yield prefix, ExtraState(module)

@@ -12,7 +12,7 @@ from torchft_plus.core.state.errors import StateError
 
 
 def placement_names(tensor: torch.Tensor) -> tuple[str, ...] | None:
-    """Placements of a DTensor for the manifest, else None."""
+    """Return the placements of a DTensor as the manifest names them, or None for another tensor."""
     if not isinstance(tensor, DTensor):
         return None
     return tuple(_placement_name(placement) for placement in tensor.placements)
@@ -45,7 +45,8 @@ def as_dtensor(
             if placement_names(tensor) == placements and tuple(tensor.shape) == shape:
                 like = tensor
                 break
-            like = tensor if like is None else like
+            if like is None:
+                like = tensor
     if like is None:
         raise StateError(f"tensor {name!r} is a DTensor at the donor, and no parameter here has such a mesh")
     own = dict(zip(placement_names(like) or (), like.placements, strict=True))

@@ -15,7 +15,7 @@ def is_saved_directly(sources: Iterable[StateSource], owner: object) -> bool:
 
 
 def following(sources: Iterable[StateSource], tables: Sequence[dict[str, Any]]) -> list[StateSource]:
-    """Return the sources that save other values while the numbers in ``tables`` are changed for a moment.
+    """Return the sources that save other values while the numbers in ``tables`` are briefly changed.
 
     This does not show that they save all of those numbers, so it is no reason to leave out what can be registered.
     """

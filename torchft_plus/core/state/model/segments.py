@@ -97,7 +97,8 @@ def segments_of(specs: Sequence[TensorSpec]) -> tuple[Segment, ...]:
         for spec in specs
     ):
         last = first + len(list(run))
-        limit = -1 if kind is None or last - first < LEAST_TENSORS else BATCH_BYTES
+        is_batched = kind is not None and last - first >= LEAST_TENSORS
+        limit = BATCH_BYTES if is_batched else -1  # With -1, every tensor begins a segment.
         starts.append(first)
         for index in range(first + 1, last):
             if specs[index].offset - specs[starts[-1]].offset >= limit:

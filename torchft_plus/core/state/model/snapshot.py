@@ -22,7 +22,7 @@ from torchft_plus.core.state.model.values import Json
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The state at one moment: references to tensors, copies of plain values."""
+    """The registered state at one point in time: references to tensors, and copies of plain values."""
 
     entries: tuple[tuple[str, CapturedTensor], ...]
     """In the order of the manifest."""
@@ -32,7 +32,7 @@ class Snapshot:
     """See ``ChangedAttributes.capture``."""
 
     def specs(self) -> tuple[TensorSpec, ...]:
-        """The tensors as the manifest lists them."""
+        """Return the tensors as the manifest lists them."""
         specs: list[TensorSpec] = []
         offset = 0
         views = find_views({name: entry.local for name, entry in self.entries}, self._rank_as_base)
@@ -69,6 +69,5 @@ class Snapshot:
 
 def manifest_order(entry: tuple[str, CapturedTensor]) -> tuple[bool, str]:
     """Return the sort key that orders a named tensor in the manifest."""
-    name = entry[0]
-    local = entry[1].local
-    return local.nbytes % CACHE_LINE_BYTES != 0, name
+    name, captured = entry
+    return captured.local.nbytes % CACHE_LINE_BYTES != 0, name

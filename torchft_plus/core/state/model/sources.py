@@ -472,6 +472,7 @@ class OptimizerSource(StateSource):
     def apply_tree(self, tree: Json, tensor: DecodeTensor) -> None:
         custom = self._has_custom_state_dict()
         objects = self._known_objects(custom)
+        # This only adds this rank's present containers to ``objects``, so that ``decode`` fills them in place.
         encode(self._states(custom), self.name, lambda *_: None, self.scope, objects)
         decoded = decode(tree, self.name, tensor, self.scope, objects)
         if not isinstance(decoded, dict) or (_STATE_DICT in decoded) != custom:

@@ -23,7 +23,8 @@ def _dense(shape: Sequence[int], order: Sequence[int]) -> tuple[int, ...]:
     strides = [0] * len(shape)
     step = 1
     for dimension in reversed(order):
-        strides[dimension], step = step, step * shape[dimension]
+        strides[dimension] = step
+        step *= shape[dimension]
     return tuple(strides)
 
 

@@ -59,15 +59,15 @@ def _text(value: object) -> list[str]:
 
 
 def _decimal(text: str) -> Decimal:
-    """Converting a number with a huge exponent to an integer would take unbounded time and memory."""
     number = Decimal(text)
+    # Converting a number with a huge exponent to an integer would take unbounded time and memory.
     if abs(number.adjusted()) > MAX_INT_BITS:
         raise ValueError("the exponent is too large")
     return number
 
 
 def _fraction(numerator: int, denominator: int) -> Fraction:
-    """With two arguments, ``Fraction`` does not parse text such as "1e999999999"."""
+    # With two arguments, ``Fraction`` does not parse text such as "1e999999999".
     return Fraction(numerator, denominator)
 
 
@@ -121,6 +121,7 @@ class Scope:
     functions: dict[str, object] = field(default_factory=dict[str, object])
     """Functions and classes that the state held at registration, by path. A joiner has its own at the same paths."""
     registering: bool = False
+    """True during the capture at registration, which fills ``functions``."""
 
 
 def encode(
@@ -172,12 +173,10 @@ class _Encoder:
             )
         if isinstance(value, torch.Tensor):
             return self._tensor(value, path, depth + 1)
-        if (
-            kind is not dict
-            and kind is not list
-            and (node := self._immutable(value, path, depth + 1)) is not None
-        ):
-            return node
+        if kind is not dict and kind is not list:
+            node = self._immutable(value, path, depth + 1)
+            if node is not None:
+                return node
         if self._objects is not None:
             if id(value) in self._paths:
                 return {_TAG: "same", "path": self._paths[id(value)]}
@@ -192,12 +191,13 @@ class _Encoder:
         return {key: self.encode(item, f"{path}/{key}", depth) for key, item in items.items()}
 
     def _immutable(self, value: Any, path: str, depth: int) -> Json:
-        """Return None if ``value`` is of another kind."""
+        """Encode an immutable value. Return None if ``value`` is of another kind."""
         kind = type(cast("object", value))
         if kind is tuple:
             return {_TAG: "tuple", "items": self._items(value, path, depth)}
         if kind in _BY_ARGUMENTS:
-            arguments = self._items(_BY_ARGUMENTS[kind][0](value), path, depth)
+            arguments_of, _ = _BY_ARGUMENTS[kind]
+            arguments = self._items(arguments_of(value), path, depth)
             return {_TAG: "made", "class": kind.__name__, "items": arguments}
         if classes.is_record(kind):
             items = [value.value] if issubclass(kind, enum.Enum) else value
@@ -232,10 +232,10 @@ class _Encoder:
         known = self._scope.functions
         if self._scope.registering:
             known[path] = value
-        if path in known and getattr(known[path], "__code__", known[path]) is getattr(
-            value, "__code__", value
-        ):
-            return {_TAG: "function", "path": path}
+        if path in known:
+            known_code = getattr(known[path], "__code__", known[path])
+            if known_code is getattr(value, "__code__", value):
+                return {_TAG: "function", "path": path}
         for other, function in known.items():
             if function is value:
                 return {_TAG: "function", "path": other}
@@ -343,7 +343,7 @@ class _Encoder:
 
 
 def _key_name(key: object, text: str) -> str:
-    """The text of other keys may hold an address."""
+    """Return a key's part of a path. For other types it is the JSON ``text``, because ``str`` may show an address."""
     return str(key) if isinstance(key, str | int | float) else text
 
 

@@ -82,6 +82,7 @@ class WatchedModules:
         self._starts: dict[str, _Start] = {}
         self._recent: dict[str, _Objects] = {}
         """The modules at a recent search. An object that changed before it belongs to no later flag."""
+        # The values of ``set_aside``, by the id of the module and the name of the attribute.
         self._aside: dict[tuple[int, str], object] = {}
 
     def watch(self, root: nn.Module) -> None:
@@ -108,7 +109,8 @@ class WatchedModules:
     def remember_starts(self) -> None:
         """Take the present values as the initial ones, of the modules that have none yet."""
         self.find()
-        self.has_begun = self.knows_all_starts = True
+        self.has_begun = True
+        self.knows_all_starts = True
         for path, module in self.by_path.items():
             if path not in self._starts:
                 self._starts[path] = _Start(module)
@@ -195,7 +197,7 @@ class WatchedModules:
 
     @torch.no_grad()
     def sums(self, with_buffers: bool = True) -> list[torch.Tensor]:
-        """Return the sum of each weight, without waiting for its device. Unlike a version, it shows a write through ``data``."""
+        """Return the sum of each weight, without waiting for its device. It shows even a write through ``data``."""
         tensors = list(self._parameters.values())
         if with_buffers:  # The buffers of a library's layers, such as BatchNorm's, change in every forward.
             own = filter(is_of_script, self.by_path.values())
@@ -203,7 +205,8 @@ class WatchedModules:
         sums: list[torch.Tensor] = []
         for tensor in tensors:
             with suppress(RuntimeError, ValueError, TypeError):  # Quantized and lazy tensors have no sum.
-                if type(local := local_of(tensor.detach())) is torch.Tensor:
+                local = local_of(tensor.detach())
+                if type(local) is torch.Tensor:
                     sums.append(local.sum())
         return sums
 
@@ -284,7 +287,8 @@ def is_scalar(value: object) -> bool:
 
 
 def _travels(name: str, value: object) -> bool:
-    """Libraries keep their flags and counters under private names, but a float there is a hyperparameter."""
+    """Return whether an attribute is sent to other processes."""
+    # Libraries keep their flags and counters under private names, but a float there is a hyperparameter.
     if name.startswith("_"):
         return isinstance(value, float)
     return is_scalar(value) and _is_public(name)
@@ -321,7 +325,10 @@ def _objects(module: nn.Module) -> list[object]:
     if transient := own["_non_persistent_buffers_set"]:
         found += _contents([own["_buffers"].get(name) for name in sorted(transient)], only_tensors=False)
     for name, value in own_attributes(module):
-        if type(value) in _NO_OBJECTS or not (held := _contents([value], only_tensors=name[:1] == "_")):
+        if type(value) in _NO_OBJECTS:
+            continue
+        held = _contents([value], only_tensors=name[:1] == "_")
+        if not held:
             continue
         # Frameworks replace methods, such as forward, on the instance.
         if not (name.startswith(OF_DEEPSPEED) or callable(getattr(type(module), name, None))):

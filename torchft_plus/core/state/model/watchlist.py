@@ -23,7 +23,7 @@ _STATE_TENSORS = 4
 def _nothing() -> torch.Tensor:
     nothing = torch.zeros(0)
     for _ in range(7):
-        nothing.zero_()  # so that its version is not that of a fresh tensor
+        nothing.zero_()  # so that its version counter is not that of a fresh tensor
     return nothing
 
 
@@ -52,7 +52,11 @@ class RegisteredTensors:
     ) -> None:
         self._sources = sources
         self._names: Sequence[tuple[str, Kind]] = ()
+        # The sources and the sizes of the optimizers' groups for which ``_names`` was listed. None before the first
+        # listing, and empty if another is due.
         self._named_for: tuple[object, ...] | None = None
+        # The three runs of ``tensors``, in the order of ``_names``: those that are looked up in their module each time,
+        # those that are always the same object, and those that their sources are asked for.
         self._slots: list[_Slot] = []
         self._fixed: list[torch.Tensor] = []
         self._others: list[TensorsSource | OptimizerSource] = []
@@ -120,7 +124,7 @@ class RegisteredTensors:
                 declared.add(source.name)
         self._fixed = list(fixed.values())
         names += fixed
-        self._named_for = ()  # for tensors()
+        self._named_for = ()  # ``_with_kinds`` calls ``tensors``, which must not list again.
         stateful = [f"{source.name}/{name}" for source in self._others for name, _ in _of(source)]
         self._names = self._with_kinds(names + stateful, declared)
 

@@ -138,7 +138,7 @@ def parse_request(head: bytes) -> Request:
 
 
 def parse_range(text: str | None, size_bytes: int) -> tuple[int, int] | None:
-    """The bytes ``[start, end)`` that a ``Range`` header asks for; None if there is no header.
+    """Return the bytes ``[start, end)`` that a ``Range`` header asks for; None if there is no header.
 
     Raises:
         HttpError: it is malformed, has several ranges, or lies outside of ``size_bytes``.
@@ -160,7 +160,7 @@ def parse_range(text: str | None, size_bytes: int) -> tuple[int, int] | None:
 
 
 def response_head(status: int, content_bytes: int, headers: Mapping[str, str] | None = None) -> bytes:
-    """Head of a response."""
+    """Return the head of a response."""
     lines = [f"HTTP/1.1 {status} {_REASONS[status]}", f"Content-Length: {content_bytes}"]
     lines += [f"{name}: {value}" for name, value in (headers or {}).items()]
     return ("\r\n".join(lines) + "\r\n\r\n").encode("ascii")
@@ -180,7 +180,7 @@ def aligned_head(content_bytes: int, sent_bytes: int) -> bytes:
 
 
 def request_head(method: str, path: str, host: str) -> bytes:
-    """Head of a request without a body."""
+    """Return the head of a request without a body."""
     return f"{method} {path} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode("ascii")
 
 
@@ -246,7 +246,10 @@ class _Pace:
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
-        self._started = self._moved = time.monotonic()
+        # When the running interval began, in which ``_bytes`` were transferred.
+        self._started = time.monotonic()
+        # When the last bytes were transferred.
+        self._moved = self._started
         self._bytes = 0
 
     def waited(self) -> None:
@@ -257,7 +260,8 @@ class _Pace:
     def passed(self, count: int) -> None:
         """Record ``count`` transferred bytes. Raises TooSlow if the rate is too low."""
         self._bytes += count
-        self._moved = now = time.monotonic()
+        now = time.monotonic()
+        self._moved = now
         if now < self._started + self._timeout_s:
             return
         if self._bytes < LEAST_BYTES_A_TIMEOUT:
@@ -280,6 +284,7 @@ class Stream:
     def __init__(self, connection: socket.socket, timeout_s: float) -> None:
         self.socket: socket.socket = connection
         self._timeout_s = timeout_s
+        # What ``read_head`` has received beyond the end of a head. The next read begins with it.
         self._left = b""
         self._tls = False
         self._aborted = False
@@ -329,9 +334,8 @@ class Stream:
 
     def first_byte(self) -> int:
         """Peek at the first byte from the peer. Returns -1 if the peer closed the connection. Raises OSError."""
-        return next(
-            iter(_patiently(lambda: self.socket.recv(1, socket.MSG_PEEK), _Pace(self._timeout_s))), -1
-        )
+        data = _patiently(lambda: self.socket.recv(1, socket.MSG_PEEK), _Pace(self._timeout_s))
+        return data[0] if data else -1
 
     def linger(self) -> None:
         """Shut down writing and drain input, since closing while the peer is still sending would discard our last bytes.
@@ -414,7 +418,7 @@ class Stream:
             self._low_water_bytes = low_water_bytes
 
     def read(self, count: int) -> bytearray:
-        """The next ``count`` bytes; errors as ``read_into``."""
+        """Return the next ``count`` bytes. Errors are as for ``read_into``."""
         data = bytearray(count)
         self.read_into([memoryview(data)])
         return data

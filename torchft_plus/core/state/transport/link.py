@@ -93,7 +93,7 @@ def _deal(segments: Sequence[Segment], orders: Sequence[list[Row]], first_round:
         start = segment.offset
         while start < segment.end:
             if not left_bytes or not left_rows:
-                part = part + 1
+                part += 1
                 left_bytes = part_bytes
                 left_rows = _ROWS_OF_A_DONOR
             end = min(segment.end, start + left_bytes)

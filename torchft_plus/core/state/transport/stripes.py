@@ -33,10 +33,15 @@ class Stripes:
     def __init__(self, size_bytes: int, present: Sequence[tuple[int, int]] = ()) -> None:
         self.size_bytes = size_bytes
         self._changed = threading.Condition()
+        # The bytes ``[start, end)`` of each piece that must be fetched. A piece's number is its index here.
         self._pieces: list[tuple[int, int]] = []
+        # The ranges ``[first, last)`` of pieces that wait to be taken, the next one last.
+        # Invariant: each piece is either here, or in one range that is taken and not settled, or verified.
         self._wanted: list[tuple[int, int]] = []
+        # The number of ranges that are taken and not settled.
         self._under_way = 0
         self._idle = 0
+        # The verified byte ranges, beginning with the present ones. It only grows, which ``verified_since`` relies on.
         self._verified: list[tuple[int, int]] = []
         self._refetched_bytes = 0
         self._stopped = False
@@ -51,8 +56,10 @@ class Stripes:
                 self._verified.append((start, end))
             done = end
         self._wanted.reverse()
+        # The number of pieces that are not verified.
         self._left = len(self._pieces)
-        self.present_bytes = self._verified_bytes = sum(end - start for start, end in self._verified)
+        self.present_bytes = sum(end - start for start, end in self._verified)
+        self._verified_bytes = self.present_bytes
 
     def span(self, first: int, last: int) -> tuple[int, int]:
         """Return the bytes ``[start, end)`` of a range of pieces that ``take`` returned, or of a part of it."""
@@ -117,10 +124,12 @@ class Stripes:
         """
         within = within or [(0, self.pieces)]
         with self._changed:
-            while (found := self._find(within)) is None and wait and self._under_way and not self._stopped:
+            found = self._find(within)
+            while found is None and wait and self._under_way and not self._stopped:
                 self._idle += 1
                 self._changed.wait()
                 self._idle -= 1
+                found = self._find(within)
             if found is None or self._stopped:
                 return None
             index, first, last = found
@@ -139,8 +148,9 @@ class Stripes:
         """Return the index of the next wanted range that overlaps ``within``, and the overlap."""
         for low, high in within:
             for index in reversed(range(len(self._wanted))):
-                first = max(low, self._wanted[index][0])
-                last = min(high, self._wanted[index][1])
+                wanted_first, wanted_last = self._wanted[index]
+                first = max(low, wanted_first)
+                last = min(high, wanted_last)
                 if first < last:
                     return index, first, last
         return None
