@@ -31,7 +31,8 @@ class RankEvents(EventLog):
         super().emit(kind, **fields)
         # An ordinary step raises no reservation, and must stay cheap.
         may_lack_data = kind == "commit" and (self._record.unit.is_sync or "short" in fields)
-        if self._has_launcher or not (kind in RANK_KINDS or may_lack_data):
+        may_raise_reservation = kind in RANK_KINDS or may_lack_data
+        if self._has_launcher or not may_raise_reservation:
             return
         if event := parse_event(*source_of(self._process), event_line(self._process, kind, **fields)):
             with self._lock:

@@ -11,7 +11,7 @@ import time
 import uuid
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from lighthouse.common.addresses import NAME_RULE, candidates, is_name, parse_address, route_to
 from lighthouse.common.deadlines import ranks as deadlines
@@ -70,8 +70,9 @@ class Settings(Options):
     has_watchdog: bool = False
     """Whether our launcher has started this rank."""
     version: int = 0
+    """The version of the program, if the launcher can update the run, and otherwise 0. See ``process.version``."""
     canary: bool = False
-    """These two are set by a launcher that can update the run: see ``process.version``."""
+    """Whether this incarnation must pass an audit before its gradients count."""
     predecessor: str = ""
     """The running incarnation of this group that the launcher wants this one to replace, or empty."""
     default_autosave: str = ""
@@ -105,22 +106,26 @@ class Settings(Options):
             ConnectionError: If the Lighthouse's host name does not resolve within 30 minutes.
         """
         env = os.environ if environment is None else environment
-        of_a_run = {
+        run_arguments = {
             "lighthouse_addr": lighthouse_address,
             "replica_id": replica_id,
             "job_id": options.get("job_id"),
             "min_replica_size": min_replica_size if min_replica_size > 1 else None,
         }
         lighthouse_address = lighthouse_address or env.get("TORCHFT_LIGHTHOUSE", "")
-        if not lighthouse_address and "RANK" not in env and (world := _torch_world()):
+        if not lighthouse_address and "RANK" not in env:
             # Lightning and torch.multiprocessing start ranks without this variable.
-            env = {**env, "RANK": str(world[0]), "WORLD_SIZE": str(world[1])}
+            world = _torch_world()
+            if world is not None:
+                env = {**env, "RANK": str(world.rank), "WORLD_SIZE": str(world.size)}
         rank = _integer(env, "RANK", 0) if group_rank is None else group_rank
         world_size = _integer(env, "WORLD_SIZE", 1) if group_world_size is None else group_world_size
         if not lighthouse_address:
-            if (sign := _why_not_alone(env, world_size, of_a_run)) or not may_run_alone:
+            sign = _why_not_alone(env, world_size, run_arguments)
+            if sign or not may_run_alone:
+                because = f", and the script cannot run alone because {sign}" if sign else ""
                 raise SettingsError(
-                    f"no Lighthouse address{sign and ', and the script cannot run alone because '}{sign}: start it with"
+                    f"no Lighthouse address{because}: start it with"
                     " `torchft-plus run`, or start a `torchft-plus lighthouse` and set TORCHFT_LIGHTHOUSE=host:port"
                 )
             replica_id = ONLY_GROUP
@@ -150,6 +155,7 @@ class Settings(Options):
             security = Security.resolve(env) if security is None else security
         except SecurityError as error:
             raise SettingsError(str(error)) from error
+        given_bind = bind_host or env.get("TORCHFT_PLUS_BIND")
         return cls(
             lighthouse_address=lighthouse_address,
             replica_id=name,
@@ -158,8 +164,8 @@ class Settings(Options):
             group_world_size=world_size,
             store_address=f"{host}:{port}" if world_size > 1 else "",
             leader_key=f"torchft_plus/{name}/leader",
-            bind_host=_bind_host(bind_host or env.get("TORCHFT_PLUS_BIND"), lighthouse_address),
-            bind_was_given=bool(bind_host or env.get("TORCHFT_PLUS_BIND")),
+            bind_host=_bind_host(given_bind, lighthouse_address),
+            bind_was_given=bool(given_bind),
             min_replica_size=min_replica_size,
             timeouts=timeouts,
             security=security,
@@ -174,7 +180,10 @@ class Settings(Options):
 
 
 def _with_expanded_paths(options: Options, env: Mapping[str, str]) -> Options:
-    """A script may have computed a name with a dollar sign, so an unknown variable is only a warning here."""
+    """Expand the variables in the autosave's path.
+
+    A script may have computed a name with a dollar sign, so an unknown variable is only a warning here.
+    """
     paths = Expander(env, elsewhere=True)
     autosave = expand_autosave(options.autosave, paths, "autosave")
     for warning in paths.warnings:
@@ -182,26 +191,32 @@ def _with_expanded_paths(options: Options, env: Mapping[str, str]) -> Options:
     return replace(options, autosave=autosave)
 
 
-def _torch_world() -> tuple[int, int] | None:
+class _World(NamedTuple):
+    rank: int
+    size: int
+
+
+def _torch_world() -> _World | None:
     """Return this process's rank and the size of the default process group, if there is one."""
     dist = sys.modules.get("torch.distributed")
-    is_made = dist is not None and dist.is_available() and dist.is_initialized()
-    return (dist.get_rank(), dist.get_world_size()) if dist and is_made else None
+    if dist is None or not dist.is_available() or not dist.is_initialized():
+        return None
+    return _World(dist.get_rank(), dist.get_world_size())
 
 
 def _why_not_alone(env: Mapping[str, str], world_size: int, arguments: Mapping[str, object]) -> str:
-    """Return the first sign that the job has further groups. ``arguments`` are None unless they are one."""
+    """Return the first sign that the job has further groups, or an empty string. Any argument that is not None is one."""
     for name, value in arguments.items():
         if value is not None:
             return f"its Manager has {name}={value!r}"
-    for ranks in (_integer(env, "WORLD_SIZE", 0), (_torch_world() or (0, 0))[1]):
+    ranks_in_environment = _integer(env, "WORLD_SIZE", 0)
+    world = _torch_world()
+    ranks_in_torch = 0 if world is None else world.size
+    for ranks in (ranks_in_environment, ranks_in_torch):
         if ranks > world_size:
             return f"its Manager covers {world_size} of the job's {ranks} ranks"
-    if (
-        world_size == 1
-        and multiprocessing.parent_process()
-        and not env.keys() & {"RANK", "NUM_REPLICA_GROUPS"}
-    ):
+    is_spawned_alone = world_size == 1 and multiprocessing.parent_process() is not None
+    if is_spawned_alone and not env.keys() & {"RANK", "NUM_REPLICA_GROUPS"}:
         return "it may be one of several spawned workers (if not, set NUM_REPLICA_GROUPS=1)"
     return sign_of_other_groups(env, world_size)
 
@@ -217,8 +232,9 @@ def _integer(env: Mapping[str, str], name: str, default: int) -> int:
 
 
 def _bind_host(wanted: str | None, lighthouse_address: str) -> str:
+    """Return the numeric address to listen on. It is empty if none is ``wanted`` and there is no Lighthouse address."""
     if not wanted:
-        return lighthouse_address and _own_host(lighthouse_address, deadlines.NAME_RESOLVES.ms)
+        return _own_host(lighthouse_address, deadlines.NAME_RESOLVES.ms) if lighthouse_address else ""
     try:
         return numeric(wanted)
     except ValueError as error:

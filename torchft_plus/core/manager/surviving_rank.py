@@ -8,7 +8,7 @@ shard (``state.joiner.kept``).
 A retained tensor is reused only if its checksum matches what the donors serve. The launcher reports the old incarnation's
 exit only when all its ranks have unwound or died.
 
-The whole group restarts instead if the survivors do not unwind within ``stop_grace_s``, a second rank exits, the incarnation
+The whole group restarts instead if these ranks do not unwind within ``stop_grace_s``, a second rank exits, the incarnation
 has not contributed yet, the exit status is 2 or 75 to 80, or a budget requires a delay or another host.
 """
 
@@ -52,6 +52,7 @@ class _Incarnation:
 
     def __init__(self) -> None:
         self.spared = open_descriptors()
+        """The descriptors that were open before the program began. ``_break_connections`` leaves them alone."""
         self.lost = ""
         """Why the group has ended; empty until the control thread detects it."""
         self.deadline = threading.Timer(
@@ -64,8 +65,9 @@ class _Incarnation:
 
 
 _present: list[_Incarnation] = []
+"""The incarnation that ``run`` is calling, if any. It never has more than one element."""
 _old_optimizers: weakref.WeakSet[torch.optim.Optimizer] = weakref.WeakSet()
-"""Those of the incarnation that has ended. While one is left, its parameters take up memory."""
+"""The optimizers of the incarnation that has ended. While one is left, its parameters take up memory."""
 _COLLECT_EVERY_S = 0.1
 
 
@@ -89,17 +91,17 @@ def run(program: Callable[[], T]) -> T:
     clear_dtensor_caches = _find_cache_clearing()
     require(Feature.RANK_RESTART)
     while True:
-        _present[:] = [incarnation := _Incarnation()]
+        incarnation = _Incarnation()
+        _present[:] = [incarnation]
         try:
             return program()
         except Exception as error:
-            process_end.end_managers(
-                incarnation.lost or f"{type(error).__name__}: {error}".splitlines()[0][:500]
-            )
+            reason = incarnation.lost or f"{type(error).__name__}: {error}".splitlines()[0][:500]
+            process_end.end_managers(reason)
             _break_connections(incarnation)
             peer_failed = bool(incarnation.lost) or _is_connection_error(error)
             limit = deadlines.RESTART_ORDER_AFTER_A_DEATH if peer_failed else deadlines.RESTART_ORDER
-            if not select.select([0], [], [], limit.s)[0]:
+            if not _wait_for_order(limit.s):
                 if incarnation.lost:
                     exit_status.end_now(
                         f"{incarnation.lost}; exiting so that the launcher restarts the group"
@@ -144,7 +146,9 @@ def keep_shard(state: StateRegistry, head: Head) -> None:
         _old_optimizers.add(optimizer)
         for parameter in (tensor for group in optimizer.param_groups for tensor in group["params"]):
             # The garbage collector cannot see a cycle through these hooks, and a reducer forms one.
-            (parameter._post_accumulate_grad_hooks or {}).clear()
+            hooks = parameter._post_accumulate_grad_hooks
+            if hooks:
+                hooks.clear()
 
 
 def _is_connection_error(error: BaseException) -> bool:
@@ -201,7 +205,14 @@ def _collect_old_model() -> None:
     _old_optimizers.clear()
 
 
+def _wait_for_order(timeout_s: float) -> bool:
+    """Return whether standard input, which carries the launcher's order to restart, becomes readable in time."""
+    readable, _, _ = select.select([0], [], [], timeout_s)
+    return bool(readable)
+
+
 def _take_order() -> None:
+    """Set the next incarnation's environment variables, and tell the launcher that this rank is ready."""
     try:
         os.environ.update(json.loads(os.read(0, standby.ORDER_BYTES)))
         os.write(0, standby.READY)

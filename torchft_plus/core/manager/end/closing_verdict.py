@@ -50,7 +50,7 @@ class WriterEnd:
 
     def is_final(self, report: Mapping[str, Any]) -> bool:
         """Return whether ``report`` has the verdict on the run that this writer has ended."""
-        # A script that fails logs its end before its failure, so for a moment the run looks finished.
+        # A script that fails logs its end before its failure, so the run briefly looks finished.
         states = ("finished", "ended") if self.has_finished else ("ended",)
         return report["state"] in states and not self.awaited(report)
 
@@ -65,8 +65,8 @@ class WriterEnd:
             return [*facts, f"Verdict: {verdict}"]
         names = ", ".join(self.awaited(report)) or "the run"
         known = [
-            f"Reservation so far: {one['text']} [{one['code']}]."
-            for one in report.get("coded_reservations", ())
+            f"Reservation so far: {reservation['text']} [{reservation['code']}]."
+            for reservation in report.get("coded_reservations", ())
         ]
         return self.without_verdict(f"the Lighthouse has not seen the end of {names}", *known)
 
@@ -99,6 +99,7 @@ def _print(settings: Settings, end: WriterEnd) -> None:
 
 
 def _last_report(settings: Settings, end: WriterEnd) -> dict[str, Any]:
+    """Poll the Lighthouse until its report is final, the run has gone on, or the time is up."""
     # No state in the report shows that the writer's events are complete: a stopped group saves after it has left.
     time.sleep(service.EVENTS_SETTLE.s)
     limit = service.VERDICT if end.has_finished else service.EARLY_VERDICT

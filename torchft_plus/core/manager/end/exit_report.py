@@ -39,7 +39,9 @@ class _Reporter:
 
     def __init__(self) -> None:
         self.settings: Settings | None = None
+        """None before ``watch``, and after the report, so that only one is sent."""
         self.pid = 0
+        """The process that has called ``watch``. In its forked children, ``sys.exit`` behaves as Python's own."""
         self.exit_code: object = None
         """The argument of the ``sys.exit`` that ends the process, with 0 for None."""
         self.script: FrameType | None = None
@@ -75,11 +77,18 @@ def emit_after_shutdown(settings: Settings, kind: str, **fields: Any) -> None:
     events.emit(kind, **fields)
     events.close()
     # Without a launcher, only the leader knows the incarnation under which the Lighthouse knows the group.
-    process = Process(settings.replica_id, "" if settings.group_rank else settings.incarnation)
+    incarnation = settings.incarnation if settings.group_rank == 0 else ""
+    process = Process(settings.replica_id, incarnation)
     batch = wire.Events(0, ((settings.group_rank, lines[0]),))
-    place = (settings.lighthouse_address, settings.job_id)
     try:
-        tell_events_of(process, *place, batch, timeout_s=deadlines.LAST_EVENTS.s, security=settings.security)
+        tell_events_of(
+            process,
+            settings.lighthouse_address,
+            settings.job_id,
+            batch,
+            timeout_s=deadlines.LAST_EVENTS.s,
+            security=settings.security,
+        )
     except (LighthouseUnreachable, LighthouseRefused, ValueError) as error:
         logger.debug("could not send the event %r to the Lighthouse: %s", kind, error)
 
@@ -89,7 +98,8 @@ _reporter = _Reporter()
 
 def watch(settings: Settings) -> None:
     """Report for this rank if the process fails, before or after ``Manager.shutdown``."""
-    _reporter.settings, _reporter.pid = settings, os.getpid()
+    _reporter.settings = settings
+    _reporter.pid = os.getpid()
     process_end.end_with_process(_reporter)
     frame = inspect.currentframe() if threading.current_thread() is threading.main_thread() else None
     while frame is not None:
@@ -108,7 +118,8 @@ class _Exit(SystemExit):
 
     def __getattribute__(self, name: str) -> Any:
         value = super().__getattribute__(name)
-        if name == "code" and (frame := inspect.currentframe()) is not None:
+        frame = inspect.currentframe() if name == "code" else None
+        if frame is not None:
             reader = frame.f_back
             if reader is None or reader.f_globals.get("__name__") == "multiprocessing.process":
                 _reporter.exit_code = 0 if value is None else value
@@ -140,7 +151,10 @@ def has_succeeded() -> bool:
     if _reporter.exit_code is not None:
         return _reporter.exit_code == 0
     script = _reporter.script
-    return script is not None and dis.opname[script.f_code.co_code[script.f_lasti]].startswith("RETURN_")
+    if script is None:
+        return False
+    last_instruction = dis.opname[script.f_code.co_code[script.f_lasti]]
+    return last_instruction.startswith("RETURN_")
 
 
 if not os.environ.get("TORCHFT_PLUS_LAUNCHED"):

@@ -43,7 +43,8 @@ def send_at_exit(settings: Settings, finish: Finish | None) -> None:
 
 def send(settings: Settings, finish: Finish | None) -> None:
     """Report that this process is ending. ``finish`` is None unless it has trained to the end."""
-    if settings.group_rank or settings.has_watchdog or settings.replica_id == ONLY_GROUP:
+    is_alone = settings.replica_id == ONLY_GROUP
+    if settings.group_rank > 0 or settings.has_watchdog or is_alone:
         return
     try:
         report_exit(

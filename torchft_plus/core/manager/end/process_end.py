@@ -59,9 +59,11 @@ class Ending(Protocol):
 
 
 _living: weakref.WeakSet[Ending] = weakref.WeakSet()
+"""The arguments of ``end_with_process``."""
 _used = threading.Event()
 """Set once a Manager has been created in this process."""
 _ended = threading.Event()
+"""Set when our exit handler runs, which is after Python has waited for the script's threads."""
 _sigterm: list[Callable[[int, FrameType | None], Any]] = []
 """The handler that was installed here."""
 _last_acts: list[Callable[[], int]] = []
@@ -91,7 +93,10 @@ def say_last(speak: Callable[[], None]) -> None:
 
 
 def handle_sigterm(handler: Callable[[int, FrameType | None], Any]) -> None:
-    """Install a handler of the signals to leave where there is none; forked children do not inherit it. Main thread only."""
+    """Install ``handler`` for each of SIGTERM, SIGUSR1 and SIGHUP that has none. Main thread only.
+
+    Forked children do not inherit it.
+    """
     worker_signals.leave_to_parent((signal.SIGTERM, signal.SIGUSR1))
     for number in _LEAVE_SIGNALS:
         if signal.getsignal(number) is signal.SIG_DFL:
@@ -108,7 +113,7 @@ def release_sigterm() -> None:
 
 
 def unhandled_exception() -> BaseException | None:
-    """The exception that ends this process, once the interpreter has printed it."""
+    """Return the exception that ends this process, once the interpreter has printed it."""
     error: object = getattr(sys, "last_exc", None) or getattr(sys, "last_value", None)
     return error if isinstance(error, BaseException) else None
 
@@ -130,17 +135,19 @@ def end_managers(reason: str | None) -> None:
 
 
 def _end_all() -> None:
+    """End all components. This is the first part of the exit, before Python waits for the script's threads."""
     error = unhandled_exception()
     reason = None if error is None else f"{type(error).__name__}: {error}".splitlines()[0][:1_000]
     end_managers(reason)
     if error is None and _last_speakers:
-        _last_speakers.pop()()
+        speak = _last_speakers.pop()
+        speak()
     elif error is not None and _used.is_set():
         _end_later(error)
     elif reason is not None:
-        exit_report.report(
-            exit_status.REFUSED if isinstance(error, SettingsError) else EXIT_EXCEPTION, reason
-        )
+        # The script has failed before it had a Manager.
+        status = exit_status.REFUSED if isinstance(error, SettingsError) else EXIT_EXCEPTION
+        exit_report.report(status, reason)
 
 
 def _end_later(error: BaseException) -> None:
@@ -173,6 +180,7 @@ def _end_at_once() -> None:
 
 
 def _prepare_exit() -> None:
+    """Do the clean-up that ``os._exit`` skips: end the daemon children, and flush all output."""
     for child in multiprocessing.active_children():
         if child.daemon:  # as multiprocessing would
             child.terminate()

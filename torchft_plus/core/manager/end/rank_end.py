@@ -34,7 +34,8 @@ class RankEnd:
         self._runtime.control_thread.shutting_down = True
         self._log_end()
         self._fail_if_given_up()
-        finish = None if self._job.end.is_unwinding or unsaved is not None else self._final_state()
+        has_failed = self._job.end.is_unwinding or unsaved is not None
+        finish = None if has_failed else self._final_state()
         self._prepare_verdict(has_finished=finish is not None)
         timeout_ms = self._runtime.timeouts.current.shutdown_ms if wait else 0
         self._job.parts.get(Stepper).compare_last_state()
@@ -54,10 +55,12 @@ class RankEnd:
             self._job.saves.checkpoints.complete(hold=False)
         self._status.is_shut = True
         self._log_end(reason, at_exit=True)
+        finish = None
         if reason is None:
             self._fail_if_given_up()
             self._prepare_verdict(has_finished=False)
-        finish = self._final_state() if reason is None and self._job.end.script_writes_output else None
+            if self._job.end.script_writes_output:
+                finish = self._final_state()
         if process_end.is_refusal(process_end.unhandled_exception()):
             # The other ranks are about to raise the same. They must not exit first with "a rank was lost".
             self._loop.core.end()
@@ -76,7 +79,8 @@ class RankEnd:
     def _prepare_verdict(self, has_finished: bool) -> None:
         role = self._job.writer.role
         # Before its first step, group 0 only presumes that it is the writer.
-        if self._job.end.prints_verdict and role.head is not None and role.is_writer_group:
+        has_joined = role.head is not None
+        if self._job.end.prints_verdict and has_joined and role.is_writer_group:
             settings = self._runtime.settings
             end = closing_verdict.WriterEnd(settings.replica_id, self._loop.core.head.step, has_finished)
             closing_verdict.print_at_exit(settings, end)
@@ -84,12 +88,8 @@ class RankEnd:
     def _final_state(self) -> Finish | None:
         """Return what to report if the script succeeds. None if this group was made to leave, or lacks the state."""
         core = self._loop.core
-        if (
-            core.ended
-            or core.catching_up
-            or self._job.writer.role.head is None
-            or not self._job.writer.role.holds_state
-        ):
+        role = self._job.writer.role
+        if core.ended or core.catching_up or role.head is None or not role.holds_state:
             return None
         return Finish(core.head.step, self._job.end.final_writer)
 
@@ -99,6 +99,7 @@ class RankEnd:
             observer.close(wait)
 
     def _log_end(self, exception: str | None = None, at_exit: bool = False) -> None:
+        """Log ``fatal`` if an exception ends the process, and otherwise ``end``."""
         if exception is not None:
             self._runtime.events.emit("fatal", reason=exception, raised=True)
         else:  # Exit status 0 does not tell a launcher whether the script was done, or was made to leave.

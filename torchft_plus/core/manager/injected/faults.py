@@ -64,6 +64,7 @@ class _Target:
 
 
 _target: list[_Target] = []
+"""One element if this process listens for faults, and otherwise none."""
 _link = Link()
 """It belongs to the process, so a dead link outlasts a Manager."""
 
@@ -80,7 +81,9 @@ class Slowdown:
         """End the running computation, if there is one, and begin another if ``phase`` is "compute"."""
         now_s = time.monotonic()
         if self._began_s is not None:
-            time.sleep(max(0.0, min((self._factor - 1) * (now_s - self._began_s), self._until_s - now_s)))
+            delay_s = (self._factor - 1) * (now_s - self._began_s)
+            remaining_s = self._until_s - now_s
+            time.sleep(max(0.0, min(delay_s, remaining_s)))
         self._began_s = time.monotonic() if phase == "compute" else None
 
 
@@ -93,7 +96,8 @@ def listen() -> None:
 
     Call before the ``start`` event, after which the launcher may send one.
     """
-    if _target or not (os.environ.get(fault_orders.VARIABLE) and os.environ.get(ENVIRONMENT_VARIABLE)):
+    is_enabled = os.environ.get(fault_orders.VARIABLE) and os.environ.get(ENVIRONMENT_VARIABLE)
+    if _target or not is_enabled:
         return
     _target.append(_Target())
     pipe = fault_orders.pipe_of(Path(os.environ[ENVIRONMENT_VARIABLE]), fault_orders.rank_pid())
@@ -157,21 +161,23 @@ def _serve(pipe: int) -> None:
 
 
 def _hold_gil(for_s: float) -> None:
+    # Unlike CDLL, PyDLL keeps the GIL during a call.
     ctypes.PyDLL(None).poll(None, 0, round(1000 * for_s))
 
 
 def _run_out_of_memory(for_s: float) -> None:
     """Deny all further memory. A process that survives that for a second is killed, as by the kernel's OOM killer."""
-    resource.setrlimit(resource.RLIMIT_AS, (0, resource.getrlimit(resource.RLIMIT_AS)[1]))
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_AS)
+    resource.setrlimit(resource.RLIMIT_AS, (0, hard_limit))
     time.sleep(1.0)
     os.kill(os.getpid(), 9)
 
 
 def _fill_disk(for_s: float) -> None:
-    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (0, hard_limit))
     time.sleep(for_s)
-    resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (soft_limit, hard_limit))
 
 
 def _on_connections(for_s: float, option: int, value: bytes, undo: tuple[int, bytes]) -> None:
@@ -193,6 +199,7 @@ def _on_connections(for_s: float, option: int, value: bytes, undo: tuple[int, by
 
 def _drop_packets(for_s: float, share: float) -> None:
     """Drop ``share`` of the incoming packets. Without acknowledgements, outgoing traffic stalls too."""
+    # A socket filter in classic BPF: keep a packet only if a random number is above the threshold.
     steps = [
         (_LOAD_WORD, 0, 0, _RANDOM),
         (_JUMP_IF_ABOVE, 1, 0, int(share * _ALL)),
@@ -226,21 +233,21 @@ def _fail_communicator(for_s: float) -> None:
 
 def _corrupt(for_s: float) -> None:
     """Corrupt the checksum of the next piece of state that this rank sends within ``for_s`` seconds."""
-    right = session.trailer
+    real_trailer = session.trailer
     spent = threading.Event()
 
     def trailer(checksum: bytes) -> bytes:
         damaged = checksum if spent.is_set() else bytes(255 - byte for byte in checksum)
         spent.set()
-        return right(damaged)
+        return real_trailer(damaged)
 
     with replaced(session, trailer=trailer):
         spent.wait(for_s)
 
 
 def _jump_clock(for_s: float) -> None:
-    right = time.time
-    with replaced(time, time=lambda: right() + CLOCK_JUMP_S):
+    real_time = time.time
+    with replaced(time, time=lambda: real_time() + CLOCK_JUMP_S):
         time.sleep(for_s)
 
 

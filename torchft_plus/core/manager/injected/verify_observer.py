@@ -22,7 +22,7 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import torch
 
@@ -49,6 +49,15 @@ class _Manager(Protocol):
     def last_outcome(self) -> StepOutcome | None: ...
     def current_step(self) -> int: ...
     def phase(self, name: str) -> AbstractContextManager[None]: ...
+
+
+class _Absence(NamedTuple):
+    """A kill whose victim has not trained since."""
+
+    number: int
+    victim: str
+    """A replica id, or ``ALL``."""
+    step: int
 
 
 def attach(manager: _Manager, job: JobServices) -> None:
@@ -80,6 +89,7 @@ class _VerifyObserver(StepObserver):
         """The step and the time at which this process began to train."""
         self._steps_in_sync = 0
         self._pauses: dict[int, float] = {}
+        """For each kill, the seconds of this rank's next pause for the victim. They double with each step."""
         self._in_save: int | None = None
         """The kill that ends the running save."""
         job.events.listeners.append(self._on_event)
@@ -133,8 +143,9 @@ class _VerifyObserver(StepObserver):
 
     def _choose_last_step(self, step: int, first_step: int, began_s: float) -> None:
         orders = self._orders
-        is_due = step + _CUT_NOTICE_STEPS - first_step >= orders.least_steps
-        is_due &= time.monotonic() - began_s >= orders.cut_after_s
+        has_enough_steps = step + _CUT_NOTICE_STEPS - first_step >= orders.least_steps
+        has_run_long_enough = time.monotonic() - began_s >= orders.cut_after_s
+        is_due = has_enough_steps and has_run_long_enough
         if orders.least_steps and is_due and self._job.writer.role.is_writer_group:
             self._marks.put("last-step", step + _CUT_NOTICE_STEPS)
 
@@ -148,18 +159,21 @@ class _VerifyObserver(StepObserver):
 
     # --- kills ---
 
-    def _absent(self) -> tuple[int, dict[str, Any]] | None:
-        """Return the number and the mark of the kill whose victim has not trained since."""
+    def _absent(self) -> _Absence | None:
+        """Return the first kill whose victim has not trained since, if there is one."""
         for number in range(len(self._orders.kills)):
-            if (mark := self._marks.get(f"killed-{number}")) and not self._marks.has(f"returned-{number}"):
-                return number, mark
+            mark = self._marks.get(f"killed-{number}")
+            if mark and not self._marks.has(f"returned-{number}"):
+                return _Absence(number, mark["group"], mark["step"])
         return None
 
     def _mark_own(self, what: str) -> None:
-        if not self._is_leader or (absent := self._absent()) is None:
+        """Put the mark ``what`` if this group is the victim. If all groups are, the last one to get here puts it."""
+        absent = self._absent() if self._is_leader else None
+        if absent is None:
             return
-        name = f"{what}-{absent[0]}"
-        victim = absent[1]["group"]
+        name = f"{what}-{absent.number}"
+        victim = absent.victim
         step = self._manager.current_step()
         if victim == ALL:
             self._marks.put(f"{name}-{self._name}")
@@ -175,7 +189,7 @@ class _VerifyObserver(StepObserver):
         if last is None or not self._holds_state() or self._marks.has("give-up"):
             return False
         is_complete = len(self._job.writer.role.members) >= self._orders.groups
-        return is_complete and last.contributors >= self._orders.contributors and not self._absent()
+        return is_complete and last.contributors >= self._orders.contributors and self._absent() is None
 
     def _kill_if_due(self, step: int) -> None:
         for number, kill in enumerate(self._orders.kills):
@@ -194,7 +208,7 @@ class _VerifyObserver(StepObserver):
                 autosave.hasten()
 
     def _die_with_all(self) -> None:
-        """If that is due, wait for the writer to kill all ranks at once. Otherwise one might restart beside a survivor."""
+        """Wait for the writer to kill all ranks, if that is due. They die at once, so none restarts beside a survivor."""
         marks = self._marks
         settings = self._job.settings
         pending = (
@@ -216,7 +230,8 @@ class _VerifyObserver(StepObserver):
         if not marks.has("give-up"):
             # This group's ranks come last, because the launcher kills this rank once one of them has died.
             names = sorted(marks.names(prefix), key=lambda name: name.startswith(f"{prefix}{self._name}-"))
-            self._die(number, ALL, [one for one in map(marks.get, names) if one != os.getpgrp()])
+            process_groups = [marks.get(name) for name in names]
+            self._die(number, ALL, [group for group in process_groups if group != os.getpgrp()])
 
     def _on_event(self, kind: str, fields: dict[str, Any]) -> None:
         """Die in a planned save: before its first rename, which would commit it, or else before it is reported."""
@@ -247,11 +262,12 @@ class _VerifyObserver(StepObserver):
 
     def _wait_for_victim(self, step: int) -> None:
         """After one step without the victim, wait for its restart. It needs further steps to catch up, so pause in each."""
-        if (absent := self._absent()) is None:
+        absent = self._absent()
+        if absent is None:
             return
-        number, mark = absent
-        is_awaited = mark["group"] != self._name and step > mark["step"]
-        if self._orders.groups > 1 and (is_awaited or mark["group"] == ALL):
+        number = absent.number
+        is_awaited = absent.victim != self._name and step > absent.step
+        if self._orders.groups > 1 and (is_awaited or absent.victim == ALL):
             self._wait(lambda: self._marks.has(f"ready-{number}"))
             pause_s = self._pauses.get(number, _FIRST_PAUSE_S)
             self._pauses[number] = min(2 * pause_s, _LONGEST_PAUSE_S)
@@ -259,6 +275,7 @@ class _VerifyObserver(StepObserver):
             self._wait(lambda: time.monotonic() >= end_s or self._marks.has(f"returned-{number}"))
 
     def _wait(self, is_over: Callable[[], bool]) -> None:
+        """Wait until ``is_over``. After half of ``busy_timeout_ms``, make all ranks give up."""
         end_s = time.monotonic() + self._job.settings.busy_timeout_ms / 2000
         with self._manager.phase("waiting for verify"):
             while not (is_over() or self._marks.has("give-up")):
@@ -269,10 +286,12 @@ class _VerifyObserver(StepObserver):
     def _put_start(self, step: int) -> None:
         if not self._is_leader:
             return
-        if (autosave := self._job.saves.automatic) is not None and autosave.writes_states:
+        autosave = self._job.saves.automatic
+        if autosave is not None and autosave.writes_states:
             self._marks.put("autosaves")
-        if (absent := self._absent()) and absent[1]["group"] == ALL:
-            self._marks.put(f"resumed-{absent[0]}", step)
+        absent = self._absent()
+        if absent is not None and absent.victim == ALL:
+            self._marks.put(f"resumed-{absent.number}", step)
 
     def _put_weights(self, name: str) -> None:
         if self._is_leader and not self._marks.has(name):

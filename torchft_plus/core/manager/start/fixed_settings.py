@@ -38,19 +38,19 @@ logger = get_logger("core.manager.start.fixed_settings", former="manager.start.f
 FORMAT = 1
 _LAYOUT = "layout"
 _NAMED = 4
+"""The most changes that a refusal names."""
 _MOST_CHARS = 80
 _as_built: weakref.WeakKeyDictionary[object, dict[str, str]] = weakref.WeakKeyDictionary()
 """The values of the optimizers and schedulers that have since loaded a checkpoint."""
 _originals: weakref.WeakKeyDictionary[object, list[dict[str, Any]]] = weakref.WeakKeyDictionary()
+"""The copies that ``keep_built`` has made. Unlike ``_as_built``, they hold the values themselves and not their texts."""
 
 
 @functools.cache
 def watch_loads() -> None:
     """From now on, keep the values of each optimizer and scheduler before a checkpoint overwrites them."""
-    for kind in {
-        Optimizer,
-        *(candidate for candidate in vars(lr_scheduler).values() if _is_scheduler_class(candidate)),
-    }:
+    schedulers = [candidate for candidate in vars(lr_scheduler).values() if _is_scheduler_class(candidate)]
+    for kind in {Optimizer, *schedulers}:
         if "load_state_dict" in vars(kind):
             kind.load_state_dict = _keeping(kind.load_state_dict)
 
@@ -114,7 +114,10 @@ def schedulers_in(state: StateRegistry) -> list[LRScheduler]:
 
 
 def keep_built(owner: Optimizer | LRScheduler) -> None:
-    """Call before a load. The first call counts, unless an unused optimizer has got a scheduler since."""
+    """Copy the values with which ``owner`` was built. Call before a load.
+
+    The first call counts, unless an unused optimizer has got a scheduler since.
+    """
     tables = owner.param_groups if isinstance(owner, Optimizer) else [vars(owner)]
     if kept := _originals.get(owner):
         # Accelerate loads an optimizer's own state, to move it to the device.

@@ -62,7 +62,10 @@ def naming_the_wait(settings: Settings, awaited: str) -> Generator[None]:
 
 
 def _is_left_to_rank_0(address: str) -> bool:
-    """A store whose address the script has passed is the script's own, and may start later."""
+    """Return whether rank 0 must start the store at ``address`` if nothing serves it.
+
+    A store whose address the script has passed is the script's own, and may start later.
+    """
     is_master = address == f"{os.environ.get('MASTER_ADDR')}:{os.environ.get('MASTER_PORT')}"
     return is_master and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
 
@@ -72,7 +75,7 @@ def _serve(host: str, port: int, timeout: timedelta) -> None:
         listener = _listen(host, port)
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
-            return
+            return  # It is served already.
         raise
     # With multi_tenant, a later init_process_group shares this server.
     _served[:] = [
@@ -94,10 +97,10 @@ def _listen(host: str, port: int) -> socket.socket:
         is_loopback = ipaddress.ip_address(host).is_loopback
     except ValueError:
         is_loopback = False
-    both = not is_loopback and socket.has_dualstack_ipv6()
+    is_dual_stack = not is_loopback and socket.has_dualstack_ipv6()
     return socket.create_server(
         (host if is_loopback else "", port),
-        family=socket.AF_INET6 if both or ":" in host else socket.AF_INET,
+        family=socket.AF_INET6 if is_dual_stack or ":" in host else socket.AF_INET,
         backlog=socket.SOMAXCONN,
-        dualstack_ipv6=both,
+        dualstack_ipv6=is_dual_stack,
     )

@@ -33,7 +33,7 @@ _PLACE = _ending_in(
     "replica|group|(replica|group).(id|index|rank|size)|(num.)?(replicas|groups)|(local|node).rank"
 )
 _OPTIONS = ("lr", "betas", "eps", "weight_decay", "momentum")
-"""Others, such as ``fused``, may depend on a group's hardware."""
+"""The optimizer's options that count. Others, such as ``fused``, may depend on a group's hardware."""
 
 
 def describe(
@@ -42,9 +42,9 @@ def describe(
     """Return this group's identity. ``groups`` is the number of groups that share the data, if it is known."""
     given = _given()
     traits = _traits_of_command(given)
-    traits[run_traits.INNER_OPTIMIZER if windowed else run_traits.OPTIMIZER] = _digest(
-        (traits[run_traits.RATE], [*map(_options, optimizers)])
-    )
+    options = [_options(optimizer) for optimizer in optimizers]
+    optimizer_trait = run_traits.INNER_OPTIMIZER if windowed else run_traits.OPTIMIZER
+    traits[optimizer_trait] = _digest((traits[run_traits.RATE], options))
     if groups is not None:
         traits[run_traits.GROUPS] = _digest(groups)
     if settings.has_watchdog:
@@ -59,9 +59,9 @@ def is_among(late: Sequence[str], replica_id: str) -> bool:
     if not late:
         return False
     launch, attempt = _torchrun()
-    return (attempt > 0 and launch in late) or run_traits.restart_key(
-        replica_id, _traits_of_command(_given())
-    ) in late
+    if attempt > 0 and launch in late:
+        return True
+    return run_traits.restart_key(replica_id, _traits_of_command(_given())) in late
 
 
 def _given() -> list[tuple[str, str]]:
@@ -109,7 +109,8 @@ def _working_folder() -> str:
 
 def _options(optimizer: Optimizer) -> list[str]:
     """Return the constructor's numbers. Unlike those of ``param_groups``, no scheduler or checkpoint changes them."""
-    values = map(getattr(optimizer, "defaults", dict[str, object]()).get, _OPTIONS)
+    defaults = getattr(optimizer, "defaults", dict[str, object]())
+    values = [defaults.get(name) for name in _OPTIONS]
     return [
         type(optimizer).__name__,
         *(repr(value) for value in values if type(value) in (int, float, tuple)),

@@ -11,7 +11,7 @@ from torchft_plus.core.state.model.manifest import PIECE_BYTES
 from torchft_plus.core.state.model.registry import StateRegistry
 
 _BY_HAND = "device, within a step: two copies of the gradients passed to Manager.allreduce"
-_VERSION = "host (device if it has headroom), as a donor: each of up to 2 versions; it grows with the optimizer's state"
+_SNAPSHOT = "host (device if it has headroom), as a donor: each of up to 2 versions; it grows with the optimizer's state"
 _RECORD = "host (device if it has headroom), as a joiner: each recorded step, up to catch_up_max_mb = {:.0f}"
 
 
@@ -22,15 +22,17 @@ def memory_table(
     reduced = [parameter for reduction in reductions for _, parameter in reduction.reduced_parameters()]
     stepped = [
         parameter
-        for each in state.optimizers()
-        for group in each.param_groups
+        for optimizer in state.optimizers()
+        for group in optimizer.param_groups
         for parameter in group["params"]
     ]
     parameters = sum(local_part(parameter.detach()).numel() for parameter in reduced or stepped)
-    rows: Counter[str] = Counter() if reductions else Counter({_BY_HAND: 2 * state.gradient_bytes()})
+    rows: Counter[str] = Counter()
+    if not reductions:
+        rows[_BY_HAND] = 2 * state.gradient_bytes()
     for reduction in reductions:
         rows.update(reduction.memory_bytes())
-    rows[_VERSION] = sum(entry.local.nbytes for _, entry in state.snapshot().entries)
+    rows[_SNAPSHOT] = sum(entry.local.nbytes for _, entry in state.snapshot().entries)
     rows[_RECORD.format(catch_up_max_bytes / 1e6)] = state.gradient_bytes()
     lines = [
         f"{size / 1e6:10.1f} MB {size / max(1, parameters):6.2f} B/parameter  {use}"

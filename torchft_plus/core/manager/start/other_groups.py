@@ -32,14 +32,18 @@ def sign_of_other_groups(env: Mapping[str, str], world_size: int) -> str:
     if names or env.get(_GROUPS, "1") != "1":
         name = min(names, default=_GROUPS)
         return f"{name} is {env[name]!r}"
-    if _GROUPS in env or not (sign := next(_signs_of_scheduler(env, world_size), "")):
+    if _GROUPS in env:
+        return ""  # It is 1, which overrides what the scheduler suggests.
+    sign = next(_signs_of_scheduler(env, world_size), "")
+    if not sign:
         return ""
     return f"{sign} (if this job has only one group, set {_GROUPS}=1)"
 
 
 def _signs_of_scheduler(env: Mapping[str, str], world_size: int) -> Iterator[str]:
     def count(name: str) -> int:
-        return int(text) if (text := env.get(name, "")).isdecimal() else 0
+        text = env.get(name, "")
+        return int(text) if text.isdecimal() else 0
 
     yield from (f"{name} is {env[name]!r}" for name in _OF_AN_ARRAY if name in env)
     yield from (f"{name} is {env[name]!r}" for name in _INDEXES_FROM_ONE if count(name))

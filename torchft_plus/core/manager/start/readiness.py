@@ -30,7 +30,9 @@ logger = get_logger("core.manager.start.readiness", former="manager.manager")
 
 
 def report_ready(job: JobServices, runtime: Runtime, data_groups: Callable[[], int | None]) -> None:
-    """Call on all ranks, once everything is registered and loaded. A standby waits here until it takes over.
+    """Check this rank's set-up, and tell its leader that it is ready for a quorum.
+
+    Call on all ranks, once everything is registered and loaded. A standby waits here until it takes over.
 
     Args:
         job, runtime: the Manager's.
@@ -80,7 +82,8 @@ def _refuse_unregistered(job: JobServices) -> None:
                 'that restarts would not receive them: call manager.state.register_module("model", model) '
                 "before the first step"
             )
-    if (name := job.state.expanded()) is not None:
+    name = job.state.expanded()
+    if name is not None:
         raise RegistrationError(
             f"tensor {name!r} was expanded, so its elements share memory and a restarted group could not receive it:"
             " create it with .clone(), or register it as a buffer with persistent=False"
@@ -99,8 +102,8 @@ def _ready_report(job: JobServices, runtime: Runtime) -> pb.RankReady:
         *(reduction.digest() for reduction in runtime.loop.reductions),
         common_policy(batch).SerializeToString().hex(),
     ]
-    if (settings := runtime.settings).on_spike == "skip":
-        parts.append(f"skips spikes above {float(settings.spike_factor)}")
+    if runtime.settings.on_spike == "skip":
+        parts.append(f"skips spikes above {float(runtime.settings.spike_factor)}")
     return pb.RankReady(
         initial_digest=initial_digest,
         layout_digest=xxhash.xxh3_64("\n".join(parts).encode()).hexdigest(),

@@ -29,12 +29,13 @@ def check(settings: Settings) -> None:
     """
     if settings.on_program_change != "refuse":
         return
-    if not (folder := os.environ.get(FINGERPRINTS_VARIABLE) or os.environ.get(ENVIRONMENT_VARIABLE)):
+    folder = os.environ.get(FINGERPRINTS_VARIABLE) or os.environ.get(ENVIRONMENT_VARIABLE)
+    if not folder:
         raise SettingsError(f"{_KEY} needs a folder that all groups share: set {ENVIRONMENT_VARIABLE}")
     own = fingerprint()
     path = Path(folder, f"program.{settings.version}.json")
     try:
-        first = _first(path, own)
+        first = _first_fingerprint(path, own)
     except (OSError, ValueError) as error:
         raise SettingsError(f"{_KEY} cannot keep the run's first program in {path}: {error}") from error
     if changed := changed_parts(first, own):
@@ -51,7 +52,8 @@ def report(settings: Settings, events: EventLog) -> None:
             events.emit("program", parts=parts, version=settings.version)
 
 
-def _first(path: Path, own: Mapping[str, str]) -> dict[str, str]:
+def _first_fingerprint(path: Path, own: Mapping[str, str]) -> dict[str, str]:
+    """Return the fingerprint in ``path``. The first rank that finds none writes its ``own``."""
     if not path.exists():
         partial = path.with_suffix(f".{uuid.uuid4().hex}.tmp")
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -65,6 +67,7 @@ def _first(path: Path, own: Mapping[str, str]) -> dict[str, str]:
 
 
 def _pieces(parts: Mapping[str, str]) -> Iterator[dict[str, str]]:
+    """Divide a fingerprint into pieces that each fit into one event."""
     piece: dict[str, str] = {}
     size = 0
     for name, value in parts.items():

@@ -31,6 +31,7 @@ class StateSettings:
     hosts: tuple[str, ...]
     """The addresses that serve the state. If the first was chosen automatically, a second is the joiners' fallback."""
     why: str
+    """Why the first address was chosen, for the log."""
     network: str
     """The name and speed of the first address's interface."""
     transport: PieceTransport | None
@@ -46,8 +47,10 @@ class StateSettings:
         """Resolve the settings for this host. Raise SettingsError if one is invalid."""
         try:
             local_rank = int(environment.get("LOCAL_RANK", settings.group_rank))
-            if gpu is None and environment.get(VARIABLE) and (gpus := torch.cuda.device_count()):
-                gpu = torch.device("cuda", local_rank % gpus)  # The script has not chosen its GPU yet.
+            if gpu is None and environment.get(VARIABLE):
+                gpus = torch.cuda.device_count()
+                if gpus:
+                    gpu = torch.device("cuda", local_rank % gpus)  # The script has not chosen its GPU yet.
             hosts, why = _hosts(settings, gpu, settings.state_interfaces, local_rank, environment)
             return cls(
                 hosts,
@@ -104,6 +107,7 @@ def _hosts(
     local_rank: int,
     environment: Mapping[str, str],
 ) -> tuple[tuple[str, ...], str]:
+    """Return the fields ``hosts`` and ``why``. ``names`` are the setting ``state_interfaces``."""
     if names:
         name = names[local_rank % len(names)]
         try:
@@ -122,6 +126,7 @@ def _hosts(
 
 
 def _catch_up_max_bytes(limit_mb: float | None, local_ranks: int) -> int:
+    """Return the limit for a rank's recorded steps. By default, a host's ranks share a quarter of its memory."""
     if limit_mb is None:
         return _host_memory_bytes() // 4 // max(1, local_ranks)
     return math.ceil(1e6 * limit_mb)

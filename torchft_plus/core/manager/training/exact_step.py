@@ -38,6 +38,7 @@ class ExactStep:
         self._attached = attached
         self._ranks = ranks
         self._weights: list[float] = []
+        """The weight of each accumulation that this rank has added in the running step."""
         self._norms: dict[int, tuple[torch.Tensor, float]] = {}
         """The norm of this rank's mean gradient, and its weight, for each micro-batch of the running step."""
         self.numbers: dict[str, list[float | torch.Tensor]] = {}
@@ -54,7 +55,8 @@ class ExactStep:
         self.numbers = {}
         if not policy.shards:
             raise UnsupportedLoopError(f"{conflicts.ELASTIC.message}: {_LOOPS}")
-        if policy.max_micro_batches or not (policy.top_up or policy.wait):
+        may_be_short = policy.max_micro_batches > 0 or not (policy.top_up or policy.wait)
+        if may_be_short:
             raise UnsupportedLoopError(conflicts.SHORT_STEPS.message)
         on_gpu = any(
             parameter.is_cuda
@@ -69,19 +71,23 @@ class ExactStep:
 
     def add_accumulation(self, microbatch: int, unit: float, weight: float) -> None:
         """Move ``unit`` times the gradients into the sums, and add the accumulation's ``weight``, which must be positive."""
-        if norms := [norm for reducer in self._reducers() for norm in reducer.add_exactly(unit)]:
+        norms = [norm for reducer in self._reducers() for norm in reducer.add_exactly(unit)]
+        if norms:
             together = torch.stack([norm.to(norms[0].device) for norm in norms])
-            self._norms[microbatch] = together.square().sum().sqrt() * (unit / weight), weight
+            norm_of_mean = together.square().sum().sqrt() * (unit / weight)
+            self._norms[microbatch] = (norm_of_mean, weight)
         self._weights.append(weight)
 
     def microbatch_norms(self) -> list[pb.ShardNorm]:
         """Return the norm of each accumulation. An overflow is no spike if a ``GradScaler`` handles it."""
         is_checked = all(reducer.check_finite for reducer in self._reducers())
-        return [
-            pb.ShardNorm(shard=microbatch, norm=math.inf if math.isnan(number) else number, weight=weight)
-            for microbatch, (norm, weight) in self._norms.items()
-            if math.isfinite(number := float(norm)) or is_checked
-        ]
+        reports: list[pb.ShardNorm] = []
+        for microbatch, (norm, weight) in self._norms.items():
+            number = float(norm)
+            if math.isfinite(number) or is_checked:
+                number = math.inf if math.isnan(number) else number
+                reports.append(pb.ShardNorm(shard=microbatch, norm=number, weight=weight))
+        return reports
 
     def check(self, weight: float, has_own_reductions: bool) -> None:
         """Check a step before its vote, in which this rank has ``weight``.
@@ -118,7 +124,7 @@ class ExactStep:
                 scalars[key] = value
         # A group's weight is the mean of its ranks' weights. Without an accumulation there is no gradient to divide.
         total_weight = join_sum(bins.pop(_WEIGHT, {}), self._ranks) or total_weight
-        return total_weight, scalars | {name: join_sum(some) for name, some in bins.items()}
+        return total_weight, scalars | {name: join_sum(digits) for name, digits in bins.items()}
 
     def _reducers(self) -> list[GradientReducer]:
         return [attachment for attachment in self._attached if isinstance(attachment, GradientReducer)]

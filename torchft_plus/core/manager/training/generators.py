@@ -17,12 +17,14 @@ _FIRST_STEPS = 8
 class GlobalGenerators:
     """Makes stochastic rounding and gradient noise survive a recovery without a replay. Training thread only.
 
-    Such groups stay equal only because their generators are equal. A group takes a donor's state only for a generator that
-    has the same seed, so groups that the script seeds differently never come to share their random numbers.
+    Groups whose updates draw random numbers stay equal only because their generators are equal. A group takes a donor's
+    state only for a generator that has the same seed, so groups that the script seeds differently never come to share
+    their random numbers.
     """
 
     def __init__(self) -> None:
         self._updates = 0
+        """The number of calls of ``update_begins``."""
         self._before: dict[str, tuple[int, torch.Tensor]] = {}
         """The seed and the state of each generator before a watched update."""
         self._drawn: set[str] = set()
@@ -30,6 +32,7 @@ class GlobalGenerators:
         self._at_boundary: dict[str, tuple[int, int, torch.Tensor]] = {}
         """For those, the step, the seed and the state at the last boundary."""
         self._received: Mapping[str, Any] = {}
+        """A donor's states, from ``set_values`` until ``caught_up``."""
 
     def update_begins(self) -> None:
         """Start watching the update of a committed step, if it is one of the first or its number is a power of two."""
@@ -62,7 +65,9 @@ class GlobalGenerators:
         self._received = {}
         for name, generator in _generators().items():
             theirs = received.get(name)
-            if theirs and (theirs["step"], theirs["seed"]) == (step, str(generator.initial_seed())):
+            if not theirs:
+                continue
+            if (theirs["step"], theirs["seed"]) == (step, str(generator.initial_seed())):
                 generator.set_state(torch.tensor(list(theirs["state"]), dtype=torch.uint8))
                 self._drawn.add(name)
 

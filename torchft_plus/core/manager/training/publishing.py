@@ -1,4 +1,4 @@
-"""Decides at which moments a rank's weights are a committed state that may be published."""
+"""Decides when a rank's weights are a committed state that may be published."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Publishing:
         self._caught_up_step: int | None = None
         """The step of the state that this group last received from others, or of the skipped steps after it."""
         self._begun_at: Head | None = None
-        """The head at which the last step began."""
+        """The head at which the last step began. None while ``step_begins`` publishes, when the buffers are the head's."""
         self._first_quorum_id = 0
         """The quorum in which this process began its first step; the same on all ranks. 0 until then."""
 
@@ -74,14 +74,16 @@ class Publishing:
 
     def step_begins(self, skipped: bool) -> None:
         """Publish what is due. ``skipped`` means that the last step had no update."""
-        if not self._first_quorum_id and (quorum := self._runtime.loop.core.quorum) is not None:
-            self._first_quorum_id = quorum.quorum_id
-        if skipped and self._caught_up_step == self._runtime.loop.core.head.step - 1:
+        core = self._runtime.loop.core
+        if not self._first_quorum_id and core.quorum is not None:
+            self._first_quorum_id = core.quorum.quorum_id
+        if skipped and self._caught_up_step == core.head.step - 1:
+            # The state is still the received one, so this group's first own update is yet to come.
             self.caught_up()
         self._begun_at = None
         for publisher in self._publishers.values():
             publisher.step_begins(recovered=self._caught_up_step is not None)
-        self._begun_at = self._runtime.loop.core.head
+        self._begun_at = core.head
 
     def close(self) -> None:
         """Close all publishers."""
@@ -89,10 +91,10 @@ class Publishing:
             publisher.close()
 
     def _before_step(self) -> Iterable[tuple[torch.Tensor, torch.Tensor]]:
-        """Until the running step is committed, return the buffers with the copies kept for its rollback."""
-        return (
-            self._runtime.state.kept_at_boundary() if self._begun_at == self._runtime.loop.core.head else ()
-        )
+        """Return the buffers with the copies kept for the running step's rollback, or nothing once it is committed."""
+        if self._begun_at != self._runtime.loop.core.head:
+            return ()
+        return self._runtime.state.kept_at_boundary()
 
     def _committed(self) -> Head | None:
         """Return the head if the state is known to be the head's (rules M15 and M17)."""
@@ -101,4 +103,6 @@ class Publishing:
             return None
         # The first update after an exact recovery is checked only in the next step, unless nobody else could check it.
         on_trial = core.check_comes and self._caught_up_step == core.head.step - 1
-        return None if on_trial and core.quorum.replica_world_size > 1 else core.head
+        if on_trial and core.quorum.replica_world_size > 1:
+            return None
+        return core.head

@@ -16,6 +16,7 @@ logger = get_logger("core.manager.training.readers", former="manager.training.re
 
 MAX_STATE_BYTES = 1 << 20
 SHORT_SEEK_STEPS = 2
+"""A successor whose last seek began at most this many steps ago seeks the rest on the training thread."""
 
 
 class ReaderState(NamedTuple):
@@ -61,18 +62,21 @@ class Readers:
         self.states: dict[str, ReaderState] = {}
         """The reader states as of the last committed step."""
         self._thread: threading.Thread | None = None
-        self._moving = False
+        self._is_seeking = False
+        """A background seek is running, so no reader may be asked for a plan. The seek thread clears it when it ends."""
         self._sought_at: int | None = None
         """For a successor, the step at which the last seek began."""
         self._failure: Exception | None = None
+        """What a background seek has raised. It is never cleared."""
         self._too_large: set[str] = set()
+        """The names of the states for which the warning about their size was logged."""
 
     def get_values(self) -> dict[str, list[Any]]:
-        """``states`` as plain values."""
+        """Return ``states`` as plain values."""
         return {name: list(state) for name, state in sorted(self.states.items())}
 
     def set_values(self, values: Mapping[str, Sequence[Any]]) -> None:
-        """Inverse of ``get_values``."""
+        """Replace ``states`` by a result of ``get_values``."""
         self.states = as_reader_states(values)
 
     def unsent_states(self, senders: int) -> list[pb.ReaderState]:
@@ -122,24 +126,28 @@ class Readers:
         Raises:
             Exception: Whatever a reader raised while seeking.
         """
-        if self._moving:
+        if self._is_seeking:
             return False
         if self._failure is not None:
             raise self._failure
         plans = self._plans()
-        before = self._sought_at
-        if plans and successor_step is not None:
+        if not plans:
+            return True
+        if successor_step is not None:
+            last_step = self._sought_at
             self._sought_at = successor_step
-            if before is not None and successor_step - before <= SHORT_SEEK_STEPS:
+            was_short = last_step is not None and successor_step - last_step <= SHORT_SEEK_STEPS
+            if was_short:
                 for seek in plans:
                     seek()
                 return True
-        if plans:
-            device = torch.accelerator.current_device_index() if torch.cuda.is_initialized() else None
-            self._moving = True
-            self._thread = threading.Thread(target=self._move, args=(plans, device), name="seek", daemon=True)
-            self._thread.start()
-        return not plans
+        device = torch.accelerator.current_device_index() if torch.cuda.is_initialized() else None
+        self._is_seeking = True
+        self._thread = threading.Thread(
+            target=self._seek_in_background, args=(plans, device), name="seek", daemon=True
+        )
+        self._thread.start()
+        return False
 
     def close(self, timeout_ms: int) -> None:
         """Wait at most ``timeout_ms`` for a running seek."""
@@ -147,18 +155,19 @@ class Readers:
             self._thread.join(timeout_ms / 1000)
 
     def _plans(self) -> list[Callable[[], None]]:
-        return [seek for reader in self.all if (seek := reader.plan_seek()) is not None]
+        """Return a function for each reader that must seek."""
+        plans = [reader.plan_seek() for reader in self.all]
+        return [seek for seek in plans if seek is not None]
 
-    def _move(self, plans: list[Callable[[], None]], device: int | None) -> None:
+    def _seek_in_background(self, plans: list[Callable[[], None]], device: int | None) -> None:
         try:
             if device is not None:
-                torch.accelerator.set_device_index(
-                    device
-                )  # A loader pins memory for the device of its thread.
+                # A loader pins memory for the device of its thread.
+                torch.accelerator.set_device_index(device)
             for seek in plans:
                 seek()
         except Exception as error:  # noqa: BLE001 - raised on the training thread
             self._failure = error
         finally:
-            self._moving = False
+            self._is_seeking = False
             self._wake()

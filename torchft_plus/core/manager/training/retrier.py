@@ -17,7 +17,7 @@ from torchft_plus.core.manager.control.system import System
 
 logger = get_logger("core.manager.training.retrier", former="manager.training.retrier")
 
-LOOK_MS = 1_000
+POLL_MS = 1_000
 """The interval at which an idle retrier checks that the control thread is alive. A mailbox turn wakes it earlier."""
 
 
@@ -59,6 +59,5 @@ class Retrier:
         while not self._closing:
             mark = self._mailbox.mark_turn()
             deadline_ms = self._retry()
-            self._mailbox.wait_turn(
-                mark, LOOK_MS if deadline_ms is None else deadline_ms - int(1000 * self._system.now_s())
-            )
+            wait_ms = POLL_MS if deadline_ms is None else deadline_ms - int(1000 * self._system.now_s())
+            self._mailbox.wait_turn(mark, wait_ms)

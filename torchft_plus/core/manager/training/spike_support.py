@@ -17,7 +17,7 @@ _KEY = "spike_history"
 
 
 class NormHistory:
-    """The history that the newest commit has brought. The rank sends it with its reports, and saves it."""
+    """Holds the history of gradient norms from the newest commit. The rank sends it with its reports, and saves it."""
 
     def __init__(self) -> None:
         self.newest = pb.NormHistory()
@@ -33,7 +33,7 @@ class NormHistory:
         return {_KEY: [last.steps, last.peak, last.earlier_peak, last.in_a_row]} if last.steps else {}
 
     def set_values(self, values: Mapping[str, Any]) -> None:
-        """Inverse of ``get_values``. The entry is optional.
+        """Load the result of ``get_values``. The entry is optional.
 
         Raises:
             StateError: it is damaged.
@@ -68,4 +68,9 @@ def prepare_reductions(attached: Sequence[AttachedReduction], on_spike: str) -> 
             'optimization, where no gradient is left out of a step: use bf16, or set on_spike = "report"'
         )
     for reducer in reducers:
-        reducer.measure_norms(None if on_spike == "off" else "all" if on_spike == "skip" else "sample")
+        if on_spike == "off":
+            reducer.measure_norms(None)
+        elif on_spike == "skip":
+            reducer.measure_norms("all")
+        else:
+            reducer.measure_norms("sample")

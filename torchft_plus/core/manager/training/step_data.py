@@ -61,15 +61,17 @@ class StepData:
         self.iteration = LoopPhase()
         """The phase of a loop over ``Manager.steps``."""
         self._phases = [self.iteration]
+        """``iteration``, and the phase of each data source that has one."""
         self._own: dict[str, int] = {}
         """Positions after the running step."""
         self._is_spare = False
-        """A spare's loader follows the positions of the others, but it has no samples to skip."""
+        """Whether this group was a spare in the step. Its loader follows the others' positions, but skips no samples."""
 
     def add(self, data: DataOfSteps) -> None:
         """Add a data source."""
         self._all.append(data)
-        if isinstance(phase := getattr(data, "_phase", None), LoopPhase):
+        phase = getattr(data, "_phase", None)
+        if isinstance(phase, LoopPhase):
             self._phases.append(phase)
 
     def __bool__(self) -> bool:
@@ -98,23 +100,26 @@ class StepData:
             self._own.update(data.positions())
         self._is_spare = loop.core.is_spare
         outcome = loop.finish(scalars, self._own, reader_states, self.loop_phase())
-        for data_phase in self._phases:
-            if data_phase.steps is not None and not outcome.top_up:
-                data_phase.steps += 1
-        if not outcome.top_up:
-            for data in self._all:
-                data.step_ended()
+        if outcome.top_up:
+            return outcome  # The step is still open.
+        for phase in self._phases:
+            if phase.steps is not None:
+                phase.steps += 1
+        for data in self._all:
+            data.step_ended()
         return outcome
 
     def loop_phase(self) -> int:
         """Return how many steps the loop has finished since it drew its batch."""
-        phase = min((one.steps for one in self._phases if one.steps is not None), default=0)
-        return phase if phase < MAX_LOOP_PHASE else 0
+        steps = min((phase.steps for phase in self._phases if phase.steps is not None), default=0)
+        return steps if steps < MAX_LOOP_PHASE else 0
 
     def commit(self, outcome: StepOutcome) -> None:
         """Advance the positions by a committed step. Log the samples whose gradients were not applied."""
+        is_unused = outcome.skipped or not outcome.contributed
         for name, end in self._own.items():
-            is_skipped = outcome.positions.get(name) == end and (outcome.skipped or not outcome.contributed)
+            has_advanced = outcome.positions.get(name) == end
+            is_skipped = has_advanced and is_unused
             if is_skipped and not self._is_spare and counts_samples(name):
                 start = self.positions.get(name, 0)
                 self._events.emit("samples_skipped", step=outcome.head.step, data=name, start=start, end=end)
@@ -124,6 +129,7 @@ class StepData:
 
     def _abstention(self) -> str | None:
         for data in self._all:
-            if (reason := data.abstention()) is not None:
+            reason = data.abstention()
+            if reason is not None:
                 return reason
         return None

@@ -26,7 +26,12 @@ class StepMeter:
         """With a constant batch, the time spent on this step's micro-batches."""
         self.inner_steps = 0
         self._since_s: float | None = None
+        """The time of the last commit, minus the script's total wait until then. None if this step is not measured.
+
+        ``fill`` subtracts the script's new total, which leaves only the wait within this step.
+        """
         self._paused_s: float | None = None
+        """The start of the running pause, or the last commit if that is later. None outside a pause."""
 
     def restart(self, script_waited_s: float) -> None:
         """Start measuring at a commit. ``script_waited_s`` is the script's total wait for ``allreduce`` results."""
@@ -53,7 +58,8 @@ class StepMeter:
         """Add the measurements to ``report``. Call after posting, which has waited for the device."""
         if self._since_s is None or self._paused_s is not None:
             return
-        report.own_us = max(1, round(1e6 * (self.now_s() - self._since_s - self.waited_s - script_waited_s)))
+        own_s = self.now_s() - self._since_s - self.waited_s - script_waited_s
+        report.own_us = max(1, round(1e6 * own_s))  # 0 stands for no measurement.
         if self.compute_s:
             report.compute_us = max(1, round(1e6 * self.compute_s))
         if self.inner_steps:

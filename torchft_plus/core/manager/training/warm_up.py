@@ -24,18 +24,17 @@ def without_trace(models: Sequence[nn.Module]) -> Generator[None]:
     for parameter in gradients:
         parameter.grad = None
     try:
-        with torch.random.fork_rng(
-            devices=[torch.cuda.current_device()] if torch.cuda.is_initialized() else []
-        ):
+        devices = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []
+        with torch.random.fork_rng(devices=devices):
             yield
     finally:
         for parameter, gradient in gradients.items():
             parameter.grad = gradient
         with torch.no_grad():
             for module, name, buffer, saved in buffers:
-                now = getattr(module, name, None)
+                current = getattr(module, name, None)
                 # A buffer that has changed its shape is a cache, whose owner may remember the new size.
-                if isinstance(now, torch.Tensor) and now.shape == saved.shape == buffer.shape:
+                if isinstance(current, torch.Tensor) and current.shape == saved.shape == buffer.shape:
                     # If elements share memory, nothing can have written to the buffer in place.
                     is_unwritable = buffer.layout is torch.strided and is_expanded(buffer)
                     setattr(module, name, buffer if is_unwritable else buffer.copy_(saved))
