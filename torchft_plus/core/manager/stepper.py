@@ -35,8 +35,8 @@ from torchft_plus.core.manager.training.outcome import (
     StepPlan,
     left_after,
 )
-from torchft_plus.core.manager.training.pace import Pace
 from torchft_plus.core.manager.training.publishing import Publishing
+from torchft_plus.core.manager.training.step_meter import Pace
 from torchft_plus.core.process import imported
 from torchft_plus.core.state.joiner.fetch import FetchReport
 from torchft_plus.core.state.model.registry import attributes_of

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from torchft_plus.core.manager.training.healing import REPLAY_SHARE, Healing
-from torchft_plus.core.manager.training.pace import Pace
+from torchft_plus.core.manager.training.step_meter import Pace
 
 
 def _step(pace: Pace, start: float, compute: tuple[float, float]) -> None:

@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
+import sys
+
+import torch.distributed as dist
+
+from lighthouse.common import exit_status
 from lighthouse.common.messages import Finish
 from torchft_plus.core.device.usage import peak_usage
-from torchft_plus.core.manager.end import closing_verdict, finish_report, given_up, process_end
+from torchft_plus.core.manager.end import closing_verdict, finish_report, process_end
 from torchft_plus.core.manager.job.exits.exits import Exits
+from torchft_plus.core.manager.job.group.rendezvous import Rendezvous
 from torchft_plus.core.manager.job.services import JobServices
 from torchft_plus.core.manager.runtime import Runtime
 from torchft_plus.core.manager.stepper import Stepper
@@ -72,9 +79,10 @@ class RankEnd:
             finish_report.send(self._runtime.settings, finish)
 
     def _fail_if_given_up(self) -> None:
+        """Make the process fail if this group has left because no usable quorum exists (rule L18)."""
         # A group that has not left has taken its last step all the same.
         if self._runtime.mailbox.failure and self._loop.core.ended:
-            given_up.fail_at_exit(self._runtime.mailbox.failure, self._job.parts.get(Exits).ranks_at_exit)
+            _exit_with_try_again(self._runtime.mailbox.failure, self._job.parts.get(Exits).ranks_at_exit)
 
     def _prepare_verdict(self, has_finished: bool) -> None:
         role = self._job.writer.role
@@ -113,3 +121,23 @@ class RankEnd:
                 exiting=at_exit or self._job.end.is_unwinding,
                 **peak_usage(),
             )
+
+
+def _exit_with_try_again(reason: str, ranks: Rendezvous | None) -> None:
+    """Make the process print the reason last, and exit with ``TRY_AGAIN`` after a barrier with the other ``ranks``.
+
+    Scripts and frameworks catch ``GracefulExit`` in order to save, and then return. Status 0 would pass that for a
+    finished run.
+    """
+    message = f"torchft-plus: the run has not finished, and can be started again: {reason}"
+
+    def last_act() -> int:
+        if ranks is not None:
+            # When the first rank fails, torchrun ends the others, which may still be saving.
+            with contextlib.suppress(dist.DistError):
+                ranks.barrier_before_exit()
+        with contextlib.suppress(OSError, ValueError):
+            print(message, file=sys.stderr, flush=True)
+        return exit_status.TRY_AGAIN
+
+    process_end.fail_at_exit(last_act)

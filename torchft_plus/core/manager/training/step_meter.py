@@ -1,8 +1,4 @@
-"""Measures a rank's own time in each step: the time since the last commit, without ``busy`` blocks and waits for other groups.
-
-The clock is the host's. Kernels that are still queued when a script waits for an ``allreduce`` count as waiting. So does
-the time until a result arrives for which the script polls or holds a future.
-"""
+"""Times a rank's steps: its own work for the leader (``StepMeter``), and its spare time for a replay (``Pace``)."""
 
 from __future__ import annotations
 
@@ -12,7 +8,11 @@ from torchft_plus.pb import peer_pb2 as pb
 
 
 class StepMeter:
-    """The measurements of one rank, which its leader combines (``protocol/speeds.py``). Training thread only.
+    """Measures a rank's own time in each step, which its leader combines (``protocol/speeds.py``). Training thread only.
+
+    That is the time since the last commit, without ``busy`` blocks and waits for other groups. The clock is the host's.
+    Kernels that are still queued when a script waits for an ``allreduce`` count as waiting. So does the time until a
+    result arrives for which the script polls or holds a future.
 
     Args:
         now_s: Returns monotonic seconds.
@@ -64,3 +64,35 @@ class StepMeter:
             report.compute_us = max(1, round(1e6 * self.compute_s))
         if self.inner_steps:
             report.inner_steps = self.inner_steps
+
+
+class Pace:
+    """Measures how much of the last step was spare. All ``now`` arguments are seconds on the same clock.
+
+    A trainer that skips forward and backward while catching up, as TorchTitan's does, has nearly the whole step to
+    spare. One that computes anyway has only the time that it waits for the other groups.
+    """
+
+    def __init__(self) -> None:
+        self.spare_ms = 0.0
+        """The time not spent computing in the last complete step; 0 before the first."""
+        self._began: float | None = None
+        self._compute_began: float | None = None
+        self._computed_s = 0.0
+
+    def step_begins(self, now: float) -> None:
+        """Record a call of ``start_step``."""
+        if self._began is not None:
+            self.spare_ms = 1000 * max(0.0, now - self._began - self._computed_s)
+        self._began = now
+        self._computed_s = 0.0
+
+    def compute_begins(self, now: float) -> None:
+        """Record the start of forward and backward."""
+        self._compute_began = now
+
+    def compute_ends(self, now: float) -> None:
+        """Record a call of ``finish_step``."""
+        if self._compute_began is not None:
+            self._computed_s += now - self._compute_began
+            self._compute_began = None
