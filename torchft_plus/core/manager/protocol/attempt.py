@@ -21,12 +21,18 @@ class RoundMessages:
     """The messages of one (step, round). They may arrive before this member has reached that round."""
 
     blocks: dict[int, pb.ControlBlock] = field(default_factory=dict[int, pb.ControlBlock])
+    """By replica rank. In a tree it has only this member's own block, because the others arrive as a tally."""
     complete: list[pb.ControlBlock] | None = None
-    """The blocks of all members, or in a tree of all cohorts."""
+    """The blocks of all members, or in a tree of all cohorts. None until all have arrived."""
     posted: int = 0
-    """Other members that are known to have sent their blocks. A bitmask of replica ranks, like the next two fields."""
+    """Other members that are known to have sent their blocks.
+
+    This field, ``working``, ``yes`` and ``arrived`` are bitmasks of replica ranks, in which no bit is ever cleared.
+    """
     working: int = 0
+    """Members whose blocks are known to have weight. That may include this one."""
     yes: int = 0
+    """Members that are known to have voted yes, including this one. The step commits when it has all."""
     arrivals_ms: list[int] = field(default_factory=list[int])
     """When each other group was first known to wait: it has sent its block, or waits to send the state."""
     arrived: int = 0
@@ -37,7 +43,8 @@ class RoundMessages:
     def add_block(self, rank: int, block: pb.ControlBlock, members: int) -> None:
         """Add this member's own block, or one received over a full mesh."""
         self.blocks[rank] = block
-        self.working |= (block.weight > 0) << rank
+        if block.weight > 0:
+            self.working |= 1 << rank
         if len(self.blocks) == members:
             self.complete = [self.blocks[member] for member in sorted(self.blocks)]
 
@@ -48,7 +55,8 @@ class RoundMessages:
 
     def note_arrived(self, ranks: int, now_ms: int) -> None:
         """Record that the other members in the bitmask ``ranks`` have reached the end of their step."""
-        self.arrivals_ms += [now_ms] * (ranks & ~self.arrived).bit_count()
+        newly_arrived = ranks & ~self.arrived
+        self.arrivals_ms += [now_ms] * newly_arrived.bit_count()
         self.arrived |= ranks
 
     def peers_wait(self, least: int, since_ms: int) -> bool:
@@ -84,8 +92,10 @@ class Attempt:
 
     step: int
     round: int
+    """Counts the attempts at this step within the adopted quorum, from 0."""
     heard: RoundMessages
     phase: Phase = Phase.COMPUTING
+    """Only ever advances. A return to COMPUTING is a new ``Attempt``."""
     since_ms: int | None = None
     """When this group began to wait for the others in this phase; None if it is not waiting."""
     moved_ms: int | None = None
@@ -95,7 +105,9 @@ class Attempt:
     excused_ms: float = -math.inf
     """When this group was last seen to be busy with work for which the others wait (rule M31)."""
     posted: dict[int, pb.RankPosted] = field(default_factory=dict[int, pb.RankPosted])
+    """The report of each group rank that has posted. The block is sent once all are here."""
     done: set[int] = field(default_factory=set[int])
+    """The group ranks whose reductions have all succeeded. The vote needs every rank."""
     inspects: bool = False
     """Replicas differ, and this round was repeated to find the parts that differ."""
     checks: bool = False
@@ -103,6 +115,7 @@ class Attempt:
     audited: bool = False
     """An earlier round has logged the result of this step's audit."""
     watched: bool = False
+    """This group has asked the tree for immediate news of which members have posted (rule M12)."""
     scripts: dict[int, int] = field(default_factory=dict[int, int])
     """For each rank whose script waits for a result before posting the rest, the number of results that it has."""
 
@@ -130,20 +143,22 @@ class Attempt:
         if self.since_ms is None:
             return None
         limit_ms = timeouts.vote_ms if self.phase is Phase.VOTED else timeouts.timeout_ms
-        extended_ms = (
-            0 if self.moved_ms is None else min(self.moved_ms + limit_ms, self.since_ms + longest_ms)
-        )
+        if self.moved_ms is None:
+            return self.since_ms + limit_ms
+        extended_ms = min(self.moved_ms + limit_ms, self.since_ms + longest_ms)
         return max(self.since_ms + limit_ms, extended_ms)
 
     def late(self, topology: Topology) -> int | None:
         """Return the replica rank of the nearest member that is blocking this group, or None."""
-        late = topology.nearest_first(~(self.heard.yes if self.phase is Phase.VOTED else self.heard.posted))
+        answered = self.heard.yes if self.phase is Phase.VOTED else self.heard.posted
+        late = topology.nearest_first(~answered)
         if self.phase is Phase.COMPUTING:
             # A script that waits for the same reduction as ours, on the same communicator, is not the cause.
             late = [rank for rank in late if self._holds_up(rank)]
         return late[0] if late else None
 
     def _holds_up(self, peer: int) -> bool:
+        """Return True unless ``peer``'s scripts are known to have come as far as each of ours that waits."""
         theirs = self.heard.ended
         return any(
             (peer, rank) not in theirs or theirs[peer, rank] < ended for rank, ended in self.scripts.items()

@@ -28,12 +28,15 @@ class Summary:
     total_weight: float
     contributors: int
     skip: bool
+    """The head and the data positions advance, but no update is applied."""
     replaced: bool
     """A script has seen results that this attempt replaced, so every member skips the step (P1 overrides P3)."""
     stale: bool
+    """Some posted data no longer matches its inputs, so the round is repeated."""
     abstained: bool
     """A member withdraws its contribution, so the results that scripts have seen in this round are invalid."""
     change_wanted: bool
+    """A member has asked to end the quorum, so all fence after this commit."""
     scalars: dict[str, float]
     positions: dict[str, int]
     digest_slices: int
@@ -66,12 +69,12 @@ class Summary:
 
 
 def to_head(head: pb.PeerHead) -> Head:
-    """Head from its wire form."""
+    """Convert a head from its wire form."""
     return Head(head.step, head.quorum_id, head.digest)
 
 
 def from_head(head: Head) -> pb.PeerHead:
-    """Wire form of a head."""
+    """Convert a head to its wire form."""
     return pb.PeerHead(step=head.step, quorum_id=head.quorum_id, digest=head.digest)
 
 
@@ -128,7 +131,7 @@ def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
     contributors = 0
     replaced = stale = abstained = change_wanted = trial = has_joiners = spiked = False
     # This is one loop because it runs in every step with cold caches, where each call is expensive.
-    for at, block in enumerate(blocks):
+    for place, block in enumerate(blocks):
         replaced |= block.replaced
         stale |= block.stale
         abstained |= block.abstains
@@ -138,25 +141,28 @@ def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
         has_joiners |= block.fetch_failed or block.HasField("fetching")
         weight = block.weight
         finite = block.finite
+        own_scalars = block.scalars
         if weight > 0:
             contributing.append(block)
             total_weight += weight
             contributors += len(block.ranks) or 1
-            if own := block.scalars:
-                for name in sorted(own):
-                    scalars[name] = scalars.get(name, 0.0) + own[name]
+            if own_scalars:
+                for name in sorted(own_scalars):
+                    scalars[name] = scalars.get(name, 0.0) + own_scalars[name]
         else:
-            own = block.scalars
             # An offer counts also from a member without weight.
-            for name in sorted(filter(is_offer, own)):
-                scalars[name] = scalars.get(name, 0.0) + own[name]
+            for name in sorted(filter(is_offer, own_scalars)):
+                scalars[name] = scalars.get(name, 0.0) + own_scalars[name]
         if not finite:
-            failed += ranks_of(blocks, at)
+            failed += ranks_of(blocks, place)
         # Skip a batch whose gradients were not finite, or a spike: reading it again would give the same result.
-        if (weight > 0 or not finite or block.spiked) and (ends := block.positions):
-            positions |= to_dict(ends)
+        batch_is_used_up = weight > 0 or not finite or block.spiked
+        if batch_is_used_up and block.positions:
+            positions |= to_dict(block.positions)
     nonfinite = tuple(sorted(failed))
     bases, refetching = plan_fetches(blocks) if has_joiners else ((), ())
+    nobody_can_train = bool(nonfinite) and not (contributing or bases or refetching)
+    hopeless = nobody_can_train and all(block.nonfinite_too_often for block in blocks if not block.finite)
     return Summary(
         total_weight=total_weight,
         contributors=contributors,
@@ -169,9 +175,7 @@ def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
         positions=positions,
         digest_slices=agreed_slices([block.digest_slices for block in blocks]),
         nonfinite=nonfinite,
-        hopeless=not (contributing or bases or refetching)
-        and bool(nonfinite)
-        and all(block.nonfinite_too_often for block in blocks if not block.finite),
+        hopeless=hopeless,
         bases=bases,
         refetching=refetching,
         reader_states=tuple([state for block in contributing for state in block.reader_states[:]]),
@@ -187,37 +191,41 @@ def plan_fetches(blocks: Sequence[pb.ControlBlock]) -> tuple[tuple[Head, ...], t
     Joiners whose fetch failed restart. If that would need more than ``MAX_BASES`` snapshots, all joiners restart
     except those of the oldest base. These can always finish, so no joiner starves.
     """
-    failed = [at for at, block in enumerate(blocks) if block.fetch_failed]
+    failed = [place for place, block in enumerate(blocks) if block.fetch_failed]
     fetching = {
-        r: to_head(b.fetching) for r, b in enumerate(blocks) if b.HasField("fetching") and not b.fetch_failed
+        place: to_head(block.fetching)
+        for place, block in enumerate(blocks)
+        if block.HasField("fetching") and not block.fetch_failed
     }
     bases = sorted(dict.fromkeys(fetching.values()), key=lambda head: head.order)
-    if len(bases) + bool(failed) > MAX_BASES:
+    # All joiners that restart share one further snapshot, that of the next head.
+    needed = len(bases) + 1 if failed else len(bases)
+    if needed > MAX_BASES:
         del bases[1:]
-    restarting = failed + [at for at, base in fetching.items() if base not in bases]
-    return tuple(bases), tuple(sorted(rank for at in restarting for rank in ranks_of(blocks, at)))
+    restarting = failed + [place for place, base in fetching.items() if base not in bases]
+    return tuple(bases), tuple(sorted(rank for place in restarting for rank in ranks_of(blocks, place)))
 
 
 def wrong_head(blocks: Sequence[pb.ControlBlock], head: Head) -> int | None:
-    """Replica rank of the first contributor whose gradient was computed at another head than ``head``, or None."""
-    for at, block in enumerate(blocks):
+    """Return the replica rank of the first contributor whose gradient was not computed at ``head``, or None."""
+    for place, block in enumerate(blocks):
         if block.weight > 0 and not same_head(block.head, head):
-            return min(ranks_of(blocks, at))
+            return min(ranks_of(blocks, place))
     return None
 
 
 def mean_weight(weights: Sequence[float]) -> float:
-    """The weight of a group: the mean of its ranks' weights, exact if they are equal."""
+    """Return the weight of a group: the mean of its ranks' weights, exact if they are equal."""
     return weights[0] if len(set(weights)) == 1 else math.fsum(weights) / len(weights)
 
 
 def script_scalars(sums: Mapping[str, float]) -> dict[str, float]:
-    """The scalars of a step without those that the Manager has added."""
+    """Return the scalars of a step without those that the Manager has added."""
     return {name: value for name, value in sums.items() if not name.startswith(NOTE_PREFIX)}
 
 
 def loss_field(sums: Mapping[str, float]) -> dict[str, float | None]:
-    """The ``loss`` of a ``commit`` event: absent if the job reports no loss, and None if this step has none."""
+    """Return the ``loss`` of a ``commit`` event: absent if the job reports no loss, and None if this step has none."""
     if LOSS_WEIGHT not in sums:
         return {}
     weight = sums[LOSS_WEIGHT]

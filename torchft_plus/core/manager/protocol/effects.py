@@ -12,6 +12,7 @@ from torchft_plus.core.manager.protocol.topology import Topology
 from torchft_plus.pb import peer_pb2 as pb
 
 DECISION_LOG_LINES = 200
+"""How many of its recent decisions a step core remembers."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,6 +20,7 @@ MAX_PROGRESS = 2**42
 
 _IN_MESH = frozenset({"block", "vote", "fenced", "waiting", "rendezvous", "moving"})
 _IN_TREE = frozenset({"tally", "progress", "hellos", "fenced", "waiting", "rendezvous", "moving"})
+# The fields that ``tally`` puts into these two parts of a cohort.
 _IN_TOTAL = frozenset({"weight", "heaviest", "ranks", "scalars"})
 _IN_OWN = frozenset({"positions", "reader_states", "work", "speeds", "norms"})
 
@@ -64,22 +65,9 @@ class FrameValidator:
             self._check_block(frame.block)
             _check_work(frame.block, [neighbour])
         elif body == "progress":
-            progress = frame.progress
-            present = int.from_bytes(progress.posted) | int.from_bytes(progress.working)
-            if (
-                present & ~self._topology.beyond[neighbour]
-                or int.from_bytes(progress.yes) > self._topology.everybody
-            ):
-                raise WireError("its progress frame names replica ranks that it does not represent")
+            self._check_progress(neighbour, frame.progress)
         elif body == "tally":
-            ranks: list[int] = []
-            for cohort in frame.tally.cohorts[:]:
-                ranks += self._checked_ranks(cohort)
-            # A tally from the parent covers the whole quorum, and one from a child covers its subtree.
-            if sorted(ranks) != (
-                self._all_ranks if neighbour == self._topology.parent else self._beyond[neighbour]
-            ):
-                raise WireError("its tally does not count each member that it represents exactly once")
+            self._check_tally(neighbour, frame.tally)
         elif body == "hellos":
             self._admit_hellos(neighbour, frame.hellos)
         elif body in ("waiting", "rendezvous", "moving"):
@@ -87,6 +75,22 @@ class FrameValidator:
                 _check_group_rank(getattr(frame, body).group_rank, self._group_ranks)
             if self._topology.is_tree and frame.origin not in self._beyond[neighbour]:
                 raise WireError(f"it sent a frame on behalf of replica rank {frame.origin}")
+
+    def _check_progress(self, neighbour: int, progress: pb.PeerProgress) -> None:
+        present = int.from_bytes(progress.posted) | int.from_bytes(progress.working)
+        not_represented = present & ~self._topology.beyond[neighbour]
+        # A relay may send the yes votes of both sides. The receiver counts only those from behind the sender.
+        if not_represented or int.from_bytes(progress.yes) > self._topology.everybody:
+            raise WireError("its progress frame names replica ranks that it does not represent")
+
+    def _check_tally(self, neighbour: int, tally: pb.PeerTally) -> None:
+        ranks: list[int] = []
+        for cohort in tally.cohorts[:]:
+            ranks += self._checked_ranks(cohort)
+        # A tally from the parent covers the whole quorum, and one from a child covers its subtree.
+        expected = self._all_ranks if neighbour == self._topology.parent else self._beyond[neighbour]
+        if sorted(ranks) != expected:
+            raise WireError("its tally does not count each member that it represents exactly once")
 
     def _admit_hellos(self, neighbour: int, hellos: pb.PeerHellos) -> None:
         if neighbour in self._greeted:
@@ -105,7 +109,8 @@ class FrameValidator:
     def _checked_ranks(self, cohort: pb.PeerTally.Cohort) -> list[int]:
         """Validate a cohort and return its ranks. Each part is checked separately, because relays merge them."""
         try:
-            common, own = pb.ControlBlock.FromString(cohort.common), pb.ControlBlock.FromString(cohort.own)
+            common = pb.ControlBlock.FromString(cohort.common)
+            own = pb.ControlBlock.FromString(cohort.own)
         except DecodeError:
             raise WireError("a cohort of its tally is not a valid control block") from None
         self._check_block(common)
@@ -123,7 +128,9 @@ class FrameValidator:
         _check_work(own, ranks)
         _check_weight(heaviest)
         # Twice the exact bound leaves room for rounding.
-        if not (ranks and heaviest <= weight <= 2 * len(ranks) * heaviest and common.weight == (weight > 0)):
+        is_in_range = heaviest <= weight <= 2 * len(ranks) * heaviest
+        flag_matches = common.weight == float(weight > 0)
+        if not (ranks and is_in_range and flag_matches):
             raise WireError(f"a cohort of {len(ranks)} members in its tally cannot have the weight {weight}")
         return ranks
 
@@ -152,13 +159,16 @@ def _check_contribution(message: pb.ControlBlock | pb.RankPosted, group_ranks: r
 
 
 def _check_work(block: pb.ControlBlock, members: list[int]) -> None:
-    if named := [entry.replica_rank for entry in block.work[:]]:
-        if len(set(named).intersection(members)) < len(named):
-            raise WireError(
-                "it names the micro-batches of a member twice, or of a member that it does not represent"
-            )
-        if any(len(set(entry.shards)) < len(entry.shards) for entry in block.work):
-            raise WireError("it names a micro-batch twice")
+    """Raise WireError unless each entry of work is for a different one of ``members``, and repeats no micro-batch."""
+    named = [entry.replica_rank for entry in block.work[:]]
+    if not named:
+        return
+    if len(set(named).intersection(members)) < len(named):
+        raise WireError(
+            "it names the micro-batches of a member twice, or of a member that it does not represent"
+        )
+    if any(len(set(entry.shards)) < len(entry.shards) for entry in block.work):
+        raise WireError("it names a micro-batch twice")
 
 
 def _check_weight(weight: float) -> None:

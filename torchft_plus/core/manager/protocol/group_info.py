@@ -62,10 +62,12 @@ class GroupInfo:
     @property
     def least_groups(self) -> int:
         """The size of the smallest quorum in which this group takes steps."""
-        return max(self.min_replica_size, self.batch.shards if self.batch.wait else 0)
+        needed_by_batch = self.batch.shards if self.batch.wait else 0
+        return max(self.min_replica_size, needed_by_batch)
 
     def siblings_of(self, rank: int) -> list[str]:
         """Return the state servers of the ranks on the host of ``rank``, beginning with its own."""
         rotated = self.state_addresses[rank:] + self.state_addresses[:rank]
         servers = [addresses.rpartition(",")[2] for addresses in rotated]
-        return [server for server in servers if server.rpartition(":")[0] == servers[0].rpartition(":")[0]]
+        hosts = [server.rpartition(":")[0] for server in servers]
+        return [server for server, host in zip(servers, hosts, strict=True) if host == hosts[0]]

@@ -14,7 +14,9 @@ from torchft_plus.pb import peer_pb2 as pb
 LEAVE_PATIENCE_MS = deadlines.LEAVE_IN_A_WAIT.ms
 """How long a group that was asked to leave waits for other groups, before it leaves without their answer."""
 LOOK_MS = 100
+"""How often a group that was asked to leave checks whether it is only waiting."""
 SCRIPT_PHASE = "reduce"
+"""The phase of a group in which a rank's script waits for a result."""
 RECOVERY_PHASE = "recover"
 """The phase of a joiner that waits for one of its own ranks. Unlike in a waiting phase, it can become overdue."""
 
@@ -51,11 +53,11 @@ class GroupLiveness:
         self.others_stay = False
         """In the last commit this group has announced that it leaves, and a holder has not. Reset by the next quorum."""
         self.change_wanted = False
-        """The quorum is to end at the next boundary."""
+        """This group's next block asks to end the quorum after that step. Only ``enter_quorum`` clears it."""
         self.kept_back = False
         """The group wants to leave, but is kept in the quorum as the only holder of the state."""
         self.away = False
-        """The group has left its quorum because it is busy."""
+        """The group has left its quorum because it is busy. Cleared once every rank needs a quorum again."""
         self.activities: dict[int, str] = {}
         """The activity of each busy rank, such as saving or validating."""
         self.phases: dict[int, str] = {}
@@ -86,7 +88,9 @@ class GroupLiveness:
     @property
     def phase_name(self) -> str:
         """The name of the first rank's running phase; empty if no rank is in one."""
-        return next(iter(self.phases.values()), COMPILING if self.slow_work is SlowWork.COMPILING else "")
+        if self.phases:
+            return next(iter(self.phases.values()))
+        return COMPILING if self.slow_work is SlowWork.COMPILING else ""
 
     @property
     def extends_step(self) -> bool:
@@ -105,11 +109,12 @@ class GroupLiveness:
         evicted group does not return while one of them is still stuck.
         """
         ranks = self.ranks
-        behind = self.ranks.furthest_behind()
+        behind = ranks.furthest_behind()
         phase = self._phase(behind)
         working = phase not in (*WAITING_PHASES, BUSY, AWAY, FINISHED)
         # The reported counter stands still only for a working group outside a quorum, of which a rank is stuck (F67).
-        if in_force or not (working and self._was_working) or ranks.all_moved(self._counted):
+        still_working = working and self._was_working
+        if in_force or not still_working or ranks.all_moved(self._counted):
             self._counted = ranks.marks()
         self._was_working = working
         named = tuple(behind[:MAX_NAMED_RANKS]) if working and len(ranks.threads) > 1 else ()
@@ -118,6 +123,7 @@ class GroupLiveness:
         )
 
     def _phase(self, behind: list[int]) -> str:
+        """Return the phase to report for the whole group. ``behind`` has the ranks that are furthest behind."""
         if self.intent is Intent.FINISHED:
             return FINISHED
         if self.ranks.silent:
@@ -150,7 +156,9 @@ class GroupLiveness:
         The only holder of the state stays so that joiners can fetch it, instead of ending every quorum (F35). Without
         joiners it asks again, because the quorum may predate its request to leave.
         """
-        self.relieved = self.successor_is_ready = self.others_stay = False
+        self.relieved = False
+        self.successor_is_ready = False
+        self.others_stay = False
         self.kept_back = self.leaving and not others_hold
         self.change_wanted = self.leaving and (others_hold or alone)
 
@@ -180,12 +188,14 @@ class GroupLiveness:
 
     def set_slow_work(self, work: SlowWork | None) -> None:
         """Record why the group is slow, if it is. The end of a compilation is progress."""
-        self._changes += self.slow_work is SlowWork.COMPILING and work is not SlowWork.COMPILING
+        if self.slow_work is SlowWork.COMPILING and work is not SlowWork.COMPILING:
+            self._changes += 1
         self.slow_work = work
 
     def set_silent(self, ranks: frozenset[int]) -> None:
         """Record which ranks are connected but send no heartbeats."""
-        self._changes += ranks != self.ranks.silent
+        if ranks != self.ranks.silent:
+            self._changes += 1
         self.ranks.set_silent(ranks)
 
     def go_away(self) -> None:

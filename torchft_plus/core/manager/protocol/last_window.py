@@ -12,7 +12,9 @@ _LATEST = 0.75
 
 class _Choice(Enum):
     OPEN = auto()
+    """Nothing is decided for this window."""
     FINISH = auto()
+    """The group finishes the window, unless the sync turns out to be late."""
     GIVEN_UP = auto()
 
 
@@ -24,6 +26,7 @@ class LastWindow:
         self._asked_ms: int | None = None
         self._step = 0
         self._expected_ms = 0
+        """When the sync of ``_step`` should be committed. ``_choice`` belongs to that step too."""
         self._choice = _Choice.OPEN
 
     def expect(self, step: int, at_ms: int) -> None:
@@ -52,4 +55,5 @@ class LastWindow:
         return not self._is_beyond(_LATEST, now_ms)
 
     def _is_beyond(self, part: float, at_ms: int) -> bool:
+        """Return True if more than this ``part`` of the grace time will have passed at ``at_ms``."""
         return self._asked_ms is not None and at_ms > self._asked_ms + part * self._grace_ms

@@ -29,7 +29,9 @@ class QuorumStatus(Enum):
     CONFIGURING = auto()
     """The mesh or a rank's communicator is still being built."""
     READY = auto()
+    """All ranks have their communicators."""
     ENDED = auto()
+    """This process has left the run or has failed, and adopts no further quorum."""
 
 
 _IN_FORCE = (QuorumStatus.READY, QuorumStatus.CONFIGURING, QuorumStatus.TOO_FEW)
@@ -56,13 +58,18 @@ class Membership:
         self.group = group
         self.quorum_status = QuorumStatus.FENCED
         self.fenced_id = 0
+        """The group acts under no quorum with this id or a lower one (rule M4).
+
+        Only ``fence`` changes it, and it never falls. While a quorum is in force, that quorum's id is higher.
+        """
         self.first_configured_id = 0
         """The first quorum that the ranks were told of. An earlier one may have ended before its mesh connected."""
         self.has_built = False
         """True once this group has built communicators with another one, so that builds can fit their limit."""
         self.requested = False
-        """A quorum request is outstanding."""
+        """A quorum request is outstanding: set by ``request``, and cleared by ``adopt``."""
         self.end_reason: str | None = None
+        """Set by ``end``, together with the status ENDED."""
         self.rank_offers: dict[int, pb.CarrierOffer] = {}
         """By group rank. A rank that takes part only in downloads has none."""
         self._replica = replica
@@ -72,12 +79,15 @@ class Membership:
         self._set_quorum(_NO_QUORUM, -1)
 
     def _set_quorum(self, quorum: Quorum, rank: int) -> None:
+        """Reset everything that belongs to one quorum."""
         self.quorum = quorum
+        """The last adopted quorum, which stays here after a fence. Before the first, it has id 0 and no members."""
         self.rank = rank
         self.topology = Topology(len(quorum.members), rank, self.group.tree)
         self.names = [member.name for member in quorum.members]
         self.succession = Succession(quorum, rank)
         self.hellos: Mapping[int, pb.PeerHello] = {}
+        """By replica rank, including ours. Empty until the mesh is connected and all layouts have matched."""
         self.receivers: Sequence[int] = ()
         """The replica ranks that get the state over this quorum's communicator."""
         self.missed_steps = [0] * len(quorum.members)
@@ -112,6 +122,30 @@ class Membership:
             self.fenced_id, replica.head, replica.voted, replica.in_sync, replica.disk_head, progress
         )
 
+    def starts_together(self, head: Head) -> bool:
+        """Return whether the step after ``head`` waits for the joiners, which compute their own micro-batches in it.
+
+        Groups with different seeds take the state of the first, as DDP's ranks do. Nothing has failed, so no group
+        should stand in for another (rule M13).
+        """
+        return head.step == 0 and self.group.batch.shards > 0
+
+    def send(self, frame: pb.PeerFrame) -> None:
+        """Send a frame to all other leaders of the quorum."""
+        self._out.add(SendPeers(self.quorum.id, frame))
+
+    # --- from a request to a working quorum ---
+
+    def request(self) -> None:
+        """Ask for a quorum. A request states the position, so it may be repeated."""
+        self.requested = True
+        self._out.add(SendToLighthouse(QuorumRequest(self.position(), self._liveness.leaving)))
+
+    def update_request(self) -> None:
+        """Resend an outstanding quorum request, after the position has changed."""
+        if self.requested:
+            self.request()
+
     def adopt(self, quorum: Quorum, rank: int) -> None:
         """Act under ``quorum`` from now on, as replica ``rank``."""
         self._set_quorum(quorum, rank)
@@ -145,23 +179,33 @@ class Membership:
             if hello.layout_digest != layout_digest:
                 self._refuse_layout(rank, hello)
                 return
-        self.hellos, quorum = hellos, self.quorum
+        self.hellos = hellos
         self.missed_steps = [hello.missed_steps for _, hello in sorted(hellos.items())]
         self.check_revision = min((hello.check_revision for hello in hellos.values()), default=0)
-        # All members must choose the same ways, so these follow from the hellos and not from this group's own flag.
+        # All members must choose the same transports, so these follow from the hellos and not from this group's own flag.
         is_exact = any(hello.exact_recovery for hello in hellos.values())
         # With ``wait``, no step can be committed without the joiner's micro-batch, so there would be nothing to record.
         self._replica.exact_recovery |= is_exact or self.group.batch.wait
-        holders = self._holders()
         self.receivers = [
             rank
             for rank, hello in sorted(hellos.items())
             if hello.carrier.receives and self._choose(hello.carrier, is_exact).uses_communicator
         ]
+        configure = self._configure_command(scale_exponent, build_ms)
+        self.first_configured_id = self.first_configured_id or self.quorum.id
+        self._out.tell(pb.Command(configure=configure))
+        if self._replica.base is not None:
+            self.name_donors(self._replica.base, self._choose(hellos[self.rank].carrier, is_exact))
+
+    def _configure_command(self, scale_exponent: int, build_ms: int) -> pb.ConfigureCommand:
+        """Describe the adopted quorum for the ranks."""
+        quorum = self.quorum
+        hellos = self.hellos
+        holders = self._holders()
         computing = range(len(quorum.members)) if self.starts_together(quorum.base) else holders
         # A successor gets its micro-batches from its predecessor (rule M26).
         working = [rank for rank in computing if rank not in self.succession.successors]
-        configure = pb.ConfigureCommand(
+        return pb.ConfigureCommand(
             quorum_id=quorum.id,
             replica_rank=self.rank,
             replica_world_size=len(quorum.members),
@@ -179,18 +223,6 @@ class Membership:
             receives=self.rank in self.receivers,
             could_receive=self._could_receive(),
         )
-        self.first_configured_id = self.first_configured_id or quorum.id
-        self._out.tell(pb.Command(configure=configure))
-        if self._replica.base is not None:
-            self.name_donors(self._replica.base, self._choose(hellos[self.rank].carrier, is_exact))
-
-    def starts_together(self, head: Head) -> bool:
-        """Return whether the step after ``head`` waits for the joiners, which compute their own micro-batches in it.
-
-        Groups with different seeds take the state of the first, as DDP's ranks do. Nothing has failed, so no group
-        should stand in for another (rule M13).
-        """
-        return head.step == 0 and self.group.batch.shards > 0
 
     def _refuse_layout(self, rank: int, hello: pb.PeerHello) -> None:
         """Handle a layout mismatch. A joiner ends rather than a holder; between equals, the higher rank ends."""
@@ -220,101 +252,7 @@ class Membership:
             self.configuring_since_ms = None
             self.has_built |= len(self.names) > 1
 
-    # --- the way of a joiner's state (rule M32) ---
-
-    @property
-    def can_carry(self) -> bool:
-        """True if all ranks of this group can send and receive the state over the communicator."""
-        return len(self.rank_offers) == self.group.group_world_size
-
-    def transport_offer(self) -> pb.CarrierOffer | None:
-        """Return the offer for the hello of the adopted quorum."""
-        # A verdict may have arrived after the group had asked for this quorum as a holder.
-        is_wrongly_a_holder = self.rank in self._holders() and not self._replica.in_sync
-        if not self.can_carry or is_wrongly_a_holder:
-            return None
-        return self._offer(is_new_fetch=self._replica.transport is TransportKind.OPEN)
-
-    def wants_new_communicator(self) -> bool:
-        """Return True if this joiner has to start over, and would get the state over the next quorum's communicator."""
-        if self._replica.sync is not Sync.NEEDS_BASE or not self.can_carry:
-            return False
-        return self._choose(self._offer(is_new_fetch=True), self._replica.exact_recovery).uses_communicator
-
-    def _offer(self, is_new_fetch: bool) -> pb.CarrierOffer:
-        offer = transport_choice.group_offer(self.rank_offers.values())
-        if self._replica.was_rejected and not (offer.obstacle or self.group.windowed):
-            offer.obstacle = "this group's last replay has failed its check"
-        offer.receives = is_new_fetch and self._may_try_communicator()
-        return offer
-
-    def _may_try_communicator(self) -> bool:
-        """A failed transfer is repeated only if the members have changed. Otherwise no death explains the failure."""
-        return self._replica.tried_with != self._processes()
-
-    def _could_receive(self) -> bool:
-        donors_can = all(self.hellos[rank].HasField("carrier") for rank in self._senders())
-        return self.can_carry and donors_can and self._may_try_communicator()
-
-    def _choose(self, joiner: pb.CarrierOffer, is_exact: bool) -> transport_choice.TransportChoice:
-        common_obstacle = ""
-        if self.group.batch.wait:
-            common_obstacle = 'batch is "wait"'
-        elif self.starts_together(self.quorum.base) and not self._replica.head.step:
-            common_obstacle = "all groups take the first step together"
-        elif is_exact and not self.group.windowed:
-            common_obstacle = "a replay has failed in this run"
-        return transport_choice.choose(
-            joiner, [self.hellos[rank] for rank in self._donors()], common_obstacle
-        )
-
-    def _processes(self) -> frozenset[Process]:
-        return frozenset(member.process for member in self.quorum.members)
-
-    def _holders(self) -> list[int]:
-        return [rank for rank, member in enumerate(self.quorum.members) if member.contributor]
-
-    def _donors(self) -> Sequence[int]:
-        return transport_choice.donors_among(self._holders(), self.hellos)
-
-    def _senders(self) -> Sequence[int]:
-        return self._donors()[: transport_choice.MAX_SENDERS]
-
-    def name_donors(self, base: Head, choice: transport_choice.TransportChoice) -> None:
-        """Send each rank the addresses at which the donors' matching ranks serve the state of ``base``, and its way."""
-        senders = self._senders() if choice.uses_communicator else ()
-        if senders:
-            self._replica.tried_with = self._processes()
-        self._replica.transport = TransportKind.COMMUNICATOR if senders else TransportKind.SETTLED
-        donors = [self.hellos[rank].state_addresses for rank in senders or self._donors()]
-        each = (
-            pb.DonorsCommand(
-                head=from_head(base),
-                addresses=[addresses[rank] for addresses in donors if rank < len(addresses)],
-                siblings=self.group.siblings_of(rank),
-                senders=senders,
-                quorum_id=self.quorum.id,
-                why=choice.why if self.can_carry else "",
-            )
-            for rank in range(self.group.group_world_size)
-        )
-        self._out.add(TellEach(tuple(pb.Command(donors=rank_donors) for rank_donors in each)))
-
-    # --- requests, fences and the end ---
-
-    def send(self, frame: pb.PeerFrame) -> None:
-        """Send a frame to all other leaders of the quorum."""
-        self._out.add(SendPeers(self.quorum.id, frame))
-
-    def request(self) -> None:
-        """Ask for a quorum. A request states the position, so it may be repeated."""
-        self.requested = True
-        self._out.add(SendToLighthouse(QuorumRequest(self.position(), self._liveness.leaving)))
-
-    def update_request(self) -> None:
-        """Resend an outstanding quorum request, after the position has changed."""
-        if self.requested:
-            self.request()
+    # --- fences and the end ---
 
     def fail(
         self,
@@ -324,13 +262,15 @@ class Membership:
         may_be_slow: bool = False,
     ) -> None:
         """Report a failure of the quorum as a ``Fault``, and fence. It blames ``peer_rank`` if that is a member's rank."""
-        peer = self.names[peer_rank] if peer_rank is not None and 0 <= peer_rank < len(self.names) else None
+        peer = None
+        if peer_rank is not None and 0 <= peer_rank < len(self.names):
+            peer = self.names[peer_rank]
         self._out.emit("fault", quorum_id=self.quorum.id, peer=peer, reason=reason)
         self._out.add(SendToLighthouse(Fault(self.quorum.id, peer, reason, in_communicator, may_be_slow)))
         self.fence(reason)
 
     def fence(self, reason: str, quorum_id: int | None = None) -> None:
-        """Promise never to act at or below ``quorum_id`` (by default the adopted one), and ask at once (rule M4)."""
+        """Promise never to act at or below ``quorum_id`` (by default the adopted one), and request the next (rule M4)."""
         self.fenced_id = quorum_id or self.quorum.id
         self._out.note(f"fenced at {self.fenced_id}: {reason}")
         if self.quorum.id <= self.fenced_id:
@@ -353,6 +293,12 @@ class Membership:
         self.quorum_status = QuorumStatus.ENDED
         self.end_reason = reason
 
+    def end_fatally(self, reason: str, status: int = 0) -> None:
+        """End the group with the exit ``status`` or, if that is 0, with an exception in every rank."""
+        self.end(reason)
+        self._out.emit("fatal", reason=reason, status=status)
+        self._out.tell(fatal(reason, status))
+
     def leave(self, reason: str) -> None:
         """Leave the run gracefully."""
         self.end(reason)
@@ -367,8 +313,87 @@ class Membership:
         relieved = succeeded or liveness.relieved or liveness.others_stay or self.was_left_out
         return pb.Command(left=pb.LeftCommand(asked=asked, succeeded=succeeded, relieved=relieved))
 
-    def end_fatally(self, reason: str, status: int = 0) -> None:
-        """End the group with the exit ``status`` or, if that is 0, with an exception in every rank."""
-        self.end(reason)
-        self._out.emit("fatal", reason=reason, status=status)
-        self._out.tell(fatal(reason, status))
+    # --- the transport of a joiner's state (rule M32) ---
+
+    @property
+    def can_carry(self) -> bool:
+        """True if all ranks of this group can send and receive the state over the communicator."""
+        return len(self.rank_offers) == self.group.group_world_size
+
+    def transport_offer(self) -> pb.CarrierOffer | None:
+        """Return the offer for the hello of the adopted quorum."""
+        # A verdict may have arrived after the group had asked for this quorum as a holder.
+        is_wrongly_a_holder = self.rank in self._holders() and not self._replica.in_sync
+        if not self.can_carry or is_wrongly_a_holder:
+            return None
+        return self._offer(is_new_fetch=self._replica.transport is TransportKind.OPEN)
+
+    def wants_new_communicator(self) -> bool:
+        """Return True if this joiner has to start over, and would get the state over the next quorum's communicator."""
+        if self._replica.sync is not Sync.NEEDS_BASE or not self.can_carry:
+            return False
+        return self._choose(self._offer(is_new_fetch=True), self._replica.exact_recovery).uses_communicator
+
+    def name_donors(self, base: Head, choice: transport_choice.TransportChoice) -> None:
+        """Send each rank the addresses at which the donors' matching ranks serve ``base``, and the transport."""
+        senders = self._senders() if choice.uses_communicator else ()
+        if senders:
+            self._replica.tried_with = self._processes()
+            self._replica.transport = TransportKind.COMMUNICATOR
+        else:
+            self._replica.transport = TransportKind.SETTLED
+        donors = [self.hellos[rank].state_addresses for rank in senders or self._donors()]
+        each = (
+            pb.DonorsCommand(
+                head=from_head(base),
+                addresses=[addresses[rank] for addresses in donors if rank < len(addresses)],
+                siblings=self.group.siblings_of(rank),
+                senders=senders,
+                quorum_id=self.quorum.id,
+                why=choice.why if self.can_carry else "",
+            )
+            for rank in range(self.group.group_world_size)
+        )
+        self._out.add(TellEach(tuple(pb.Command(donors=rank_donors) for rank_donors in each)))
+
+    def _offer(self, is_new_fetch: bool) -> pb.CarrierOffer:
+        """Combine the ranks' offers into the group's."""
+        offer = transport_choice.group_offer(self.rank_offers.values())
+        if self._replica.was_rejected and not (offer.obstacle or self.group.windowed):
+            offer.obstacle = "this group's last replay has failed its check"
+        offer.receives = is_new_fetch and self._may_try_communicator()
+        return offer
+
+    def _choose(self, joiner: pb.CarrierOffer, is_exact: bool) -> transport_choice.TransportChoice:
+        """Choose the transport for the joiner with this offer. All members get the same result."""
+        common_obstacle = ""
+        if self.group.batch.wait:
+            common_obstacle = 'batch is "wait"'
+        elif self.starts_together(self.quorum.base) and not self._replica.head.step:
+            common_obstacle = "all groups take the first step together"
+        elif is_exact and not self.group.windowed:
+            common_obstacle = "a replay has failed in this run"
+        return transport_choice.choose(
+            joiner, [self.hellos[rank] for rank in self._donors()], common_obstacle
+        )
+
+    def _may_try_communicator(self) -> bool:
+        """Return False if a transfer has failed among the same members, because then no death explains the failure."""
+        return self._replica.tried_with != self._processes()
+
+    def _could_receive(self) -> bool:
+        """Return True if this quorum's communicator could bring the state to this group."""
+        donors_can = all(self.hellos[rank].HasField("carrier") for rank in self._senders())
+        return self.can_carry and donors_can and self._may_try_communicator()
+
+    def _processes(self) -> frozenset[Process]:
+        return frozenset(member.process for member in self.quorum.members)
+
+    def _holders(self) -> list[int]:
+        return [rank for rank, member in enumerate(self.quorum.members) if member.contributor]
+
+    def _donors(self) -> Sequence[int]:
+        return transport_choice.donors_among(self._holders(), self.hellos)
+
+    def _senders(self) -> Sequence[int]:
+        return self._donors()[: transport_choice.MAX_SENDERS]

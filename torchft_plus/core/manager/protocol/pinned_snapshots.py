@@ -1,6 +1,6 @@
 """The leader's record of the state snapshots that its ranks keep for joiners. Pure.
 
-If a third base would be needed, all joiners except those of the oldest base start over.
+``control_blocks.plan_fetches`` decides at each commit which snapshots stay.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ class PinnedSnapshots:
     def __init__(self, out: Outbox) -> None:
         self._out = out
         self._kept: list[Head] = []
+        """The heads that joiners may be fetching. A head stays until a commit shows that none is."""
         self._expected: Head | None = None
+        """A head that is pinned before its joiners' quorum has formed."""
 
     def keep(self, head: Head, readers: int) -> None:
         """Pin ``head`` while joiners fetch it. Older pins stay, because a joiner finishes the fetch it began (F31)."""

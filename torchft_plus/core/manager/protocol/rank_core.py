@@ -2,6 +2,8 @@
 
 A rank makes no decision on which the ranks of its group could disagree (rule M7). It follows the leader's commands,
 and tracks what it has posted, with which weight, and what it still has to report. ``StepLoop`` is its shell.
+
+An ordinary step calls ``begin``, ``finish``, ``communicator_ready`` and ``posted``, and then ``command`` with the commit.
 """
 
 from __future__ import annotations
@@ -54,6 +56,7 @@ class RankPhase(Enum):
     COMPUTING = auto()
     """The script is running. A helper thread may repeat its reductions, but takes no command that ends the step."""
     VOTING = auto()
+    """The script has finished. The rank posts its reductions, and waits for the leader's decision."""
 
 
 @dataclass(slots=True)
@@ -66,11 +69,14 @@ class _Step:
     top_up: tuple[int, ...] = ()
     """Micro-batches assigned to this group in addition to those of its plan."""
     opened: Sequence[int] = ()
+    """The coming micro-batches whose readers are ready on this rank."""
     fingerprint: pb.Fingerprint | None = None
     proof: pb.RankPosted | None = None
     """The fields of the report that hold this rank's results for the step's comparison."""
     abstention: str | None = None
+    """The first reason why this rank contributes nothing. Once set, it stays for the rest of the step."""
     finite: bool = True
+    """False if the batch is dropped, because its gradients were not finite."""
     begun_on: int = 0
     """The id of the quorum on whose communicator something may have been posted; 0 if there is none."""
     posted: tuple[int, int] | None = None
@@ -78,7 +84,7 @@ class _Step:
     report: pb.RankPosted | None = None
     """The last report sent to the leader."""
     reported_broken: tuple[int, int] | None = None
-    """The same for the last attempt whose communicator was reported as broken."""
+    """The quorum id and the round of the last attempt whose communicator was reported as broken."""
     reposts: int | None = None
     """How often the script's reductions were posted again before the step's first report; None until then."""
     reported_wait: pb.RankWaiting | None = None
@@ -96,11 +102,14 @@ class RankCore:
 
     def __init__(self, patience_ms: int) -> None:
         self.head = Head()
+        """The last committed step of which this rank has learned. It follows the leader's, and may lag behind it."""
         self.phase = RankPhase.BETWEEN_STEPS
         self.quorum: pb.ConfigureCommand | None = None
         """The last quorum that this rank has received from its leader."""
         self.quorum_id = 0
+        """The id of ``quorum``, or 0 before the first."""
         self.catching_up = False
+        """This rank lacks the state of its head, so it takes its steps without weight (rule M6)."""
         self.unverified = False
         """The running step was computed on a replayed state, which may not have passed its check yet (rule M15)."""
         self.check_may_come = False
@@ -108,6 +117,7 @@ class RankCore:
         self.check_comes = False
         """This rank will certainly be asked for those digests (rule M17)."""
         self.join_epoch = 0
+        """The number of the last join command. Reports quote it, so that the leader can ignore outdated ones."""
         self.digest_slices = 0
         """The number of slices of the state for the head's digest; 0 if no digest is computed."""
         self.leaving = False
@@ -126,12 +136,15 @@ class RankCore:
         self._audits_canary = False
         self._patience_ms = patience_ms
         self._round = 0
+        """The round of the attempt. A retry or a check sets it, and a commit or a new quorum resets it."""
         self._step = _Step()
+        """The running step, or between steps the last one. ``begin`` replaces it."""
         self._visits = 0
         """The boundaries at which this rank has been answered. See ``RankBoundary.visit``."""
         self._reported_fetch: tuple[bool, bool] | None = None
         """``fetch_ended`` and ``fetched`` as last reported at this boundary."""
         self._was_busy = False
+        """This rank has reported an activity since it last finished computing a step (rule M9)."""
         self._decision_log: deque[tuple[str, int]] = deque(maxlen=DECISION_LOG_LINES)
 
     @property
@@ -189,28 +202,23 @@ class RankCore:
         body = str(command.WhichOneof("body"))
         self._decision_log.append((body, self.head.step))
         if body == "commit":
-            self.head = to_head(command.commit.head)
+            # This case runs on the training thread in every step, so it is not a call of its own.
+            commit = command.commit
+            self.head = to_head(commit.head)
             self._round = 0
-            self.leaving, self.digest_slices = command.commit.leaving, command.commit.digest_slices
+            self.leaving = commit.leaving
+            self.digest_slices = commit.digest_slices
             if self.batch.shards:
-                self.microbatches, self.coming = (
-                    tuple(command.commit.shards[:]),
-                    tuple(command.commit.coming[:]),
-                )
-                self._audits_canary = command.commit.audits_canary
-                self.proof = command.commit.proof if command.commit.HasField("proof") else None
-            self.unverified, self.check_may_come = False, command.commit.joiners
-            self.check_comes = command.commit.trial
+                self.microbatches = tuple(commit.shards[:])
+                self.coming = tuple(commit.coming[:])
+                self._audits_canary = commit.audits_canary
+                self.proof = commit.proof if commit.HasField("proof") else None
+            self.unverified = False
+            self.check_may_come = commit.joiners
+            self.check_comes = commit.trial
             self.phase = RankPhase.BETWEEN_STEPS
         elif body == "configure":
-            if self.quorum is None:
-                # Ranks receive later quorums at different points, so only the first may set the micro-batches (F45).
-                self.microbatches = tuple(command.configure.shards)
-            self.quorum, self.quorum_id, self._round = command.configure, command.configure.quorum_id, 0
-            self.leaving = False  # The group is still needed (F35).
-            if self.head.step == 0:
-                # Only the leader knows the digest by which joiners ask for this head (F13).
-                self.head = to_head(command.configure.base)
+            self._on_configure(command.configure)
             step = self._step
             if step.withheld and self.phase is not RankPhase.BETWEEN_STEPS and not self.is_successor:
                 # The predecessor has gone within the step, so this group's gradient now counts in its place (rule M26).
@@ -218,51 +226,79 @@ class RankCore:
                 step.withheld = 0.0
                 return [command, Reweigh(step.weight)]
         elif body == "retry":
-            self._round = command.retry.attempt.round
-            if command.retry.rejected:
-                self.catching_up = True
-                self.unverified = False
-                # The gradients came from a wrong state, so the batch must not be dropped as non-finite.
-                self._step.weight = 0.0
-                self._step.finite = True
-                self.abstain("this group's replayed state was rejected")
-            if command.retry.abstains:
-                self.abstain("another rank of this group abstains")
-            if command.retry.top_up:
-                # The step is open again. The script adds these micro-batches to the gradients that it has (rule M13).
-                self._step.top_up += tuple(command.retry.top_up)
-                self.phase = RankPhase.COMPUTING
-                self._step.posted = None
+            self._on_retry(command.retry)
         elif body == "check":
             self._round = command.check.attempt.round
             # A check round reduces nothing, so it counts as posted (rule M15).
             self._step.posted = (self.quorum_id, self._round)
         elif body == "join":
-            self.unverified = self.check_may_come = self.check_comes = False
-            self.catching_up = True
-            self.head, self.join_epoch = to_head(command.join.head), command.join.epoch
-            self.phase = RankPhase.BETWEEN_STEPS
-            self._reported_fetch = None
-            self.microbatches = ()
-            self.coming = ()
-            self.proof = None
-            self._audits_canary = False
+            self._on_join(command.join)
         elif body == "boundary":
-            self.catching_up = not command.boundary.replay
-            self._reported_fetch = None
-            self.unverified = command.boundary.unverified
-            self.coming = tuple(command.boundary.coming)
-            if self.catching_up:
-                self.microbatches = ()  # It has failed to fetch the initial state, so the others compute them.
-            if self.unverified:
-                # A logged digest of a state that is then rejected would look like a divergence.
-                self.digest_slices = 0
-            self._visits += 1
+            self._on_boundary(command.boundary)
         elif body in ("left", "fatal"):
             self.ended = True
         if self._pinned is not None:
             self.microbatches = () if self.catching_up else (self._pinned,)
         return [command]
+
+    def _on_configure(self, configure: pb.ConfigureCommand) -> None:
+        """Enter a new quorum."""
+        if self.quorum is None:
+            # Ranks receive later quorums at different points, so only the first may set the micro-batches (F45).
+            self.microbatches = tuple(configure.shards)
+        self.quorum = configure
+        self.quorum_id = configure.quorum_id
+        self._round = 0
+        self.leaving = False  # The group is still needed (F35).
+        if self.head.step == 0:
+            # Only the leader knows the digest by which joiners ask for this head (F13).
+            self.head = to_head(configure.base)
+
+    def _on_retry(self, retry: pb.RetryCommand) -> None:
+        """Begin another round of the running step."""
+        self._round = retry.attempt.round
+        if retry.rejected:
+            self.catching_up = True
+            self.unverified = False
+            # The gradients came from a wrong state, so the batch must not be dropped as non-finite.
+            self._step.weight = 0.0
+            self._step.finite = True
+            self.abstain("this group's replayed state was rejected")
+        if retry.abstains:
+            self.abstain("another rank of this group abstains")
+        if retry.top_up:
+            # The step is open again. The script adds these micro-batches to the gradients that it has (rule M13).
+            self._step.top_up += tuple(retry.top_up)
+            self.phase = RankPhase.COMPUTING
+            self._step.posted = None
+
+    def _on_join(self, join: pb.JoinCommand) -> None:
+        """Drop the running step, and become a joiner at the command's head."""
+        self.unverified = False
+        self.check_may_come = False
+        self.check_comes = False
+        self.catching_up = True
+        self.head = to_head(join.head)
+        self.join_epoch = join.epoch
+        self.phase = RankPhase.BETWEEN_STEPS
+        self._reported_fetch = None
+        self.microbatches = ()
+        self.coming = ()
+        self.proof = None
+        self._audits_canary = False
+
+    def _on_boundary(self, boundary: pb.BoundaryCommand) -> None:
+        """Leave a joiner's boundary, either to replay or to take a step without the state."""
+        self.catching_up = not boundary.replay
+        self._reported_fetch = None
+        self.unverified = boundary.unverified
+        self.coming = tuple(boundary.coming)
+        if self.catching_up:
+            self.microbatches = ()  # It has failed to fetch the initial state, so the others compute them.
+        if self.unverified:
+            # A logged digest of a state that is then rejected would look like a divergence.
+            self.digest_slices = 0
+        self._visits += 1
 
     # --- between steps ---------------------------------------------------------------------------------------
 
@@ -285,7 +321,9 @@ class RankCore:
             return []
         self._reported_fetch = (fetch_ended, report.fetched)
         report.fetch_ended = fetch_ended
-        report.epoch, report.step, report.visit = self.join_epoch, self.head.step, self._visits + 1
+        report.epoch = self.join_epoch
+        report.step = self.head.step
+        report.visit = self._visits + 1
         return [pb.RankFrame(boundary=report)]
 
     def busy(self, activity: str) -> list[RankEffect]:
@@ -295,7 +333,8 @@ class RankCore:
 
     def begin(self, weight: float, has_communicator: bool) -> list[RankEffect]:
         """Start a step."""
-        self.phase, self._step = RankPhase.COMPUTING, _Step()
+        self.phase = RankPhase.COMPUTING
+        self._step = _Step()
         return self.weigh(weight, has_communicator)
 
     # --- while the script runs -------------------------------------------------------------------------------
@@ -303,11 +342,13 @@ class RankCore:
     def weigh(self, weight: float, has_communicator: bool) -> list[RankEffect]:
         """Set this group's weight in the step. For a window, the weight is known only at its end."""
         step = self._step
-        step.weight = 0.0 if self.catching_up or self.is_spare or step.abstention is not None else weight
+        is_weightless = self.catching_up or self.is_spare or step.abstention is not None
+        step.weight = 0.0 if is_weightless else weight
         # A successor computes its predecessor's batch, which must not count twice (F76). If the quorum assigns the
         # micro-batches, it gets none instead.
         if self.is_successor and (self.batch.wait or not self.batch.shards):
-            step.weight, step.withheld = 0.0, step.weight
+            step.withheld = step.weight
+            step.weight = 0.0
         step.begun_on = self.quorum_id if has_communicator else 0
         return [Begin(step.weight, has_communicator)]
 
@@ -319,7 +360,8 @@ class RankCore:
         step = self._step
         # The first reason stays. A joiner lacks the state, so its gradient shows nothing about a batch.
         step.abstention = step.abstention or reason
-        step.finite = step.finite and (finite or self.catching_up)
+        if not finite and not self.catching_up:
+            step.finite = False
 
     def audited(self, fingerprint: pb.Fingerprint) -> None:
         """Record this rank's gradient fingerprint for the step's audit."""
@@ -389,7 +431,9 @@ class RankCore:
 
     def finish(self) -> list[RankEffect]:
         """Enter the voting phase, after the script has finished computing."""
-        self.phase, was_busy, self._was_busy = RankPhase.VOTING, self._was_busy, False
+        self.phase = RankPhase.VOTING
+        was_busy = self._was_busy
+        self._was_busy = False
         # A group that has been busy joins a quorum again only once it has computed a step (rule M9).
         effects: list[RankEffect] = [pb.RankFrame(busy=pb.RankBusy(ready=True))] if was_busy else []
         return effects + self._end_wait()
@@ -417,7 +461,9 @@ class RankCore:
         report.abstains = step.abstention is not None
         # Data posted before an abstention makes the round stale. The next round posts zeros.
         report.stale = report.stale or (report.abstains and step.weight > 0)
-        report.weight, report.finite, report.reposts = step.weight, step.finite, step.reposts
+        report.weight = step.weight
+        report.finite = step.finite
+        report.reposts = step.reposts
         if self.batch.shards:
             report.MergeFrom(
                 pb.RankPosted(shards=self.microbatches + step.top_up, fingerprint=step.fingerprint)
@@ -437,6 +483,7 @@ class RankCore:
         return [frame]
 
     def _end_wait(self) -> list[RankEffect]:
+        """Tell the leader that the script's wait is over, if it was told of one."""
         waiting = self._step.reported_wait
         self._step.reported_wait = None
         if waiting is None:
@@ -450,8 +497,11 @@ class RankCore:
 
 def done(attempt: pb.Attempt, failure: str | None, peer_rank: int | None = None) -> pb.RankFrame:
     """Build the report that an attempt's operations have ended. A ``failure`` may blame ``peer_rank``."""
-    # On the wire an empty text means success, so a failure without a message needs one.
-    text = "" if failure is None else failure or "failed"
+    if failure is None:
+        text = ""
+    else:
+        # On the wire an empty text means success, so a failure without a message needs one.
+        text = failure or "failed"
     return pb.RankFrame(
         done=pb.RankDone(attempt=attempt, failure=text, peer_rank=-1 if peer_rank is None else peer_rank)
     )

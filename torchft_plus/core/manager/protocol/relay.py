@@ -4,15 +4,15 @@ A step costs four frames per edge. Blocks travel up as a tally, and the root's t
 this side of an edge are sent to the neighbour once they are complete. That hides which member is late, so partial
 progress is also forwarded in a round that a member *watches*, or that takes too long.
 
-Identical blocks are merged, and every member computes the same summary and verdict as in a full mesh. A new block field
-therefore needs no code here, unless it differs for every member. Presence arrives up to 10 ms late per hop, which
+Identical blocks are merged (see ``tally``), and every member computes the same summary and verdict as in a full mesh.
+The root does not compute the summary for the others, so that the same code runs in both. A yes travels as one bit, and
+nothing else of a ``PeerVote`` is forwarded.
+
+Fences are not flooded, because every leader would handle one frame per member.
+
+News of which members have posted is not sent on a short timer, which would fire in most steps. Groups that need it at
+once watch the round: those that train in windows, and busy ones. It then arrives up to 10 ms late per hop, which
 extends ``sync_grace_seconds`` by as much.
-
-The root does not compute the summary, so that every member runs the same code as in a full mesh. Fences are not
-flooded, because every leader would handle one frame per member. Presence is not sent on a timer, which would fire in
-most steps.
-
-Windows and busy groups propagate at once which members have posted.
 """
 
 from __future__ import annotations
@@ -57,6 +57,8 @@ Key = tuple[int, int]
 
 @dataclass(slots=True)
 class _Round:
+    """What a relay knows of one round. ``posted``, ``working`` and ``yes`` are as in ``RoundMessages``."""
+
     tallies: dict[int, pb.PeerTally] = field(default_factory=dict[int, pb.PeerTally])
     """The tallies of this member and its children, by replica rank."""
     posted: int = 0
@@ -83,11 +85,14 @@ class Relay:
         self.topology = topology
         self._patience_ms = vote_ms // 4
         self._this_side = {edge: topology.everybody & ~beyond for edge, beyond in topology.beyond.items()}
+        """For each neighbour, the members that it reaches through this one, which is included."""
         self._rounds: defaultdict[Key, _Round] = defaultdict(_Round)
         self._oldest: Key = (0, 0)
+        """The round of this member's last block. Progress of earlier rounds is not forwarded."""
         self._hellos: dict[int, pb.PeerHellos] = {}
         """Keyed by the neighbour that sent them. This member's own hello is under its own rank."""
         self._greeted: set[int] = set()
+        """The neighbours that have been sent the hellos of this side."""
 
     def connected(self, hellos: dict[int, pb.PeerHello]) -> list[RelayEffect]:
         """Start once all neighbours are connected. ``hellos`` has theirs and this member's."""
@@ -106,12 +111,14 @@ class Relay:
         if body == "block":
             block = frame.block
             # This member has received and forwarded everything of the earlier rounds, so they can be dropped.
-            key = self._oldest = (block.step, block.round)
+            key = (block.step, block.round)
+            self._oldest = key
             for older in [other for other in self._rounds if other < key]:
                 del self._rounds[older]
             here = self._updated_round(key, now_ms)
             here.posted |= own
-            here.working |= own if block.weight > 0 else 0
+            if block.weight > 0:
+                here.working |= own
             return self._add_tally(here, topology.rank, tally.tally_of(block, topology.rank))
         if body == "vote":
             return self._add_yes((frame.vote.step, frame.vote.round), own, now_ms)
@@ -125,7 +132,10 @@ class Relay:
     def received(self, neighbour: int, frame: pb.PeerFrame, now_ms: int) -> list[RelayEffect]:
         """Handle a received frame. It is forwarded before it is delivered, because the core may answer with a fence."""
         topology = self.topology
-        if not topology.is_tree or (body := frame.WhichOneof("body")) == "fenced":
+        if not topology.is_tree:
+            return [Deliver(neighbour, frame)]
+        body = frame.WhichOneof("body")
+        if body == "fenced":
             return [Deliver(neighbour, frame)]
         if body == "tally":
             if neighbour == topology.parent:
@@ -146,6 +156,13 @@ class Relay:
         times = [state.due_ms for state in self._rounds.values() if state.due_ms is not None]
         return min(times) if times else None
 
+    def tick(self, now_ms: int) -> list[RelayEffect]:
+        """Forward the partial progress of every round that is due, and mark those rounds as watched."""
+        due = [
+            key for key, state in self._rounds.items() if state.due_ms is not None and state.due_ms <= now_ms
+        ]
+        return [write for key in due for write in self._flush(key)]
+
     def decision_log(self) -> list[str]:
         """Describe each retained round in one line. A relay makes no decisions, so it keeps no history."""
         return [
@@ -161,20 +178,31 @@ class Relay:
             )
             assert state.yes <= self.topology.everybody, "only members vote"
 
-    def tick(self, now_ms: int) -> list[RelayEffect]:
-        """Forward the partial progress of every round that is due, and mark those rounds as watched."""
-        due = [
-            key for key, state in self._rounds.items() if state.due_ms is not None and state.due_ms <= now_ms
-        ]
-        return [write for key in due for write in self._flush(key)]
+    def _spread_hellos(self, source: int, hellos: pb.PeerHellos) -> list[RelayEffect]:
+        """Forward hellos like yes votes: send a neighbour those from this side once they are complete."""
+        self._hellos[source] = hellos
+        missing = {self.topology.rank, *self._this_side} - self._hellos.keys()
+        complete = [edge for edge in self._this_side if missing <= {edge} and edge not in self._greeted]
+        if missing and not complete:
+            return []
+        self._greeted.update(complete)
+        frame = pb.PeerFrame()
+        for part in self._hellos.values():
+            frame.hellos.MergeFrom(part)
+        effects: list[RelayEffect] = [Write(complete, frame)]
+        if not missing:
+            effects.append(Ready(dict(sorted(frame.hellos.by_rank.items()))))
+        return effects
 
     def _updated_round(self, key: Key, now_ms: int) -> _Round:
+        """Return a round that is about to get news, and make sure that the news is due to be forwarded."""
         here = self._rounds[key]
         if here.due_ms is None:
             here.due_ms = now_ms + (WATCHED_MS if here.watched else self._patience_ms)
         return here
 
     def _add_tally(self, here: _Round, source: int, part: pb.PeerTally) -> list[RelayEffect]:
+        """Record a tally. Once the subtree's is complete, send it up or, at the root, back down."""
         topology = self.topology
         here.tallies[source] = part
         # The sum needs the tallies of all children, and this member's own.
@@ -188,6 +216,7 @@ class Relay:
         return [Write(topology.children, frame), Deliver(topology.rank, frame)]
 
     def _add_progress(self, progress: pb.PeerProgress, speaks_for: int, now_ms: int) -> list[RelayEffect]:
+        """Merge a progress frame into its round. Only the yes votes of the members in ``speaks_for`` count."""
         key = (progress.step, progress.round)
         if key < self._oldest:
             return []
@@ -201,8 +230,10 @@ class Relay:
         return self._add_yes(key, int.from_bytes(progress.yes) & speaks_for, now_ms)
 
     def _add_yes(self, key: Key, ranks: int, now_ms: int) -> list[RelayEffect]:
+        """Record yes votes, and send them to each neighbour for which this side's are now complete."""
         here = self._updated_round(key, now_ms)
-        yes = here.yes = here.yes | ranks
+        here.yes |= ranks
+        yes = here.yes
         if yes == self.topology.everybody:
             here.due_ms = None
         complete = [
@@ -213,20 +244,19 @@ class Relay:
         if not complete:
             return []
         here.yes_complete.update(complete)
-        return [
-            Write(
-                complete,
-                pb.PeerFrame(progress=pb.PeerProgress(step=key[0], round=key[1], yes=to_bitmap(yes))),
-            )
-        ]
+        step, round_ = key
+        progress = pb.PeerProgress(step=step, round=round_, yes=to_bitmap(yes))
+        return [Write(complete, pb.PeerFrame(progress=progress))]
 
     def _before_fence(self) -> list[RelayEffect]:
         """Flush the yes votes that were held back: a fence without a preceding yes counts as a no (rule M3)."""
         return [write for key, here in self._rounds.items() if here.yes for write in self._flush(key)]
 
     def _flush(self, key: Key) -> list[RelayEffect]:
+        """Mark a round as watched, and send each neighbour this side's partial progress if that has changed."""
         here = self._rounds[key]
-        writes = list[RelayEffect]()
+        step, round_ = key
+        writes: list[RelayEffect] = []
         here.watched = True
         here.due_ms = None
         for edge, side in self._this_side.items():
@@ -235,23 +265,7 @@ class Relay:
                 here.sent[edge] = known
                 posted, working, yes = map(to_bitmap, known)
                 progress = pb.PeerProgress(
-                    step=key[0], round=key[1], watched=True, posted=posted, working=working, yes=yes
+                    step=step, round=round_, watched=True, posted=posted, working=working, yes=yes
                 )
                 writes.append(Write([edge], pb.PeerFrame(progress=progress)))
         return writes
-
-    def _spread_hellos(self, source: int, hellos: pb.PeerHellos) -> list[RelayEffect]:
-        """Forward hellos like yes votes: send a neighbour those from this side once they are complete."""
-        self._hellos[source] = hellos
-        missing = {self.topology.rank, *self._this_side} - self._hellos.keys()
-        complete = [edge for edge in self._this_side if missing <= {edge} and edge not in self._greeted]
-        if missing and not complete:
-            return []
-        self._greeted.update(complete)
-        frame = pb.PeerFrame()
-        for part in self._hellos.values():
-            frame.hellos.MergeFrom(part)
-        return [
-            Write(complete, frame),
-            *([] if missing else [Ready(dict(sorted(frame.hellos.by_rank.items())))]),
-        ]

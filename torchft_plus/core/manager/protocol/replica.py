@@ -53,18 +53,32 @@ class Replica:
     ) -> None:
         self._proves = proves
         self.head = head
+        """The last committed step. ``advance`` moves it by one step at a commit, and ``join`` sets it to a base.
+
+        The group has the state of this head only while it is in sync. A joiner's head advances without the state.
+        """
         self.disk_head = disk_head
+        """The head of this group's last complete checkpoint, which may become the base after a total loss (rule L5)."""
         self.sync = Sync.IN_SYNC if has_state else Sync.NEEDS_BASE
         self.open_vote: OpenVote | None = None
+        """The yes that this group has sent, always for the step after the head and under the adopted quorum.
+
+        ``Voting._send_yes`` sets it before the yes leaves. It outlasts a fence, because another member may have
+        committed the step. Only three things clear it: the commit, a peer's no, and the next quorum's base.
+        """
         self.base: Head | None = None
         """The head whose state this group is fetching, while it is a joiner."""
         self.transport = TransportKind.SETTLED
+        """``join`` opens the choice, and ``Membership.name_donors`` makes it."""
         self.tried_with: frozenset[Process] = frozenset()
         """The members of the last quorum in which this joiner was to receive the state over the communicator."""
         self.at_boundary: dict[int, pb.RankBoundary] = {}
         """The ranks of a joiner that wait before their next step."""
         self.exact_recovery = False
-        """A replay has failed in this run, so joiners take no step before they have the state."""
+        """Joiners take no step before they have the state. It is never cleared.
+
+        It is set when a replay fails or hangs, when a hello or a fence reports that, and if the batch is "wait".
+        """
         self.suspect: Head | None = None
         """The head of the last replay, until its result is verified. A checkpoint of it does not count."""
         self.returned_at: int | None = None
@@ -139,6 +153,7 @@ class Replica:
         self.arriving = False
 
     def _miss(self, steps: int) -> None:
+        """Count steps that this process has not taken itself, after which it needs a proof (rule M29)."""
         if steps > 0 and not self._condemned:
             self.missed_steps += steps
             # Missing more steps does not earn a group that has differed once a fresh start (rule M29).
@@ -164,8 +179,8 @@ class Replica:
 
     def reach_boundary(self, rank: int, report: pb.RankBoundary) -> None:
         """Record that a rank waits before its next step. A report that was already answered is ignored."""
-        here = (report.epoch, report.step) == (self._joins, self.head.step)
-        if here and report.visit > self._answered_visits:
+        is_current = report.epoch == self._joins and report.step == self.head.step
+        if is_current and report.visit > self._answered_visits:
             self.at_boundary[rank] = report
 
     def awaits_transfer(self, may_receive: bool) -> bool:
@@ -177,9 +192,8 @@ class Replica:
             report.fetch_ended for report in self.at_boundary.values()
         ):
             self.transport = TransportKind.SETTLED
-        is_held = self.transport is TransportKind.COMMUNICATOR or (
-            self.transport is TransportKind.OPEN and may_receive
-        )
+        may_be_chosen = self.transport is TransportKind.OPEN and may_receive
+        is_held = self.transport is TransportKind.COMMUNICATOR or may_be_chosen
         return is_held and self.sync is Sync.FETCHING
 
     def may_replay(self) -> bool:
@@ -217,9 +231,11 @@ class Replica:
         if base is not None and same_head(base, self.head):
             self.accept()
             # The first own update goes on trial (rule M17), except for the initial state, and in a repair by the sentinel.
-            self.returned_at = None if self._condemned else base.step or None
+            needs_trial = base.step > 0 and not self._condemned
+            self.returned_at = base.step if needs_trial else None
         else:
-            self.sync, self.suspect = Sync.UNVERIFIED, self.head
+            self.sync = Sync.UNVERIFIED
+            self.suspect = self.head
             self._out.note(f"has replayed up to step {self.head.step}")
 
     def accept(self) -> None:
@@ -233,7 +249,7 @@ class Replica:
         self._out.emit("in_sync", step=self.head.step, **unproven)
 
     def reject(self) -> None:
-        """The replayed state has failed its check: fetch again at the next head, without a replay."""
+        """Discard a replayed state that has failed its check. The group fetches again at the next head, without a replay."""
         self.sync = Sync.NEEDS_BASE
         self.was_rejected = True
         self._out.note(f"its replay up to step {self.head.step} is rejected")

@@ -2,6 +2,15 @@
 
 In a normal step, blocks differ only in weight, scalars and positions. Such blocks merge into one *cohort*, so a tally
 has one entry per distinct kind of block. Only the root's sums are sent back down, so all members get identical bits.
+
+A cohort has three parts:
+
+    common  the fields on which its members agree. Blocks merge only if these are equal, byte for byte
+    total   the numbers that are added up (weight and scalars), the greatest weight, and the members' ranks
+    own     the lists and maps in which each member has entries of its own, which are concatenated
+
+A new field of the block is in ``common`` unless this module moves it. If it differs between members, it then splits
+the cohorts, and the tally grows with the quorum. ``frame_validation`` lists the fields allowed in the other two parts.
 """
 
 from __future__ import annotations
@@ -10,22 +19,24 @@ from collections.abc import Sequence
 
 from torchft_plus.pb import peer_pb2 as pb
 
-_ADDED = ("scalars", "positions", "reader_states", "work", "speeds", "norms")
+_NOT_COMMON = ("scalars", "positions", "reader_states", "work", "speeds", "norms")
+"""The fields that move to ``total`` or ``own``. The weight does too, but leaves a 0 or 1 in ``common``."""
 
 
 def tally_of(block: pb.ControlBlock, rank: int) -> pb.PeerTally:
-    """The tally of one member."""
+    """Return the tally of one member's block."""
     tally = pb.PeerTally(step=block.step, round=block.round)
     cohort = tally.cohorts.add()
     common = pb.ControlBlock()
     common.CopyFrom(block)
-    for name in _ADDED:
+    for name in _NOT_COMMON:
         common.ClearField(name)
     # Members without weight form a separate cohort, so their values stay out of the sums.
     common.weight = float(block.weight > 0)
     cohort.common = common.SerializeToString(deterministic=True)
     total = cohort.total
-    total.weight = total.heaviest = block.weight
+    total.weight = block.weight
+    total.heaviest = block.weight
     total.ranks.append(rank)
     total.scalars.MergeFrom(block.scalars)
     cohort.own = pb.ControlBlock(
@@ -44,8 +55,10 @@ def add(tally: pb.PeerTally, others: Sequence[pb.PeerTally]) -> None:
     for cohort in (cohort for other in others for cohort in other.cohorts):
         common = cohort.common
         more = cohort.total
-        if (into := known.get(common)) is None:
-            into = known[common] = tally.cohorts.add(common=common)
+        into = known.get(common)
+        if into is None:
+            into = tally.cohorts.add(common=common)
+            known[common] = into
         # Serialized messages are merged by joining them, so a relay need not parse these.
         into.own += cohort.own
         total = into.total

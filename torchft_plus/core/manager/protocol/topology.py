@@ -60,17 +60,23 @@ class Topology:
         return range(self._fan_out * rank + 1, min(self.members, self._fan_out * (rank + 1) + 1))
 
     def _subtree(self, rank: int) -> int:
+        """Return the set of ``rank`` and all members below it."""
         return (1 << rank) + sum(map(self._subtree, self._children(rank)))
 
     def _hops(self, other: int) -> int:
+        """Return the number of edges between this member and ``other``."""
         own = self.rank
         hops = 0
         while own != other:
             # In heap order the higher rank is never an ancestor of the lower, so it moves up to its parent.
-            own, other, hops = min(own, other), (max(own, other) - 1) // self._fan_out, hops + 1
+            if own > other:
+                own = (own - 1) // self._fan_out
+            else:
+                other = (other - 1) // self._fan_out
+            hops += 1
         return hops
 
 
 def to_bitmap(ranks: int) -> bytes:
-    """The wire form of a set of ranks, which ``int.from_bytes`` reads."""
+    """Return the wire form of a set of ranks, which ``int.from_bytes`` reads."""
     return ranks.to_bytes((ranks.bit_length() + 7) // 8)

@@ -1,5 +1,14 @@
 """The step in flight: control block, vote and commit (rules M1, M2, M3, M11, M13, M14, M15, M17, M22, M23, M29). Pure.
 
+``Voting.advance`` takes an ordinary step through three stages:
+
+1. ``_send_block``: all ranks have posted their gradients, so the group sends its control block.
+2. ``_vote``: all blocks have arrived and all ranks' reductions have succeeded, so the group sends its yes.
+3. ``_finish``: every member has voted yes, so the group commits. ``_commit`` explains why that happens only once.
+
+Instead of voting, ``_vote`` may repeat the step in a new *round* of the same quorum. If the quorum ends first,
+``move_to`` resolves the step by the base of the next one.
+
 A result that all survivors of a dead quorum hold is not used without a vote. The dead group's control block is missing,
 so its samples would count twice (P10).
 """
@@ -69,7 +78,12 @@ from torchft_plus.pb import peer_pb2 as pb
 
 
 class Voting:
-    """Drives each attempt through its phases, and advances the head."""
+    """Drives each attempt through its phases, and advances the head.
+
+    Attributes:
+        attempt: The attempt in flight, which is always for the step after the head. ``_begin`` replaces it at each
+            commit, new round and new quorum.
+    """
 
     def __init__(
         self,
@@ -91,59 +105,48 @@ class Voting:
         self._gate = SpikeGate(member.group, out)
         self._proof = ProofGate(replica, out)
         self.scale_exponent = 0
-        """See ``core/reduce/scale.py``."""
+        """The scale of the sums (``core/reduce/scale.py``). The hellos set it, and it changes only with a new round."""
         self._rounds: defaultdict[tuple[int, int], RoundMessages] = defaultdict(RoundMessages)
-        """By step and round. Peers may be ahead of this group."""
+        """The messages of the adopted quorum, by step and round. Peers may be ahead of this group.
+
+        A commit drops the rounds of its step, and a new quorum drops all.
+        """
         self._is_canary = member.group.canary and member.group.batch.shards > 0
+        """This group's gradients do not count yet. Cleared for good when it passes an audit (rule M14)."""
         self._has_doubted_audit = False
         self._retries = 0
-        self._nonfinite_steps = self._nonfinite_skips = 0
-        """Consecutive steps in which this group's gradients were not finite, and in which no group's were finite."""
+        """How often a new quorum has made this group reduce the step in flight again."""
+        self._nonfinite_steps = 0
+        """Consecutive steps in which this group's gradients were not finite."""
+        self._nonfinite_skips = 0
+        """Consecutive steps in which no group's gradients were finite."""
         self._last_commit: tuple[Quorum, RoundMessages] | None = None
+        """The quorum and the messages of this group's last commit."""
         self.next_microbatches: tuple[int, ...] = ()
         """The micro-batches that the last commit has assigned to this group."""
         self._next_work: dict[int, pb.ShardWork] = {}
         """For a joiner, by replica rank, what the last commit of this quorum has assigned to those that compute."""
         self._begin()
 
-    def _begin(self, round_: int = 0) -> None:
-        step = self._replica.head.step + 1
-        self.attempt = Attempt(step, round_, self._rounds[step, round_])
+    # --- entry points ---
 
-    def is_current(self, attempt: pb.Attempt) -> bool:
-        """Return True if ``attempt``, from a rank's report, is the attempt in flight."""
-        here = (attempt.step, attempt.round) == (self.attempt.step, self.attempt.round)
-        return here and self._member.acts_under(attempt.quorum_id)
-
-    def move_to(self, base: Head) -> None:
-        """Resolve the step in flight by the next quorum's base: repeat, commit or abandon it (rule M5)."""
-        replica = self._replica
-        open_vote = self._replica.open_vote
-        # The outcome of an open vote is unknown until here. The base says whether any member has committed it (F1, L4).
-        if replica.must_start_over:
-            self._join(base)
-        elif same_head(replica.head, base):
-            # The gradients are still valid, so the step is reduced again (P3).
-            self._retries += bool(self.attempt.posted)
-        elif open_vote and open_vote.vote == Vote(base.step, base.quorum_id):
-            self._out.note(f"rolls step {base.step} forward")
-            self._commit(open_vote)
-        else:
-            self._join(base)
-        replica.open_vote = None
-        self._next_work = {}
-        self._rounds.clear()
-        self._begin()
-
-    def _join(self, base: Head) -> None:
-        if self.attempt.posted:
-            reason = f"this group was left behind at step {self._replica.head.step}"
-            self._out.emit("refused", step=self.attempt.step, reason=reason)
-        self._retries = 0
-        self._gate.forget_step()
-        self._replica.join(base)
-
-    # --- messages from other leaders ---
+    def advance(self, now_ms: int, may_decide: bool) -> None:
+        """Advance the attempt as far as possible. Votes and commits happen only if ``may_decide`` is set."""
+        attempt = self.attempt
+        ranks = self._group.group_world_size
+        all_ranks_posted = len(attempt.posted) == ranks
+        if attempt.phase is Phase.COMPUTING and all_ranks_posted:
+            self._send_block(now_ms)
+        # During an outage the block may still be sent, since it decides nothing (rule M8).
+        if not may_decide:
+            return
+        heard = attempt.heard
+        all_ranks_reduced = len(attempt.done) == ranks
+        if attempt.phase is Phase.POSTED and all_ranks_reduced and heard.complete:
+            self._vote(heard.complete, now_ms)
+        all_voted_yes = heard.yes == self._member.topology.everybody
+        if all_voted_yes and self._replica.open_vote:
+            self._finish(self._replica.open_vote)
 
     def receive(self, rank: int, body: str | None, frame: pb.PeerFrame, now_ms: int) -> None:
         """Record a frame from replica ``rank`` in its round. ``body`` names the field that is set."""
@@ -161,7 +164,7 @@ class Voting:
             heard = self._rounds[tally.step, tally.round]
             heard.complete = blocks_of(tally)
             # A tally that reaches the core has the blocks of all members.
-            heard.note_posted(topology.everybody ^ 1 << topology.rank, now_ms)
+            heard.note_posted(topology.everybody ^ (1 << topology.rank), now_ms)
         elif body == "progress":
             progress = frame.progress
             heard = self._rounds[progress.step, progress.round]
@@ -177,18 +180,41 @@ class Voting:
             if waiting.sends_state:
                 heard.note_arrived(1 << rank, now_ms)
 
+    def move_to(self, base: Head) -> None:
+        """Resolve the step in flight by the next quorum's base: repeat, commit or abandon it (rule M5)."""
+        replica = self._replica
+        open_vote = replica.open_vote
+        # The outcome of an open vote is unknown until here. The base says whether any member has committed it (F1, L4).
+        if replica.must_start_over:
+            self._join(base)
+        elif same_head(replica.head, base):
+            # The gradients are still valid, so the step is reduced again (P3).
+            if self.attempt.posted:
+                self._retries += 1
+        elif open_vote and open_vote.vote == Vote(base.step, base.quorum_id):
+            # Other members may have committed this very vote, so the step must not be reduced again.
+            self._out.note(f"rolls step {base.step} forward")
+            self._commit(open_vote)
+        else:
+            self._join(base)
+        replica.open_vote = None
+        self._next_work = {}
+        self._rounds.clear()
+        self._begin()
+
     def peer_gone(self, rank: int, lost: str | None) -> None:
         """Handle a neighbour that has fenced (``lost`` is None), or whose connection broke for the reason ``lost``."""
         member = self._member
         yes = self.attempt.heard.yes
-        if self.attempt.phase is Phase.VOTED and not member.topology.beyond[rank] & ~yes:
+        if self.attempt.phase is Phase.VOTED and (member.topology.beyond[rank] & ~yes) == 0:
             # All votes from behind that neighbour are here, and the remaining ones may still commit the step.
             return
         # A broken connection is not a no: the peer may have committed, so the vote stays open (rule M3).
         if lost is not None:
             member.fail(f"connection to {member.names[rank]} broke: {lost}", rank)
             return
-        if not yes >> rank & 1:
+        has_voted_yes = (yes >> rank) & 1
+        if not has_voted_yes:
             self._replica.open_vote = None  # A fence without a yes is a no, so no member can commit.
         member.fence(f"{member.names[rank]} stopped")
 
@@ -221,6 +247,11 @@ class Voting:
                 pb.PeerFrame(progress=pb.PeerProgress(step=attempt.step, round=attempt.round, watched=True))
             )
 
+    def is_current(self, attempt: pb.Attempt) -> bool:
+        """Return True if ``attempt``, from a rank's report, is the attempt in flight."""
+        here = (attempt.step, attempt.round) == (self.attempt.step, self.attempt.round)
+        return here and self._member.acts_under(attempt.quorum_id)
+
     def only_newcomers_wait(self) -> bool:
         """Return True if members wait in this attempt, and none of them has contributed to the last commit."""
         heard = self.attempt.heard
@@ -239,29 +270,43 @@ class Voting:
         }
         return contributors.isdisjoint(members[rank].process for rank in ranks)
 
-    # --- from phase to phase ---
+    def first_microbatches(self) -> list[int]:
+        """Return the micro-batches that will probably be announced first to this joiner, which has the state (rule M13)."""
+        member = self._member
+        policy = self._group.batch
+        successors = member.succession.successors
+        # A canary begins with an audit, and a successor with its predecessor's micro-batches.
+        if not (policy.balance and policy.opens_ahead) or self._is_canary or member.rank in successors:
+            return []
+        work = self._next_work or {
+            rank: pb.ShardWork(replica_rank=rank, shards=hello.shards, opens_ahead=True)
+            for rank, hello in member.hellos.items()
+            if member.quorum.members[rank].contributor
+        }
+        missed = {rank: steps for rank, steps in enumerate(member.missed_steps) if rank not in successors}
+        moves = first_announcements(policy, work, missed)
+        return [move.microbatch for move in moves if move.target == member.rank]
 
-    def advance(self, now_ms: int, may_decide: bool) -> None:
-        """Advance the attempt as far as possible. Votes and commits happen only if ``may_decide`` is set."""
-        attempt = self.attempt
-        ranks = self._group.group_world_size
-        if len(attempt.posted) == ranks and attempt.phase is Phase.COMPUTING:
-            self._send_block(now_ms)
-        # During an outage the block may still be sent, since it decides nothing (rule M8).
-        if not may_decide:
-            return
-        heard = attempt.heard
-        if heard.complete and len(attempt.done) == ranks and attempt.phase is Phase.POSTED:
-            self._vote(heard.complete, now_ms)
-        if heard.yes == self._member.topology.everybody and self._replica.open_vote:
-            self._finish(self._replica.open_vote)
+    # --- stage 1: the control block ---
 
     def _send_block(self, now_ms: int) -> None:
         """Send the group's control block, once all ranks have posted (rule M1)."""
         attempt = self.attempt
-        replica = self._replica
         member = self._member
         reports = [attempt.posted[rank] for rank in sorted(attempt.posted)]
+        block = self._make_block(reports)
+        attempt.phase = Phase.POSTED
+        attempt.since_ms = now_ms
+        attempt.heard.add_block(member.rank, block, member.topology.members)
+        member.send(pb.PeerFrame(block=block))
+        if self._group.windowed:
+            self.watch_round()  # Groups end a window early once enough others wait, so they must learn that at once.
+
+    def _make_block(self, reports: list[pb.RankPosted]) -> pb.ControlBlock:
+        """Build the group's control block from its state and its ranks' reports, which are in rank order."""
+        attempt = self.attempt
+        replica = self._replica
+        member = self._member
         weights: list[float] = []
         positions: dict[str, int] = {}
         reader_states: list[pb.ReaderState] = []
@@ -285,7 +330,7 @@ class Voting:
             abstains = abstains or any(weights)
         if not compares:
             replica.returned_at = None  # This run tolerates replicas that differ.
-        returned = replica.returned_at is not None
+        awaits_trial = replica.returned_at is not None
         # Weighted data is already in the sums, so all members must repeat the attempt (rule M1, F4).
         withdrawn = abstains and any(weight > 0 for weight in weights)
         block = pb.ControlBlock(
@@ -311,16 +356,17 @@ class Voting:
             arriving=replica.arriving,
             # The first step after an exact recovery makes the update, and the next one checks it (rule M17).
             returned=replica.returned_at == replica.head.step,
-            on_trial=returned and replica.returned_at != replica.head.step,
+            on_trial=awaits_trial and replica.returned_at != replica.head.step,
         )
         if self._liveness.drained or self._liveness.leaving or self._liveness.successor_is_ready:
             block.leaves = True
         if self._group.version:
-            block.version, block.canary = self._group.version, self._is_canary
+            block.version = self._group.version
+            block.canary = self._is_canary
         if attempt.checks and replica.computes:
             block.state.extend(report.state for report in reports)
         # Until this group's trial, a difference in its options must not count as a divergence without a majority.
-        if replica.in_sync and (attempt.inspects or not returned):
+        if replica.in_sync and (attempt.inspects or not awaits_trial):
             self._watch.fill(block, reports, attempt.inspects)
         if replica.computes and self._group.batch.shards:
             block.work.add(
@@ -335,16 +381,15 @@ class Voting:
                 self._proof.fill(block, reports)
         self._speed.fill(block, reports, member.topology.members)
         self._gate.fill(block, reports, member.rank)
-        attempt.phase = Phase.POSTED
-        attempt.since_ms = now_ms
-        attempt.heard.add_block(member.rank, block, member.topology.members)
-        member.send(pb.PeerFrame(block=block))
-        if self._group.windowed:
-            self.watch_round()  # Groups end a window early once enough others wait, so they must learn that at once.
+        return block
+
+    # --- stage 2: the vote ---
 
     def _vote(self, blocks: list[pb.ControlBlock], now_ms: int) -> None:
-        """Check the complete round, record the vote, and only then send the yes (rule M2)."""
-        attempt = self.attempt
+        """Vote yes if the complete round passes all checks (rule M2).
+
+        There is no message for a no. A failed check begins the next round, fences the quorum, or ends this group.
+        """
         member = self._member
         # Every member runs these checks on the same blocks, so all reach the same conclusion without another message.
         mismatched = wrong_head(blocks, self._replica.head)
@@ -365,50 +410,168 @@ class Voting:
         # Which micro-batches are missing depends on the assignment, so a short step would not be exact (rule M13).
         if self._group.exact_sums and coverage and coverage.covered < self._group.batch.shards:
             summary = replace(summary, skip=True)
-        exponent = next_exponent(self.scale_exponent, [block.heaviest or block.weight for block in blocks])
-        if coverage and coverage.awaited:
-            self._await_microbatches(blocks, coverage.awaited)
-        elif coverage and not coverage.is_final:
-            self.scale_exponent = exponent
-            # A member must withdraw its micro-batches or compute further ones, which changes every sum (F43, F44).
-            self._retry(keep_recorded=False, coverage=coverage)
-        elif summary.stale or exponent != self.scale_exponent:
-            self.scale_exponent = exponent
-            # A gradient has changed since it was posted, or a weight does not fit the scale of the sums.
-            self._retry(keep_recorded=not summary.abstained)
-        elif (norms := self._gate.judge(blocks, coverage)) and not self._passes_gate(norms):
+        if not self._accept_sums(blocks, summary, coverage):
             return
-        elif self._compare_replicas(blocks) in (Action.GO_ON, Action.WARN):
-            if norms and norms.action is spikes.Action.SKIPPED:
-                summary = replace(summary, skip=True, spiked=True)
-            elif norms and summary.skip and norms.action is spikes.Action.APPLIED:
-                # The step is skipped for another reason, so the event must not say that the spike was applied.
-                norms = norms._replace(action=spikes.Action.SKIPPED)
-            # The next quorum request must report every yes that may have been sent (F2).
-            self._replica.open_vote = OpenVote(Vote(attempt.step, member.quorum.id), summary, coverage, norms)
-            attempt.phase = Phase.VOTED
-            attempt.since_ms = now_ms
-            attempt.heard.yes |= 1 << member.rank
-            vote = pb.PeerVote(quorum_id=member.quorum.id, step=attempt.step, round=attempt.round)
-            member.send(pb.PeerFrame(vote=vote))
+        norms = self._gate.judge(blocks, coverage)
+        if norms and not self._passes_gate(norms):
+            return
+        if self._compare_replicas(blocks) not in (Action.GO_ON, Action.WARN):
+            return
+        if norms and norms.action is spikes.Action.SKIPPED:
+            summary = replace(summary, skip=True, spiked=True)
+        elif norms and summary.skip and norms.action is spikes.Action.APPLIED:
+            # The step is skipped for another reason, so the event must not say that the spike was applied.
+            norms = norms._replace(action=spikes.Action.SKIPPED)
+        self._send_yes(OpenVote(Vote(self.attempt.step, member.quorum.id), summary, coverage, norms), now_ms)
 
-    def _passes_gate(self, verdict: spikes.SpikeResult) -> bool:
-        """Act on the verdict about the gradients' norms (rule M23).
-
-        Returns:
-            True if the round may go on. Otherwise it is repeated without the outliers, or this group has ended.
-        """
+    def _send_yes(self, open_vote: OpenVote, now_ms: int) -> None:
+        """Record the vote, and only then send it: the next quorum request must report every yes that was sent (F2)."""
+        attempt = self.attempt
         member = self._member
-        if verdict.action in (spikes.Action.DROPPED, spikes.Action.SUSPECTED):
-            self._retry(keep_recorded=False, withdraws=self._gate.withdraws(verdict, member.rank))
-            return False
-        if verdict.action is spikes.Action.RECOMPUTED and (
-            text := self._gate.conclude(verdict, self.attempt.heard.blocks[member.rank], member.rank)
-        ):
-            where = f"{member.names[member.rank]} (leader at {self._group.address})"
-            member.end_fatally(f"{text}: test the hosts of {where}", exit_status.FAILED_AUDIT)
-            return False
-        return True
+        self._replica.open_vote = open_vote
+        attempt.phase = Phase.VOTED
+        attempt.since_ms = now_ms
+        attempt.heard.yes |= 1 << member.rank
+        vote = pb.PeerVote(quorum_id=member.quorum.id, step=attempt.step, round=attempt.round)
+        member.send(pb.PeerFrame(vote=vote))
+
+    # --- stage 3: the commit ---
+
+    def _finish(self, open_vote: OpenVote) -> None:
+        """Commit after every member has voted yes, and apply the changes deferred to this boundary (rules M3, M11)."""
+        heard = self.attempt.heard
+        change_wanted = open_vote.summary.change_wanted
+        leaves = heard.blocks[self._member.rank].leaves
+        others_stay = leaves and has_staying_holder(heard.complete or (), self._member.succession.successors)
+        # That holder relieves this group only if the quorum ends here. It might announce its own leaving later (rule M10).
+        self._liveness.others_stay = others_stay and change_wanted
+        if others_stay and self._liveness.drained:
+            self._liveness.staying_holder_committed(change_wanted)
+        self._member.succession.committed(heard.complete or (), self._liveness)
+        self._commit(open_vote)
+        self._act_at_boundary(open_vote.summary)
+
+    def _commit(self, open_vote: OpenVote) -> None:
+        """Advance the head, tell the ranks to apply the step, and begin the next one (rule M3).
+
+        Every commit happens here. ``_finish`` calls this when all members have voted yes, and ``move_to`` when the
+        next quorum's base is the step that this group has voted for. A step cannot commit twice (P2):
+
+        - In this group, a commit uses up the open vote, which is always for the step after the head. Messages are
+          filed by step and round, so a late yes counts for no later attempt.
+        - In this quorum, a commit needs the yes of every member in the same round. A member that has voted begins
+          no further round of that step, so all commit the same sums.
+        - In the next quorum, the step is not reduced again if any member may have committed it. The Lighthouse takes
+          the base from the requests of members that have fenced, and so vote no more (rules M4, L3). Each request has
+          the member's head and open vote, which ``_send_yes`` records before the yes leaves. If a member has
+          committed, all have voted, so every request shows the step, and it becomes the base (rule L4). If one
+          request shows neither the commit nor the vote, a yes is missing for good, and only then is the step repeated.
+
+        The one exception is a total loss, after which the run returns to an older head and says so (rule L5).
+        """
+        vote = open_vote.vote
+        summary = open_vote.summary
+        coverage = open_vote.coverage
+        norms = open_vote.norms
+        attempt = self.attempt
+        rank = self._member.rank
+        assignment = coverage.next_step if coverage else {}
+        # The id is that of the quorum that voted, so a step has the same head whether or not it is rolled forward.
+        head = Head(vote.step, vote.quorum_id)
+        own_block = attempt.heard.blocks[rank]
+        contributed = own_block.weight > 0
+        retries = self._retries + max(report.reposts for report in attempt.posted.values())
+        leaving = self._liveness.leaving
+        others_contributed = summary.contributors > (1 if contributed else 0)
+        if leaving and (others_contributed or assignment.keys() - {rank}):
+            self._liveness.change_wanted = True  # Another group holds the state now (F35).
+        if summary.skip and self._replica.returned_at == self._replica.head.step:
+            self._replica.returned_at = head.step  # There was no update to check.
+
+        self._replica.advance(head)
+        self._last_commit = (self._member.quorum, attempt.heard)
+
+        command = pb.CommitCommand(
+            head=from_head(head),
+            skip=summary.skip,
+            total_weight=summary.total_weight,
+            contributors=summary.contributors,
+            contributed=contributed,
+            scalars=summary.scalars,
+            positions=summary.positions,
+            leaving=leaving and summary.change_wanted,
+            retries=retries,
+            replaced=summary.replaced,
+            # Until its trial, a group gives the sentinel no evidence (rule M17).
+            digest_slices=summary.digest_slices if self._replica.returned_at is None else 0,
+            trial=summary.trial and not summary.skip,
+            joiners=bool(summary.bases),
+            speeds=summary.speeds,
+            history=norms.history if norms else None,
+        )
+        if coverage:
+            self._assign_next_step(head, coverage, command)
+        event_fields = self._optional_event_fields(open_vote, command)
+        self._follow_fetches(head, summary)
+        if summary.reader_states:
+            self._out.add(TellEach(commits(command, summary.reader_states, self._group.group_world_size)))
+        else:
+            self._out.add(Tell(pb.Command(commit=command)))
+
+        self._count_nonfinite(summary, contributed)
+        self._gate.conclude(norms, own_block, rank)
+        self._gate.forget_step()
+        if summary.skip:
+            self._out.emit("skip", step=head.step, reason=summary.skip_reason)
+        self._out.emit(
+            "commit",
+            step=head.step,
+            quorum_id=head.quorum_id,
+            contributors=summary.contributors,
+            contributed=contributed,
+            skipped=summary.skip,
+            retries=retries,
+            scalars=script_scalars(summary.scalars),
+            **loss_field(summary.scalars),
+            **event_fields,
+            **self._speed.fields,
+        )
+
+        self._retries = 0
+        # Rounds of later steps stay, because a faster peer may already have sent its next block.
+        for key in [(step, round_) for step, round_ in self._rounds if step <= head.step]:
+            del self._rounds[key]
+        self._begin()
+
+    def _act_at_boundary(self, summary: Summary) -> None:
+        """End this group, end the quorum or restart a fetch, if the step that was just committed calls for it."""
+        member = self._member
+        head = self._replica.head
+        if summary.hopeless:
+            reason = self._nonfinite_message(", ".join(member.names[rank] for rank in summary.nonfinite))
+            fix = "resume from a checkpoint with a lower learning rate or other data"
+            member.end_fatally(f"{reason}: {fix}", exit_status.NOT_FINITE)
+        elif summary.contributors and self._nonfinite_steps >= self._group.max_nonfinite_steps:
+            # The others can train, so the fault is likely to be this group's, and a restart may cure it.
+            reason = f"{self._nonfinite_message('this group')}, while those of other groups were finite"
+            member.end_fatally(f"{reason}: check this group's host and data", exit_status.TRY_AGAIN)
+        elif summary.contributors and self._gate.dropped_in_a_row >= spikes.MAX_IN_A_ROW:
+            reason = f"this group's gradient was a spike in {spikes.MAX_IN_A_ROW} steps in a row, up to step {head.step}"
+            member.end_fatally(
+                f"{reason}: check its host and data, or raise spike_factor", exit_status.TRY_AGAIN
+            )
+        elif summary.change_wanted:
+            member.fence("the membership changes after this step")
+        elif member.gone:
+            # Its yes has let this step commit, but the next step would wait for it.
+            first = min(member.gone)
+            member.fail(f"{member.names[first]} left after its vote", first)
+        elif member.rank in summary.refetching:
+            # A joiner starts over at the new head without a change of the quorum (rule M6).
+            self._join(head)
+            member.name_donors(head, TransportChoice(False, "it starts over within a quorum"))
+
+    # --- the checks before the vote, in their order ---
 
     def _is_in_phase(self, blocks: list[pb.ControlBlock]) -> bool:
         """Admit a member only at a step for which it and the others have drawn a batch (rule M22).
@@ -425,26 +588,14 @@ class Voting:
             if settled and block.arriving and not block.fetch_failed and (run_is_within or block.loop_phase)
             for rank in ranks_of(blocks, at)
         }
-        if is_late := self._member.rank in late:
+        is_late = self._member.rank in late
+        if is_late:
             self._replica.sync = Sync.NEEDS_BASE
         if late and run_is_within:
             self._retry(keep_recorded=False, rejected=is_late)
         elif is_late:  # Its step is refused, so its loop moves on while the run stays at this step.
             self._member.fence("this group's loop has not reached its next batch")
         return not late
-
-    def _await_microbatches(self, blocks: list[pb.ControlBlock], microbatches: Sequence[int]) -> None:
-        """Hold the vote for micro-batches that only a joiner can compute. A new quorum restarts its fetch (rule M13)."""
-        if not any(block.fetch_failed or block.HasField("fetching") for block in blocks):
-            self._member.end_fatally(
-                'with batch = "wait" every group computes the micro-batch of its index, '
-                f"but none has micro-batch {microbatches[0]}: "
-                "give the groups replica ids that end in different numbers, from 0 up"
-            )
-            return
-        if not self._replica.computes:
-            self._replica.sync = Sync.NEEDS_BASE
-        self._member.fence(f"the step waits for micro-batch {microbatches[0]}")
 
     def _verify(self, blocks: list[pb.ControlBlock]) -> bool:
         """Check returning members before anything is concluded from their blocks (rules M15, M17).
@@ -468,7 +619,8 @@ class Voting:
             return False
         result = verify(blocks)
         # A difference between two versions does not show that either one cannot be replayed.
-        replica.exact_recovery |= result.differs and len({block.version for block in blocks}) == 1
+        if result.differs and len({block.version for block in blocks}) == 1:
+            replica.exact_recovery = True
         rejected = self._member.rank in result.rejected
         if rejected:
             items = differing_items([attempt.posted[rank] for rank in sorted(attempt.posted)], blocks)
@@ -494,13 +646,37 @@ class Voting:
         """Return the micro-batch coverage of a complete round, after applying its audit, if any (rules M13, M14)."""
         member = self._member
         policy = self._group.batch
-        step = self.attempt.step
         work = sorted(
             (entry for block in blocks for entry in block.work), key=lambda entry: entry.replica_rank
         )
         rules = self._rules()
         canaries = canaries_of(blocks)
-        audited = in_regular_audit(work, canaries)
+        distrusted = self._apply_audit(in_regular_audit(work, canaries), rules)
+        untried = self._try_canaries(blocks, work, distrusted) if canaries else set[int]()
+        compared = self._compared_members(blocks, distrusted)
+        findings = proof.judge_proofs(compared, rules)
+        own = findings.get(member.rank)
+        if own is not None and own.outcome is proof.Outcome.FAILED and member.in_force():
+            member.end_fatally(self._proof.failed(own, *self._own_proof(own)), exit_status.NOT_REPRODUCIBLE)
+        # A successor has no micro-batches of its own until its predecessor leaves (rule M26).
+        takers = [entry for entry in work if entry.replica_rank not in member.succession.successors]
+        excluded = [entry.replica_rank for entry in takers if entry.replica_rank in untried and entry.shards]
+        # All members must compute the same assignment, so one that cannot balance turns that off (rule M13).
+        by_speed = all(block.balances for block in blocks)
+        coverage = cover(policy, takers, distrusted + excluded, by_speed, proof.kept_out(findings))
+        if findings:
+            order = proof.order_proof(policy, compared, findings, coverage.next_step)
+            if order is not None:
+                order = proof.with_second_witness(order, policy, compared, rules)
+            assignment = coverage.next_step if order is None else order.assignment
+            coverage = replace(coverage, next_step=assignment, proofs=findings, next_proof=order)
+        coverage = await_readers(policy, work, coverage)
+        return replace(coverage, audits_canary=True) if untried else coverage
+
+    def _apply_audit(self, audited: Sequence[pb.ShardWork], rules: Rules) -> list[int]:
+        """Judge the round's audit, and return the distrusted replica ranks. End this group if a majority is against it."""
+        member = self._member
+        step = self.attempt.step
         verdict = judge(audited, rules)
         names = [member.names[rank] for rank in verdict.distrusted]
         # A step may take several rounds, and its audit is logged once.
@@ -522,31 +698,10 @@ class Voting:
                 f" {self._group.address}) computed a gradient that differs from the majority's: test their hosts",
                 exit_status.FAILED_AUDIT,
             )
-        untried = self._try_canaries(blocks, work, verdict.distrusted) if canaries else set[int]()
-        compared = self._compared_members(blocks, verdict.distrusted)
-        findings = proof.judge_proofs(compared, rules)
-        own = findings.get(member.rank)
-        if own is not None and own.outcome is proof.Outcome.FAILED and member.in_force():
-            member.end_fatally(self._proof.failed(own, *self._own_proof(own)), exit_status.NOT_REPRODUCIBLE)
-        # A successor has no micro-batches of its own until its predecessor leaves (rule M26).
-        takers = [entry for entry in work if entry.replica_rank not in member.succession.successors]
-        excluded = [entry.replica_rank for entry in takers if entry.replica_rank in untried and entry.shards]
-        # All members must compute the same assignment, so one that cannot balance turns that off (rule M13).
-        by_speed = all(block.balances for block in blocks)
-        coverage = cover(policy, takers, verdict.distrusted + excluded, by_speed, proof.kept_out(findings))
-        if findings:
-            order = proof.order_proof(policy, compared, findings, coverage.next_step)
-            if order is not None:
-                order = proof.with_second_witness(order, policy, compared, rules)
-            assignment = coverage.next_step if order is None else order.assignment
-            coverage = replace(coverage, next_step=assignment, proofs=findings, next_proof=order)
-        coverage = await_readers(policy, work, coverage)
-        return replace(coverage, audits_canary=True) if untried else coverage
-
-    def _rules(self) -> Rules:
-        return Rules(self._group.batch.audit_tolerance, self._group.exact_sums, self._member.check_revision)
+        return verdict.distrusted
 
     def _doubt_audit(self) -> None:
+        """Warn that an audit was too noisy to show an error. A process warns only once."""
         if self._has_doubted_audit:
             return
         self._has_doubted_audit = True
@@ -556,6 +711,35 @@ class Voting:
         )
         reservation = Reservation(Code.AUDIT_DIFFERED, "the groups' gradients differed in an audit")
         self._out.emit("warning", **warning_fields(text, reservation))
+
+    def _try_canaries(
+        self, blocks: list[pb.ControlBlock], work: list[pb.ShardWork], distrusted: list[int]
+    ) -> set[int]:
+        """Return the canaries whose gradients do not count in this round. If this group is one, act on its result."""
+        step = self.attempt.step
+        returning = returning_canaries(blocks)
+        trials = try_canaries(work, canaries_of(blocks), returning, distrusted, self._rules())
+        own = trials.get(self._member.rank)
+        if own is Trial.DOUBTFUL:
+            self._doubt_audit()
+        if own is not None and own.admits:
+            # The audit has shown what a proof would (rule M29).
+            self._is_canary = False
+            self._replica.proof_need = pb.Proof.NONE
+            self._out.emit(
+                "audit", step=step, groups=sum(bool(entry.fingerprints) for entry in work), distrusted=[]
+            )
+        elif own is Trial.FAILED:
+            self._member.end_fatally(
+                explain_audit(step, self._member.rank in returning),
+                exit_status.FAILED_AUDIT,
+            )
+        elif own is Trial.ALONE:
+            self._member.end_fatally(
+                f"the canary cannot be audited, because no other group has the state of step {step - 1}",
+                exit_status.TRY_AGAIN,
+            )
+        return {rank for rank, trial in trials.items() if not trial.admits}
 
     def _compared_members(
         self, blocks: list[pb.ControlBlock], distrusted: list[int]
@@ -589,71 +773,65 @@ class Voting:
         witness = "" if finding.witness is None else member.names[finding.witness.replica_rank]
         return attempt.heard.blocks[member.rank].work[0].proof, attempt.posted[0].proof_names, witness
 
-    def _try_canaries(
-        self, blocks: list[pb.ControlBlock], work: list[pb.ShardWork], distrusted: list[int]
-    ) -> set[int]:
-        """Return the canaries whose gradients do not count in this round. If this group is one, act on its result."""
-        step = self.attempt.step
-        returning = returning_canaries(blocks)
-        trials = try_canaries(work, canaries_of(blocks), returning, distrusted, self._rules())
-        own = trials.get(self._member.rank)
-        if own is Trial.DOUBTFUL:
-            self._doubt_audit()
-        if own is not None and own.admits:
-            # The audit has shown what a proof would (rule M29).
-            self._is_canary = False
-            self._replica.proof_need = pb.Proof.NONE
-            self._out.emit(
-                "audit", step=step, groups=sum(bool(entry.fingerprints) for entry in work), distrusted=[]
-            )
-        elif own is Trial.FAILED:
-            self._member.end_fatally(
-                explain_audit(step, self._member.rank in returning),
-                exit_status.FAILED_AUDIT,
-            )
-        elif own is Trial.ALONE:
-            self._member.end_fatally(
-                f"the canary cannot be audited, because no other group has the state of step {step - 1}",
-                exit_status.TRY_AGAIN,
-            )
-        return {rank for rank, trial in trials.items() if not trial.admits}
+    def _rules(self) -> Rules:
+        """Return the rules by which all members of this quorum compare gradients."""
+        return Rules(self._group.batch.audit_tolerance, self._group.exact_sums, self._member.check_revision)
 
-    def _next_round(self) -> pb.Attempt:
-        audited = self.attempt.audited
-        self._begin(self.attempt.round + 1)
-        self.attempt.audited = audited
-        return pb.Attempt(quorum_id=self._member.quorum.id, step=self.attempt.step, round=self.attempt.round)
+    def _accept_sums(
+        self, blocks: list[pb.ControlBlock], summary: Summary, coverage: Coverage | None
+    ) -> bool:
+        """Check that the round has reduced the right data at the right scale (rules M1, M13).
 
-    def _retry(
-        self,
-        keep_recorded: bool,
-        inspect: pb.SliceDigest | None = None,
-        coverage: Coverage | None = None,
-        rejected: bool = False,
-        withdraws: bool = False,
-    ) -> None:
-        """Reduce the gradients again, in the same step and quorum.
-
-        All recorded reductions have succeeded by now, and their inputs are unchanged. Scripts may have seen their
-        results, so these are kept (P1) unless a member withdraws its contribution.
+        Returns:
+            True if the round may go on. Otherwise it is repeated, or this group has fenced or ended.
         """
-        abstains = withdraws or self.attempt.heard.blocks[self._member.rank].abstains
-        retry = pb.RetryCommand(
-            attempt=self._next_round(),
-            abstains=abstains,
-            scale_exponent=self.scale_exponent,
-            keep_recorded=keep_recorded,
-            inspect=inspect,
-            rejected=rejected,
-        )
-        self.attempt.inspects = inspect is not None
-        if coverage:
-            retry.abstains |= self._member.rank in coverage.excluded
-            retry.top_up.extend(coverage.top_ups.get(self._member.rank, ()))
-            if retry.top_up:
-                self._liveness.stalled_batches.taken_over(self.attempt.step, self.attempt.step)
-                self._out.emit("top_up", step=self.attempt.step, shards=retry.top_up[:])
-        self._out.tell(pb.Command(retry=retry))
+        exponent = next_exponent(self.scale_exponent, [block.heaviest or block.weight for block in blocks])
+        if coverage and coverage.awaited:
+            self._await_microbatches(blocks, coverage.awaited)
+            return False
+        if coverage and not coverage.is_final:
+            # A member must withdraw its micro-batches or compute further ones, which changes every sum (F43, F44).
+            self.scale_exponent = exponent
+            self._retry(keep_recorded=False, coverage=coverage)
+            return False
+        if summary.stale or exponent != self.scale_exponent:
+            # A gradient has changed since it was posted, or a weight does not fit the scale of the sums.
+            self.scale_exponent = exponent
+            self._retry(keep_recorded=not summary.abstained)
+            return False
+        return True
+
+    def _await_microbatches(self, blocks: list[pb.ControlBlock], microbatches: Sequence[int]) -> None:
+        """Hold the vote for micro-batches that only a joiner can compute. A new quorum restarts its fetch (rule M13)."""
+        if not any(block.fetch_failed or block.HasField("fetching") for block in blocks):
+            self._member.end_fatally(
+                'with batch = "wait" every group computes the micro-batch of its index, '
+                f"but none has micro-batch {microbatches[0]}: "
+                "give the groups replica ids that end in different numbers, from 0 up"
+            )
+            return
+        if not self._replica.computes:
+            self._replica.sync = Sync.NEEDS_BASE
+        self._member.fence(f"the step waits for micro-batch {microbatches[0]}")
+
+    def _passes_gate(self, verdict: spikes.SpikeResult) -> bool:
+        """Act on the verdict about the gradients' norms (rule M23).
+
+        Returns:
+            True if the round may go on. Otherwise it is repeated without the outliers, or this group has ended.
+        """
+        member = self._member
+        if verdict.action in (spikes.Action.DROPPED, spikes.Action.SUSPECTED):
+            self._retry(keep_recorded=False, withdraws=self._gate.withdraws(verdict, member.rank))
+            return False
+        if verdict.action is not spikes.Action.RECOMPUTED:
+            return True
+        text = self._gate.conclude(verdict, self.attempt.heard.blocks[member.rank], member.rank)
+        if text:
+            where = f"{member.names[member.rank]} (leader at {self._group.address})"
+            member.end_fatally(f"{text}: test the hosts of {where}", exit_status.FAILED_AUDIT)
+            return False
+        return True
 
     def _compare_replicas(self, blocks: list[pb.ControlBlock]) -> Action:
         """Get the sentinel's verdict on a complete round, and act on it (P11)."""
@@ -687,176 +865,70 @@ class Voting:
             member.fence(f"replicas differ: {', '.join(self._watch.condemned)}")
         return finding.action
 
-    def _finish(self, open_vote: OpenVote) -> None:
-        """Commit after every member has voted yes, and apply the changes deferred to this boundary (rules M3, M11)."""
-        heard = self.attempt.heard
-        leaves = heard.blocks[self._member.rank].leaves
-        others_stay = leaves and has_staying_holder(heard.complete or (), self._member.succession.successors)
-        # That holder relieves this group only if the quorum ends here. It might announce its own leaving later (rule M10).
-        self._liveness.others_stay = others_stay and open_vote.summary.change_wanted
-        if others_stay and self._liveness.drained:
-            self._liveness.staying_holder_committed(open_vote.summary.change_wanted)
-        self._member.succession.committed(heard.complete or (), self._liveness)
-        self._commit(open_vote)
-        member = self._member
-        summary = open_vote.summary
-        head = self._replica.head
-        if summary.hopeless:
-            reason = self._nonfinite_message(", ".join(member.names[rank] for rank in summary.nonfinite))
-            fix = "resume from a checkpoint with a lower learning rate or other data"
-            member.end_fatally(f"{reason}: {fix}", exit_status.NOT_FINITE)
-        elif summary.contributors and self._nonfinite_steps >= self._group.max_nonfinite_steps:
-            # The others can train, so the fault is likely to be this group's, and a restart may cure it.
-            reason = f"{self._nonfinite_message('this group')}, while those of other groups were finite"
-            member.end_fatally(f"{reason}: check this group's host and data", exit_status.TRY_AGAIN)
-        elif summary.contributors and self._gate.dropped_in_a_row >= spikes.MAX_IN_A_ROW:
-            reason = f"this group's gradient was a spike in {spikes.MAX_IN_A_ROW} steps in a row, up to step {head.step}"
-            member.end_fatally(
-                f"{reason}: check its host and data, or raise spike_factor", exit_status.TRY_AGAIN
-            )
-        elif summary.change_wanted:
-            member.fence("the membership changes after this step")
-        elif member.gone:
-            # Its yes has let this step commit, but the next step would wait for it.
-            first = min(member.gone)
-            member.fail(f"{member.names[first]} left after its vote", first)
-        elif member.rank in summary.refetching:
-            # A joiner starts over at the new head without a change of the quorum (rule M6).
-            self._join(head)
-            member.name_donors(head, TransportChoice(False, "it starts over within a quorum"))
+    # --- the parts of a commit, in their order ---
 
-    def _nonfinite_message(self, names: str) -> str:
-        return (
-            f"the gradients of {names} were not finite in {self._group.max_nonfinite_steps} steps in a row"
-            f" (max_nonfinite_steps), up to step {self._replica.head.step}"
-        )
-
-    def _commit(self, open_vote: OpenVote) -> None:
-        (vote, summary, coverage, norms), attempt = open_vote, self.attempt
-        assignment = coverage.next_step if coverage else {}
-        head = Head(vote.step, vote.quorum_id)
-        contributed = attempt.heard.blocks[self._member.rank].weight > 0
-        retries = self._retries + max(report.reposts for report in attempt.posted.values())
-        leaving = self._liveness.leaving
-        if leaving and (summary.contributors > contributed or assignment.keys() - {self._member.rank}):
-            self._liveness.change_wanted = True  # Another group holds the state now (F35).
-        if summary.skip and self._replica.returned_at == self._replica.head.step:
-            self._replica.returned_at = head.step  # There was no update to check.
-        self._replica.advance(head)
-        self._last_commit = (self._member.quorum, attempt.heard)
-        command = pb.CommitCommand(
-            head=from_head(head),
-            skip=summary.skip,
-            total_weight=summary.total_weight,
-            contributors=summary.contributors,
-            contributed=contributed,
-            scalars=summary.scalars,
-            positions=summary.positions,
-            leaving=leaving and summary.change_wanted,
-            retries=retries,
-            replaced=summary.replaced,
-            # Until its trial, a group gives the sentinel no evidence (rule M17).
-            digest_slices=summary.digest_slices if self._replica.returned_at is None else 0,
-            trial=summary.trial and not summary.skip,
-            joiners=bool(summary.bases),
-            speeds=summary.speeds,
-            history=norms.history if norms else None,
-        )
-        sharing: dict[str, object] = {}
-        if coverage:
-            command.micro_batches = coverage.covered
-            command.audits_canary = coverage.audits_canary
-            command.shards.extend(assignment.get(self._member.rank, ()))
-            if not coverage.postponed.isdisjoint(command.shards):
-                # This group computes in the next step what this one has lacked. That data may be what stalled it (rule M20).
-                self._liveness.stalled_batches.taken_over(head.step, head.step + 1)
-            self._follow_moves(coverage, command)
-            self._follow_proofs(coverage, command)
-            if self._replica.in_sync:
-                self._member.succession.inherit(attempt.heard.complete or (), assignment, command)
-            self.next_microbatches = tuple(command.shards)
-            if not self._replica.computes:
-                self._next_work = next_work(attempt.heard.complete or (), coverage)
-            # A group that only waits for its readers or its proof is idle too, but it is no spare.
-            spare = assignment.get(self._member.rank) == [] and not command.coming
-            spare &= self._member.rank not in proof.kept_out(coverage.proofs)
-            sharing = {"micro_batches": coverage.covered, "spare": spare}
-            # While a successor is unproven, its predecessor still trains in the group's name.
-            if self._replica.is_unproven and not self._member.succession.is_successor:
-                sharing["unproven"] = True
-            policy = self._group.batch
-            may_be_short = policy.max_micro_batches or not (policy.top_up or policy.wait)
-            if may_be_short and coverage.covered < policy.shards and not summary.skip:
-                sharing["short"] = True
-        if self._group.version:
-            on_trial = self._is_canary or self._replica.returned_at is not None or not self._replica.in_sync
-            on_trial |= self._replica.is_unproven
-            sharing |= {"version": self._group.version, "on_trial": on_trial}
-        self._follow_fetches(head, summary)
-        states = summary.reader_states
-        ranks = self._group.group_world_size
-        self._out.add(
-            TellEach(commits(command, states, ranks)) if states else Tell(pb.Command(commit=command))
-        )
-        self._count_nonfinite(summary, contributed)
-        self._gate.conclude(norms, attempt.heard.blocks[self._member.rank], self._member.rank)
-        self._gate.forget_step()
-        if summary.skip:
-            self._out.emit("skip", step=head.step, reason=summary.skip_reason)
-        self._out.emit(
-            "commit",
-            step=head.step,
-            quorum_id=head.quorum_id,
-            contributors=summary.contributors,
-            contributed=contributed,
-            skipped=summary.skip,
-            retries=retries,
-            scalars=script_scalars(summary.scalars),
-            **loss_field(summary.scalars),
-            **sharing,
-            **self._speed.fields,
-        )
-        self._retries = 0
-        # Rounds of later steps stay, because a faster peer may already have sent its next block.
-        for key in [(step, round_) for step, round_ in self._rounds if step <= head.step]:
-            del self._rounds[key]
-        self._begin()
+    def _assign_next_step(self, head: Head, coverage: Coverage, command: pb.CommitCommand) -> None:
+        """Add this group's micro-batches for the step after ``head`` to the commit command (rule M13)."""
+        blocks = self.attempt.heard.complete or ()
+        command.micro_batches = coverage.covered
+        command.audits_canary = coverage.audits_canary
+        command.shards.extend(coverage.next_step.get(self._member.rank, ()))
+        if not coverage.postponed.isdisjoint(command.shards):
+            # This group computes in the next step what this one has lacked. That data may be what stalled it (rule M20).
+            self._liveness.stalled_batches.taken_over(head.step, head.step + 1)
+        self._follow_moves(coverage, command)
+        self._follow_proofs(coverage, command)
+        if self._replica.in_sync:
+            self._member.succession.inherit(blocks, coverage.next_step, command)
+        self.next_microbatches = tuple(command.shards)
+        if not self._replica.computes:
+            self._next_work = next_work(blocks, coverage)
 
     def _follow_moves(self, coverage: Coverage, command: pb.CommitCommand) -> None:
         """Announce the micro-batches that this group is about to read, and log those that it gets now because of its speed."""
         rank = self._member.rank
         names = self._member.names
         command.coming.extend(move.microbatch for move in coverage.announced if move.target == rank)
-        if moves := [move for move in coverage.moved if move.target == rank]:
+        moves = [move for move in coverage.moved if move.target == rank]
+        if moves:
             sources = sorted({names[move.source] for move in moves})
             microbatches = sorted(move.microbatch for move in moves)
             self._out.emit("shards_moved", step=command.head.step, shards=microbatches, source=sources)
-
-    def first_microbatches(self) -> list[int]:
-        """Return the micro-batches that will probably be announced first to this joiner, which has the state (rule M13)."""
-        member = self._member
-        policy = self._group.batch
-        successors = member.succession.successors
-        # A canary begins with an audit, and a successor with its predecessor's micro-batches.
-        if not (policy.balance and policy.opens_ahead) or self._is_canary or member.rank in successors:
-            return []
-        work = self._next_work or {
-            rank: pb.ShardWork(replica_rank=rank, shards=hello.shards, opens_ahead=True)
-            for rank, hello in member.hellos.items()
-            if member.quorum.members[rank].contributor
-        }
-        missed = {rank: steps for rank, steps in enumerate(member.missed_steps) if rank not in successors}
-        moves = first_announcements(policy, work, missed)
-        return [move.microbatch for move in moves if move.target == member.rank]
 
     def _follow_proofs(self, coverage: Coverage, command: pb.CommitCommand) -> None:
         """Conclude this group's proof, and tell its ranks about their part in the next one."""
         rank = self._member.rank
         order = coverage.next_proof
-        if (finding := coverage.proofs.get(rank)) is not None:
+        finding = coverage.proofs.get(rank)
+        if finding is not None:
             self._proof.committed(finding, *self._own_proof(finding))
         if order is not None and (rank == order.witness or rank in order.repeats):
             command.proof.CopyFrom(pb.ProofOrder(shard=order.microbatch, repeats=order.repeats.get(rank, 0)))
+
+    def _optional_event_fields(self, open_vote: OpenVote, command: pb.CommitCommand) -> dict[str, object]:
+        """Return the fields that a ``commit`` event has only with a constant batch, or in a run that can be updated."""
+        replica = self._replica
+        rank = self._member.rank
+        coverage = open_vote.coverage
+        fields: dict[str, object] = {}
+        if coverage:
+            is_idle = coverage.next_step.get(rank) == []
+            # A group that only waits for its readers or its proof is idle too, but it is no spare.
+            awaits_proof = rank in proof.kept_out(coverage.proofs)
+            fields["micro_batches"] = coverage.covered
+            fields["spare"] = is_idle and not command.coming and not awaits_proof
+            # While a successor is unproven, its predecessor still trains in the group's name.
+            if replica.is_unproven and not self._member.succession.is_successor:
+                fields["unproven"] = True
+            policy = self._group.batch
+            may_be_short = policy.max_micro_batches or not (policy.top_up or policy.wait)
+            if may_be_short and coverage.covered < policy.shards and not open_vote.summary.skip:
+                fields["short"] = True
+        if self._group.version:
+            awaits_trial = replica.returned_at is not None
+            fields["version"] = self._group.version
+            fields["on_trial"] = self._is_canary or awaits_trial or not replica.in_sync or replica.is_unproven
+        return fields
 
     def _follow_fetches(self, head: Head, summary: Summary) -> None:
         """Update the pins before the commit, so that the ranks keep the new head from its boundary on (rule M6)."""
@@ -869,10 +941,74 @@ class Voting:
             self._replica.sync = Sync.NEEDS_BASE
 
     def _count_nonfinite(self, summary: Summary, contributed: bool) -> None:
+        """Extend or end the two series of steps with gradients that are not finite."""
         # A step in which no group has posted a gradient neither counts nor ends the series (rule M11).
-        self._nonfinite_skips = 0 if summary.contributors else self._nonfinite_skips + bool(summary.nonfinite)
+        if summary.contributors:
+            self._nonfinite_skips = 0
+        elif summary.nonfinite:
+            self._nonfinite_skips += 1
         if self._member.rank in summary.nonfinite:
             self._nonfinite_steps += 1
             self._out.emit("nonfinite", step=self._replica.head.step, in_a_row=self._nonfinite_steps)
         elif contributed:
             self._nonfinite_steps = 0
+
+    def _nonfinite_message(self, names: str) -> str:
+        return (
+            f"the gradients of {names} were not finite in {self._group.max_nonfinite_steps} steps in a row"
+            f" (max_nonfinite_steps), up to step {self._replica.head.step}"
+        )
+
+    # --- new attempts ---
+
+    def _begin(self, round_: int = 0) -> None:
+        """Start an attempt at the step after the head, with the messages that have already arrived for it."""
+        step = self._replica.head.step + 1
+        self.attempt = Attempt(step, round_, self._rounds[step, round_])
+
+    def _next_round(self) -> pb.Attempt:
+        """Begin the next round of this step, and return its id for the ranks."""
+        audited = self.attempt.audited
+        self._begin(self.attempt.round + 1)
+        self.attempt.audited = audited
+        return pb.Attempt(quorum_id=self._member.quorum.id, step=self.attempt.step, round=self.attempt.round)
+
+    def _retry(
+        self,
+        keep_recorded: bool,
+        inspect: pb.SliceDigest | None = None,
+        coverage: Coverage | None = None,
+        rejected: bool = False,
+        withdraws: bool = False,
+    ) -> None:
+        """Begin the next round, in which the ranks reduce their gradients again, in the same step and quorum.
+
+        All recorded reductions have succeeded by now, and their inputs are unchanged. Scripts may have seen their
+        results, so these are kept (P1) unless a member withdraws its contribution.
+        """
+        abstains = withdraws or self.attempt.heard.blocks[self._member.rank].abstains
+        retry = pb.RetryCommand(
+            attempt=self._next_round(),
+            abstains=abstains,
+            scale_exponent=self.scale_exponent,
+            keep_recorded=keep_recorded,
+            inspect=inspect,
+            rejected=rejected,
+        )
+        self.attempt.inspects = inspect is not None
+        if coverage:
+            retry.abstains |= self._member.rank in coverage.excluded
+            retry.top_up.extend(coverage.top_ups.get(self._member.rank, ()))
+            if retry.top_up:
+                self._liveness.stalled_batches.taken_over(self.attempt.step, self.attempt.step)
+                self._out.emit("top_up", step=self.attempt.step, shards=retry.top_up[:])
+        self._out.tell(pb.Command(retry=retry))
+
+    def _join(self, base: Head) -> None:
+        """Drop the step in flight, and become a joiner at ``base``."""
+        if self.attempt.posted:
+            reason = f"this group was left behind at step {self._replica.head.step}"
+            self._out.emit("refused", step=self.attempt.step, reason=reason)
+        self._retries = 0
+        self._gate.forget_step()
+        self._replica.join(base)
