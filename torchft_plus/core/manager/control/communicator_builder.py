@@ -87,22 +87,30 @@ class CommunicatorBuilder:
         self._report = report
         self._wake = wake
         self._end_process = end_process
+        # The cancellation flag of the newest build.
         self._cancelled = threading.Event()
-        """The cancellation flag of the newest build."""
         self._closed = threading.Event()
+        # The newest build's rendezvous, and those for which a peer's value has arrived since it began, by quorum id.
+        # A value may arrive before the command to build.
         self._rendezvous: dict[int, MeshRendezvous] = {}
-        """Keyed by quorum id, because a peer's value may arrive before the command to build."""
+        # Guards the communicators and the quorum ids below. It is never held while a communicator is built, aborted
+        # or retired.
         self._lock = threading.Lock()
+        # The communicator of quorum ``_wanted``, once it is built. It stays here after an abort or a failure, so
+        # ``current`` checks for those.
         self._communicator: Communicator | None = None
+        # The quorum of the last ``configure``.
         self._wanted = 0
+        # No communicator of this quorum or an older one may be used. ``abort`` raises it, and ``close`` sets it to
+        # ``_wanted``.
         self._fenced = 0
+        # The last quorum whose communicator could not be built.
         self._failed = 0
-        """The last quorum whose communicator could not be built."""
         self._threads: list[threading.Thread] = []
+        # The builds that used this group's own store for their rendezvous, each with the quorum that it began under.
         self._hosted: list[tuple[int, pb.ConfigureCommand]] = []
-        """The builds that used this group's own store for their rendezvous, each with the quorum that it began under."""
+        # The communicator that was built ahead of its quorum (rule M24). The next ``configure`` adopts or retires it.
         self._prepared: Communicator | None = None
-        """The communicator that was built ahead of its quorum (rule M24)."""
         self._preparation_cancelled = threading.Event()
         self.link_tester = LinkTester(backend, self._spec, self._delete_keys, timeouts, report, system)
 
@@ -113,7 +121,8 @@ class CommunicatorBuilder:
             old = self._communicator
             self._communicator = None
             self._cancelled.set()
-            cancelled = self._cancelled = threading.Event()
+            cancelled = threading.Event()
+            self._cancelled = cancelled
             prepared = self._take_prepared()
             rendezvous = self._begin(command)
         if old is not None:
@@ -132,7 +141,8 @@ class CommunicatorBuilder:
         with self._lock:
             prepared = self._take_prepared()
             rendezvous = self._begin(command)
-            cancelled = self._preparation_cancelled = threading.Event()
+            cancelled = threading.Event()
+            self._preparation_cancelled = cancelled
         if prepared is not None:
             prepared.retire()
         build = partial(self._build_ahead, command, rendezvous, cancelled)
@@ -173,8 +183,9 @@ class CommunicatorBuilder:
         """Return the error of this quorum's communicator if it has failed without a local abort, else None."""
         with self._lock:
             communicator = self._communicator
-            kept = communicator is not None and communicator.spec.quorum_id == quorum_id > self._fenced
-            return communicator.error if communicator is not None and kept else None
+            if communicator is None or communicator.spec.quorum_id != quorum_id:
+                return None
+            return communicator.error if quorum_id > self._fenced else None
 
     def is_building(self, quorum_id: int) -> bool:
         """Return True if this quorum's communicator is still being built."""
@@ -198,6 +209,7 @@ class CommunicatorBuilder:
             thread.join(min(self._timeouts.current.configure_ms, timeout_ms) / 1000)
 
     def _take_prepared(self) -> Communicator | None:
+        """Cancel any build ahead, and remove and return its communicator. Call it with the lock held."""
         self._preparation_cancelled.set()
         prepared = self._prepared
         self._prepared = None
@@ -206,7 +218,7 @@ class CommunicatorBuilder:
     def _begin(self, command: pb.ConfigureCommand) -> MeshRendezvous:
         """Note a new build, forget the earlier ones, and return its rendezvous. Call it with the lock held."""
         self._threads = [thread for thread in self._threads if thread.is_alive()]
-        # The members meet at the store of replica rank 0, so that group deletes the keys later.
+        # The members rendezvous at the store of replica rank 0, so that group deletes the keys later.
         if command.replica_rank == 0 and command.replica_world_size > 1 and not command.prepared_id:
             self._hosted.append((self._wanted, command))
         rendezvous = self._rendezvous_of(command.quorum_id)
@@ -221,63 +233,10 @@ class CommunicatorBuilder:
 
         return self._rendezvous.setdefault(quorum_id, MeshRendezvous(send))
 
-    def _create(
-        self,
-        command: pb.ConfigureCommand,
-        rendezvous: MeshRendezvous,
-        cancelled: threading.Event,
-        ahead: bool = False,
-    ) -> Communicator:
-        began_s = self._system.now_s()
-        spec = replace(self._spec(command, cancelled), rendezvous=rendezvous, ahead=ahead)
-        communicator = self._backend.create(spec)
-        self._emit("built", quorum_id=command.quorum_id, seconds=self._system.now_s() - began_s)
-        return communicator
-
-    def _build_ahead(
-        self, command: pb.ConfigureCommand, rendezvous: MeshRendezvous, cancelled: threading.Event
-    ) -> None:
-        outcome = pb.RankConfigured(quorum_id=command.quorum_id, peer_rank=-1)
-        try:
-            communicator = self._create(command, rendezvous, cancelled, ahead=True)
-        except (DistError, RuntimeError, OSError, ValueError) as error:
-            outcome.failure = str(error) or type(error).__name__
-        else:
-            with self._lock:
-                if wanted := not (cancelled.is_set() or self._closed.is_set()):
-                    self._prepared = communicator
-            if not wanted:
-                communicator.retire()
-        if not cancelled.is_set():
-            self._report(pb.RankFrame(configured=outcome))
-
-    def _adopt(self, command: pb.ConfigureCommand, prepared: Communicator | None) -> Communicator:
-        """Make the communicator that was built ahead that of the quorum. Raises CommunicatorError."""
-        if prepared is None:  # This rank is closing.
-            raise CommunicatorError("the communicator that was built ahead is retired")
-        assert prepared.spec.quorum_id == command.prepared_id, (
-            "the leader names only what this rank has reported"
-        )
-        if prepared.error is not None:
-            prepared.retire()
-            raise prepared.error
-        prepared.spec = replace(
-            prepared.spec,
-            quorum_id=command.quorum_id,
-            report_failure=partial(self._report_failure, command.quorum_id),
-        )
-        self._backend.release()
-        logger.info("quorum %d uses the communicator that was built ahead", quorum_number(command.quorum_id))
-        return prepared
-
-    def _report_failure(self, quorum_id: int, reason: str) -> None:
-        self._report(
-            pb.RankFrame(configured=pb.RankConfigured(quorum_id=quorum_id, failure=reason, peer_rank=-1))
-        )
-
     def _build(
         self, command: pb.ConfigureCommand, create: Callable[[], Communicator], cancelled: threading.Event
     ) -> None:
+        """Create a quorum's communicator, make it the current one, and report the outcome (builder thread)."""
         failure = ""
         peer_rank = -1
         try:
@@ -309,27 +268,63 @@ class CommunicatorBuilder:
         self._wake()
         self._delete_keys_before(command.quorum_id)
 
-    def _delete_keys_before(self, quorum_id: int) -> None:
-        """Delete the keys of older quorums. A store never drops keys, and a month-long run has thousands of quorums."""
-        with self._lock:
-            old = [command for under, command in self._hosted if under < quorum_id]
-            self._hosted = [(under, command) for under, command in self._hosted if under >= quorum_id]
-        for command in old:
-            self._delete_keys(command)
+    def _build_ahead(
+        self, command: pb.ConfigureCommand, rendezvous: MeshRendezvous, cancelled: threading.Event
+    ) -> None:
+        """Create a communicator, keep it for a later quorum, and report the outcome (builder thread)."""
+        outcome = pb.RankConfigured(quorum_id=command.quorum_id, peer_rank=-1)
+        try:
+            communicator = self._create(command, rendezvous, cancelled, ahead=True)
+        except (DistError, RuntimeError, OSError, ValueError) as error:
+            outcome.failure = str(error) or type(error).__name__
+        else:
+            with self._lock:
+                wanted = not (cancelled.is_set() or self._closed.is_set())
+                if wanted:
+                    self._prepared = communicator
+            if not wanted:
+                communicator.retire()
+        if not cancelled.is_set():
+            self._report(pb.RankFrame(configured=outcome))
 
-    def _delete_keys(self, command: pb.ConfigureCommand) -> None:
-        with contextlib.suppress(RuntimeError):  # The leader is ending.
-            store = self._spec(command, self._closed).store
-            if not hasattr(store, "list_keys"):  # torch 2.9. The keys last as long as the leader.
-                return
-            for key in store.list_keys():
-                store.delete_key(key)
+    def _create(
+        self,
+        command: pb.ConfigureCommand,
+        rendezvous: MeshRendezvous,
+        cancelled: threading.Event,
+        ahead: bool = False,
+    ) -> Communicator:
+        began_s = self._system.now_s()
+        spec = replace(self._spec(command, cancelled), rendezvous=rendezvous, ahead=ahead)
+        communicator = self._backend.create(spec)
+        self._emit("built", quorum_id=command.quorum_id, seconds=self._system.now_s() - began_s)
+        return communicator
+
+    def _adopt(self, command: pb.ConfigureCommand, prepared: Communicator | None) -> Communicator:
+        """Make the communicator that was built ahead that of the quorum. Raises CommunicatorError."""
+        if prepared is None:  # This rank is closing.
+            raise CommunicatorError("the communicator that was built ahead is retired")
+        assert prepared.spec.quorum_id == command.prepared_id, (
+            "the leader names only what this rank has reported"
+        )
+        if prepared.error is not None:
+            prepared.retire()
+            raise prepared.error
+        prepared.spec = replace(
+            prepared.spec,
+            quorum_id=command.quorum_id,
+            report_failure=partial(self._report_failure, command.quorum_id),
+        )
+        self._backend.release()
+        logger.info("quorum %d uses the communicator that was built ahead", quorum_number(command.quorum_id))
+        return prepared
 
     def _spec(self, command: pb.ConfigureCommand, cancelled: threading.Event) -> CommunicatorSpec:
+        """Connect to the members' store, and return the description of their communicator."""
         address, _, secret = command.store_address.partition("/")
+        name = f"{self._job_id}/{command.quorum_id}/{self._group_rank}"
         # Any client can list a store's keys, so one communicator's prefix must not reveal the next one's.
-        communicator = f"{self._job_id}/{command.quorum_id}/{self._group_rank}"
-        prefix = hmac.digest(secret.encode(), communicator.encode(), "sha256").hex()[:32]
+        prefix = hmac.digest(secret.encode(), name.encode(), "sha256").hex()[:32]
         build_ms = max(command.build_ms, self._build_timeout_ms or 0, self._timeouts.current.configure_ms)
         return CommunicatorSpec(
             store=self._system.open_store(address, prefix, build_ms, cancelled),
@@ -345,3 +340,24 @@ class CommunicatorBuilder:
             end_process=self._end_process,
             report_failure=partial(self._report_failure, command.quorum_id),
         )
+
+    def _report_failure(self, quorum_id: int, reason: str) -> None:
+        self._report(
+            pb.RankFrame(configured=pb.RankConfigured(quorum_id=quorum_id, failure=reason, peer_rank=-1))
+        )
+
+    def _delete_keys_before(self, quorum_id: int) -> None:
+        """Delete the keys of older quorums. A store never drops keys, and a month-long run has thousands of quorums."""
+        with self._lock:
+            old = [command for under, command in self._hosted if under < quorum_id]
+            self._hosted = [(under, command) for under, command in self._hosted if under >= quorum_id]
+        for command in old:
+            self._delete_keys(command)
+
+    def _delete_keys(self, command: pb.ConfigureCommand) -> None:
+        with contextlib.suppress(RuntimeError):  # The leader is ending.
+            store = self._spec(command, self._closed).store
+            if not hasattr(store, "list_keys"):  # torch 2.9. The keys last as long as the leader.
+                return
+            for key in store.list_keys():
+                store.delete_key(key)

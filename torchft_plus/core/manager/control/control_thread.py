@@ -1,7 +1,7 @@
 """The control thread of a rank: one asyncio loop that handles all coordination.
 
-The leader's is in ``leader``. That of any other rank only maintains the link to its leader. A control thread never
-touches a tensor.
+``ControlThread`` starts and stops the loop. On group rank 0, ``leader.LeaderControlThread`` runs the protocol in it. On any
+other rank, ``RankControlThread`` only maintains the link to the leader. A control thread never touches a tensor.
 """
 
 from __future__ import annotations
@@ -54,22 +54,28 @@ class ControlThread(ABC):
         self._settings = settings
         self._dispatcher = dispatcher
         self._events = events
+        # The thread sets the loop and its stop event when it starts. Both are None before that.
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stop: asyncio.Event | None = None
+        # Whether the other ranks are to be told of a graceful end. ``close`` and ``rank_lost`` can only clear it.
         self._graceful = True
+        # Set once the group's ranks are connected, or the thread has ended. ``start`` waits for it.
         self._ready = system.event()
+        # The exception that ended the thread, or None.
         self.failure: BaseException | None = None
-        """The exception that ended the thread, or None."""
+        # The events to forward to the Lighthouse. An empty placeholder until ``relay_events``.
         self._unsent = UnsentEvents()
+        # Why the group ended, in a process that survives it; empty until then.
         self.lost = ""
-        """Why the group ended, in a process that survives it; empty until then."""
+        # The current contribution weight, set by the training thread. Members choose their common scale from it.
         self.weight = 1.0
-        """The current contribution weight, set by the training thread. Members choose their common scale from it."""
+        # Set by the training thread when ``Manager.shutdown`` begins. Until it leaves, a leader joins no new quorum.
         self.shutting_down = False
-        """Set by the training thread when ``Manager.shutdown`` begins. Until it leaves, a leader joins no new quorum."""
+        # The rank whose silence has ended this group, if any.
         self._silent_rank: int | None = None
-        """The rank whose silence has ended this group, if any."""
         self._thread: threading.Thread | None = None
+
+    # --- called by other threads ----------------------------------------------------------------------------
 
     def start(self) -> None:
         """Start the thread and wait until the ranks of the group are connected.
@@ -80,55 +86,40 @@ class ControlThread(ABC):
         self._thread = self._system.spawn("torchft_plus-agent", self._thread_main)
         settings = self._settings
         limit_s = deadlines.RANKS_MEET.s
-        # The thread applies the deadline.
+        # This loop only warns. The control thread applies the deadline, and sets ``_ready`` if it fails.
         while not self._ready.wait(settings.timeouts.timeout_ms / 2000):
             logger.warning(
                 "rank %d of %s is waiting for ranks %s to create their Managers, for at most %g s",
-                *(settings.group_rank, settings.replica_id, self._missing_ranks(), limit_s),
+                settings.group_rank,
+                settings.replica_id,
+                self._missing_ranks(),
+                limit_s,
             )
         if self.failure is not None:
             raise RuntimeError(
-                f"the ranks of {self._settings.replica_id} did not connect: {self.failure}"
+                f"the ranks of {settings.replica_id} did not connect: {self.failure}"
             ) from self.failure
 
     def report(self, *frames: pb.RankFrame) -> None:
         """Send reports to the leader, in order (any thread). They wake the control thread once."""
         self._call(self._report_all, frames)
 
-    def _report_all(self, frames: tuple[pb.RankFrame, ...]) -> None:
-        for frame in frames:
-            self._report(frame)
-
     def relay_events(self, unsent: UnsentEvents) -> None:
         """Start forwarding these events to the Lighthouse, a few times per second. Call after ``start``."""
         assert self._loop is not None
         self._unsent = unsent
         unsent.on_first = partial(self._call, self._loop.call_later, FLUSH_EVERY_S, self._flush_events)
-        if unsent:
+        if unsent:  # These events were queued before there was a callback.
             unsent.on_first()
-
-    def watch_transfers(self, sample: Callable[[], pb.RankMoving | None]) -> None:
-        """Call ``sample`` periodically on the control thread, and send its reports to the leader. Call after ``start``."""
-        self._call(self._sample_transfers, sample)
-
-    def _sample_transfers(self, sample: Callable[[], pb.RankMoving | None]) -> None:
-        assert self._loop is not None and self._stop is not None
-        if self._stop.is_set():
-            return
-        if (moving := sample()) is not None:
-            self._report(pb.RankFrame(moving=moving))
-        self._loop.call_later(
-            sample_interval_ms(self._timeouts.current) / 1000, self._sample_transfers, sample
-        )
 
     def flush_events(self) -> None:
         """Forward the pending events immediately (any thread)."""
         if self._unsent:
             self._call(self._flush_events)
 
-    def _flush_events(self) -> None:
-        if lines := self._unsent.take():
-            self._report(pb.RankFrame(events=pb.RankEvents(lines=lines)))
+    def watch_transfers(self, sample: Callable[[], pb.RankMoving | None]) -> None:
+        """Call ``sample`` periodically on the control thread, and send its reports to the leader. Call after ``start``."""
+        self._call(self._sample_transfers, sample)
 
     def close(self, timeout_ms: int, *, gracefully: bool = True) -> None:
         """Stop the thread.
@@ -150,14 +141,18 @@ class ControlThread(ABC):
         return self._thread is not None and self._thread.is_alive()
 
     def _call(self, function: Callable[..., object], *arguments: object) -> None:
+        """Schedule ``function`` on the control thread (any thread). Do nothing if its loop is not running."""
         loop = self._loop
         if loop is None or loop.is_closed():
             return
         try:
             loop.call_soon_threadsafe(function, *arguments)
         except RuntimeError:
+            # The loop may have closed since the check above.
             if not loop.is_closed():
                 raise
+
+    # --- on the control thread ------------------------------------------------------------------------------
 
     def _thread_main(self) -> None:
         try:
@@ -169,7 +164,8 @@ class ControlThread(ABC):
             self._ready.set()
 
     async def _main(self) -> None:
-        self._loop, self._stop = asyncio.get_running_loop(), asyncio.Event()
+        self._loop = asyncio.get_running_loop()
+        self._stop = asyncio.Event()
         self._loop.set_exception_handler(self._loop_failed)
         try:
             await self._open()
@@ -180,6 +176,23 @@ class ControlThread(ABC):
         if self.failure is not None:
             raise self.failure
 
+    def _report_all(self, frames: tuple[pb.RankFrame, ...]) -> None:
+        for frame in frames:
+            self._report(frame)
+
+    def _flush_events(self) -> None:
+        if lines := self._unsent.take():
+            self._report(pb.RankFrame(events=pb.RankEvents(lines=lines)))
+
+    def _sample_transfers(self, sample: Callable[[], pb.RankMoving | None]) -> None:
+        assert self._loop is not None and self._stop is not None
+        if self._stop.is_set():
+            return
+        if (moving := sample()) is not None:
+            self._report(pb.RankFrame(moving=moving))
+        interval_s = sample_interval_ms(self._timeouts.current) / 1000
+        self._loop.call_later(interval_s, self._sample_transfers, sample)
+
     def _loop_failed(self, loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> None:
         """Stop the control thread after a callback raised, because its state can no longer be trusted."""
         loop.default_exception_handler(context)
@@ -187,6 +200,8 @@ class ControlThread(ABC):
         if isinstance(error, Exception) and self._stop is not None and not self._stop.is_set():
             self.failure = error
             self._stop.set()
+
+    # --- ways to end the group ------------------------------------------------------------------------------
 
     def rank_lost(self, message: str) -> None:
         """End this incarnation because another rank is gone (rule M7).
@@ -224,17 +239,23 @@ class ControlThread(ABC):
         self._events.close()
         self._system.exit(message, status)
 
-    @abstractmethod
-    def _missing_ranks(self) -> list[int]: ...
+    # --- what differs between the leader and the other ranks ------------------------------------------------
 
     @abstractmethod
-    def _report(self, frame: pb.RankFrame) -> None: ...
+    async def _open(self) -> None:
+        """Connect the ranks of the group, or raise at the deadline."""
 
     @abstractmethod
-    async def _open(self) -> None: ...
+    def _missing_ranks(self) -> list[int]:
+        """Return the group ranks that this rank is not connected to yet (any thread)."""
 
     @abstractmethod
-    async def _shut(self) -> None: ...
+    def _report(self, frame: pb.RankFrame) -> None:
+        """Pass one report of this rank to the leader."""
+
+    @abstractmethod
+    async def _shut(self) -> None:
+        """Close all connections. This also runs if ``_open`` has failed."""
 
 
 class RankControlThread(ControlThread):
@@ -253,9 +274,11 @@ class RankControlThread(ControlThread):
         super().__init__(settings, dispatcher, events, system, timeouts)
         self._store = store
         self._progress = progress
+        # Set once the group has left, or this rank has said goodbye or is stopping. Never cleared. From then on, the
+        # leader may disconnect.
         self._closing = False
+        # Whether the leader has ended the group with an error.
         self._failed = False
-        """Whether the leader has ended the group with an error."""
         self._link = RankLink(
             pb.RankHello(
                 job_id=settings.job_id,
@@ -271,33 +294,6 @@ class RankControlThread(ControlThread):
             system,
             progress,
         )
-
-    def _deliver(self, command: pb.Command) -> None:
-        if command.WhichOneof("body") == "dismiss":
-            self._exit_dismissed(command.dismiss.reason)
-        if command.WhichOneof("body") == "left":
-            self._closing = True  # the leader may exit before this rank does
-            if command.left.asked:
-                limit_ms = max(self._settings.busy_timeout_ms, self._timeouts.current.timeout_ms)
-                asyncio.get_running_loop().call_later(limit_ms / 1000, self._end_if_hung, limit_ms)
-        self._failed |= command.WhichOneof("body") == "fatal"
-        self._dispatcher.deliver(command)
-
-    def _end_if_hung(self, limit_ms: int) -> None:
-        """Exit unless the training thread has read the command to leave. The leader no longer watches it (rule M9)."""
-        if self._progress().phase != FINISHED:
-            self._system.dump_stacks()
-            self.group_lost(
-                f"rank {self._settings.group_rank} is still stalled {limit_ms} ms after its group left"
-            )
-
-    def _report(self, frame: pb.RankFrame) -> None:
-        if frame.WhichOneof("body") == "bye":
-            self._closing = True
-        self._link.send(frame)
-
-    def _missing_ranks(self) -> list[int]:
-        return [0]
 
     async def _open(self) -> None:
         """Connect to the leader. The store may hold the previous incarnation's address, or one an outsider wrote."""
@@ -319,13 +315,42 @@ class RankControlThread(ControlThread):
         raise TimeoutError(f"no leader (rank 0) answered within {limit_s:g} s: {problem}")
 
     def _stored_address(self) -> str:
-        """Does not wait for the key, because the interpreter's exit would wait for this thread."""
+        """Return the leader's address from the group's store, or "" if there is none yet."""
         key = self._settings.leader_key
-        return self._store.get(key)[:256].decode(errors="replace") if self._store.check([key]) else ""
+        # ``get`` would wait for a missing key, and the interpreter's exit would wait for this executor thread.
+        if not self._store.check([key]):
+            return ""
+        return self._store.get(key)[:256].decode(errors="replace")
 
-    async def _shut(self) -> None:
-        self._closing = True
-        self._link.close()
+    def _missing_ranks(self) -> list[int]:
+        return [0]
+
+    def _report(self, frame: pb.RankFrame) -> None:
+        if frame.WhichOneof("body") == "bye":
+            self._closing = True
+        self._link.send(frame)
+
+    def _deliver(self, command: pb.Command) -> None:
+        """Note what a command means for the link, and pass it to the dispatcher."""
+        body = command.WhichOneof("body")
+        if body == "dismiss":
+            self._exit_dismissed(command.dismiss.reason)
+        elif body == "left":
+            self._closing = True  # The leader may exit before this rank does.
+            if command.left.asked:
+                limit_ms = max(self._settings.busy_timeout_ms, self._timeouts.current.timeout_ms)
+                asyncio.get_running_loop().call_later(limit_ms / 1000, self._end_if_hung, limit_ms)
+        elif body == "fatal":
+            self._failed = True
+        self._dispatcher.deliver(command)
+
+    def _end_if_hung(self, limit_ms: int) -> None:
+        """Exit unless the training thread has read the command to leave. The leader no longer watches it (rule M9)."""
+        if self._progress().phase != FINISHED:
+            self._system.dump_stacks()
+            self.group_lost(
+                f"rank {self._settings.group_rank} is still stalled {limit_ms} ms after its group left"
+            )
 
     def _leader_silent(self, silent_ms: int) -> None:
         """Give up on the leader at the long limit, unless a watchdog does that (rule M27)."""
@@ -342,3 +367,7 @@ class RankControlThread(ControlThread):
             # The leader shut down after the error. A rank that is stuck never sees that error, and must still exit.
             delay_s = self._timeouts.current.timeout_ms / 1000
             asyncio.get_running_loop().call_later(delay_s, self.rank_lost, message)
+
+    async def _shut(self) -> None:
+        self._closing = True
+        self._link.close()

@@ -46,10 +46,11 @@ class EventRelay:
     """Numbers the event lines of all ranks in the leader, and buffers them while the Lighthouse is unreachable."""
 
     def __init__(self) -> None:
+        # The unsent lines, each with its group rank. They are the last of the ``_added`` lines so far.
         self._lines: deque[tuple[int, bytes]] = deque(maxlen=KEPT_LINES)
         self._added = 0
+        # The latest lines that were put on a stream. They are consecutive, and end before line ``_sent_end``.
         self._sent: deque[tuple[int, bytes]] = deque(maxlen=KEPT_LINES)
-        """The latest lines that were put on a stream. They are consecutive, and end before line ``_sent_end``."""
         self._sent_end = 0
 
     def add(self, group_rank: int, lines: Sequence[bytes]) -> None:
@@ -70,11 +71,13 @@ class EventRelay:
 
     def flush(self, client: LighthouseClient | None) -> None:
         """Send queued lines until none are left or the client accepts no more."""
-        while client is not None and (batch := wire.take_batch(self._lines)):
+        if client is None:
+            return
+        while batch := wire.take_batch(self._lines):
             first_line = self._added - len(self._lines)
             if not client.send_events(wire.Events(first_line, batch)):
                 return
             if first_line != self._sent_end:
-                self._sent.clear()
+                self._sent.clear()  # Lines were dropped in between, and ``_sent`` must be consecutive.
             self._sent.extend(self._lines.popleft() for _ in batch)
             self._sent_end = first_line + len(batch)

@@ -89,15 +89,21 @@ class FrameConnection(asyncio.Protocol):
         self._parse = parse
         self.on_frame = on_frame
         self.on_lost = on_lost
+        # The received bytes that have not been taken as frames yet.
         self._buffer = bytearray()
         self._transport: asyncio.Transport | None = None
+        # Set by ``close`` or by the first failure. No frame is sent or delivered after that.
         self._closed = False
         self._descriptor = -1
+        # Whether the socket carries the frames without TLS, so that ``_read_remainder`` can read them from it.
         self._is_plain = False
         self._early: list[Message] = []
+        # Until ``admit``, frames go to ``receive_raw``, which ``_arrived`` wakes. From then on they go to
+        # ``on_frame``.
         self._admitted = False
         self._arrived = asyncio.Event()
         self._failure: ConnectionError | None = None
+        # Whether a whole frame has arrived, which shows that both ends agree about TLS.
         self._heard = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -113,14 +119,19 @@ class FrameConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         # The usual read is one whole frame, which need not pass through the buffer.
-        is_one_frame = 0 <= len(data) - HEADER_BYTES == int.from_bytes(data[:HEADER_BYTES]) <= MAX_FRAME_BYTES
-        if is_one_frame and self._heard and self._admitted and not self._buffer and not self._closed:
+        size_bytes = int.from_bytes(data[:HEADER_BYTES])
+        is_one_frame = len(data) == HEADER_BYTES + size_bytes and size_bytes <= MAX_FRAME_BYTES
+        is_delivering = self._heard and self._admitted and not self._closed
+        if is_one_frame and is_delivering and not self._buffer:
             self._deliver(data[HEADER_BYTES:])
             return
         self._buffer += data
         if not self._admitted:
             self._arrived.set()
-        while self._admitted and not self._closed and (frame := self._take(MAX_FRAME_BYTES)) is not None:
+        while self._admitted and not self._closed:
+            frame = self._take(MAX_FRAME_BYTES)
+            if frame is None:
+                break
             self._deliver(frame)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -129,7 +140,8 @@ class FrameConnection(asyncio.Protocol):
         if isinstance(exc, BrokenPipeError | ConnectionResetError):
             self._read_remainder()
         reason = describe_tls_error(exc) if isinstance(exc, ssl.SSLError) else str(exc or "closed by peer")
-        self._fail((PeerRefused if is_mismatch(exc) and not self._heard else ConnectionError)(reason))
+        is_refused = is_mismatch(exc) and not self._heard
+        self._fail(PeerRefused(reason) if is_refused else ConnectionError(reason))
 
     async def receive_raw(self) -> bytes:
         """Return the next frame of the handshake. The caller must apply a timeout.
@@ -149,7 +161,7 @@ class FrameConnection(asyncio.Protocol):
         self._admitted = True
         if self._failure is not None:
             self.on_lost(self, str(self._failure))
-        self.data_received(b"")
+        self.data_received(b"")  # Deliver the frames that arrived together with the end of the handshake.
 
     def send(self, message: Message) -> None:
         """Queue a message; nothing happens on a connection that has ended."""
@@ -165,7 +177,7 @@ class FrameConnection(asyncio.Protocol):
         self.on_frame = lambda _connection, message: self._early.append(message)
 
     def take_early(self) -> list[Message]:
-        """The frames kept since ``keep_early``."""
+        """Remove and return the frames kept since ``keep_early``."""
         early = self._early
         self._early = []
         return early
@@ -182,7 +194,10 @@ class FrameConnection(asyncio.Protocol):
         asyncio closes the socket only after ``connection_lost``. With TLS the bytes are encrypted, and are dropped.
         """
         with contextlib.suppress(OSError):
-            while self._is_plain and not self._closed and (data := os.read(self._descriptor, 65_536)):
+            while self._is_plain and not self._closed:
+                data = os.read(self._descriptor, 65_536)
+                if not data:
+                    break
                 self.data_received(data)
 
     def _deliver(self, frame: bytes) -> None:
@@ -194,7 +209,7 @@ class FrameConnection(asyncio.Protocol):
             self.on_frame(self, message)
 
     def _take(self, limit_bytes: int) -> bytes | None:
-        """The first frame of the buffer, if it is complete."""
+        """Remove and return the buffer's first frame, if it is complete. One that is too large fails the connection."""
         size_bytes = int.from_bytes(self._buffer[:HEADER_BYTES])
         if len(self._buffer) >= HEADER_BYTES and size_bytes > limit_bytes:
             # The start of a TLS record reads as a huge size. Only one of the two sides has TLS.

@@ -40,10 +40,12 @@ class _Watch:
         self._timeouts = timeouts
         self._limit_ms = timeouts.current.rank_silence_ms
         self._on_silence = on_silence
+        # The length of the silence so far, or 0 while it is within the limit.
         self.silent_ms = 0
-        """The length of the silence so far, or 0 while it is within the limit."""
         self._loop = asyncio.get_running_loop()
-        self._heard_s = self._excused_until_s = self._loop.time()
+        self._heard_s = self._loop.time()
+        # No silence is reported before this time, which a change of the limit moves.
+        self._excused_until_s = self._heard_s
         self._schedule(self._heard_s)
 
     def heard(self) -> None:
@@ -62,14 +64,16 @@ class _Watch:
     def _on_timer(self, due_s: float) -> None:
         now_s = self._loop.time()
         self._connection.send(self._heartbeat())
-        if (limit_ms := self._timeouts.current.rank_silence_ms) != self._limit_ms:
+        limit_ms = self._timeouts.current.rank_silence_ms
+        if limit_ms != self._limit_ms:
             # The other side keeps its old interval until its next heartbeat.
             self._excused_until_s = max(self._excused_until_s, now_s + self._limit_ms / 1000)
             self._limit_ms = limit_ms
         if now_s - due_s > limit_ms / 2000:
             self._heard_s = now_s  # A pause of this process is not the other side's silence.
         self._schedule(now_s)
-        if (silent_ms := int(1000 * (now_s - self._heard_s))) > limit_ms and now_s > self._excused_until_s:
+        silent_ms = int(1000 * (now_s - self._heard_s))
+        if silent_ms > limit_ms and now_s > self._excused_until_s:
             self.silent_ms = silent_ms
             self._on_silence(silent_ms)
 
@@ -106,6 +110,8 @@ class LeaderHub:
         self._on_lost = on_lost
         self._on_silence = on_silence
         self._server: FrameServer | None = None
+        # Each rank that has said hello has an entry in all three. None is ever removed, so a rank cannot connect
+        # twice.
         self._ranks: dict[int, FrameConnection] = {}
         self._by_connection: dict[FrameConnection, int] = {}
         self._watches: dict[int, _Watch] = {}
@@ -152,6 +158,7 @@ class LeaderHub:
         return FrameConnection(pb.RankFrame.FromString, self._first, self._lost)
 
     def _first(self, connection: FrameConnection, message: Message) -> None:
+        """Handle a connection's first frame, which must be the hello of a missing rank of this group."""
         frame = cast(pb.RankFrame, message)
         hello = frame.hello
         known = (

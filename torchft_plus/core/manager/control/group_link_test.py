@@ -39,8 +39,9 @@ class GroupLinkTest:
         self._tell = tell
         self._send = send
         self._unfinished = set(self._ranks)
+        # The peers' values that have arrived before the ranks were told to start; None from then on.
         self._early_values: list[pb.RendezvousValue] | None = []
-        """The peers' values that have arrived before the ranks were told to start; None from then on."""
+        # The first outcome. It is never replaced, so a failure after it changes nothing.
         self._answer: LinkTested | None = None
         self._ended = asyncio.Event()
 
@@ -99,11 +100,11 @@ class GroupLinkTest:
         if self._ended.is_set():
             return
         self._ended.set()
-        has_started = self._early_values is None
-        self._fail("the test did not end in time", self._unfinished if has_started else ())
+        self._fail("the test did not end in time", self._running_ranks())
         self.mesh.close()
-        for rank in self._ranks if has_started else ():
-            self._tell(rank, pb.Command(end_link_test=pb.EndLinkTestCommand()))
+        if self._has_started():
+            for rank in self._ranks:
+                self._tell(rank, pb.Command(end_link_test=pb.EndLinkTestCommand()))
 
     def repeat_answer(self) -> None:
         """Send the answer again, if there is one."""
@@ -117,10 +118,14 @@ class GroupLinkTest:
 
     def _on_lost(self, _test_id: int, replica_rank: int, reason: str) -> None:
         name = self.mesh.quorum.members[replica_rank].name
-        has_started = self._early_values is None
-        self._fail(
-            f"{name} left the test before it had ended ({reason})", self._unfinished if has_started else ()
-        )
+        self._fail(f"{name} left the test before it had ended ({reason})", self._running_ranks())
+
+    def _has_started(self) -> bool:
+        return self._early_values is None
+
+    def _running_ranks(self) -> Iterable[int]:
+        """Return the ranks that were told to start, and have not passed."""
+        return self._unfinished if self._has_started() else ()
 
     def _hand_down(self, value: pb.RendezvousValue) -> None:
         if self._early_values is not None:

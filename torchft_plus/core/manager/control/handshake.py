@@ -89,6 +89,7 @@ class FrameServer:
             await asyncio.sleep(0)  # A flood of clients must not delay votes and heartbeats.
 
     async def _load(self, tls: Tls) -> ssl.SSLContext:
+        """Return the TLS context, retrying until its files can be read. The control thread must not read them itself."""
         while True:
             try:
                 return await asyncio.to_thread(reporting_server_context, tls, self._refusals)
@@ -97,13 +98,15 @@ class FrameServer:
                 await asyncio.sleep(_ACCEPT_PAUSE_S)
 
     async def _admit(self, caller: socket.socket, host: str) -> None:
+        """Run the server's side of the handshake, and then admit or close the connection."""
         loop = asyncio.get_running_loop()
         connection = self._factory()
         proof = None
         try:
             async with asyncio.timeout(HANDSHAKE_DEADLINE_S):
                 await loop.connect_accepted_socket(lambda: connection, caller, ssl=self._tls)
-                if (greeting := await connection.receive_raw()) != GREETING:
+                greeting = await connection.receive_raw()
+                if greeting != GREETING:
                     if mismatch := _other_version(greeting):
                         connection.send_raw(GREETING)
                     raise PeerRefused(mismatch or f"it does not speak {describe_protocol(PROTOCOL)}")
@@ -117,7 +120,10 @@ class FrameServer:
         except OSError as error:
             logger.debug("a client at %s did not complete its handshake: %r", host, error)
         finally:
-            (connection.close if proof is None else connection.admit)()
+            if proof is None:
+                connection.close()
+            else:
+                connection.admit()
 
 
 async def connect(connection: FrameConnection, address: str, security: Security) -> None:
@@ -130,7 +136,8 @@ async def connect(connection: FrameConnection, address: str, security: Security)
     """
     host, port = parse_address(address)
     tls = security.tls
-    context, name = (None, None) if tls is None else (client_context(tls), tls.name)
+    context = None if tls is None else client_context(tls)
+    name = None if tls is None else tls.name
     try:
         loop = asyncio.get_running_loop()
         await loop.create_connection(lambda: connection, host, port, ssl=context, server_hostname=name)

@@ -1,4 +1,14 @@
-"""The shell of the step core: its stream to the Lighthouse, the leaders' mesh, and the links to the group's ranks."""
+"""The control thread of a group's leader, which does all I/O for the step core.
+
+The core is a pure state machine. This module feeds it from four sources, and carries out the effects that it returns:
+
+- the stream to the Lighthouse (``_on_lighthouse``),
+- the reports of the group's ranks, including this one (``_on_report``),
+- the mesh that connects the leaders of a quorum (``_on_peer_frame``),
+- the clock (``_tick`` and ``_watch_progress``).
+
+All of these run on the thread's event loop, so the core needs no lock.
+"""
 
 from __future__ import annotations
 
@@ -102,42 +112,57 @@ class LeaderControlThread(ControlThread):
         self._store = store
         self._communicator_store_address = communicator_store_address
         self._progress = progress
+        self.process = Process(settings.replica_id, settings.incarnation)
+
+        # The training thread sets these before it reports that it is ready, and so before the core is made from them.
         self._head = Head()
         self._disk_head: Head | None = None
-        self.process = Process(settings.replica_id, settings.incarnation)
-        self._readies: dict[int, pb.RankReady] = {}
-        self._early_offers: dict[int, pb.CarrierOffer] = {}
-        """The ranks' offers from before the core has started."""
-        self.has_state = True
-        """See ``GroupInfo``; set by the training thread before any report."""
-        self.stands_by = False
-        """True while this group is a standby for its predecessor (rule L9). Set like ``has_state``."""
+        self.has_state = True  # See ``GroupInfo``.
         self.identity = Identity()
-        """Set like ``has_state``."""
-        self.starting_groups = 0
-        """See ``Peers``. Set like ``has_state``."""
-        self._dismissal = ""
-        """Why this group is dismissed (rule L15), while the leader waits for the other ranks to exit."""
-        self._min_replicas: int | None = None
+        self.starting_groups = 0  # See ``Peers``.
+        # True while this group is a standby for its predecessor (rule L9). ``take_over`` clears it.
+        self.stands_by = False
+
+        # Each rank's report that it has registered its state, by group rank. The last one starts ``_client``.
+        self._readies: dict[int, pb.RankReady] = {}
+        # The ranks' transport offers from before the core has started. ``_start_core`` passes them on.
+        self._early_offers: dict[int, pb.CarrierOffer] = {}
+        # The other ranks that take no more steps. They may still wait for the command to leave. It only grows.
         self._finished_ranks: set[int] = set()
-        """The ranks that take no more steps. They may still wait for the command to leave."""
+        # The ranks that have said goodbye, or have disconnected after a dismissal. It only grows.
         self._gone_ranks: set[int] = set()
-        """The ranks that have said goodbye."""
-        self.core: StepCore | None = None
+        # When each rank first posted its part of the current step. The event for the step's outcome clears it.
+        self._posted_s: dict[int, float] = {}
+
+        # None until all ranks are ready.
         self._client: LighthouseClient | None = None
+        # None until all ranks are ready, and while this group stands by. If there is a core, there is a client.
+        self.core: StepCore | None = None
+        # The Lighthouse's ``min_replicas``, or None before it has sent its limits.
+        self._min_replicas: int | None = None
+        # When the core was last given the time, which happens at least once in each heartbeat interval.
+        self._looked_ms: int | None = None
+
+        # Where other leaders reach this one. Set in ``_open``.
+        self._address = ""
+        # The mesh of the last quorum that the core has asked to connect. It may be incomplete, or its quorum over.
         self._mesh: Mesh | None = None
+        # Whether any quorum's mesh was ever connected, which shows that this group's credentials are right.
+        self._had_mesh = False
+        # The Lighthouse's last ``Prepare`` order (rule M24). The next such order, or the next mesh, ends it.
         self._preparation: Preparation | None = None
+        # The last link test that this group took part in (rule M33). It is kept after its end, to repeat its answer.
         self._link_test: GroupLinkTest | None = None
+
+        # Set when the thread stops, at a dismissal, or if the group leaves before it has a core. Never cleared. From then
+        # on no core starts, and a rank that disconnects is no failure.
+        self._closing = False
+        # Why this group is dismissed (rule L15), while the leader waits for the other ranks to exit.
+        self._dismissal = ""
+
         self._alarm = Alarm(self._tick)
         self._tasks: list[asyncio.Task[None]] = []
-        self._closing = False
-        self._address = ""
-        self._had_mesh = False
         self._relay = EventRelay()
-        self._posted_s: dict[int, float] = {}
-        """When each rank first posted its part of the current step."""
-        self._looked_ms: int | None = None
-        """When the core was last given the time, which happens at least once in each heartbeat interval."""
         self._service = PeerService(settings.job_id, self._timeouts, settings.security, system)
         self._hub = LeaderHub(
             settings.job_id,
@@ -150,6 +175,8 @@ class LeaderControlThread(ControlThread):
             settings.security,
             system,
         )
+
+    # --- called by other threads ----------------------------------------------------------------------------
 
     def set_head(self, head: Head, disk_head: Head | None) -> None:
         """Set the group's head and checkpoint before its first step (training thread, before any report)."""
@@ -172,6 +199,10 @@ class LeaderControlThread(ControlThread):
         """Leave at once: no step is under way (any thread)."""
         self._call(self._with_core, lambda core: core.leave_wanted(idle=True))
 
+    def decision_log(self) -> list[str]:
+        """Return the last decisions of the step core."""
+        return self.core.decision_log() if self.core is not None else []
+
     def close(self, timeout_ms: int, *, gracefully: bool = True) -> None:
         """End the thread, then send the events that this group's stream may not have delivered."""
         super().close(timeout_ms, gracefully=gracefully)
@@ -181,11 +212,11 @@ class LeaderControlThread(ControlThread):
         settings = self._settings
         sent = self._relay.last_sent()
         rest = self._relay.take_rest()
-        place = (settings.lighthouse_address, settings.job_id)
         try:
             tell_events_of(
                 self.process,
-                *place,
+                settings.lighthouse_address,
+                settings.job_id,
                 rest,
                 repeated=sent,
                 timeout_s=deadlines.LAST_EVENTS.s,
@@ -211,17 +242,10 @@ class LeaderControlThread(ControlThread):
         except (LighthouseUnreachable, LighthouseRefused, ValueError) as error:
             logger.info("could not report this process's exit to the Lighthouse: %s", error)
 
-    def decision_log(self) -> list[str]:
-        """The last decisions of the step core."""
-        return self.core.decision_log() if self.core is not None else []
-
-    def _with_core(self, event: Callable[[StepCore], list[Effect]]) -> None:
-        if self.core is not None:
-            self._carry_out(event(self.core))
-
-    # --- start and end ---------------------------------------------------------------------------------------
+    # --- start ----------------------------------------------------------------------------------------------
 
     async def _open(self) -> None:
+        """Listen for other leaders, and wait until the group's other ranks have connected."""
         settings = self._settings
         self._address = await self._service.listen(settings.bind_host)
         self._log_address()
@@ -230,8 +254,10 @@ class LeaderControlThread(ControlThread):
         address = await self._hub.listen(settings.bind_host)
         limit = deadlines.RANKS_MEET
         for _ in range(limit.ms // RENDEZVOUS_POLL_MS):
-            self._store.set(settings.leader_key, address)  # Any client of the store can overwrite it.
-            if not await self._hub.wait_complete(RENDEZVOUS_POLL_MS):
+            # The address is written in every turn, because any client of the store can overwrite it.
+            self._store.set(settings.leader_key, address)
+            missing = await self._hub.wait_complete(RENDEZVOUS_POLL_MS)
+            if not missing:
                 return
         raise TimeoutError(f"group ranks {self._missing_ranks()} did not connect within {limit.s:g} s")
 
@@ -253,32 +279,7 @@ class LeaderControlThread(ControlThread):
                 TOKEN_VARIABLE,
             )
 
-    async def _shut(self) -> None:
-        self._closing = True
-        self._alarm.cancel()
-        if self._client is not None:
-            await self._client.close()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-        if self._mesh is not None:
-            self._mesh.close()
-        self._end_preparation()
-        if self._link_test is not None:
-            self._link_test.end()
-        self._service.close()
-        # After any other end, the ranks are meant to see the leader as lost, and to exit (rule M7).
-        if self._stop is not None and self._stop.is_set() and self.failure is None and self._graceful:
-            self._notify_ranks_of_exit()
-        self._hub.close()
-
-    def _notify_ranks_of_exit(self) -> None:
-        """Notify the remaining ranks of a graceful end, so that they do not treat the leader as lost."""
-        for rank in range(1, self._settings.group_world_size):
-            if rank not in self._gone_ranks:
-                self._hub.send(rank, pb.Command(left=pb.LeftCommand()))
-
-    def _all_ready(self) -> None:
+    def _connect_to_lighthouse(self) -> None:
         """Connect to the Lighthouse, once every rank has registered its state."""
         settings = self._settings
         self._client = LighthouseClient(
@@ -290,7 +291,7 @@ class LeaderControlThread(ControlThread):
             on_connected=self._on_connected,
             progress=self._heartbeat,
             timeouts=settings.timeouts,
-            on_limits=self._adopt,
+            on_limits=self._adopt_limits,
             dialer=self._system.dialer,
             security=settings.security,
         )
@@ -304,12 +305,23 @@ class LeaderControlThread(ControlThread):
             self._start_core()
 
     def _start_core(self) -> None:
-        settings = self._settings
+        """Create the step core from the ranks' reports, and let it request its first quorum."""
         readies = [self._readies[rank] for rank in sorted(self._readies)]
         digest = xxhash.xxh3_128("|".join(ready.initial_digest for ready in readies).encode()).hexdigest()
         # New groups are all at step 0, but may have different random weights (F13).
         head = self._head if self._head.step > 0 else Head(0, 0, digest)
-        group = GroupInfo(
+        group = self._group_info(readies)
+        disk_head = self._disk_head if self.has_state else None
+        self.core = StepCore(group, self._timeouts.current, head, disk_head)
+        self.core.progress = self._progress()
+        for rank, offer in self._early_offers.items():
+            self.core.rank_transport_offer(rank, offer)
+        self._carry_out(self.core.start())
+        self._spawn(self._watch_progress(self.core))
+
+    def _group_info(self, readies: list[pb.RankReady]) -> GroupInfo:
+        settings = self._settings
+        return GroupInfo(
             self.process,
             settings.job_id,
             self._address,
@@ -335,62 +347,49 @@ class LeaderControlThread(ControlThread):
             state_addresses=tuple(ready.state_address for ready in readies),
             hosts=tuple(ready.host for ready in readies),
         )
-        self.core = StepCore(group, self._timeouts.current, head, self._disk_head if self.has_state else None)
-        self.core.progress = self._progress()
-        for rank, offer in self._early_offers.items():
-            self.core.rank_transport_offer(rank, offer)
-        self._carry_out(self.core.start())
-        self._spawn(self._watch_progress(self.core))
 
-    async def _watch_progress(self, core: StepCore) -> None:
-        """Let the core check the ranks' progress. The stream's heartbeats stop in an outage, and after leaving."""
-        while True:
-            await asyncio.sleep(self._timeouts.current.heartbeat_interval_ms / 1000)
-            self._carry_out(core.heartbeat(self._progress(), self._advance_clock()))
+    # --- the stream to the Lighthouse -----------------------------------------------------------------------
 
     def _greet(self) -> list[Up]:
+        """Return the messages that open each new stream to the Lighthouse."""
         settings = self._settings
         # Only a standby has no core here. Its hello claims no name (rule L9).
         messages: list[Up] = [Hello(_STANDING_BY, self._address, settings.group_world_size)]
         if self.core is not None:
             self.core.progress = self._progress()
             messages = self.core.greet()
-        build_ms = (
-            max(settings.build_timeout_ms or 0, self._timeouts.current.configure_ms)
-            if settings.build_ahead
-            else 0
-        )
         return [
-            replace(
-                message, build_ahead_ms=build_ms, identity=self.identity, starting_groups=self.starting_groups
-            )
-            if isinstance(message, Hello)
-            else message
-            for message in messages
+            self._complete_hello(message) if isinstance(message, Hello) else message for message in messages
         ]
+
+    def _complete_hello(self, hello: Hello) -> Hello:
+        """Return ``hello`` with the fields that the core does not know."""
+        build_ms = 0
+        if self._settings.build_ahead:
+            build_ms = max(self._settings.build_timeout_ms or 0, self._timeouts.current.configure_ms)
+        return replace(
+            hello, build_ahead_ms=build_ms, identity=self.identity, starting_groups=self.starting_groups
+        )
 
     def _heartbeat(self) -> Progress:
         if self.core is None:
             return _STANDING_BY.progress
         return self.core.progress_from(self._progress())
 
-    def _adopt(self, limits: Limits) -> None:
+    def _on_connected(self, connected: bool) -> None:
+        self._relay.flush(self._client)
+        if self._is_leaving():
+            return
+        logger.info(
+            "%s the Lighthouse at %s",
+            "connected to" if connected else "lost the connection to",
+            self._settings.lighthouse_address,
+        )
+
+    def _adopt_limits(self, limits: Limits) -> None:
         """Adopt the Lighthouse's timeouts. It judges all members by them, so they override the local settings."""
-        given = self._settings
+        self._warn_of_other_limits(limits)
         timeouts = limits.timeouts
-        for name in ("timeout_ms", "outage_limit_ms"):
-            own = getattr(self._timeouts.current, name)
-            theirs = getattr(timeouts, name)
-            if own != theirs:
-                self._warn(
-                    f"{name} is {own} here and {theirs} at the Lighthouse, which overrides it (--{name})"
-                )
-        # The Lighthouse sends its limits on every stream, and the same value is reported once.
-        if limits.min_replicas not in (given.min_replica_size, self._min_replicas):
-            self._warn(
-                f"min_replica_size is {given.min_replica_size} here and min_replicas {limits.min_replicas} at the Lighthouse:"
-                f" this group takes no step with fewer than {max(given.min_replica_size, limits.min_replicas)} groups"
-            )
         self._timeouts.current = timeouts
         self._min_replicas = limits.min_replicas
         if self.core is not None:
@@ -400,44 +399,34 @@ class LeaderControlThread(ControlThread):
             outage_limit_ms=timeouts.outage_limit_ms,
             heartbeat_override_ms=timeouts.heartbeat_override_ms,
         )
-        self._send_commands([pb.Command(timeout=command)] * given.group_world_size)
+        self._tell_all_ranks(pb.Command(timeout=command))
 
-    def _warn(self, text: str) -> None:
-        self._emit(Emit("warning", {"text": text}))
-
-    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.get_running_loop().create_task(coroutine)
-        self._tasks.append(task)
-        task.add_done_callback(self._task_ended)
-
-    def _task_ended(self, task: asyncio.Task[None]) -> None:
-        self._tasks.remove(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            if isinstance(error, LighthouseRefused):
-                self.refused(str(error))
-            self._loop_failed(
-                asyncio.get_running_loop(), {"message": "agent task failed", "exception": error}
+    def _warn_of_other_limits(self, limits: Limits) -> None:
+        for name in ("timeout_ms", "outage_limit_ms"):
+            own = getattr(self._timeouts.current, name)
+            theirs = getattr(limits.timeouts, name)
+            if own != theirs:
+                self._warn(
+                    f"{name} is {own} here and {theirs} at the Lighthouse, which overrides it (--{name})"
+                )
+        own_minimum = self._settings.min_replica_size
+        # The Lighthouse sends its limits on every stream, and the same value is reported once.
+        if limits.min_replicas not in (own_minimum, self._min_replicas):
+            self._warn(
+                f"min_replica_size is {own_minimum} here and min_replicas {limits.min_replicas} at the Lighthouse:"
+                f" this group takes no step with fewer than {max(own_minimum, limits.min_replicas)} groups"
             )
 
-    # --- events ----------------------------------------------------------------------------------------------
-
-    def _on_connected(self, connected: bool) -> None:
-        self._relay.flush(self._client)
-        if self._closing or (self.core is not None and self.core.ended is not None):
-            return
-        logger.info(
-            "%s the Lighthouse at %s",
-            "connected to" if connected else "lost the connection to",
-            self._settings.lighthouse_address,
-        )
-
     def _on_lighthouse(self, message: Down | Order) -> None:
-        if isinstance(message, Retired) and message.refused:
-            self.refused(message.reason)
-        # The run has finished without this group (rule L15). One that ends anyway, or must unwind, leaves through the core.
-        if isinstance(message, Retired) and message.finished and not (self.shutting_down or _must_unwind()):
-            self._dismiss(message.reason)
-            return
+        """Handle a message from the Lighthouse."""
+        if isinstance(message, Retired):
+            if message.refused:
+                self.refused(message.reason)
+            # The run has finished without this group (rule L15). A group that is ending anyway, or that must unwind
+            # its stack, leaves through the core instead.
+            if message.finished and not (self.shutting_down or _must_unwind()):
+                self._dismiss(message.reason)
+                return
         core = self.core
         if core is None:
             return  # The Lighthouse sends a standby nothing else.
@@ -462,31 +451,13 @@ class LeaderControlThread(ControlThread):
         elif isinstance(message, GiveUp):
             self._give_up(core, message.reason)
         elif isinstance(message, Order):
-            self._events.emit("ordered", order="stop" if message.stop else "drain")
-            if message.stop:
-                self._send_commands([pb.Command(save=pb.SaveCommand())] * self._settings.group_world_size)
-            self._carry_out(core.leave_wanted(idle=False) if message.stop else core.drain())
+            self._follow_order(core, message)
         else:
             logger.warning("Lighthouse: %s", message.text)
             self._events.emit("announce", text=message.text)
             if message.reservation:
                 reservation = Reservation(Code.OTHER_RUN, message.reservation)
                 self._events.emit("warning", **warning_fields(message.text, reservation))
-
-    def _dismiss(self, reason: str) -> None:
-        """End all ranks. The leader goes last, because a rank that loses it exits with an error."""
-        self._closing = True
-        self._dismissal = reason
-        for rank in range(1, self._settings.group_world_size):
-            self._hub.send(rank, pb.Command(dismiss=pb.DismissCommand(reason=reason)))
-        limit_s = self._timeouts.current.timeout_ms / 1000
-        # A rank that is paused must not keep the leader alive.
-        asyncio.get_running_loop().call_later(limit_s, self._exit_dismissed, reason)
-        self._exit_if_last()
-
-    def _exit_if_last(self) -> None:
-        if self._gone_ranks.issuperset(range(1, self._settings.group_world_size)):
-            self._exit_dismissed(self._dismissal)
 
     async def _probe(self, probe: Probe) -> None:
         """Tell the Lighthouse which members this evicted group can connect to (rule L8)."""
@@ -495,95 +466,43 @@ class LeaderControlThread(ControlThread):
         results = await asyncio.gather(
             *(can_reach(member.address, timeout_ms, security, self._system) for member in probe.members)
         )
-        reached = {member.process: result for member, result in zip(probe.members, results, strict=True)}
-        answer = Probed(tuple(p for p in reached if reached[p]), tuple(p for p in reached if not reached[p]))
-        self._send_up(answer)
-
-    def _test_link(self, core: StepCore, order: LinkTest) -> None:
-        """Start a link test in place of any earlier one (rule M33)."""
-        if self._link_test is not None:
-            if self._link_test.id == order.id:
-                self._link_test.repeat_answer()
-                return
-            self._link_test.end()
-        tested = Quorum(order.id, order.members, Head())
-        if (rank := tested.rank_of(self.process)) is None:
-            return
-        test = GroupLinkTest(
-            partial(self._new_mesh, tested, Topology(len(order.members), rank, self.tree)),
-            self._settings.group_world_size,
-            self._send_command,
-            self._send_up,
-        )
-        self._link_test = test
-        connect = partial(
-            test.mesh.connect, self._service, self._hello(core, order.id), self._mesh_timeout_ms()
-        )
-        self._spawn(test.run(connect, core.test_build_ms(order.build_factor), self._timeouts.current))
+        answers = {member.process: result for member, result in zip(probe.members, results, strict=True)}
+        reached = tuple(process for process in answers if answers[process])
+        unreached = tuple(process for process in answers if not answers[process])
+        self._send_up(Probed(reached, unreached))
 
     def _give_up(self, core: StepCore, reason: str) -> None:
         """Save and leave, because no quorum works (rule L18)."""
         logger.error("the run saves and ends, because %s", reason)
         self._events.emit("gave_up", reason=reason)
-        save = pb.Command(save=pb.SaveCommand(failure=reason))
-        self._send_commands([save] * self._settings.group_world_size)
+        self._tell_all_ranks(pb.Command(save=pb.SaveCommand(failure=reason)))
         self._carry_out(core.leave_wanted(idle=False))
 
-    def _prepare(self, core: StepCore, order: Prepare) -> None:
-        """Start to build the next quorum's communicators (rule M24)."""
-        if self._preparation is not None and self._preparation.id == order.id:
-            self._preparation.repeat_answer()
-            return
-        self._end_preparation()
-        expected = Quorum(order.id, order.members, Head())
-        if (rank := expected.rank_of(self.process)) is not None:
-            topology = Topology(len(order.members), rank, self.tree)
-            mesh = self._new_mesh(expected, topology, self._on_peer_frame, self._on_peer_lost)
-            self._preparation = Preparation(mesh, self._settings.group_world_size, self._send_up)
-            self._spawn(self._build_ahead(core, self._preparation))
-
-    async def _build_ahead(self, core: StepCore, preparation: Preparation) -> None:
-        # Until then, the ranks may still need the communicators of the previous preparation.
-        while core.is_configuring():
-            await asyncio.sleep(_CONFIGURING_POLL_S)
-        if preparation is not self._preparation:
-            return
-        hello = self._hello(core, preparation.id)
-        try:
-            hellos = await preparation.mesh.connect(self._service, hello, self._mesh_timeout_ms())
-        except MeshError as error:
-            preparation.fail(str(error))
-            return
-        if preparation is self._preparation and (command := preparation.command(hellos)) is not None:
-            self._send_commands([command] * self._settings.group_world_size)
+    def _follow_order(self, core: StepCore, order: Order) -> None:
+        """Save and leave if the run is stopped. Otherwise drain this group."""
+        if order.stop:
+            self._events.emit("ordered", order="stop")
+            self._tell_all_ranks(pb.Command(save=pb.SaveCommand()))
+            self._carry_out(core.leave_wanted(idle=False))
+        else:
+            self._events.emit("ordered", order="drain")
+            self._carry_out(core.drain())
 
     def _send_up(self, message: Up) -> None:
         if self._client is not None:
             self._client.send(message)
 
-    def _preparing(self, preparation_id: int) -> Preparation | None:
-        return self._preparation if self._preparation and self._preparation.id == preparation_id else None
-
-    def _end_preparation(self) -> None:
-        if self._preparation is not None:
-            self._preparation.mesh.close()
-            self._preparation = None
+    # --- reports of the group's ranks -----------------------------------------------------------------------
 
     def _report(self, frame: pb.RankFrame) -> None:
         self._on_report(0, frame)
 
-    def _owes_part_of_first_step(self, report: pb.RankBoundary) -> bool:
-        """Return whether this joiner only lacks the initial state of a run whose groups start together (rule R3).
-
-        If it let the others take that step without it, the step would lack its batch although nothing has failed.
-        """
-        is_windowed = self.core is not None and self.core.group.windowed
-        return self.starting_groups > 0 and report.step == 0 and not is_windowed
-
     def _on_report(self, rank: int, frame: pb.RankFrame) -> None:
+        """Handle a report from group rank ``rank``. Those about a step go to the core, in the last branch."""
         body = frame.WhichOneof("body")
         if body == "boundary" and self._owes_part_of_first_step(frame.boundary):
             frame.boundary.whole = True
+        preparation = self._preparing(frame.configured.quorum_id) if body == "configured" else None
         if body == "heartbeat":
             # A late heartbeat must not make a finished rank look stuck again.
             if self.core is not None and rank not in self._finished_ranks:
@@ -592,7 +511,7 @@ class LeaderControlThread(ControlThread):
         elif body == "ready":
             self._readies[rank] = frame.ready
             if len(self._readies) == self._settings.group_world_size and not self._closing:
-                self._all_ready()
+                self._connect_to_lighthouse()
         elif body == "carrier":
             if self.core is None:
                 self._early_offers[rank] = frame.carrier
@@ -603,8 +522,8 @@ class LeaderControlThread(ControlThread):
                 self._gone_ranks.add(rank)
             self._rank_finished(rank)
         elif body == "rendezvous":
-            self._share(rank, frame.rendezvous)
-        elif body == "configured" and (preparation := self._preparing(frame.configured.quorum_id)):
+            self._share_rendezvous(rank, frame.rendezvous)
+        elif preparation is not None:
             # The core is not told, because a failure ends only the preparation (rule M24).
             preparation.rank_built(rank, frame.configured)
         elif body in ("tested", "test_value"):
@@ -614,7 +533,7 @@ class LeaderControlThread(ControlThread):
             if self.core is None:
                 self._closing = True
                 # This group has never asked for a quorum, so it needs nobody's answer to leave.
-                self._send_commands([pb.Command(left=pb.LeftCommand())] * self._settings.group_world_size)
+                self._tell_all_ranks(pb.Command(left=pb.LeftCommand()))
             self._with_core(lambda core: core.leave_wanted(idle=False))
         elif body == "events":
             self._relay.add(rank, frame.events.lines)
@@ -624,19 +543,25 @@ class LeaderControlThread(ControlThread):
                 self._posted_s.setdefault(rank, self._system.now_s())
             self._carry_out(_give_report(self.core, rank, frame, self._advance_clock()))
 
-    def _rank_finished(self, rank: int) -> None:
-        """Notify the group of the first rank that finishes, unless all ranks are leaving anyway.
+    def _owes_part_of_first_step(self, report: pb.RankBoundary) -> bool:
+        """Return whether this joiner only lacks the initial state of a run whose groups start together (rule R3).
 
-        A write to a rank that has just closed its connection can break it before its goodbye is read.
+        If it let the others take that step without it, the step would lack its batch although nothing has failed.
         """
-        leaving = self._closing or (self.core is not None and self.core.ended is not None)
-        if rank and not self._finished_ranks and not leaving:  # The leader's own end makes all ranks leave.
-            finished = pb.Command(rank_finished=pb.RankFinishedCommand(group_rank=rank))
-            self._send_commands([finished] * self._settings.group_world_size)
-        if rank:
-            self._finished_ranks.add(rank)
-            if self.core is not None:
-                self.core.rank_finished(rank)
+        is_windowed = self.core is not None and self.core.group.windowed
+        return self.starting_groups > 0 and report.step == 0 and not is_windowed
+
+    def _rank_finished(self, rank: int) -> None:
+        """Record that ``rank`` takes no more steps, and notify the group if it is the first."""
+        if rank == 0:
+            return  # The leader's own end makes all ranks leave.
+        # Nothing is sent while all ranks are leaving anyway. A write to a rank that has just closed its connection can
+        # break it before its goodbye is read.
+        if not self._finished_ranks and not self._is_leaving():
+            self._tell_all_ranks(pb.Command(rank_finished=pb.RankFinishedCommand(group_rank=rank)))
+        self._finished_ranks.add(rank)
+        if self.core is not None:
+            self.core.rank_finished(rank)
 
     def _rank_lost(self, rank: int, reason: str) -> None:
         if self._dismissal:
@@ -645,11 +570,13 @@ class LeaderControlThread(ControlThread):
         elif not self._closing and rank not in self._finished_ranks:
             self.rank_lost(f"rank {rank} was lost: {reason}")
 
+    def _note_silence(self) -> None:
+        self._with_core(lambda core: core.ranks_silent(self._silent_ranks()))
+
     def _silent_ranks(self) -> frozenset[int]:
         return self._hub.silent_ranks() - self._finished_ranks
 
-    def _note_silence(self) -> None:
-        self._with_core(lambda core: core.ranks_silent(self._silent_ranks()))
+    # --- frames of other leaders ----------------------------------------------------------------------------
 
     def _on_peer_frame(self, quorum_id: int, rank: int, frame: pb.PeerFrame) -> None:
         if frame.HasField("rendezvous"):
@@ -657,34 +584,54 @@ class LeaderControlThread(ControlThread):
         elif self.core is not None:
             self._carry_out(self.core.peer_frame(quorum_id, rank, frame, self._advance_clock()))
 
-    def _share(self, group_rank: int, value: pb.RendezvousValue) -> None:
-        """Send a rendezvous value to all members. It does not affect the protocol, so it bypasses the core."""
-        mesh = preparation.mesh if (preparation := self._preparing(value.quorum_id)) else self._mesh
-        if mesh is not None and mesh.quorum.id == value.quorum_id:
-            value.group_rank = group_rank
-            mesh.send(pb.PeerFrame(rendezvous=value))
-            self._hand_down(mesh.rank, value)
-
-    def _hand_down(self, replica_rank: int, value: pb.RendezvousValue) -> None:
-        value.replica_rank = replica_rank
-        self._send_command(value.group_rank, pb.Command(rendezvous=value))
-
-    def _send_command(self, rank: int, command: pb.Command) -> None:
-        if rank == 0:
-            self._dispatcher.deliver(command)
-        elif rank < self._settings.group_world_size:
-            self._hub.send(rank, command)
-
     def _on_peer_lost(self, quorum_id: int, rank: int, reason: str) -> None:
         if preparation := self._preparing(quorum_id):
             preparation.fail(f"the connection to replica rank {rank} broke: {reason}")
         else:
             self._with_core(lambda core: core.peer_lost(quorum_id, rank, reason))
 
+    def _share_rendezvous(self, group_rank: int, value: pb.RendezvousValue) -> None:
+        """Send a rendezvous value to all members. It does not affect the protocol, so it bypasses the core."""
+        preparation = self._preparing(value.quorum_id)
+        mesh = self._mesh if preparation is None else preparation.mesh
+        if mesh is not None and mesh.quorum.id == value.quorum_id:
+            value.group_rank = group_rank
+            mesh.send(pb.PeerFrame(rendezvous=value))
+            self._hand_down(mesh.rank, value)
+
+    def _hand_down(self, replica_rank: int, value: pb.RendezvousValue) -> None:
+        """Pass a member's rendezvous value to the rank of this group that has its sender's group rank."""
+        value.replica_rank = replica_rank
+        self._send_command(value.group_rank, pb.Command(rendezvous=value))
+
+    # --- the clock ------------------------------------------------------------------------------------------
+
     def _tick(self) -> None:
         self._with_core(lambda core: core.tick(self._advance_clock()))
 
-    # --- effects ---------------------------------------------------------------------------------------------
+    async def _watch_progress(self, core: StepCore) -> None:
+        """Let the core check the ranks' progress. The stream's heartbeats stop in an outage, and after leaving."""
+        while True:
+            await asyncio.sleep(self._timeouts.current.heartbeat_interval_ms / 1000)
+            self._carry_out(core.heartbeat(self._progress(), self._advance_clock()))
+
+    def _advance_clock(self) -> int:
+        """Return the monotonic time. First tell the core of a pause (M27), and of the last answered heartbeat (M8)."""
+        now_ms = int(1000 * self._system.now_s())
+        if self.core is not None and self._client is not None:
+            self.core.last_heard_ms = int(self._client.last_answered * 1000)
+            gap_ms = 0 if self._looked_ms is None else now_ms - self._looked_ms
+            # The clock is read in every heartbeat interval, so a longer gap means that this process has not run.
+            if gap_ms > self._timeouts.current.rank_silence_ms:
+                self.core.was_paused(gap_ms)
+            self._looked_ms = now_ms
+        return now_ms
+
+    # --- the core's effects ---------------------------------------------------------------------------------
+
+    def _with_core(self, event: Callable[[StepCore], list[Effect]]) -> None:
+        if self.core is not None:
+            self._carry_out(event(self.core))
 
     def _carry_out(self, effects: list[Effect]) -> None:
         for effect in effects:
@@ -720,15 +667,26 @@ class LeaderControlThread(ControlThread):
             self._connect_mesh(effect)
 
     def _report_unreached(self) -> None:
+        """Tell the Lighthouse of the other leaders that the mesh could not reach (rule L8)."""
         if self._mesh is not None and self._client is not None:
             for name in self._mesh.take_unreached():
                 reason = f"could not connect the groups' leaders: no connection to {name}"
                 self._client.send(Fault(self._mesh.quorum.id, name, reason))
 
+    def _tell_all_ranks(self, command: pb.Command) -> None:
+        self._send_commands([command] * self._settings.group_world_size)
+
     def _send_commands(self, commands: list[pb.Command]) -> None:
+        """Send each rank its command. ``commands`` is indexed by group rank."""
         for rank in range(1, len(commands)):
             self._hub.send(rank, commands[rank])
         self._dispatcher.deliver(commands[0])
+
+    def _send_command(self, rank: int, command: pb.Command) -> None:
+        if rank == 0:
+            self._dispatcher.deliver(command)
+        elif rank < self._settings.group_world_size:
+            self._hub.send(rank, command)
 
     def _emit(self, effect: Emit) -> None:
         log_event(effect)
@@ -739,7 +697,13 @@ class LeaderControlThread(ControlThread):
             self._posted_s.clear()
         self._events.emit(effect.kind, **effect.fields, **more)
 
+    def _warn(self, text: str) -> None:
+        self._emit(Emit("warning", {"text": text}))
+
+    # --- the mesh of a quorum -------------------------------------------------------------------------------
+
     def _connect_mesh(self, effect: ConnectMesh) -> None:
+        """Replace the mesh with that of a new quorum, and start to connect it."""
         if self._mesh is not None:
             self._mesh.close()
         prepared_id = self._preparation.id_for(effect.quorum) if self._preparation else 0
@@ -753,25 +717,6 @@ class LeaderControlThread(ControlThread):
         security = self._settings.security
         return Mesh(quorum, relay, on_frame, on_lost, silence_limit_ms, security, self._system)
 
-    def _hello(self, core: StepCore, quorum_id: int, prepared_id: int = 0) -> pb.PeerHello:
-        layout = xxhash.xxh3_64(
-            "|".join(self._readies[rank].layout_digest for rank in sorted(self._readies)).encode()
-        ).hexdigest()
-        hello = pb.PeerHello(
-            job_id=self._settings.job_id,
-            quorum_id=quorum_id,
-            replica_id=self.process.replica_id,
-            incarnation=self.process.incarnation,
-            store_address=self._communicator_store_address,
-            state_addresses=[self._readies[rank].state_address for rank in sorted(self._readies)],
-            layout_digest=layout,
-            weight=self.weight,
-            prepared_id=prepared_id,
-            check_revision=REVISION,
-        )
-        hello.MergeFrom(core.peer_hello())
-        return hello
-
     async def _build_mesh(self, mesh: Mesh, prepared_id: int) -> None:
         core = self.core
         quorum = mesh.quorum
@@ -780,12 +725,32 @@ class LeaderControlThread(ControlThread):
         try:
             hellos = await mesh.connect(self._service, hello, self._mesh_timeout_ms())
         except MeshError as error:
-            if error.refused and not self._had_mesh:  # after a first mesh, the peer is at fault
+            # If an earlier mesh has accepted this group's credentials, those of the peer are wrong.
+            if error.refused and not self._had_mesh:
                 self.refused(str(error))
             self._carry_out(core.mesh_failed(quorum.id, str(error), error.peer_rank))
             return
         self._had_mesh = True
         self._carry_out(core.mesh_ready(quorum.id, hellos, hello.layout_digest))
+
+    def _hello(self, core: StepCore, quorum_id: int, prepared_id: int = 0) -> pb.PeerHello:
+        """Return the first frame for the other leaders of a mesh."""
+        readies = [self._readies[rank] for rank in sorted(self._readies)]
+        layout = xxhash.xxh3_64("|".join(ready.layout_digest for ready in readies).encode()).hexdigest()
+        hello = pb.PeerHello(
+            job_id=self._settings.job_id,
+            quorum_id=quorum_id,
+            replica_id=self.process.replica_id,
+            incarnation=self.process.incarnation,
+            store_address=self._communicator_store_address,
+            state_addresses=[ready.state_address for ready in readies],
+            layout_digest=layout,
+            weight=self.weight,
+            prepared_id=prepared_id,
+            check_revision=REVISION,
+        )
+        hello.MergeFrom(core.peer_hello())
+        return hello
 
     def _mesh_timeout_ms(self) -> int:
         """Return the timeout for the mesh.
@@ -795,21 +760,142 @@ class LeaderControlThread(ControlThread):
         """
         return self._timeouts.current.configure_ms * 3 // 4
 
-    def _advance_clock(self) -> int:
-        """Return the monotonic time. First tell the core of a pause (M27), and of the last answered heartbeat (M8)."""
-        now_ms = int(1000 * self._system.now_s())
-        if self.core is not None and self._client is not None:
-            self.core.last_heard_ms = int(self._client.last_answered * 1000)
-            gap_ms = 0 if self._looked_ms is None else now_ms - self._looked_ms
-            # The clock is read in every heartbeat interval, so a longer gap means that this process has not run.
-            if gap_ms > self._timeouts.current.rank_silence_ms:
-                self.core.was_paused(gap_ms)
-            self._looked_ms = now_ms
-        return now_ms
+    # --- meshes that the core does not know of --------------------------------------------------------------
+
+    def _prepare(self, core: StepCore, order: Prepare) -> None:
+        """Start to build the next quorum's communicators (rule M24)."""
+        if self._preparation is not None and self._preparation.id == order.id:
+            self._preparation.repeat_answer()
+            return
+        self._end_preparation()
+        expected = Quorum(order.id, order.members, Head())
+        if (rank := expected.rank_of(self.process)) is not None:
+            topology = Topology(len(order.members), rank, self.tree)
+            mesh = self._new_mesh(expected, topology, self._on_peer_frame, self._on_peer_lost)
+            self._preparation = Preparation(mesh, self._settings.group_world_size, self._send_up)
+            self._spawn(self._build_ahead(core, self._preparation))
+
+    async def _build_ahead(self, core: StepCore, preparation: Preparation) -> None:
+        """Connect the expected members' leaders, and tell the ranks to build, unless the preparation ends first."""
+        # While the core configures a quorum, the ranks may still need the communicators of the previous preparation.
+        while core.is_configuring():
+            await asyncio.sleep(_CONFIGURING_POLL_S)
+        if preparation is not self._preparation:
+            return
+        hello = self._hello(core, preparation.id)
+        try:
+            hellos = await preparation.mesh.connect(self._service, hello, self._mesh_timeout_ms())
+        except MeshError as error:
+            preparation.fail(str(error))
+            return
+        if preparation is not self._preparation:
+            return
+        command = preparation.command(hellos)
+        if command is not None:
+            self._tell_all_ranks(command)
+
+    def _preparing(self, preparation_id: int) -> Preparation | None:
+        """Return the running preparation if it has this id. Its frames carry the id in place of a quorum's."""
+        if self._preparation is not None and self._preparation.id == preparation_id:
+            return self._preparation
+        return None
+
+    def _end_preparation(self) -> None:
+        if self._preparation is not None:
+            self._preparation.mesh.close()
+            self._preparation = None
+
+    def _test_link(self, core: StepCore, order: LinkTest) -> None:
+        """Start a link test in place of any earlier one (rule M33)."""
+        if self._link_test is not None:
+            if self._link_test.id == order.id:
+                self._link_test.repeat_answer()
+                return
+            self._link_test.end()
+        tested = Quorum(order.id, order.members, Head())
+        if (rank := tested.rank_of(self.process)) is None:
+            return
+        test = GroupLinkTest(
+            partial(self._new_mesh, tested, Topology(len(order.members), rank, self.tree)),
+            self._settings.group_world_size,
+            self._send_command,
+            self._send_up,
+        )
+        self._link_test = test
+        connect = partial(
+            test.mesh.connect, self._service, self._hello(core, order.id), self._mesh_timeout_ms()
+        )
+        self._spawn(test.run(connect, core.test_build_ms(order.build_factor), self._timeouts.current))
+
+    # --- background tasks -----------------------------------------------------------------------------------
+
+    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        """Run ``coroutine`` until it ends or the thread stops. If it raises, the thread fails."""
+        task = asyncio.get_running_loop().create_task(coroutine)
+        self._tasks.append(task)
+        task.add_done_callback(self._task_ended)
+
+    def _task_ended(self, task: asyncio.Task[None]) -> None:
+        self._tasks.remove(task)
+        error = None if task.cancelled() else task.exception()
+        if error is None:
+            return
+        if isinstance(error, LighthouseRefused):
+            self.refused(str(error))
+        self._loop_failed(asyncio.get_running_loop(), {"message": "agent task failed", "exception": error})
+
+    # --- end ------------------------------------------------------------------------------------------------
+
+    def _is_leaving(self) -> bool:
+        return self._closing or (self.core is not None and self.core.ended is not None)
+
+    def _dismiss(self, reason: str) -> None:
+        """End all ranks. The leader goes last, because a rank that loses it exits with an error."""
+        self._closing = True
+        self._dismissal = reason
+        for rank in range(1, self._settings.group_world_size):
+            self._hub.send(rank, pb.Command(dismiss=pb.DismissCommand(reason=reason)))
+        limit_s = self._timeouts.current.timeout_ms / 1000
+        # A rank that is paused must not keep the leader alive.
+        asyncio.get_running_loop().call_later(limit_s, self._exit_dismissed, reason)
+        self._exit_if_last()
+
+    def _exit_if_last(self) -> None:
+        if self._gone_ranks.issuperset(range(1, self._settings.group_world_size)):
+            self._exit_dismissed(self._dismissal)
+
+    async def _shut(self) -> None:
+        self._closing = True
+        self._alarm.cancel()
+        if self._client is not None:
+            await self._client.close()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        if self._mesh is not None:
+            self._mesh.close()
+        self._end_preparation()
+        if self._link_test is not None:
+            self._link_test.end()
+        self._service.close()
+        was_stopped = self._stop is not None and self._stop.is_set()
+        # After any other end, the ranks are meant to see the leader as lost, and to exit (rule M7).
+        if was_stopped and self.failure is None and self._graceful:
+            self._notify_ranks_of_exit()
+        self._hub.close()
+
+    def _notify_ranks_of_exit(self) -> None:
+        """Notify the remaining ranks of a graceful end, so that they do not treat the leader as lost."""
+        for rank in range(1, self._settings.group_world_size):
+            if rank not in self._gone_ranks:
+                self._hub.send(rank, pb.Command(left=pb.LeftCommand()))
 
 
 def _must_unwind() -> bool:
-    """Whether torchrun calls this rank as a function, as with ``--run-path``. It then waits forever for the result."""
+    """Return whether torchrun calls this rank as a function, as with ``--run-path``.
+
+    Such a rank must not exit abruptly, because torchrun would wait forever for the function's result.
+    """
     # The launcher sets this variable too, to its own id.
     is_under_torchrun = os.environ.get("TORCHELASTIC_RUN_ID") not in (None, launch_id())
     return is_under_torchrun and multiprocessing.parent_process() is not None

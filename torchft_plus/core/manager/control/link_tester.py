@@ -77,7 +77,8 @@ class LinkTester:
 
     def received(self, value: pb.RendezvousValue) -> None:
         """Pass a member's rendezvous value to the build. The leader sends none before the command to start."""
-        if (test := self._test) is not None and test.command.quorum_id == value.quorum_id:
+        test = self._test
+        if test is not None and test.command.quorum_id == value.quorum_id:
             test.rendezvous.received(value.topic, value.replica_rank, value.value)
 
     def end(self) -> None:
@@ -99,7 +100,7 @@ class LinkTester:
         return self._threads
 
     def _run(self, test: _Test, previous: _Test | None) -> None:
-        # The members meet at the store of replica rank 0, so that group deletes the keys.
+        # The members rendezvous at the store of replica rank 0, so that group deletes the keys.
         if previous is not None and previous.command.replica_rank == 0:
             self._delete_keys(previous.command)
         failure = ""

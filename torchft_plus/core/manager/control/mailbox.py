@@ -20,22 +20,24 @@ class Mailbox:
     """
 
     def __init__(self, system: System = SYSTEM) -> None:
+        # True if the run is being stopped. Set before the command to leave arrives.
         self.save_is_wanted = False
-        """True if the run is being stopped. Set before the command to leave arrives."""
+        # Why the run is stopped, if the Lighthouse has given up on it (rule L18). Set with ``save_is_wanted``.
         self.failure = ""
-        """Why the run is stopped, if the Lighthouse has given up on it (rule L18). Set with ``save_is_wanted``."""
+        # True if the group has left, and the run's newest state does not depend on it.
         self.is_relieved = False
-        """True if the group has left, and the run's newest state does not depend on it."""
+        # True if the group has left on request. Its ranks may still be computing.
         self.was_asked_and_left = False
-        """True if the group has left on request. Its ranks may still be computing."""
+        # A rank of this group that takes no more steps. Set after all commands that preceded its end are queued.
         self.finished_rank: int | None = None
-        """A rank of this group that takes no more steps. Set after all commands that preceded its end are queued."""
+        # Counts the starts and the ends of ``wait``, so it is odd while the training thread waits.
         self.wait_edges = 0
-        """Counts the starts and the ends of ``wait``, so it is odd while the training thread waits."""
         lock = threading.Lock()
+        # Two conditions on one lock, so that ``wait_turn`` sleeps through the commands of ordinary steps.
         self._condition = system.condition(lock)
         self._turned = system.condition(lock)
         self._commands: deque[pb.Command] = deque()
+        # The marks for ``wait`` and for ``wait_turn``. They only grow, and only under the lock.
         self._signals = 0
         self._turns = 0
 

@@ -3,7 +3,7 @@
 With 2-4 members an exchange takes 0.1 ms, against 0.6-2.4 ms for a gloo operation of a few bytes. A mesh also
 identifies a missing member, and detects a broken connection immediately. It lives as long as its quorum.
 
-Unlike control blocks in a tensor, the mesh is exact, and the same for every backend.
+Control blocks could also travel in a reduced tensor, but the mesh delivers them exactly, and is the same for every backend.
 
 A failed reduction does not identify the culprit, but a broken connection does, and the leader reports that peer at
 once. The kernel watches the connections (``TCP_USER_TIMEOUT``), so a cut link is detected after the heartbeat limit. A
@@ -82,8 +82,11 @@ class PeerService:
         self._job_id = job_id
         self._security = security or Security()
         self._server: FrameServer | None = None
+        # The connections that no mesh has claimed yet, and their hellos, by quorum id and sender. Both have the same
+        # keys.
         self._waiting: dict[tuple[int, Process], FrameConnection] = {}
         self._hellos: dict[tuple[int, Process], pb.PeerHello] = {}
+        # A future for each ``take`` that is waiting.
         self._arrivals: dict[tuple[int, Process], asyncio.Future[None]] = {}
 
     async def listen(self, host: str) -> str:
@@ -171,16 +174,20 @@ class Mesh:
         self.rank = relay.topology.rank
         self._relay = relay
         self._loop = asyncio.get_running_loop()
+        # Resolved once the relay has the hellos of all members.
         self._hellos: asyncio.Future[dict[int, pb.PeerHello]] = self._loop.create_future()
         self._alarm = Alarm(lambda: self._carry_out(relay.tick(self._now_ms())))
         self._on_frame = on_frame
         self._on_lost = on_lost
+        # The neighbours' connections by replica rank, and the reverse. A connection that has sent an invalid frame is
+        # removed from ``_ranks``, so that it is reported only once.
         self._connections: dict[int, FrameConnection] = {}
         self._ranks: dict[FrameConnection, int] = {}
+        # For neighbours that connect after the fence. Without it they would blame this leader when it disconnects.
         self._missed_fences: dict[int, pb.PeerFrame] = {}
-        """For neighbours that connect after the fence. Without it they would blame this leader when it disconnects."""
+        # The connection attempts that have not been reported as failed, by rank.
         self._attempts: dict[int, asyncio.Task[pb.PeerHello]] = {}
-        """The connection attempts that have not been reported as failed, by rank."""
+        # The loop's time at which half of the timeout of ``connect`` has passed.
         self._overdue_s = math.inf
         self._closed = False
 
@@ -193,41 +200,9 @@ class Mesh:
             MeshError: If a member refuses the connection, or does not connect within ``timeout_ms``.
         """
         self._validator = FrameValidator(self._relay.topology, hello)
-        hellos = {self.rank: hello}
         end_s = self._loop.time() + timeout_ms / 1000
-        tasks = {
-            rank: asyncio.create_task(
-                self._call(rank, hello) if rank < self.rank else self._answer(rank, service, hello)
-            )
-            for rank in self._relay.topology.beyond
-        }
-        self._attempts = dict(tasks)
         self._overdue_s = end_s - timeout_ms / 2000
-        if tasks:
-            try:
-                done, pending = await asyncio.wait(
-                    tasks.values(), timeout=timeout_ms / 1000, return_when=asyncio.FIRST_EXCEPTION
-                )
-            finally:
-                # Also needed if the control thread closes meanwhile: an unretrieved exception is logged, and ends the
-                # control thread.
-                for task in tasks.values():
-                    task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
-                    task.cancel()
-            errors = {rank: task.exception() for rank, task in tasks.items() if task in done}
-            for rank, error in errors.items():
-                if error is not None:
-                    self._attempts.pop(rank, None)
-                    refused = isinstance(error, PeerRefused)
-                    raise MeshError(f"no connection to {self._name(rank)}: {error}", rank, refused)
-            for rank, task in tasks.items():
-                if task in pending:
-                    self._attempts.pop(rank, None)
-                    raise MeshError(
-                        f"{self._name(rank)} did not connect within {timeout_ms} ms (3/16 of timeout_ms)",
-                        rank,
-                    )
-                hellos[rank] = task.result()
+        hellos = await self._connect_neighbours(service, hello, timeout_ms)
         # In a tree, the hellos of the members beyond the neighbours still have to be relayed (rule M12).
         self._carry_out(self._relay.connected(hellos))
         if not self._hellos.done():
@@ -247,11 +222,13 @@ class Mesh:
         attempts = self._attempts
         self._attempts = {}
         overdue = self._loop.time() >= self._overdue_s
-        return [
-            self._name(rank)
-            for rank, task in attempts.items()
-            if (task.exception() is not None if task.done() and not task.cancelled() else overdue)
-        ]
+        unreached: list[str] = []
+        for rank, task in attempts.items():
+            has_outcome = task.done() and not task.cancelled()
+            is_unreached = task.exception() is not None if has_outcome else overdue
+            if is_unreached:
+                unreached.append(self._name(rank))
+        return unreached
 
     def send(self, frame: pb.PeerFrame) -> None:
         """Send a frame to all other leaders."""
@@ -264,7 +241,45 @@ class Mesh:
         for connection in self._connections.values():
             connection.close()
 
-    async def _call(self, rank: int, hello: pb.PeerHello) -> pb.PeerHello:
+    async def _connect_neighbours(
+        self, service: PeerService, hello: pb.PeerHello, timeout_ms: int
+    ) -> dict[int, pb.PeerHello]:
+        """Return this leader's hello and its neighbours', by rank. Raise MeshError for the first one that fails."""
+        hellos = {self.rank: hello}
+        tasks: dict[int, asyncio.Task[pb.PeerHello]] = {}
+        for rank in self._relay.topology.beyond:
+            attempt = self._dial(rank, hello) if rank < self.rank else self._accept(rank, service, hello)
+            tasks[rank] = asyncio.create_task(attempt)
+        self._attempts = dict(tasks)
+        if not tasks:
+            return hellos
+        try:
+            done, pending = await asyncio.wait(
+                tasks.values(), timeout=timeout_ms / 1000, return_when=asyncio.FIRST_EXCEPTION
+            )
+        finally:
+            # This must also happen if the control thread closes meanwhile.
+            for task in tasks.values():
+                task.add_done_callback(_retrieve_exception)
+                task.cancel()
+        # Errors come first: one ends the wait early, so the tasks that are pending then have not timed out.
+        errors = {rank: task.exception() for rank, task in tasks.items() if task in done}
+        for rank, error in errors.items():
+            if error is not None:
+                self._attempts.pop(rank, None)
+                refused = isinstance(error, PeerRefused)
+                raise MeshError(f"no connection to {self._name(rank)}: {error}", rank, refused)
+        for rank, task in tasks.items():
+            if task in pending:
+                self._attempts.pop(rank, None)
+                raise MeshError(
+                    f"{self._name(rank)} did not connect within {timeout_ms} ms (3/16 of timeout_ms)", rank
+                )
+            hellos[rank] = task.result()
+        return hellos
+
+    async def _dial(self, rank: int, hello: pb.PeerHello) -> pb.PeerHello:
+        """Connect to a neighbour of lower rank, and return its hello."""
         answer: asyncio.Future[pb.PeerHello] = asyncio.get_running_loop().create_future()
 
         def first(connection: FrameConnection, message: Message) -> None:
@@ -283,10 +298,12 @@ class Mesh:
         await self._system.connect(connection, self.quorum.members[rank].address, self._security)
         self._add(rank, connection)
         self._greet(rank, connection, hello)
-        self._validator.check_hello(theirs := await answer)
+        theirs = await answer
+        self._validator.check_hello(theirs)
         return theirs
 
-    async def _answer(self, rank: int, service: PeerService, hello: pb.PeerHello) -> pb.PeerHello:
+    async def _accept(self, rank: int, service: PeerService, hello: pb.PeerHello) -> pb.PeerHello:
+        """Wait for a neighbour of higher rank to connect, and return its hello."""
         connection, theirs = await service.take(self.quorum.id, self.quorum.members[rank].process)
         connection.on_frame = self._frame
         connection.on_lost = self._lost
@@ -358,3 +375,9 @@ class Mesh:
 
     def _now_ms(self) -> int:
         return int(1000 * self._loop.time())
+
+
+def _retrieve_exception(task: asyncio.Task[pb.PeerHello]) -> None:
+    """Mark the exception of ``task`` as seen. asyncio reports one that nobody retrieves, which ends the control thread."""
+    if not task.cancelled():
+        task.exception()

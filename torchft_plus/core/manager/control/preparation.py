@@ -23,6 +23,7 @@ class Preparation:
         self.id = mesh.quorum.id
         self._send = send
         self._building = set(range(group_world_size))
+        # The first outcome. It is never replaced, so a failure after all ranks have built changes nothing.
         self._answer: Prepared | None = None
 
     def command(self, hellos: Mapping[int, pb.PeerHello]) -> pb.Command | None:
@@ -58,10 +59,10 @@ class Preparation:
 
     def id_for(self, quorum: Quorum) -> int:
         """Return the order's id if all ranks hold a communicator for exactly the members of ``quorum``, else 0."""
-        expected, formed = (
-            [member.process for member in compared.members] for compared in (self.mesh.quorum, quorum)
-        )
-        return self.id if self._answer == Prepared(self.id) and expected == formed else 0
+        expected = [member.process for member in self.mesh.quorum.members]
+        formed = [member.process for member in quorum.members]
+        has_succeeded = self._answer == Prepared(self.id)
+        return self.id if has_succeeded and expected == formed else 0
 
     def _finish(self, answer: Prepared) -> None:
         if self._answer is None:

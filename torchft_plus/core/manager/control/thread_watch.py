@@ -41,18 +41,22 @@ class ThreadWatch:
         self._mailbox = mailbox
         self._timeouts = timeouts
         self._now_s = now_s
+        # The thread's counter and ``Mailbox.wait_edges`` at the last sample, and when they last changed.
         self._place = (0, 0)
         self._since_s = now_s()
+        # Whether the last sample replaced a waiting phase.
         self._corrected = False
+        # Added to the thread's counter, because a change of phase is progress.
         self._corrections = 0
-        """Added to the thread's counter, because a change of phase is progress."""
         self._compiler = Compiler()
+        # The compiler's finished tasks at the last sample, and when their number last changed.
         self._tasks = 0
         self._task_ended_s = -math.inf
 
     def sample(self) -> Progress:
         """Return the thread's progress."""
-        (phase, counter), core = self._declared(), self._core()
+        phase, counter = self._declared()
+        core = self._core()
         waits = self._mailbox.wait_edges
         now_s = self._now_s()
         if (counter, waits) != self._place:
@@ -61,11 +65,17 @@ class ThreadWatch:
         # Posting again after a quorum change is brief, and must not look like the end of the wait for a hung group.
         is_long = 1000 * (now_s - self._since_s) >= 2 * self._timeouts.current.heartbeat_interval_ms
         # An even count means that the thread is not inside ``Mailbox.wait``, whatever phase it has declared.
-        corrected = phase in NOT_WAITING and core.quorum is not None and waits % 2 == 0 and is_long
-        self._corrections += corrected != self._corrected
+        is_outside_wait = waits % 2 == 0
+        corrected = phase in NOT_WAITING and core.quorum is not None and is_outside_wait and is_long
+        if corrected != self._corrected:
+            self._corrections += 1
         self._corrected = corrected
-        phase = FINISHED if core.ended else NOT_WAITING[phase] if corrected else phase
-        if (tasks := self._compiler.finished_tasks()) != self._tasks:
+        if core.ended:
+            phase = FINISHED
+        elif corrected:
+            phase = NOT_WAITING[phase]
+        tasks = self._compiler.finished_tasks()
+        if tasks != self._tasks:
             self._tasks = tasks
             self._task_ended_s = now_s
         if phase not in (*WAITING_PHASES, FINISHED) and self._compiles(now_s):

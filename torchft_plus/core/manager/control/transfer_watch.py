@@ -3,9 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 from torchft_plus.core.communicators.base import Communicator
 from torchft_plus.pb import peer_pb2 as pb
+
+
+class _Sample(NamedTuple):
+    step: int = 0
+    quorum_id: int = 0
+    """The quorum of the current communicator, or 0 if there is none."""
+    moved: int = 0
+    fetched: int = 0
 
 
 class TransferWatch:
@@ -26,19 +35,19 @@ class TransferWatch:
         self._step = step
         self._communicator = communicator
         self._fetched = fetched
-        self._last = (0, 0, 0, 0)
-        """The step, the quorum id and the two counters at the last sample."""
+        self._last = _Sample()
 
     def sample(self) -> pb.RankMoving | None:
         """Return a report if data has moved since the last sample. Steps shorter than the interval cause none (P8)."""
         communicator = self._communicator()
-        quorum_id, moved = (communicator.spec.quorum_id, communicator.progress()) if communicator else (0, 0)
-        step = self._step()
-        fetched = self._fetched()
-        last_step, last_quorum_id, last_moved, last_fetched = self._last
-        self._last = (step, quorum_id, moved, fetched)
+        quorum_id = communicator.spec.quorum_id if communicator else 0
+        moved = communicator.progress() if communicator else 0
+        now = _Sample(self._step(), quorum_id, moved, self._fetched())
+        last = self._last
+        self._last = now
         # The counters of two communicators cannot be compared.
-        reducing = quorum_id == last_quorum_id and moved != last_moved
-        if step != last_step or not (reducing or fetched != last_fetched):
+        reducing = now.quorum_id == last.quorum_id and now.moved != last.moved
+        fetching = now.fetched != last.fetched
+        if now.step != last.step or not (reducing or fetching):
             return None
-        return pb.RankMoving(quorum_id=quorum_id if reducing else 0, fetching=fetched != last_fetched)
+        return pb.RankMoving(quorum_id=quorum_id if reducing else 0, fetching=fetching)

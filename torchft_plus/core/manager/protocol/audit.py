@@ -30,7 +30,7 @@ class AuditResult(NamedTuple):
 
 
 def judge(work: Sequence[pb.ShardWork], rules: Rules) -> AuditResult:
-    """Compare the fingerprints in ``work``."""
+    """Find the majority among the fingerprints in ``work``, and the members outside it."""
     audited = [entry for entry in work if entry.fingerprints]
     noise = _noise_of_majority(audited)
     best = AuditResult(len(audited), [entry.replica_rank for entry in audited])
@@ -39,7 +39,8 @@ def judge(work: Sequence[pb.ShardWork], rules: Rules) -> AuditResult:
         grades = {entry.replica_rank: max(grades_of(entry, witness, noise, rules)) for entry in audited}
         others = [rank for rank, grade in grades.items() if grade is Grade.FAR]
         # A majority is more than half, so of two members that differ neither is blamed.
-        if 2 * len(others) < len(audited) and len(others) < len(best.distrusted):
+        has_majority = 2 * len(others) < len(audited)
+        if has_majority and len(others) < len(best.distrusted):
             is_doubtful = any(Grade.SAME < grade < Grade.FAR for grade in grades.values())
             best = AuditResult(len(audited), others, is_doubtful)
         if not others:
@@ -69,16 +70,22 @@ def noise_among(work: Sequence[pb.ShardWork], least_members: int) -> float:
     if len(proven) < least_members:
         return 0.0
     half = max(1, (len(proven) - 1) // 2)  # With more, an even split would excuse itself.
-    noise = min(sorted(_size(entry, center) for entry in proven)[half] for center in proven[:_CENTERS])
+
+    def radius(center: pb.ShardWork) -> float:
+        """Return the difference from ``center`` within which ``half`` other members lie."""
+        return sorted(_size(entry, center) for entry in proven)[half]
+
+    noise = min(map(radius, proven[:_CENTERS]))
     return noise if noise <= check.HIDES_THE_ANSWER else 0.0
 
 
 def _noise_of_majority(work: Sequence[pb.ShardWork]) -> float:
-    """The difference between only two members would excuse itself."""
+    """Return the noise among at least three members. The difference between only two would excuse itself."""
     return noise_among(work, least_members=3)
 
 
 def _size(entry: pb.ShardWork, other: pb.ShardWork) -> float:
+    """Return the largest difference between two members on any group rank."""
     pairs = zip(entry.fingerprints, other.fingerprints, strict=False)
     return max((_difference(a, b).size for a, b in pairs if a.digest != b.digest), default=0.0)
 

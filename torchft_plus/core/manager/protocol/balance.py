@@ -1,9 +1,11 @@
 """Assigns the micro-batches of a constant batch by speed (rule M13). A pure function of one round's blocks.
 
 Members whose speed is indistinguishable from the median's are *typical*. They count as exactly equal, and get even
-assignment. Micro-batches start to move only if that shortens the step even at the unfavourable ends of the estimates' margins, so
-noise moves nothing. A micro-batch is first announced to its receiver, and moves once the receiver has opened its reader, if
-the move is still worthwhile then.
+shares. Micro-batches start to move only if that shortens the step even at the unfavourable ends of the estimates' margins,
+so noise moves nothing. A micro-batch is first announced to its receiver. It moves once the receiver has opened its reader,
+if the move is still worthwhile then.
+
+``most`` is the largest number of micro-batches that one member may hold.
 
 All members must get the same result, so the arithmetic uses only operations that IEEE 754 rounds exactly. A change of
 these rules needs a new flag beside ``ControlBlock.balances``.
@@ -48,18 +50,23 @@ class Rebalancing(NamedTuple):
 
 @dataclass(slots=True)
 class _Member:
+    """A member while the assignment is being worked out."""
+
     rank: int
     work: pb.ShardWork
+    """What it has reported. This is never changed."""
     held: list[int]
+    """Its micro-batches in the assignment so far. Once ``_members`` has returned, no two members hold the same one."""
     measured_us: int
-    """0 if unknown."""
+    """The time of one micro-batch as it has reported it, or 0 if unknown."""
     cost: float = 1.0
-    """The time of a micro-batch that the assignment assumes."""
+    """The time of a micro-batch that the assignment assumes, as a multiple of the median member's."""
     spread: float = 1.0
     """The true time is within this factor of ``cost``. Exactly 1 for a typical member."""
 
     @property
     def is_untried(self) -> bool:
+        """Whether it is idle, and has no recent measurement."""
         return not self.held and (not self.measured_us or self.work.retry)
 
     @property
@@ -68,45 +75,48 @@ class _Member:
         return not self.measured_us and (not self.held or self.work.proof.need != pb.Proof.NONE)
 
 
-def top_ups(
-    policy: pb.BatchPolicy, counted: Sequence[pb.ShardWork], missing: Collection[int]
-) -> dict[int, list[int]]:
-    """Distribute the ``missing`` micro-batches of a step among the ``counted`` members, in proportion to their speeds."""
-    members = _members(policy, counted)[0]
-    _fill(_active(policy, members), missing, policy.max_micro_batches or policy.shards)
-    return {
-        member.rank: more
-        for member in members
-        if (more := [microbatch for microbatch in member.held if microbatch in missing])
-    }
-
-
 def rebalance(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork]) -> Rebalancing:
     """Assign the micro-batches of the next step to the members of ``work``, which is in rank order."""
     members, free = _members(policy, work)
     active = _active(policy, members)
     most = policy.max_micro_batches or policy.shards
     if len(active) < len(members):
-        ranks = {member.rank for member in active}
+        # The other members are spares, and give up what they hold.
+        active_ranks = {member.rank for member in active}
         for member in members:
-            if member.rank not in ranks:
+            if member.rank not in active_ranks:
                 free.update(member.held)
                 member.held = []
     if free:
         _fill(active, free, most)
     moved: list[Move] = []
     announced: list[Move] = []
-    if exchange := _exchange(members, active):
+    if exchange := _find_exchange(members, active):
         slow, spare = exchange
-        is_ready = set(slow.held).issubset(spare.work.opened)
-        (moved if is_ready else announced).extend(
-            Move(microbatch, slow.rank, spare.rank) for microbatch in slow.held
-        )
-        if is_ready:
-            slow.held, spare.held = [], slow.held
+        moves = [Move(microbatch, slow.rank, spare.rank) for microbatch in slow.held]
+        if set(slow.held).issubset(spare.work.opened):
+            moved = moves
+            spare.held = slow.held
+            slow.held = []
+        else:
+            announced = moves
     elif _is_uneven(active, most):
         moved, announced = _level(active, most)
     return Rebalancing({member.rank: member.held for member in members}, moved, announced)
+
+
+def top_ups(
+    policy: pb.BatchPolicy, counted: Sequence[pb.ShardWork], missing: Collection[int]
+) -> dict[int, list[int]]:
+    """Distribute the ``missing`` micro-batches of a step among the ``counted`` members, in proportion to their speeds."""
+    members, _ = _members(policy, counted)
+    _fill(_active(policy, members), missing, policy.max_micro_batches or policy.shards)
+    added: dict[int, list[int]] = {}
+    for member in members:
+        more = [microbatch for microbatch in member.held if microbatch in missing]
+        if more:
+            added[member.rank] = more
+    return added
 
 
 def _members(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork]) -> tuple[list[_Member], set[int]]:
@@ -119,20 +129,25 @@ def _members(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork]) -> tuple[list
         if len(member.held) > most or not free.issuperset(member.held):
             member.held = [microbatch for microbatch in member.held if microbatch in free][:most]
         free.difference_update(member.held)
+
     measured = [member for member in members if member.measured_us]
-    if not (working := [member for member in measured if member.held] or measured):
+    if not measured:
         return members, free
+    # An idle member is not measured, so its time may be out of date. It sets the standard only if no other can.
+    working = [member for member in measured if member.held] or measured
     median = sorted(working, key=lambda member: member.measured_us)[(len(working) - 1) // 2]
     typical_us = median.measured_us
-    assigned = len(median.held)
-    least_us = _NOISE_US / max(1, assigned)
-    common = _margin(median) + _LEAST_GAIN
+    typical_count = len(median.held)
+    noise_us = _NOISE_US / max(1, typical_count)
+    extra_margin = _margin(median) + _LEAST_GAIN
     for member in measured:
-        if (difference_us := abs(member.measured_us - typical_us)) <= least_us or member.is_untried:
+        difference_us = abs(member.measured_us - typical_us)
+        if difference_us <= noise_us or member.is_untried:
             continue
         margin = _margin(member)
         # Hysteresis: it takes a larger difference to lose an even share than to stay without one.
-        limit = margin + common if abs(len(member.held) - assigned) <= 1 else margin
+        has_even_share = abs(len(member.held) - typical_count) <= 1
+        limit = margin + extra_margin if has_even_share else margin
         if difference_us > limit * min(member.measured_us, typical_us):
             member.cost = member.measured_us / typical_us
             member.spread = 1 + margin
@@ -140,6 +155,7 @@ def _members(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork]) -> tuple[list
 
 
 def _margin(member: _Member) -> float:
+    """Return the relative error of a member's measured time."""
     return _MARGIN / math.sqrt(member.work.samples or 1)
 
 
@@ -153,10 +169,11 @@ def _active(policy: pb.BatchPolicy, members: list[_Member]) -> list[_Member]:
 
 def _fill(active: Sequence[_Member], microbatches: Collection[int], most: int) -> None:
     """Give each of ``microbatches`` to the member that would finish it first, until each holds ``most``."""
+    # A heap by the time at which a member would finish one more. The rank breaks ties in the same way on all members.
     takers = [
-        ((len(candidate.held) + 1) * candidate.cost, candidate.rank, candidate)
-        for candidate in active
-        if len(candidate.held) < most
+        ((len(member.held) + 1) * member.cost, member.rank, member)
+        for member in active
+        if len(member.held) < most
     ]
     heapq.heapify(takers)
     for microbatch in sorted(microbatches):
@@ -168,14 +185,15 @@ def _fill(active: Sequence[_Member], microbatches: Collection[int], most: int) -
             heapq.heappush(takers, ((len(member.held) + 1) * member.cost, rank, member))
 
 
-def _exchange(members: Sequence[_Member], active: Sequence[_Member]) -> tuple[_Member, _Member] | None:
+def _find_exchange(members: Sequence[_Member], active: Sequence[_Member]) -> tuple[_Member, _Member] | None:
     """Return a slow active member and the spare that should replace it, or None.
 
     A spare without a recent measurement is assumed to be as fast as the fastest member has been.
     """
     if len(active) == len(members) or not all(member.held for member in active):
         return None
-    if not (measured := [member for member in active if member.measured_us]):
+    measured = [member for member in active if member.measured_us]
+    if not measured:
         return None
     best_us = min(member.work.best_us or member.measured_us for member in members if member.measured_us)
 
@@ -204,7 +222,8 @@ def _is_uneven(active: Sequence[_Member], most: int) -> bool:
 
 def _level(active: Sequence[_Member], most: int) -> tuple[list[Move], list[Move]]:
     """Move micro-batches from the members that finish last to those that finish first. Returns (moved, announced)."""
-    counts = _counts(active, most)
+    counts = _best_counts(active, most)
+    # The micro-batches that may move, each with its holder. A holder offers its last ones first.
     surplus = {
         microbatch: member
         for member in active
@@ -217,53 +236,57 @@ def _level(active: Sequence[_Member], most: int) -> tuple[list[Move], list[Move]
     moved: list[Move] = []
     announced: list[Move] = []
 
-    def hand_over(microbatch: int, taker: _Member, moves: list[Move]) -> None:
+    def hand_over(microbatch: int, taker: _Member, *, is_open: bool, is_new: bool) -> None:
+        """Move or announce ``microbatch``, if its holder still has one too many."""
         giver = surplus.pop(microbatch, None)
-        if giver is not None and excess[giver.rank] > 0:
-            excess[giver.rank] -= 1
-            excess[taker.rank] += 1
-            moves.append(Move(microbatch, giver.rank, taker.rank))
-            if moves is not announced:
-                giver.held.remove(microbatch)
-                taker.held.append(microbatch)
+        if giver is None or excess[giver.rank] <= 0:
+            return
+        excess[giver.rank] -= 1
+        excess[taker.rank] += 1
+        move = Move(microbatch, giver.rank, taker.rank)
+        if not is_open and not is_new:
+            announced.append(move)
+            return
+        giver.held.remove(microbatch)
+        taker.held.append(microbatch)
+        # A new member gets its share at once. That is not due to the speeds, so it is not listed as a move.
+        if not is_new:
+            moved.append(move)
 
+    # All takers first get the micro-batches whose readers they have opened, so that no other taker is given those.
     for taker in takers:
-        moves: list[Move] = [] if taker.is_new else moved
+        is_new = taker.is_new  # Read in advance, because receiving a micro-batch can change it.
         for microbatch in taker.work.opened:
             if excess[taker.rank]:
-                hand_over(microbatch, taker, moves)
+                hand_over(microbatch, taker, is_open=True, is_new=is_new)
     for taker in takers:
-        moves = [] if taker.is_new else announced
+        is_new = taker.is_new
         while excess[taker.rank]:
-            hand_over(next(iter(surplus)), taker, moves)
+            hand_over(next(iter(surplus)), taker, is_open=False, is_new=is_new)
     return moved, announced
 
 
-def _counts(active: Sequence[_Member], most: int) -> dict[int, int]:
+def _best_counts(active: Sequence[_Member], most: int) -> dict[int, int]:
     """Return the numbers of micro-batches with which the last member finishes soonest, changing as few as possible."""
     counts = {member.rank: len(member.held) for member in active}
     # A member that was too slow for any micro-batch is tried with one, because it may still be.
-    limits = {
-        candidate.rank: 1 if candidate.is_untried and candidate.measured_us else most for candidate in active
-    }
-    givers = [
-        (-len(candidate.held) * candidate.cost, candidate.rank, candidate.cost)
-        for candidate in active
-        if candidate.held
-    ]
-    takers = [
-        ((len(candidate.held) + 1) * candidate.cost, candidate.rank, candidate.cost)
-        for candidate in active
-        if len(candidate.held) < most
-    ]
+    limits = {member.rank: 1 if member.is_untried and member.measured_us else most for member in active}
+    costs = {member.rank: member.cost for member in active}
+    # Two heaps of (time, rank). The first giver is the member that finishes last, so its time is negated. The first
+    # taker is the member that would finish one more micro-batch soonest.
+    givers = [(-count * costs[rank], rank) for rank, count in counts.items() if count]
+    takers = [((count + 1) * costs[rank], rank) for rank, count in counts.items() if count < most]
     heapq.heapify(givers)
     heapq.heapify(takers)
-    while givers and takers and takers[0][0] < -givers[0][0]:
-        (_, giver, giver_cost), (_, taker, taker_cost) = heapq.heappop(givers), heapq.heappop(takers)
+    while givers and takers:
+        negated_giver_end, giver = heapq.heappop(givers)
+        taker_end, taker = heapq.heappop(takers)
+        if taker_end >= -negated_giver_end:
+            break
         counts[giver] -= 1
         counts[taker] += 1
         if counts[giver]:
-            heapq.heappush(givers, (-counts[giver] * giver_cost, giver, giver_cost))
+            heapq.heappush(givers, (-counts[giver] * costs[giver], giver))
         if counts[taker] < limits[taker]:
-            heapq.heappush(takers, ((counts[taker] + 1) * taker_cost, taker, taker_cost))
+            heapq.heappush(takers, ((counts[taker] + 1) * costs[taker], taker))
     return counts

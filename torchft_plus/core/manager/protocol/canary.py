@@ -1,9 +1,10 @@
 """Judges the groups that an update has started on new code (rule M14). Pure, and the same on every member.
 
 A *canary* holds the state like any member, but its gradient does not count before it matches another group's in an audit.
+Until then it marks its blocks, and abstains if it has micro-batches.
 
-It marks its blocks until then, and abstains if it has micro-batches. A commit with an in-sync canary gives the next step an
-audit, in which no other member is judged. A canary also ends if no other member is in sync. Blocks carry the program's version.
+A commit with an in-sync canary gives the next step an audit, in which no other member is judged. A canary ends if it fails
+that audit, or if no other member is in sync.
 
 A group that returns to the old code after a revert is a canary too.
 """
@@ -82,7 +83,8 @@ def try_canaries(
         if not others:
             return Trial.ALONE
         if not (canary.fingerprints and witnesses):
-            return Trial.FAILED if canary.dropped else Trial.PENDING  # Its batches must not be dropped.
+            # There is nothing to compare yet, but an unchecked canary must not cause batches to be dropped.
+            return Trial.FAILED if canary.dropped else Trial.PENDING
         best = min(grade(canary, witness) for witness in witnesses)
         if best is Grade.SAME:
             return Trial.PASSED

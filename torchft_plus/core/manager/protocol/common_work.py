@@ -26,10 +26,13 @@ class CommonWork:
     def __init__(self, step: int) -> None:
         self.step = step
         self._running: _Running | None = None
+        # By name, the longest duration of this group's work that was long enough to report.
         self._own_ms: dict[str, int] = {}
+        # By name, the longest duration that another group has reported.
         self._others_ms: dict[str, int] = {}
+        # The quorum that was last told of each entry of ``_own_ms``. The next quorum is told again, because a frame
+        # may be lost when its quorum ends.
         self._reported_in: dict[str, int] = {}
-        """The quorum that was told of each entry of ``_own_ms``. A frame may be lost when its quorum ends."""
 
     @property
     def running(self) -> str | None:

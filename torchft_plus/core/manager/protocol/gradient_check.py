@@ -19,7 +19,7 @@ from typing import NamedTuple
 from torchft_plus.pb import peer_pb2 as pb
 
 REVISION = 1
-"""Of these rules. Release 0.4.0 has revision 0, which measures nothing between processes."""
+"""The revision of these rules. Release 0.4.0 has revision 0, which measures nothing between processes."""
 NOISE_FACTOR = 4.0
 """For noise in many values, one measured distance is this many times another less than once in a million."""
 LEAST_TOLERANCE = 1e-5
@@ -41,7 +41,7 @@ class Rules(NamedTuple):
     """The run's ``audit_tolerance``."""
     exact_sums: bool = False
     revision: int = REVISION
-    """The lowest among the members, because all must reach the same verdict."""
+    """The lowest revision among the members, because all must reach the same verdict."""
 
     @property
     def allows_rounding(self) -> bool:
@@ -66,7 +66,7 @@ class Difference(NamedTuple):
     distance: float
     norms: float = 0.0
     forward: float = 0.0
-    """Of the loss or the buffers. It never makes a grade FAR, because a loss may be close to 0."""
+    """The difference of the loss or the buffers. It never makes a grade FAR, because a loss may be close to 0."""
 
     @property
     def size(self) -> float:
@@ -100,17 +100,24 @@ def grade(difference: Difference, noise: float, standard: pb.TurnResult | pb.Fin
 
 
 def _rounding(standard: pb.TurnResult | pb.Fingerprint) -> Rounding:
+    """Return the rounding that is allowed for the kind of computation that has produced ``standard``."""
     if standard.on_accelerator and standard.low_precision:
-        return Rounding(ROUNDING_IN_16_BITS, HIDES_THE_ANSWER, NOISE_FACTOR * ROUNDING_IN_16_BITS)
-    if standard.on_accelerator:  # Its gradients do not show TF32, or a frozen part in 16 bits.
-        return Rounding(LEAST_TOLERANCE, HIDES_THE_ANSWER, ROUNDING_IN_16_BITS)
+        return Rounding(
+            assumed=ROUNDING_IN_16_BITS,
+            if_measured=HIDES_THE_ANSWER,
+            possible=NOISE_FACTOR * ROUNDING_IN_16_BITS,
+        )
+    if standard.on_accelerator:
+        # The type of its gradients does not show whether it used TF32, or has a frozen part in 16 bits.
+        return Rounding(assumed=LEAST_TOLERANCE, if_measured=HIDES_THE_ANSWER, possible=ROUNDING_IN_16_BITS)
     if standard.low_precision:
-        return Rounding(0.0, HIDES_THE_ANSWER, ROUNDING_IN_16_BITS)
-    return Rounding(0.0, 100 * LEAST_TOLERANCE, 0.0)
+        return Rounding(assumed=0.0, if_measured=HIDES_THE_ANSWER, possible=ROUNDING_IN_16_BITS)
+    return Rounding(assumed=0.0, if_measured=100 * LEAST_TOLERANCE, possible=0.0)
 
 
 def distance(one: Sequence[float], other: Sequence[float]) -> float:
-    """All members must get the same bits, which ``math.dist`` does not promise across versions of Python."""
+    """Return the Euclidean distance."""
+    # All members must get the same bits, which ``math.dist`` does not promise across versions of Python.
     squares = 0.0
     for first, second in zip(one, other, strict=False):
         squares += (first - second) * (first - second)
@@ -127,7 +134,9 @@ def is_in_line(first: Sequence[float], second: Sequence[float], other: Sequence[
     """Return whether ``other`` is on the line through two repeats, as it is if one changing value explains all three."""
     step = distance(first, second)
     near, far = sorted((distance(first, other), distance(second, other)))
-    return far - near >= _STRAIGHT * step or _STRAIGHT * (near + far) <= step
+    is_beyond = far - near >= _STRAIGHT * step
+    is_between = _STRAIGHT * (near + far) <= step
+    return is_beyond or is_between
 
 
 def is_drifting(repeats: Sequence[Sequence[float]]) -> bool:

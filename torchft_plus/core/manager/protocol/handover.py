@@ -23,7 +23,7 @@ from torchft_plus.pb import peer_pb2 as pb
 
 
 def await_readers(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork], coverage: Coverage) -> Coverage:
-    """Return ``coverage`` with the moves and the proof whose readers are not open postponed, and announced instead.
+    """Postpone the moves and the proof in ``coverage`` whose readers are not open, and announce them instead.
 
     Args:
         policy: The run's batch policy.
@@ -48,22 +48,54 @@ def await_readers(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork], coverage
     for rank, microbatches in coverage.next_step.items():
         may_count = rank not in unproven or (order is not None and rank in order.repeats)
         # An idle member takes all at once, because computing may have to wait for the thread that opens the rest.
-        may_count &= rank in working or opened[rank].issuperset(microbatches)
+        may_start = rank in working or opened[rank].issuperset(microbatches)
         for microbatch in microbatches:
             holder = holders.get(microbatch, rank)
             is_compared = order is not None and microbatch == order.microbatch
-            if holder == rank or is_compared or (may_count and microbatch in opened[rank]):
+            may_move = may_count and may_start and microbatch in opened[rank]
+            if holder == rank or is_compared or may_move:
                 continue
             if len(assignment[holder]) < (policy.max_micro_batches or policy.shards):
                 assignment[rank].remove(microbatch)
                 assignment[holder].append(microbatch)
                 announced.append(Move(microbatch, holder, rank))
     for entry in work:
-        if set(assignment.get(entry.replica_rank, ())) == set(entry.shards) and entry.shards:
+        is_unchanged = set(assignment.get(entry.replica_rank, ())) == set(entry.shards)
+        if is_unchanged and entry.shards:
             # The next assignment depends on the order, and should name the same micro-batches again.
             assignment[entry.replica_rank] = entry.shards[:]
     moved = [move for move in coverage.moved if move.microbatch in assignment[move.target]]
     return replace(coverage, next_step=assignment, moved=moved, announced=announced)
+
+
+def _open_microbatches(entry: pb.ShardWork) -> set[int]:
+    """Return the micro-batches for which a member has an open reader."""
+    compared = [entry.proof.shard] if entry.proof.results else []
+    return {*entry.shards, *entry.opened, *compared}
+
+
+def _with_ready_provers(
+    coverage: Coverage, holders: Mapping[int, int], opened: Mapping[int, set[int]]
+) -> Coverage:
+    """Take the members that are still opening readers out of the next proof, unless their work is needed now."""
+    order = coverage.next_proof
+    if order is None or order.microbatch not in holders:
+        return coverage
+    waiting: list[int] = []
+    for rank in order.repeats:
+        assigned = coverage.next_step.get(rank, ())
+        is_ready = opened[rank].issuperset([order.microbatch, *assigned])
+        is_needed = any(microbatch not in holders for microbatch in assigned)
+        if not is_ready and not is_needed:
+            waiting.append(rank)
+    if waiting and order.has_second_witness:
+        waiting = list(order.repeats)  # Their results can only be compared within one step.
+    repeats = {rank: count for rank, count in order.repeats.items() if rank not in waiting}
+    return replace(
+        coverage,
+        next_proof=order._replace(repeats=repeats) if repeats else None,
+        announced=[*coverage.announced, *(Move(order.microbatch, order.witness, rank) for rank in waiting)],
+    )
 
 
 def next_work(blocks: Sequence[pb.ControlBlock], coverage: Coverage) -> dict[int, pb.ShardWork]:
@@ -71,12 +103,13 @@ def next_work(blocks: Sequence[pb.ControlBlock], coverage: Coverage) -> dict[int
     unproven = kept_out(coverage.proofs)
     work: dict[int, pb.ShardWork] = {}
     for entry in (entry for block in blocks for entry in block.work):
-        planned = work[entry.replica_rank] = pb.ShardWork()
+        planned = pb.ShardWork()
         planned.CopyFrom(entry)
         planned.shards[:] = coverage.next_step.get(entry.replica_rank, ())
         planned.abstains = False
         if entry.replica_rank not in unproven:
             planned.ClearField("proof")
+        work[entry.replica_rank] = planned
     return work
 
 
@@ -106,31 +139,3 @@ def first_announcements(
     # Whatever that step must repeat or top up, its last round is final.
     final = Coverage(frozenset(), {}, forecast.covered, assignment, proofs=findings, next_proof=order)
     return await_readers(policy, work, final).announced
-
-
-def _open_microbatches(entry: pb.ShardWork) -> set[int]:
-    compared = [entry.proof.shard] if entry.proof.results else []
-    return {*entry.shards, *entry.opened, *compared}
-
-
-def _with_ready_provers(
-    coverage: Coverage, holders: Mapping[int, int], opened: Mapping[int, set[int]]
-) -> Coverage:
-    """Take the members that are still opening readers out of the next proof, unless their work is needed now."""
-    order = coverage.next_proof
-    if order is None or order.microbatch not in holders:
-        return coverage
-    waiting = [
-        rank
-        for rank in order.repeats
-        if not opened[rank].issuperset([order.microbatch, *coverage.next_step.get(rank, ())])
-        and all(microbatch in holders for microbatch in coverage.next_step.get(rank, ()))
-    ]
-    if waiting and order.has_second_witness:
-        waiting = list(order.repeats)  # Their results can only be compared within one step.
-    repeats = {rank: count for rank, count in order.repeats.items() if rank not in waiting}
-    return replace(
-        coverage,
-        next_proof=order._replace(repeats=repeats) if repeats else None,
-        announced=[*coverage.announced, *(Move(order.microbatch, order.witness, rank) for rank in waiting)],
-    )

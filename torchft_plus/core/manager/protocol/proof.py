@@ -4,6 +4,8 @@ Equal weights do not show that two processes compute the same gradient. So a gro
 gradient does not count. A commit names one micro-batch of the next step. A proven group, the *witness*, computes it as part of its
 own work. The unproven group computes it several times, and the spread of its results is the noise within a process.
 After a difference, a second proven group computes the micro-batch too, which shows the noise between processes.
+
+``judge_proofs`` evaluates the results in a round. ``order_proof`` and ``with_second_witness`` plan the next comparison.
 """
 
 from __future__ import annotations
@@ -71,7 +73,7 @@ class Gap(NamedTuple):
     @property
     def is_too_large(self) -> bool:
         """Whether neither noise nor rounding explains the distance."""
-        return not self.distance <= self.tolerance
+        return not self.distance <= self.tolerance  # Unlike ``>``, this also holds for NaN.
 
 
 class Finding(NamedTuple):
@@ -104,7 +106,9 @@ class InSyncMember(NamedTuple):
 
     work: pb.ShardWork
     version: int
+    """The version of the program that it runs. Only members of the same version are compared."""
     missed_steps: int
+    """The steps of the run that its process has missed. The fewer they are, the longer is its *history*."""
     trust: Trust
 
     @property
@@ -139,12 +143,21 @@ class Order(NamedTuple):
         return 1 in self.repeats.values()
 
 
+# --- judging a round ----------------------------------------------------------------------------------------
+
+
 def judge_proofs(members: Sequence[InSyncMember], rules: Rules) -> dict[int, Finding]:
     """Return a finding for each unproven member, by replica rank."""
     return {member.rank: _finding(member, members, rules) for member in members if not member.is_proven}
 
 
+def kept_out(findings: Mapping[int, Finding]) -> Collection[int]:
+    """Return the replica ranks whose gradients do not count in this round."""
+    return {rank for rank, finding in findings.items() if not finding.outcome.admits}
+
+
 def _finding(own: InSyncMember, members: Sequence[InSyncMember], rules: Rules) -> Finding:
+    """Compare ``own`` with its witnesses, or decide whether it waits for some."""
     same_version = [member for member in members if member.version == own.version]
     peers = [member for member in same_version if member.may_witness]
     proven = [member for member in peers if member.is_proven]
@@ -152,7 +165,8 @@ def _finding(own: InSyncMember, members: Sequence[InSyncMember], rules: Rules) -
         # A member that the audit doubts may be a witness again in the next round, so nobody is admitted unchecked.
         if any(member.trust is Trust.DOUBTED for member in same_version):
             return Finding(Outcome.PENDING)
-        return Finding(_without_witness(own, peers, any(member.is_proven for member in members)))
+        has_other_version = any(member.is_proven for member in members)
+        return Finding(_without_witness(own, peers, has_other_version))
     proof = own.work.proof
     witnesses = [member for member in proven if _has_result(member.work.proof, proof.shard)]
     if proof.results and witnesses:
@@ -163,36 +177,40 @@ def _finding(own: InSyncMember, members: Sequence[InSyncMember], rules: Rules) -
 
 
 def _without_witness(own: InSyncMember, peers: Sequence[InSyncMember], has_other_version: bool) -> Outcome:
-    """Admit those with the longest history. They are the witnesses of the others."""
+    """Admit ``own`` if no peer has a longer history. The admitted members become the witnesses of the others."""
 
-    def history(member: InSyncMember) -> tuple[bool, int]:
+    def seniority(member: InSyncMember) -> tuple[bool, int]:
+        """Sort the members with which the run resumes first, and then those that have missed the fewest steps."""
         return member.work.proof.need != pb.Proof.RESUMED, member.missed_steps
 
-    if any(history(member) < history(own) for member in peers):
+    if any(seniority(member) < seniority(own) for member in peers):
         return Outcome.PENDING
-    return (
-        Outcome.EXEMPT if has_other_version or own.work.proof.need == pb.Proof.RESUMED else Outcome.UNTESTED
-    )
+    if has_other_version or own.work.proof.need == pb.Proof.RESUMED:
+        return Outcome.EXEMPT
+    return Outcome.UNTESTED
 
 
 def _has_result(proof: pb.Proof, microbatch: int) -> bool:
+    """Return whether ``proof`` has a finite gradient for ``microbatch``."""
     if not proof.results or proof.shard != microbatch:
         return False
     return proof.results[0].batches > 0 and math.isfinite(proof.results[0].gradient.norm)
 
 
 def _compare(own: InSyncMember, witnesses: Sequence[InSyncMember], rules: Rules) -> Finding:
+    """Compare the results of ``own`` with the first witness's. Any other witness only shows the noise."""
     proof = own.work.proof
     witness = witnesses[0]
     theirs = witness.work.proof.results[0]
     found = Finding(
         Outcome.PENDING,
-        witness.work,
-        _gap([result.gradient for result in proof.results], theirs.gradient, rules.tolerance),
-        _gap([result.buffers for result in proof.results], theirs.buffers, rules.tolerance),
-        _between([member.work.proof.results[0] for member in witnesses]),
+        witness=witness.work,
+        gradient=_gap([result.gradient for result in proof.results], theirs.gradient, rules.tolerance),
+        buffers=_gap([result.buffers for result in proof.results], theirs.buffers, rules.tolerance),
+        between_groups=_noise_between_witnesses([member.work.proof.results[0] for member in witnesses]),
     )
-    outcome = (_outcome if rules.revision else _outcome_in_revision_0)(proof, theirs, found, rules)
+    classify = _outcome if rules.revision else _outcome_in_revision_0
+    outcome = classify(proof, theirs, found, rules)
     # The second difference ends the group, unless the witness has the shorter history and may be the wrong one.
     if outcome is Outcome.DIFFERS and proof.need == pb.Proof.DIFFERED:
         outcome = Outcome.DISPUTED if witness.missed_steps > own.missed_steps else Outcome.FAILED
@@ -200,8 +218,9 @@ def _compare(own: InSyncMember, witnesses: Sequence[InSyncMember], rules: Rules)
 
 
 def _outcome(proof: pb.Proof, theirs: pb.TurnResult, found: Finding, rules: Rules) -> Outcome:
+    """Classify the gaps in ``found``. A first comparison is strict, because DIFFERS then only repeats it."""
     results = proof.results
-    is_first = proof.need != pb.Proof.DIFFERED
+    is_first_comparison = proof.need != pb.Proof.DIFFERED
     if not math.isfinite(found.gradient.distance + found.buffers.distance):
         return Outcome.DIFFERS
     if found.exceeds_spread and reads_other_data(results, theirs):
@@ -209,17 +228,20 @@ def _outcome(proof: pb.Proof, theirs: pb.TurnResult, found: Finding, rules: Rule
             return Outcome.OTHER_DATA
         return Outcome.DIFFERS
     within = _outcome_within_spread(results, found, rules.tolerance)
-    if is_first and within is Outcome.PASSED and _may_drift(results, theirs, found, rules):
+    if is_first_comparison and within is Outcome.PASSED and _may_drift(results, theirs, found, rules):
         return Outcome.DIFFERS
     if not found.exceeds_spread:
         return within
     # Other rounding may send a token to an expert that had none, but hardly to the same one in two steps.
-    if any(is_first or index in proof.one_sided for index in one_sided(results, theirs)):
+    unshared = one_sided(results, theirs)
+    if is_first_comparison and unshared:
+        return Outcome.DIFFERS
+    if any(index in proof.one_sided for index in unshared):
         return Outcome.DIFFERS
     grade = min(check.grade(difference(result, theirs), found.between_groups, theirs) for result in results)
     if grade is Grade.SAME and rules.allows_rounding:
         return within
-    if is_first or grade is Grade.FAR:
+    if is_first_comparison or grade is Grade.FAR:
         return Outcome.DIFFERS
     return Outcome.NOISY if grade is Grade.NOISY else Outcome.NEAR
 
@@ -232,6 +254,29 @@ def _outcome_in_revision_0(proof: pb.Proof, theirs: pb.TurnResult, found: Findin
     if theirs.on_accelerator and all(distance <= _NEAR_IN_REVISION_0 for distance in distances):
         return Outcome.NEAR
     return Outcome.DIFFERS
+
+
+def _outcome_within_spread(results: Sequence[pb.TurnResult], found: Finding, tolerance: float) -> Outcome:
+    """Classify results that agree with the witness's, by how much that agreement is worth."""
+    spread = NOISE_FACTOR * max(found.gradient.noise, found.buffers.noise)
+    gradients = [result.gradient.bins for result in results]
+    drifts = any(result.drifts for result in results) or check.is_drifting(gradients)
+    if drifts and spread > max(LEAST_TOLERANCE, tolerance):
+        return Outcome.DRIFTS
+    if spread <= max(HIDES_THE_ANSWER, tolerance):
+        return Outcome.PASSED
+    batches_vary = len({result.data for result in results}) > 1
+    return Outcome.OTHER_DATA if batches_vary else Outcome.NOISY
+
+
+def _may_drift(results: Sequence[pb.TurnResult], theirs: pb.TurnResult, found: Finding, rules: Rules) -> bool:
+    """Return whether the repeats and the witness's result together suggest a drift. Two repeats alone cannot."""
+    if found.gradient.noise <= max(LEAST_TOLERANCE, theirs.gradient.resolution, rules.tolerance):
+        return False
+    return check.is_in_line(results[0].gradient.bins, results[-1].gradient.bins, theirs.gradient.bins)
+
+
+# --- measuring differences ----------------------------------------------------------------------------------
 
 
 def difference(ours: pb.TurnResult, theirs: pb.TurnResult) -> check.Difference:
@@ -247,23 +292,14 @@ def difference(ours: pb.TurnResult, theirs: pb.TurnResult) -> check.Difference:
     )
 
 
-def _between(witnessed: Sequence[pb.TurnResult]) -> float:
-    first = witnessed[0]
-    sizes = [difference(other, first).size for other in witnessed[1:] if other.data == first.data]
-    return min(filter(math.isfinite, sizes), default=0.0)
-
-
 def one_sided(results: Sequence[pb.TurnResult], theirs: pb.TurnResult) -> list[int]:
     """Return the indices of the parameters that have a gradient either in all ``results`` or in ``theirs``."""
     rows = zip(theirs.norms, *(result.norms for result in results), strict=False)
-    return [index for index, (other, *own) in enumerate(rows) if all(bool(one) != bool(other) for one in own)]
-
-
-def _may_drift(results: Sequence[pb.TurnResult], theirs: pb.TurnResult, found: Finding, rules: Rules) -> bool:
-    """Two repeats cannot show a drift, but together with the witness's result they can suggest one."""
-    if found.gradient.noise <= max(LEAST_TOLERANCE, theirs.gradient.resolution, rules.tolerance):
-        return False
-    return check.is_in_line(results[0].gradient.bins, results[-1].gradient.bins, theirs.gradient.bins)
+    return [
+        index
+        for index, (their_norm, *own_norms) in enumerate(rows)
+        if all(bool(norm) != bool(their_norm) for norm in own_norms)
+    ]
 
 
 def reads_other_data(results: Sequence[pb.TurnResult], theirs: pb.TurnResult) -> bool:
@@ -271,32 +307,25 @@ def reads_other_data(results: Sequence[pb.TurnResult], theirs: pb.TurnResult) ->
     return all(result.data != theirs.data for result in results)
 
 
-def _outcome_within_spread(results: Sequence[pb.TurnResult], found: Finding, tolerance: float) -> Outcome:
-    spread = NOISE_FACTOR * max(found.gradient.noise, found.buffers.noise)
-    drifts = any(result.drifts for result in results) or check.is_drifting(
-        [result.gradient.bins for result in results]
-    )
-    if drifts and spread > max(LEAST_TOLERANCE, tolerance):
-        return Outcome.DRIFTS
-    if spread <= max(HIDES_THE_ANSWER, tolerance):
-        return Outcome.PASSED
-    return Outcome.OTHER_DATA if len({result.data for result in results}) > 1 else Outcome.NOISY
-
-
 def _gap(own: Sequence[pb.Sketch], theirs: pb.Sketch, tolerance: float) -> Gap:
+    """Measure how far the nearest of the repeats in ``own`` is from ``theirs``, and how far they are apart."""
     if not all(math.isfinite(sketch.norm) for sketch in (*own, theirs)):
         return Gap(math.inf, 0.0, 0.0)
     norm = max(sketch.norm for sketch in (*own, theirs)) or 1.0
-    noise = (
-        max((check.distance(one.bins, other.bins) for one, other in combinations(own, 2)), default=0.0) / norm
-    )
+    among_repeats = [check.distance(one.bins, other.bins) for one, other in combinations(own, 2)]
+    noise = max(among_repeats, default=0.0) / norm
     distance = min(check.distance(sketch.bins, theirs.bins) for sketch in own) / norm
     return Gap(distance, noise, max(NOISE_FACTOR * noise, LEAST_TOLERANCE, theirs.resolution, tolerance))
 
 
-def kept_out(findings: Mapping[int, Finding]) -> Collection[int]:
-    """Return the replica ranks whose gradients do not count in this round."""
-    return {rank for rank, finding in findings.items() if not finding.outcome.admits}
+def _noise_between_witnesses(witnessed: Sequence[pb.TurnResult]) -> float:
+    """Return how close another witness with the same batches comes to the first, or 0 if there is none."""
+    first = witnessed[0]
+    sizes = [difference(other, first).size for other in witnessed[1:] if other.data == first.data]
+    return min(filter(math.isfinite, sizes), default=0.0)
+
+
+# --- planning the next step ---------------------------------------------------------------------------------
 
 
 def order_proof(
@@ -307,9 +336,6 @@ def order_proof(
 ) -> Order | None:
     """Choose the micro-batch that the next step compares, or return None if there is nothing to compare.
 
-    If possible, it is a micro-batch that an unproven member is about to get, and it stays with its holder for one more step. Both
-    then read only what they would read anyway, and the holder computes one micro-batch more than without the comparison.
-
     Args:
         policy: The run's batch policy.
         members, findings: Those of the round that is committed.
@@ -319,7 +345,7 @@ def order_proof(
     unproven = [member for member in members if member.rank in out]
     if not unproven:
         return None
-    version = unproven[0].version
+    version = unproven[0].version  # A step has one witness, so members of other versions wait.
     repeats = {
         member.rank: THOROUGH_REPEATS if _has_differed(member, findings[member.rank]) else REPEATS
         for member in unproven
@@ -333,30 +359,50 @@ def order_proof(
         and member.rank not in out
         and member.rank in assignment
     ]
+    return _choose_microbatch(policy, witnesses, repeats, assignment)
+
+
+def _has_differed(member: InSyncMember, finding: Finding) -> bool:
+    return finding.outcome is Outcome.DIFFERS or member.work.proof.need == pb.Proof.DIFFERED
+
+
+def _choose_microbatch(
+    policy: pb.BatchPolicy,
+    witnesses: Sequence[InSyncMember],
+    repeats: Mapping[int, int],
+    assignment: Mapping[int, Sequence[int]],
+) -> Order | None:
+    """Choose a micro-batch and one of ``witnesses``, which are in the order of preference."""
     changed = {rank: list(microbatches) for rank, microbatches in assignment.items()}
     most = policy.max_micro_batches or policy.shards
+    # The micro-batches that the unproven members are about to get, each with its receiver.
     takers = {microbatch: rank for rank in repeats for microbatch in assignment.get(rank, ())}
-    for witness in witnesses:
-        given = [microbatch for microbatch in witness.work.shards if microbatch in takers]
-        if given and len(assignment[witness.rank]) < most:
-            changed[takers[given[0]]].remove(given[0])
-            changed[witness.rank].append(given[0])
-            return Order(given[0], witness.rank, repeats, changed)
-    for witness in witnesses:
-        if assignment[witness.rank]:
-            return Order(assignment[witness.rank][-1], witness.rank, repeats, changed)
-    for witness in witnesses[:1] if takers else ():  # All proven members are spares.
-        microbatch = min(takers)
+
+    def give_to_witness(microbatch: int, witness: InSyncMember) -> Order:
         changed[takers[microbatch]].remove(microbatch)
         changed[witness.rank].append(microbatch)
         return Order(microbatch, witness.rank, repeats, changed)
+
+    # The best choice is one of those, which then stays with its holder for one more step. Both members read only what
+    # they would read anyway, and the holder computes one micro-batch more than without the comparison.
+    for witness in witnesses:
+        given = [microbatch for microbatch in witness.work.shards if microbatch in takers]
+        if given and len(assignment[witness.rank]) < most:
+            return give_to_witness(given[0], witness)
+    # Otherwise the unproven members read a micro-batch that a witness computes anyway.
+    for witness in witnesses:
+        if assignment[witness.rank]:
+            return Order(assignment[witness.rank][-1], witness.rank, repeats, changed)
+    # All witnesses are spares, so one of them gets a micro-batch for this step.
+    if witnesses and takers:
+        return give_to_witness(min(takers), witnesses[0])
     return None
 
 
 def with_second_witness(
     order: Order, policy: pb.BatchPolicy, members: Sequence[InSyncMember], rules: Rules
 ) -> Order:
-    """After a difference, let the oldest other proven member compute the micro-batch once."""
+    """After a difference, let the other proven member with the longest history compute the micro-batch once."""
     if not rules.revision or THOROUGH_REPEATS not in order.repeats.values():
         return order
     version = next(member.version for member in members if member.rank == order.witness)
@@ -368,7 +414,3 @@ def with_second_witness(
         if member.version == version and member.is_proven and member.may_witness:
             return order._replace(repeats={**order.repeats, member.rank: 1})
     return order
-
-
-def _has_differed(member: InSyncMember, finding: Finding) -> bool:
-    return finding.outcome is Outcome.DIFFERS or member.work.proof.need == pb.Proof.DIFFERED

@@ -61,6 +61,8 @@ RESERVATIONS = {
 
 
 class _FirstDifference(NamedTuple):
+    """What a first comparison has found. It is kept until the second one."""
+
     text: str
     difference: Difference
     one_sided: Sequence[int]
@@ -78,10 +80,11 @@ class ProofGate:
     def __init__(self, replica: Replica, out: Outbox) -> None:
         self._replica = replica
         self._out = out
+        # The committed steps since the group's return in which it has computed a micro-batch for a comparison. An
+        # outcome other than PENDING or DIFFERS resets it.
         self._tries = 0
-        """The committed steps since the group's return in which it has computed a micro-batch for a comparison."""
+        # What differed in the last comparison. None unless the group's need is DIFFERED.
         self._first: _FirstDifference | None = None
-        """What differed in the last comparison. None unless the group's need is DIFFERED."""
 
     def fill(self, block: pb.ControlBlock, reports: Sequence[pb.RankPosted]) -> None:
         """Add this group's need and results to its ``block``, which has its work."""
@@ -93,7 +96,8 @@ class ProofGate:
         proof.need = need
         proof.tries = self._tries
         proof.shard = first.shard
-        proof.results.extend(map(_merged, zip(*(report.proof.results for report in reports), strict=False)))
+        results_by_repeat = zip(*(report.proof.results for report in reports), strict=False)
+        proof.results.extend(map(_merged, results_by_repeat))
         if self._first is not None:
             proof.one_sided.extend(self._first.one_sided)
         block.unproven = need != pb.Proof.NONE
@@ -103,10 +107,11 @@ class ProofGate:
             block.work[0].dropped = False
 
     def committed(self, finding: Finding, own: pb.Proof, names: Sequence[str], witness: str) -> None:
-        """Apply the ``finding`` on this group of the round that is committed."""
+        """Apply what a committed round has found about this group, and warn if it is admitted with a doubt."""
         outcome = finding.outcome
         step = self._replica.head.step
-        self._tries += bool(own.results)
+        if own.results:
+            self._tries += 1
         if outcome is Outcome.PENDING:
             return
         first = self._first
@@ -185,7 +190,7 @@ def _reads_other_data(finding: Finding, own: pb.Proof) -> bool:
 
 
 def _first_difference(finding: Finding, own: pb.Proof, text: str) -> _FirstDifference | None:
-    """Return None if the comparison is only repeated to look for a drift."""
+    """Return what to remember of a difference, or None if the comparison is only repeated to look for a drift."""
     if finding.witness is None or not finding.exceeds_spread:
         return None
     theirs = finding.witness.proof.results[0]
@@ -220,11 +225,14 @@ def _percent(share: float) -> str:
 
 
 def _parameters(ours: pb.TurnResult, theirs: pb.TurnResult, names: Sequence[str], tolerance: float) -> str:
-    """Name the parameters whose gradients differ in norm, unless nearly all do."""
+    """Name the parameters whose gradients differ in norm, unless more than half do."""
     rows = list(zip(names, ours.norms, theirs.norms, strict=False))
     differing = [
         name for name, one, other in rows if not math.isclose(one, other, rel_tol=max(tolerance, 1e-4))
     ]
     missing = [name for name, one, other in rows if bool(one) != bool(other)]
-    named = missing or (differing if 2 * len(differing) <= len(rows) else [])
-    return f" of {first_few(named, _NAMED, repr)}" if named else ""
+    if missing:
+        return f" of {first_few(missing, _NAMED, repr)}"
+    if differing and 2 * len(differing) <= len(rows):
+        return f" of {first_few(differing, _NAMED, repr)}"
+    return ""

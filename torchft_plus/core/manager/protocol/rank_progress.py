@@ -21,14 +21,15 @@ class RankProgress:
     """Combines the samples of each rank's training thread with the waits that the rank reports."""
 
     def __init__(self, ranks: int) -> None:
+        # The last sample of each rank's training thread.
         self.threads = [Progress(), *[Progress(phase="start")] * (ranks - 1)]
-        """The last sample of each rank's training thread."""
+        # Ranks whose scripts are waiting for a result, under any quorum.
         self.waiting_scripts: set[int] = set()
-        """Ranks whose scripts are waiting for a result, under any quorum."""
+        # The ``RankRecovery.Activity`` of the ranks that have one.
         self.recovering: dict[int, int] = {}
-        """The ``RankRecovery.Activity`` of the ranks that have one."""
+        # Ranks that are connected but send no heartbeats. Their other entries may be out of date (rule M27).
         self.silent: frozenset[int] = frozenset()
-        """Ranks that are connected but send no heartbeats. Their other entries may be out of date (rule M27)."""
+        # How often each rank's wait, recovery or silence was recorded. ``marks`` counts that as progress.
         self._reports = [0] * ranks
 
     @property
@@ -39,7 +40,10 @@ class RankProgress:
     def set_waiting(self, rank: int, waits: bool) -> None:
         """Record that a rank's script has started or stopped waiting for a result."""
         self._reports[rank] += 1
-        (self.waiting_scripts.add if waits else self.waiting_scripts.discard)(rank)
+        if waits:
+            self.waiting_scripts.add(rank)
+        else:
+            self.waiting_scripts.discard(rank)
 
     def set_recovery(self, rank: int, activity: int) -> None:
         """Record what a joiner's rank is doing between two steps; 0 if it has finished."""
@@ -55,7 +59,7 @@ class RankProgress:
         self.silent = ranks
 
     def marks(self) -> Marks:
-        """Return the current marks."""
+        """Return a number for each rank that grows whenever that rank makes progress."""
         return tuple(
             thread.counter + reports for thread, reports in zip(self.threads, self._reports, strict=True)
         )
@@ -100,4 +104,5 @@ class RankProgress:
 
 
 def _place(thread: Progress) -> tuple[int, int]:
+    """Return a key that sorts ranks by how far they have come."""
     return thread.step, _PHASE_ORDER.get(thread.phase, len(_PHASE_ORDER))

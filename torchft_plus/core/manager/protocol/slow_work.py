@@ -26,7 +26,9 @@ class StalledBatches:
     """
 
     def __init__(self) -> None:
+        # The last step in which this group was to compute batches that a late step lacked.
         self.computed_in: int | None = None
+        # The last step that has lasted long enough for an eviction.
         self._late_step: int | None = None
 
     def step_is_late(self, step: int) -> None:

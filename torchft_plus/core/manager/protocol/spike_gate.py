@@ -29,22 +29,25 @@ class SpikeGate:
     def __init__(self, group: GroupInfo, out: Outbox) -> None:
         self._group = group
         self._out = out
+        # Consecutive steps in which this group's batch was dropped.
         self.dropped_in_a_row = 0
-        """Consecutive steps in which this group's batch was dropped."""
+        # The norm and the weight in this group's first block of the step, before any top-up.
         self._first: tuple[float, float] | None = None
-        """The norm and the weight in this group's first block of the step, before any top-up."""
+        # With exact sums, the micro-batches in that block.
         self._first_microbatches: frozenset[int] | None = None
-        """With exact sums, the micro-batches in that block."""
+        # The verdict that made this group abstain in the running step, reduced to this group's own outliers.
         self._left_out: SpikeResult | None = None
-        """The verdict that made this group abstain. It is the only outlier in it."""
 
     def forget_step(self) -> None:
-        """Call when the step is committed or abandoned."""
-        self._first = self._first_microbatches = self._left_out = None
+        """Forget the running step. Call when it is committed or abandoned."""
+        self._first = None
+        self._first_microbatches = None
+        self._left_out = None
 
     def fill(self, block: pb.ControlBlock, reports: Sequence[pb.RankPosted], rank: int) -> None:
         """Add the history and the norm of this group, whose replica rank is ``rank``, to its ``block``."""
-        if (history := reports[0].history).steps:
+        history = reports[0].history
+        if history.steps:
             block.history.CopyFrom(history)
         if (left_out := self._left_out) is not None:
             if left_out.action is Action.DROPPED:
@@ -61,7 +64,9 @@ class SpikeGate:
             norm = math.hypot(
                 *[report.norm * (report.weight / weight) for report in reports if weight and report.weight]
             )
-            first_norm, first_weight = self._first = self._first or (norm, weight)
+            if self._first is None:
+                self._first = (norm, weight)
+            first_norm, first_weight = self._first
             if norm > 0:
                 # The triangle inequality bounds what the top-ups have added to the weighted sum. See ``spikes._is_refuted``.
                 added = 0.0 if weight == first_weight else norm * weight + first_norm * first_weight
@@ -77,7 +82,9 @@ class SpikeGate:
                 microbatches[measured.shard].append(measured)
         if self._first_microbatches is None:
             self._first_microbatches = frozenset(microbatches)
-        for microbatch, ranks in microbatches.items() if block.weight else ():
+        if not block.weight:
+            return
+        for microbatch, ranks in microbatches.items():
             weight = math.fsum(one.weight for one in ranks) / len(reports)
             norm = math.hypot(*[one.norm * (one.weight / weight) for one in ranks]) if weight > 0 else 0.0
             if norm > 0:
@@ -87,7 +94,7 @@ class SpikeGate:
     def judge(self, blocks: Sequence[pb.ControlBlock], coverage: Coverage | None) -> SpikeResult | None:
         """Return the verdict on a round that could otherwise be voted on, or None if it has no norms."""
         group = self._group
-        policy = self._group.batch
+        policy = group.batch
         return judge_norms(
             blocks,
             group.spike_factor,
@@ -107,7 +114,7 @@ class SpikeGate:
         """Log this group's spike, if it had one in the step of its last ``block``. Return the description or ""."""
         if block.spiked:
             verdict = self._left_out
-            self.dropped_in_a_row = self.dropped_in_a_row + 1
+            self.dropped_in_a_row += 1
         elif block.weight > 0:
             self.dropped_in_a_row = 0
         if verdict is None:
@@ -119,8 +126,9 @@ class SpikeGate:
         ends = sorted(to_dict(block.positions).items())
         positions = {name: end for name, end in ends if counts_samples(name)}
         microbatches = sorted(microbatch for work in block.work for microbatch in work.shards)
+        unit = "sync" if self._group.windowed else "step"
         text = (
-            f"gradient spike in {'sync' if self._group.windowed else 'step'} {block.step}{_place(positions, microbatches)}:"
+            f"gradient spike in {unit} {block.step}{_place(positions, microbatches)}:"
             f" norm {norm:.3g}, against at most {verdict.usual:.3g} recently. {_OUTCOMES[verdict.action]}"
         )
         self._out.emit(

@@ -68,6 +68,7 @@ def judge_norms(
     history = blocks[0].history
     heaviest = 0.0
     for block in blocks:
+        # A member that has missed steps has an older history, so all use the longest.
         if block.history.steps > history.steps:
             history = block.history
         for report in block.norms[:]:
@@ -79,9 +80,11 @@ def judge_norms(
     if not (measured or suspects):
         return None
     usual = max(history.peak, history.earlier_peak)
-    limit = factor * usual if history.steps >= WARM_UP_STEPS and usual > 0 else math.inf
+    is_warm = history.steps >= WARM_UP_STEPS and usual > 0
+    limit = factor * usual if is_warm else math.inf
     outliers: list[pb.GroupNorm] = []
-    normal_peak = finite_peak = 0.0
+    normal_peak = 0.0
+    finite_peak = 0.0
     for report in measured:
         # The mean gradient of a smaller batch is noisier, and counts for less in the average.
         norm = report.norm * math.sqrt(report.weight / heaviest)
@@ -89,7 +92,8 @@ def judge_norms(
             outliers.append(report)
         if norm < math.inf:
             finite_peak = max(finite_peak, norm)
-            normal_peak = normal_peak if norm > limit else max(normal_peak, norm)
+            if norm <= limit:
+                normal_peak = max(normal_peak, norm)
     if not (outliers or suspects):
         return SpikeResult(_after(history, normal_peak, 0))
     alone = 2 * len(outliers) <= len(measured)
@@ -104,13 +108,15 @@ def judge_norms(
         action = Action.RECOMPUTED if is_host else Action.SKIPPED
         outliers = suspects
     elif recomputes:
-        helpers = sum(not entry.abstains for block in blocks for entry in block.work) - 1
+        contributors = [entry for block in blocks for entry in block.work if not entry.abstains]
         is_one_group = len({outlier.replica_rank for outlier in outliers}) == 1
         # Computing the data again needs another group, and points to a host only if there is a single suspect.
-        action = Action.SUSPECTED if is_one_group and helpers > 0 else Action.SKIPPED
+        action = Action.SUSPECTED if is_one_group and len(contributors) > 1 else Action.SKIPPED
     else:
         action = Action.DROPPED if alone else Action.SKIPPED
-    alone = action is not Action.SKIPPED and (alone or skips)
+    if skips:
+        # Each action that leaves out single groups blames their hosts. A skipped step blames none.
+        alone = action is not Action.SKIPPED
     return SpikeResult(_after(history, normal_peak, history.in_a_row + 1), action, outliers, usual, alone)
 
 
@@ -127,11 +133,13 @@ def _is_refuted(suspect: pb.GroupNorm, measured: Sequence[pb.GroupNorm]) -> bool
 
 
 def _after(history: pb.NormHistory, norm: float, in_a_row: int) -> pb.NormHistory:
+    """Return ``history`` after one more step, whose largest accepted norm is ``norm``."""
     steps = history.steps
     peak = history.peak
     earlier_peak = history.earlier_peak
     if steps % PERIOD == 0:
-        peak, earlier_peak = 0.0, peak
+        earlier_peak = peak
+        peak = 0.0
     return pb.NormHistory(
         steps=min(steps + 1, MAX_PROGRESS), peak=max(peak, norm), earlier_peak=earlier_peak, in_a_row=in_a_row
     )

@@ -59,15 +59,19 @@ class StallWatch:
         self._liveness = liveness
         self._out = out
         self._voting = voting
+        # Read it through ``_work_of_step``, which replaces it in each new step.
         self._common = CommonWork(voting.attempt.step)
         self._limit = StepLimit(member.group.limit_floor_ms)
+        # Measures the time without progress.
         self._still = Stopwatch()
+        # Measures the time since the running step was first sampled.
         self._step_age = Stopwatch()
+        # It may be from an earlier step, and then does not count.
         self._slow_since: _SlowStart | None = None
+        # How long the group's own ranks had made no progress at the last sample.
         self._paused_ms = 0
-        """How long the group's own ranks had made no progress at the last sample."""
+        # Set from ``overdue`` until ``resumed``.
         self._overdue: _Stall | None = None
-        """Set from ``overdue`` until ``resumed``."""
 
     @property
     def is_stuck(self) -> bool:
@@ -80,14 +84,13 @@ class StallWatch:
             self._limit.begin(self._replica.head.step, now_ms)
 
     def sample(self, attempt: Attempt, timeouts: Timeouts, now_ms: int) -> None:
-        """Take a sample. Call once per heartbeat interval."""
+        """Update the limit, and report a stall or its end. Call once per heartbeat interval."""
         member = self._member
-        replica = self._replica
         ranks = self._liveness.ranks
         self.follow_work(timeouts, now_ms)
         self._watch_slow_work(attempt, timeouts, now_ms)
         progress = member.position().progress
-        # Such a group tells the Lighthouse that it is busy or away, but it may still hang, so it is watched.
+        # In these cases the group tells the Lighthouse that it is busy or away. It may still hang, so it is watched.
         is_in_step = (
             self._is_only_in(SlowWork.STALLED_BATCH, SlowWork.COMMON) or self._liveness.is_on_its_way_back
         )
@@ -97,18 +100,13 @@ class StallWatch:
         # Moving data restarts the count only for a group that waits (rule M18).
         place = (progress.counter, works or attempt.moved_ms)
         still_ms = self._still.sample(place, works or waits, now_ms, timeouts.heartbeat_timeout_ms)
-        # A pause has ended by itself, so the limit must allow for the next one (F69).
-        if still_ms < self._paused_ms:
-            self._limit.paused(self._paused_ms)
-        self._paused_ms = still_ms if works and not ranks.silent else 0
-        self._limit.sample(replica.head.step if replica.in_sync else None, now_ms)
-        limit_ms = self._limit.limit_ms(timeouts)
-        self._liveness.limit_ms = limit_ms if replica.in_sync and self._evicts_early() else 0
-        if (stall := self._overdue) is not None:
-            # A wait ends with any progress. A stuck rank that it has hidden is then reported in its turn.
-            if excused or (ranks.marks() != stall.marks if stall.is_wait else ranks.all_moved(stall.marks)):
+        limit_ms = self._learn_limit(still_ms, works, timeouts, now_ms)
+
+        if self._overdue is not None:
+            if excused or self._has_ended(self._overdue):
+                seconds = (now_ms - self._overdue.since_ms) / 1000
                 self._overdue = None
-                self._out.emit("resumed", step=replica.head.step, seconds=(now_ms - stall.since_ms) / 1000)
+                self._out.emit("resumed", step=self._replica.head.step, seconds=seconds)
         elif progress.phase == SILENT:
             self._overdue = _Stall(ranks.marks(), now_ms - timeouts.rank_silence_ms, is_wait=False)
             self._report(progress, timeouts.rank_silence_ms)
@@ -116,58 +114,63 @@ class StallWatch:
             self._overdue = _Stall(ranks.marks(), now_ms - still_ms, is_wait=not ranks.working())
             self._report(progress, limit_ms)
 
-    # --- rule M31 ---
+    # --- the limit, and stalls (rule M20) -------------------------------------------------------------------
 
-    def follow_work(self, timeouts: Timeouts, now_ms: int) -> None:
-        """Note what the group is doing, and tell the others how long its earlier work in this step has taken."""
-        common = self._work_of_step()
-        member = self._member
-        if (name := self._present_work()) != common.running:
-            common.change_to(name, now_ms, self._least_reported_ms(common.running, timeouts))
-        if member.in_force() and member.hellos:
-            for report in common.take_reports(member.quorum.id):
-                member.send(pb.PeerFrame(moving=report))
+    def _learn_limit(self, still_ms: int, works: bool, timeouts: Timeouts, now_ms: int) -> int:
+        """Feed a sample to the limit, apply that to evictions if the run allows it, and return it."""
+        replica = self._replica
+        # A pause has ended by itself, so the limit must allow for the next one (F69).
+        if still_ms < self._paused_ms:
+            self._limit.paused(self._paused_ms)
+        self._paused_ms = still_ms if works and not self._liveness.ranks.silent else 0
+        self._limit.sample(replica.head.step if replica.in_sync else None, now_ms)
+        limit_ms = self._limit.limit_ms(timeouts)
+        self._liveness.limit_ms = limit_ms if replica.in_sync and self._evicts_early() else 0
+        return limit_ms
 
-    def hear_of_work(self, report: pb.PeerMoving) -> None:
-        """Record how long some work has taken another group in the running step."""
-        self._work_of_step().hear(report)
+    def _evicts_early(self) -> bool:
+        """Return True if the user wants evictions at the limit, or if the other groups would compute the same step."""
+        group = self._member.group
+        if group.early_eviction != "auto":
+            return group.early_eviction == "always"
+        batch = group.batch
+        others = len(self._member.names) - 1
+        # The others must have room for the whole batch, or an eviction would change the result (rule M20).
+        capacity = batch.max_micro_batches * min(others, batch.active_groups or others)
+        has_room = not batch.max_micro_batches or capacity >= batch.shards
+        return batch.shards > 0 and batch.top_up and has_room
 
-    def is_in_common_work(self, now_ms: int) -> bool:
-        """Return True if the groups that wait for this one are to keep waiting."""
-        common = self._work_of_step()
-        if common.running is None or self._liveness.ranks.silent:
-            return False
-        # A group that has just returned has skipped the work, so its wait does not show that this one is slow.
-        is_unjudged = common.running not in (UNNAMED, _SAVING) and self._voting.only_newcomers_wait()
-        return is_unjudged or common.is_in_time(now_ms)
+    def _has_ended(self, stall: _Stall) -> bool:
+        ranks = self._liveness.ranks
+        if stall.is_wait:
+            # A wait ends with any progress. A stuck rank that it has hidden is then reported in its turn.
+            return ranks.marks() != stall.marks
+        return ranks.all_moved(stall.marks)
 
-    def _work_of_step(self) -> CommonWork:
-        if self._common.step != self._voting.attempt.step:
-            self._common = CommonWork(self._voting.attempt.step)
-        return self._common
+    def _report(self, progress: Progress, limit_ms: int) -> None:
+        """Emit ``overdue``, and tell the ranks."""
+        step = self._replica.head.step
+        behind = self._liveness.ranks.furthest_behind()
+        what = f"{_named(behind)} made no progress" if behind else "this group has waited for other groups"
+        reason = f"{what} for {limit_ms / 1000:g} s after step {step}"
+        # The phases "busy" and "away" belong to the whole group, and would hide what the stalled rank is doing.
+        is_masked = progress.phase in (BUSY, AWAY) and bool(behind)
+        phase = self._liveness.ranks.threads[behind[0]].phase if is_masked else progress.phase
+        if self._is_only_in(SlowWork.STALLED_BATCH):
+            reason += ", in a batch that has stalled another group too, so it may take up to busy_timeout_ms"
+        awaited = self._is_only_in(SlowWork.STALLED_BATCH) or self._liveness.ranks.has_rank_waiting()
+        self._out.emit(
+            "overdue",
+            step=step,
+            ranks=behind,
+            phase=phase,
+            limit_s=limit_ms / 1000,
+            reason=reason,
+            awaited=awaited,
+        )
+        self._out.tell(pb.Command(overdue=pb.OverdueCommand(step=step, limit_ms=limit_ms, ranks=behind)))
 
-    def _present_work(self) -> str | None:
-        liveness = self._liveness
-        attempt = self._voting.attempt
-        # The others wait for a phase in any case.
-        if liveness.phases or liveness.away or not self._replica.in_sync:
-            return None
-        if liveness.activities:
-            return liveness.activity
-        # A top-up is this group's work alone.
-        is_first_pass = attempt.phase is Phase.COMPUTING and not attempt.round
-        return UNNAMED if is_first_pass and liveness.ranks.working() else None
-
-    def _least_reported_ms(self, name: str | None, timeouts: Timeouts) -> float:
-        """Return the duration from which the slowest group could exceed its usual limit."""
-        if name != UNNAMED:
-            return busy_grace_ms(timeouts) / SLOWEST_GROUP
-        usual_ms = self._limit.usual_step_ms()
-        if usual_ms is None and self._member.group.windowed:
-            return math.inf  # A window is long by design.
-        return max(self._limit.least_ms(timeouts) / SLOWEST_GROUP, 2 * (usual_ms or 0))
-
-    # --- rule M20 ---
+    # --- slow work that the others wait for (rule M20) ------------------------------------------------------
 
     def _watch_slow_work(self, attempt: Attempt, timeouts: Timeouts, now_ms: int) -> None:
         """Have the other groups wait for slow work, until ``busy_timeout_ms`` after its start in this step."""
@@ -202,38 +205,58 @@ class StallWatch:
         is_declared = liveness.activities or liveness.phases or liveness.away
         return liveness.slow_work in kinds and not is_declared
 
-    def _report(self, progress: Progress, limit_ms: int) -> None:
-        step = self._replica.head.step
-        behind = self._liveness.ranks.furthest_behind()
-        what = f"{_named(behind)} made no progress" if behind else "this group has waited for other groups"
-        reason = f"{what} for {limit_ms / 1000:g} s after step {step}"
-        # The group's phase then hides what the stalled rank is doing.
-        is_masked = progress.phase in (BUSY, AWAY) and bool(behind)
-        phase = self._liveness.ranks.threads[behind[0]].phase if is_masked else progress.phase
-        if self._is_only_in(SlowWork.STALLED_BATCH):
-            reason += ", in a batch that has stalled another group too, so it may take up to busy_timeout_ms"
-        awaited = self._is_only_in(SlowWork.STALLED_BATCH) or self._liveness.ranks.has_rank_waiting()
-        self._out.emit(
-            "overdue",
-            step=step,
-            ranks=behind,
-            phase=phase,
-            limit_s=limit_ms / 1000,
-            reason=reason,
-            awaited=awaited,
-        )
-        self._out.tell(pb.Command(overdue=pb.OverdueCommand(step=step, limit_ms=limit_ms, ranks=behind)))
+    # --- work that all groups do (rule M31) -----------------------------------------------------------------
 
-    def _evicts_early(self) -> bool:
-        """Return True if the user wants evictions at the limit, or if the other groups would compute the same step."""
-        group = self._member.group
-        if group.early_eviction != "auto":
-            return group.early_eviction == "always"
-        batch = group.batch
-        others = len(self._member.names) - 1
-        # The others must have room for the whole batch, or an eviction would change the result (rule M20).
-        capacity = batch.max_micro_batches * min(others, batch.active_groups or others)
-        return batch.shards > 0 and batch.top_up and (not batch.max_micro_batches or capacity >= batch.shards)
+    def follow_work(self, timeouts: Timeouts, now_ms: int) -> None:
+        """Note what the group is doing, and tell the others how long its earlier work in this step has taken."""
+        common = self._work_of_step()
+        member = self._member
+        name = self._present_work()
+        if name != common.running:
+            common.change_to(name, now_ms, self._least_reported_ms(common.running, timeouts))
+        if member.in_force() and member.hellos:
+            for report in common.take_reports(member.quorum.id):
+                member.send(pb.PeerFrame(moving=report))
+
+    def hear_of_work(self, report: pb.PeerMoving) -> None:
+        """Record how long some work has taken another group in the running step."""
+        self._work_of_step().hear(report)
+
+    def is_in_common_work(self, now_ms: int) -> bool:
+        """Return True if the groups that wait for this one are to keep waiting."""
+        common = self._work_of_step()
+        if common.running is None or self._liveness.ranks.silent:
+            return False
+        # A group that has just returned has skipped the work, so its wait does not show that this one is slow.
+        is_unjudged = common.running not in (UNNAMED, _SAVING) and self._voting.only_newcomers_wait()
+        return is_unjudged or common.is_in_time(now_ms)
+
+    def _work_of_step(self) -> CommonWork:
+        if self._common.step != self._voting.attempt.step:
+            self._common = CommonWork(self._voting.attempt.step)
+        return self._common
+
+    def _present_work(self) -> str | None:
+        """Return the name of the work that the other groups may be doing too, or None."""
+        liveness = self._liveness
+        attempt = self._voting.attempt
+        # The others wait for a phase in any case.
+        if liveness.phases or liveness.away or not self._replica.in_sync:
+            return None
+        if liveness.activities:
+            return liveness.activity
+        # A top-up is this group's work alone.
+        is_first_pass = attempt.phase is Phase.COMPUTING and not attempt.round
+        return UNNAMED if is_first_pass and liveness.ranks.working() else None
+
+    def _least_reported_ms(self, name: str | None, timeouts: Timeouts) -> float:
+        """Return the duration from which the slowest group could exceed its usual limit."""
+        if name != UNNAMED:
+            return busy_grace_ms(timeouts) / SLOWEST_GROUP
+        usual_ms = self._limit.usual_step_ms()
+        if usual_ms is None and self._member.group.windowed:
+            return math.inf  # A window is long by design.
+        return max(self._limit.least_ms(timeouts) / SLOWEST_GROUP, 2 * (usual_ms or 0))
 
 
 def _named(ranks: list[int]) -> str:

@@ -33,26 +33,34 @@ class StepLimit:
 
     def __init__(self, floor_ms: int = FLOOR_MS) -> None:
         self._floor_ms = floor_ms
+        # The steps that this process was seen to commit while it was in sync.
         self._steps = 0
-        """The steps that this process was seen to commit while it was in sync."""
+        # The last sampled step. None while the group is not in sync.
         self._last: _Sample | None = None
-        """The last sampled step. None while the group is not in sync."""
+        # The mean step time between two samples, for the recent intervals that had a commit.
         self._step_ms: deque[int] = deque(maxlen=RECENT_SAMPLES)
-        self._start_up_pause_ms = self._pause_ms = 0
+        # The longest pause during the warm-up, and the longest after it. Neither ever decreases.
+        self._start_up_pause_ms = 0
+        self._pause_ms = 0
 
     def begin(self, step: int, now_ms: int) -> None:
         """Count the steps after ``step``, unless steps are being counted already."""
-        self._last = self._last or _Sample(step, now_ms)
+        if self._last is None:
+            self._last = _Sample(step, now_ms)
 
     def sample(self, step: int | None, now_ms: int) -> None:
         """Record the last committed step, or None if the group is not in sync."""
-        if step is None or self._last is None or step < self._last.step:
-            self._last = None if step is None else _Sample(step, now_ms)
-        elif steps := step - self._last.step:
+        if step is None:
+            self._last = None
+        elif self._last is None or step < self._last.step:
+            self._last = _Sample(step, now_ms)
+        elif step > self._last.step:
+            steps = step - self._last.step
             # The first interval includes the start-up. With many steps in it, it still bounds their time from above.
             if self._steps or steps > WARM_UP_STEPS:
                 self._step_ms.append((now_ms - self._last.first_seen_ms) // steps)
-            self._steps, self._last = self._steps + steps, _Sample(step, now_ms)
+            self._steps += steps
+            self._last = _Sample(step, now_ms)
 
     def paused(self, duration_ms: int) -> None:
         """Record that the group's own ranks made no progress for this long, and then continued."""
@@ -65,7 +73,9 @@ class StepLimit:
         """Return the limit, which is at most ``timeout_ms``."""
         if not self._is_warm():
             return timeouts.timeout_ms
-        pause_ms = max(self._pause_ms, self._start_up_pause_ms if self._steps < START_UP_STEPS else 0)
+        pause_ms = self._pause_ms
+        if self._steps < START_UP_STEPS:
+            pause_ms = max(pause_ms, self._start_up_pause_ms)
         return min(max(self.least_ms(timeouts), PAUSE_FACTOR * pause_ms), timeouts.timeout_ms)
 
     def least_ms(self, timeouts: Timeouts) -> int:

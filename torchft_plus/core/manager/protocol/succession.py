@@ -17,8 +17,8 @@ class Succession:
         members = quorum.members
         self.successors = frozenset(at for at, member in enumerate(members) if member.successor)
         self.is_successor = rank in self.successors
+        # The replica rank of this member's successor or predecessor, or None if it has neither.
         self._other: int | None = None
-        """The replica rank of this member's successor or predecessor."""
         if self.successors:
             for at, member in enumerate(members):
                 if at != rank and member.process.replica_id == members[rank].process.replica_id:
@@ -40,12 +40,15 @@ class Succession:
         command: pb.CommitCommand,
     ) -> None:
         """Announce the predecessor's next micro-batches to a successor, or assign them if the predecessor is leaving."""
-        if self._other is not None and self.is_successor:
-            block = _block(blocks, self._other)
-            # Only such a block ends the quorum with this commit. Until then the predecessor keeps computing them.
-            (command.shards if block.leaves and block.change_wanted else command.coming).extend(
-                assignment.get(self._other, ())
-            )
+        if self._other is None or not self.is_successor:
+            return
+        block = _block(blocks, self._other)
+        microbatches = assignment.get(self._other, ())
+        # Only such a block ends the quorum with this commit. Until then the predecessor keeps computing them.
+        if block.leaves and block.change_wanted:
+            command.shards.extend(microbatches)
+        else:
+            command.coming.extend(microbatches)
 
 
 def is_ready(block: pb.ControlBlock) -> bool:

@@ -18,10 +18,34 @@ _KEEPERS_OF_A_PIECE = 2
 
 
 class TransportChoice(NamedTuple):
-    """The way of one joiner's state, and the reason for the log."""
+    """The transport for one joiner's state, and the reason for the log."""
 
     uses_communicator: bool
     why: str
+
+
+def choose(joiner: pb.CarrierOffer, donors: Sequence[pb.PeerHello], common_obstacle: str) -> TransportChoice:
+    """Choose the transport for one joiner. All members get the same result, because the inputs come from the hellos.
+
+    Args:
+        joiner: The joiner's offer.
+        donors: The hellos of the donors.
+        common_obstacle: Why the run as a whole waits for every joiner, or an empty string.
+    """
+    if not donors or not all(hello.HasField("carrier") for hello in donors):
+        return TransportChoice(False, "a donor sends the state only as a download")
+    if not joiner.receives:
+        return TransportChoice(False, "an attempt over the communicator has failed")
+    offers = [joiner, *(hello.carrier for hello in donors)]
+    # An obstacle to a replay makes the other groups wait for a download too.
+    obstacle = next((offer.obstacle for offer in offers if offer.obstacle), common_obstacle)
+    if obstacle:
+        return TransportChoice(True, obstacle)
+    copied_share = min(1.0, _KEEPERS_OF_A_PIECE / len(donors))
+    for hello in donors:
+        if hello.carrier.copy_room < copied_share:
+            return TransportChoice(True, f"{hello.replica_id} has no room for a copy of the state")
+    return TransportChoice(False, "the other groups can train meanwhile")
 
 
 def group_offer(ranks: Collection[pb.CarrierOffer]) -> pb.CarrierOffer:
@@ -35,25 +59,3 @@ def group_offer(ranks: Collection[pb.CarrierOffer]) -> pb.CarrierOffer:
 def donors_among(holders: Sequence[int], hellos: Mapping[int, pb.PeerHello]) -> Sequence[int]:
     """Return the replica ranks that serve the state. One whose updates are unchecked is the last resort (rule M17)."""
     return [rank for rank in holders if not hellos[rank].awaits_trial] or holders
-
-
-def choose(joiner: pb.CarrierOffer, donors: Sequence[pb.PeerHello], common_obstacle: str) -> TransportChoice:
-    """Choose the way for one joiner. All members get the same result, because the inputs come from the hellos.
-
-    Args:
-        joiner: The joiner's offer.
-        donors: The hellos of the donors.
-        common_obstacle: Why the run as a whole waits for every joiner, or an empty string.
-    """
-    if not donors or not all(hello.HasField("carrier") for hello in donors):
-        return TransportChoice(False, "a donor sends the state only as a download")
-    if not joiner.receives:
-        return TransportChoice(False, "an attempt over the communicator has failed")
-    offers = [joiner, *(hello.carrier for hello in donors)]
-    if obstacle := next((offer.obstacle for offer in offers if offer.obstacle), common_obstacle):
-        return TransportChoice(True, obstacle)
-    copied_share = min(1.0, _KEEPERS_OF_A_PIECE / len(donors))
-    for hello in donors:
-        if hello.carrier.copy_room < copied_share:
-            return TransportChoice(True, f"{hello.replica_id} has no room for a copy of the state")
-    return TransportChoice(False, "the other groups can train meanwhile")

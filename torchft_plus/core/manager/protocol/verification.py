@@ -1,12 +1,13 @@
-"""Whether a returning group holds the same state as the others (rules M15, M17).
+"""Checks that a returning group holds the same state as the others (rules M15, M17). Pure, and the same on every member.
 
-Pure, and the same on every member.
+In a *check round* nothing is reduced: all members send their blocks again, with digests of their whole state. It tests
+two kinds of member:
 
-A check round reduces nothing. An unverified joiner marks its block, and reports "not in sync" to the Lighthouse.
+- An *unverified* joiner has replayed steps. It marks its block, and reports "not in sync" to the Lighthouse. So it is
+  no holder between its replay and its check, which is at most one step or DiLoCo window.
+- A member *on trial* has received the exact state, and has since made one update of its own.
 
-A group is not a holder between its replay and its check, which is at most one step or DiLoCo window.
-
-Its state may be unverified until the backward pass ends, so checkpoints belong after the optimizer's step. A script
+A group's state may be unverified until the backward pass ends, so checkpoints belong after the optimizer's step. A script
 that waits for ``allreduce`` results loses the step in which a replay is rejected.
 """
 
@@ -40,32 +41,47 @@ def verify(blocks: Sequence[pb.ControlBlock]) -> Verification:
     A member on trial is a holder itself, so it also passes if there is nothing to compare.
     """
     holders = _holders(blocks)
-    failed = [
-        at
-        for at, block in enumerate(blocks)
-        if (block.unverified or (block.on_trial and _is_complete(block))) and not _matches(block, holders)
-    ]
-    return Verification(
-        frozenset(rank for at in failed for rank in ranks_of(blocks, at)),
-        bool(holders) and any(_is_complete(blocks[at]) for at in failed),
-    )
+    rejected = set[int]()
+    differs = False
+    for index, block in enumerate(blocks):
+        is_under_check = block.unverified or (block.on_trial and _is_complete(block))
+        if is_under_check and not _matches(block, holders):
+            rejected.update(ranks_of(blocks, index))
+            if holders and _is_complete(block):
+                differs = True
+    return Verification(frozenset(rejected), differs)
 
 
 def differing_items(reports: Sequence[pb.RankPosted], blocks: Sequence[pb.ControlBlock]) -> list[str]:
     """Return the names of the parts in this group's ``reports`` whose digest no holder has."""
     holders = _holders(blocks)
-    items = dict[str, None]()
-    if holders:
-        for rank, report in enumerate(reports):
-            known = {
-                digest
-                for holder in holders
-                for state in holder.state[rank : rank + 1]
-                for digest in state.digests
-            }
-            pairs = zip(report.state_names, report.state.digests, strict=False)
-            items.update((name, None) for name, digest in pairs if digest not in known)
-    return list(items)
+    if not holders:
+        return []
+    items: list[str] = []
+    for rank, report in enumerate(reports):
+        known = set[int]()
+        for holder in holders:
+            if rank < len(holder.state):
+                known.update(holder.state[rank].digests)
+        pairs = zip(report.state_names, report.state.digests, strict=False)
+        items.extend(name for name, digest in pairs if digest not in known)
+    return list(dict.fromkeys(items))  # Several ranks may name the same part.
+
+
+def _holders(blocks: Sequence[pb.ControlBlock]) -> list[pb.ControlBlock]:
+    """Return the blocks to compare with. Members whose own updates are unchecked serve only if there are no others."""
+    held = [block for block in blocks if not block.unverified and _is_complete(block)]
+    checked = [block for block in held if not (block.on_trial or block.returned)]
+    return checked or held
+
+
+def _matches(block: pb.ControlBlock, holders: Sequence[pb.ControlBlock]) -> bool:
+    return any(block.state == holder.state for holder in holders)
+
+
+def _is_complete(block: pb.ControlBlock) -> bool:
+    """Return whether the block has digests from every rank of its group."""
+    return bool(block.state) and all(rank.digests for rank in block.state)
 
 
 def explain(items: Sequence[str], step: int) -> str:
@@ -104,17 +120,3 @@ def explain_new_version(items: Sequence[str], step: int) -> str:
         " clipping or the optimizer's step, even with --results-change: stop the run, and resume it from a checkpoint"
         " with the new code. If that part has not changed, it depends on state that is not registered"
     )
-
-
-def _holders(blocks: Sequence[pb.ControlBlock]) -> list[pb.ControlBlock]:
-    """The blocks to compare with. Members whose own updates are unchecked serve only if there are no others."""
-    held = [block for block in blocks if not block.unverified and _is_complete(block)]
-    return [block for block in held if not (block.on_trial or block.returned)] or held
-
-
-def _matches(block: pb.ControlBlock, holders: Sequence[pb.ControlBlock]) -> bool:
-    return any(block.state == holder.state for holder in holders)
-
-
-def _is_complete(block: pb.ControlBlock) -> bool:
-    return bool(block.state) and all(rank.digests for rank in block.state)
