@@ -44,8 +44,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
         def train() -> None:
             # A trainer modifies its settings, so a rank that survives its group needs new ones for each incarnation.
-            again = config if unused else _read(sys.argv[1:] if arguments is None else arguments)[0]
-            adapter.train(again, unused.pop() if unused else adapter.settings(again))
+            if unused:
+                adapter.train(config, unused.pop())
+            else:
+                again, _ = _read(sys.argv[1:] if arguments is None else arguments)
+                adapter.train(again, adapter.settings(again))
 
         # A single rank cannot hang, and may only be writing a seed checkpoint, which needs no Manager.
         if config.fault_tolerance.enable and int(os.environ["WORLD_SIZE"]) > 1:

@@ -118,7 +118,8 @@ def _with_given_batch(config: TitanConfig) -> TitanConfig:
     for section, key, text in parse_overrides(config.native):
         if (section, key) == ("training", "global_batch_size"):
             size = override_value(text, int, "training.global_batch_size")
-    if type(size := respell(size, int)) is not int or config.group_size == 1:
+    size = respell(size, int)
+    if type(size) is not int or config.group_size == 1:
         return config
     return share_batch(replace(config, tables={"training": {"global_batch_size": size}}))
 
@@ -194,7 +195,9 @@ def check_checkpoint_folder(config: TitanConfig, version: tuple[int, int], elsew
             f"{key} is a URL, but torchtitan 0.2 finds checkpoints only on a disk: give a path, or use torchtitan"
             " 0.3 or newer."
         )
-    if not elsewhere and (problem := protocol_problem(folder)):
+    if elsewhere:
+        return
+    if problem := protocol_problem(folder):
         raise ConfigError(f"{key} {problem}.")
 
 

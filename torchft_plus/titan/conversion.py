@@ -96,7 +96,10 @@ def split_flavor(flavor: str, flavors: Collection[str], model: str) -> tuple[str
         if flavor not in flavors and flavor.lower().endswith(suffix):
             flavor = flavor[: -len(suffix)]
             options = {"attn_backend": backend}
-    if flavors and (flavor := respell(flavor, cast(Any, Literal)[*flavors])) not in flavors:
+    if not flavors:
+        return flavor, options
+    flavor = respell(flavor, cast(Any, Literal)[*flavors])
+    if flavor not in flavors:
         raise ConfigError(
             f"model.flavor is {flavor!r}, expected one of {', '.join(map(str, flavors))} for {model}."
         )

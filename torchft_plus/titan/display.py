@@ -29,8 +29,10 @@ class Figures:
 
     def add(self, event: Event, unit: StepUnit) -> str | None:
         """Process an event. Return a message if it is the first report of a validation."""
-        if event.kind == "commit" and isinstance(scalars := event.fields.get("scalars"), dict):
-            self._counts_tokens |= "data_tokens" in scalars
+        if event.kind == "commit":
+            scalars = event.fields.get("scalars")
+            if isinstance(scalars, dict) and "data_tokens" in scalars:
+                self._counts_tokens = True
         elif event.kind == "metrics":
             self._peaks[event.replica_id] = event.number("peak_tokens_per_s")
             norm = number(event.number("grad_norm"))
@@ -47,7 +49,8 @@ class Figures:
         if history.charts.recent and history.record.step == history.steps_wanted:
             now_s = history.charts.recent[-1].time  # The last save and the shutdown are no stall.
         parts: list[str] = []
-        if self._counts_tokens and (speed := history.charts.tokens_per_s(now_s)) is not None:
+        speed = history.charts.tokens_per_s(now_s) if self._counts_tokens else None
+        if speed is not None:
             parts.append(f"{number(speed)} tokens/s")
             if peak := self._peak_of(list(history.progress.included)):
                 parts.append(f"MFU {percent(speed / peak)}")

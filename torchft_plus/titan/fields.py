@@ -73,7 +73,8 @@ def with_values(target: Any, values: Mapping[str, Any], *, validate: bool, prefi
             result[key] = value
         else:
             object.__setattr__(result, key, value)
-    if validate and (post_init := getattr(result, "__post_init__", None)):
+    post_init = getattr(result, "__post_init__", None) if validate else None
+    if post_init:
         post_init()
     return result
 
@@ -113,7 +114,9 @@ def _new_value(old: Any, value: Any, kind: Any, name: str, validate: bool) -> An
     if not _fits(value, kind):
         wanted = kind.__name__ if isinstance(kind, type) else str(kind).replace("typing.", "")
         raise ConfigError(f"{name} is {value!r}, expected {wanted}.")
-    return float(value) if kind is float else tuple(value) if isinstance(old, tuple) else value
+    if kind is float:
+        return float(value)
+    return tuple(value) if isinstance(old, tuple) else value
 
 
 def _with_defaults(kind: Any, name: str) -> Any:

@@ -67,7 +67,10 @@ def check(torchtitan: str | None, torch: str | None, tokenizers: str | None = No
 def untested_torchtitan() -> str | None:
     """Return the installed version of torchtitan if it must pass the check in ``v04.contract``."""
     torchtitan = installed("torchtitan")
-    if torchtitan is None or (adapter := _adapter(torchtitan)) < (0, 4):
+    if torchtitan is None:
+        return None
+    adapter = _adapter(torchtitan)
+    if adapter < (0, 4):
         return None
     return torchtitan if numbers(torchtitan) > (*adapter, 0) else None
 

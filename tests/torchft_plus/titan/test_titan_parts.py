@@ -355,7 +355,7 @@ def test_a_joiner_draws_weights_only_for_a_warm_up(
     )
     assert (started.relies_on_peers, started.needs_no_weights) == (peers and trains, needs_no_weights)
     with pytest.raises(OSError if started.relies_on_peers else KeyError):
-        started.build_shares(Mock(side_effect=KeyError), dp_world_size=1, dp_rank=0)
+        started.build_own_loader(Mock(side_effect=KeyError), dp_world_size=1, dp_rank=0)
 
 
 def test_only_the_parameters_of_stock_models_are_left_undrawn():

@@ -45,6 +45,7 @@ class Handover:
     rows: Sequence[Row]
     """All rows that the writer holds. It has written those that the sink lacked."""
     first_written: int
+    """The step of the first row that it has written."""
 
     def loss(self, is_logged: Callable[[int], bool], skips_steps: bool) -> Reservation | None:
         """Return a reservation if a logged step is neither in the sink nor among the written rows.
@@ -69,11 +70,13 @@ class Handover:
     def lacks_resumed_value(self, name: str) -> bool:
         """Return whether the step that the run resumed from has no value of that name, in the sink or in the checkpoint."""
         step = self.term.start_step
-        if not self.term.is_resumed or self.first_missing is None or self.first_missing > step:
+        sink_lacks_step = self.first_missing is not None and self.first_missing <= step
+        if not (self.term.is_resumed and sink_lacks_step):
             return False
         return not any(key.endswith(name) for row in self.rows if row.step == step for key in row.values)
 
     def _first_in_doubt(self) -> int:
+        """Return the first step whose point the sink may lack."""
         first = max(self.first_missing or 0, 1)
         # The checkpoint's rows reach back to the sink's. They may be from before a change of log_freq.
         has_all_earlier_rows = self.first_missing is not None and self.rows[0].step <= first

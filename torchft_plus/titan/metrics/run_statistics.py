@@ -39,7 +39,9 @@ class RunStatistics:
     start_step: int = 0
     """The step that this start resumed from."""
     contributors: int = 0
+    """The groups that have contributed to the last step."""
     most_contributors: int = 0
+    """The most groups that have contributed to one step since this start. Goodput is relative to that many."""
     quorum_id: int = 0
     quorums: int = 0
     """Number of quorums so far. Quorum ids are too large for a chart's 32-bit values."""
@@ -50,8 +52,10 @@ class RunStatistics:
     """Number of batches that were trained on, out of the sum of all data positions."""
     tokens: float = 0.0
     committed_at: float | None = None
+    """The time of the last commit, or None before the run's first."""
     elapsed_s: float = 0.0
     useful_s: float = 0.0
+    """The part of ``elapsed_s`` that counts towards goodput."""
     since_failure_s: float = 0.0
     costs: list[float] = field(default_factory=list[float])
     """Group-seconds per token in the most recent steps. This is independent of the number of groups."""
@@ -60,18 +64,18 @@ class RunStatistics:
         """Record a committed step, in which all groups together processed ``tokens`` tokens."""
         scalars = outcome.scalars
         seconds = 0.0 if self.committed_at is None else max(0.0, now - self.committed_at)
-        # A group was lost since the last step, or this step had to be repeated in a new quorum.
-        failed = outcome.contributors < self.contributors or (
-            outcome.retries > 0 and quorum_id != self.quorum_id
-        )
-        if CLOCK in scalars:
+        lost_group = outcome.contributors < self.contributors
+        was_repeated_in_new_quorum = outcome.retries > 0 and quorum_id != self.quorum_id
+        failed = lost_group or was_repeated_in_new_quorum
+        if CLOCK in scalars:  # The groups send it until a start has its first commit.
             began = datetime.fromtimestamp(scalars[CLOCK] / outcome.contributors, UTC)
             self.start_id = f"{began:%Y%m%d-%H%M%S-%f}"
             self.start_step = outcome.head.step - 1
             self.run_id = self.run_id or self.start_id
             self.most_contributors = 0
             failed = True
-        self.quorums += quorum_id != self.quorum_id
+        if quorum_id != self.quorum_id:
+            self.quorums += 1
         self.contributors = outcome.contributors
         self.quorum_id = quorum_id
         self.committed_at = now
@@ -91,9 +95,8 @@ class RunStatistics:
             self.costs = [*self.costs, cost][-_USUAL_OF_STEPS:]
             usual = median_low(self.costs)
             # Of a step that has stalled, only the usual time counts as useful.
-            self.useful_s += (
-                (usual if cost > _STALL_FACTOR * usual else cost) * tokens / self.most_contributors
-            )
+            useful_cost = usual if cost > _STALL_FACTOR * usual else cost
+            self.useful_s += useful_cost * tokens / self.most_contributors
 
     def _cost(self, outcome: StepOutcome, tokens: float, seconds: float) -> float:
         """Return the step's group-seconds per token, without the waits for groups that stand in for an absent one."""

@@ -62,16 +62,31 @@ class SharedLogger:
         self._pending: list[Row] = []
         """Rows that validation may still add to, or whose window is not committed yet."""
         self._committed_step = 0
+        """The step of the last ``committed``. If it goes back, the later rows are dropped."""
         self._changed = threading.Condition()
+        """Guards the fields below, which the sink's thread shares."""
         self._rows: list[Row] = []
+        """The newest committed rows. The list is replaced and never changed, so the sink's thread reads it unlocked."""
         self._term: Term | None = None
-        self._has_update = self._closing = self._done = False
+        """This group's term as the writer, or None while another group writes."""
+        self._has_update = False
+        """Wakes the sink's thread, which clears it."""
+        self._closing = False
+        """Set for good by ``close``. The sink's thread then makes one last try."""
+        self._done = False
+        """Whether the last step of the training is committed."""
         self._is_awaited = False
         """Set by ``settle``, until the sink's thread has made a new try."""
         self._has_failed = False
+        """The result of the last try that ``settle`` has asked for."""
         self._thread = threading.Thread(target=self._run, name="torchft_plus-metrics", daemon=True)
         self._thread.start()
         atexit.register(self.close)  # torchtitan does not close its loggers when a group is asked to leave.
+
+    def restore(self, rows: Sequence[Sequence[Any]]) -> None:
+        """Take a result of ``to_save``, before the first step. The writer adds those rows that the sink lacks."""
+        with self._changed:
+            self._rows = [Row(*row) for row in rows]
 
     def log(self, metrics: Mapping[str, Any], step: int) -> None:
         """Record values for ``step``. They are written after the next commit."""
@@ -82,8 +97,8 @@ class SharedLogger:
             self._pending.append(Row(step, time.time(), {}))
         for name, value in metrics.items():
             # Read a tensor now, because it may change before the row is written.
-            number = hasattr(value, "numel") and value.numel() == 1
-            self._pending[-1].values[self._prefix + name] = value.item() if number else value
+            is_scalar_tensor = hasattr(value, "numel") and value.numel() == 1
+            self._pending[-1].values[self._prefix + name] = value.item() if is_scalar_tensor else value
 
     def committed(self, step: int, term: Term | None, done: bool = False) -> None:
         """Mark all rows up to ``step`` as committed.
@@ -97,7 +112,8 @@ class SharedLogger:
                 self._rows = [row for row in self._rows if row.step <= step]
             if ready:
                 self._rows = self._rows[-KEPT_ROWS:] + ready
-            if term != self._term or (ready and term is not None):
+            has_rows_to_write = bool(ready) and term is not None
+            if term != self._term or has_rows_to_write:
                 self._has_update = True
                 self._changed.notify_all()
             self._committed_step = step
@@ -109,17 +125,13 @@ class SharedLogger:
         rows = [row for row in (*self._rows, *self._pending) if row.step <= step][-_SAVED_ROWS:]
         return [row._replace(values=_numbers_in(row.values)) for row in rows]
 
-    def restore(self, rows: Sequence[Sequence[Any]]) -> None:
-        """Take a result of ``to_save``, before the first step. The writer adds those rows that the sink lacks."""
-        with self._changed:
-            self._rows = [Row(*row) for row in rows]
-
     def settle(self) -> bool:
         """Wait at most ``CLOSE_TIMEOUT_S``, and return whether the sink has taken the rows that are complete."""
         with self._changed:
             if self._term is None or self._closing:
                 return True
-            self._has_update = self._is_awaited = True
+            self._has_update = True
+            self._is_awaited = True
             self._changed.notify_all()
             has_tried = self._changed.wait_for(lambda: not self._is_awaited, CLOSE_TIMEOUT_S)
             return has_tried and not self._has_failed
@@ -130,18 +142,20 @@ class SharedLogger:
             if self._closing:
                 return
             self.committed(self._committed_step, self._term, self._done)
-            self._has_update = self._closing = True
+            self._has_update = True
+            self._closing = True
             self._changed.notify_all()
         self._thread.join(CLOSE_TIMEOUT_S)
         if self._thread.is_alive():
             logger.warning("the last metrics were not written in %.0f s, and are dropped", CLOSE_TIMEOUT_S)
 
     def _run(self) -> None:
-        opened: Term | None = None
-        failed_at: float | None = None
-        wanted = 0
+        """Keep the sink open while this group is the writer, and write the rows that it lacks. Runs on the sink's thread."""
+        opened: Term | None = None  # The term that the sink is open for. None after a failure.
+        failed_at: float | None = None  # The time of the last failure, unless a write has succeeded since.
+        wanted = 0  # The first step that the sink still needs.
+        has_written = False  # Whether the sink has taken a row since it was opened.
         closing = False
-        has_written = False
         while not closing:
             with self._changed:
                 self._changed.wait_for(lambda: self._has_update)
@@ -153,7 +167,8 @@ class SharedLogger:
                 is_awaited = self._is_awaited
             has_just_failed = failed_at is not None and time.monotonic() < failed_at + _RETRY_PAUSE_S
             # The rows are kept, so a later try writes them. The end of training and closing are the last chances.
-            if term and has_just_failed and not (is_awaited or closing):
+            is_last_chance = is_awaited or closing
+            if term and has_just_failed and not is_last_chance:
                 continue
             try:
                 if term is None or term != opened:
@@ -164,7 +179,8 @@ class SharedLogger:
                         # Register again, to run before the exit handler that wandb has just added.
                         atexit.register(self.close)
                     opened = term
-                if term is not None and (new := [row for row in rows if row.step >= wanted]):
+                new = [] if term is None else [row for row in rows if row.step >= wanted]
+                if term is not None and new:
                     self._sink.write(new)
                     wanted = new[-1].step + 1
                     failed_at = None

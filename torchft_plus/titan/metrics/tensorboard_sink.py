@@ -30,7 +30,9 @@ class TensorBoardSink:
         self._records = importlib.import_module("tensorboard.summary.writer.record_writer").RecordWriter
         self._base = folder
         self._rank = rank
-        self._folder = self._name = ""
+        self._folder = ""
+        self._name = ""
+        """The name of this term's file, which sorts after those of all earlier writers."""
         self._wanted = 0
         self.first_missing: int | None = None
         self._file: Any = None
@@ -44,7 +46,7 @@ class TensorBoardSink:
         self._name = f"events.out.tfevents.{number:010d}.{term.start_id}.{os.getpid()}"
         self._wanted = 1  # An earlier start may have died before its first write.
         for name in reversed(names):
-            if (last := self._last_step(name[0])) is not None:
+            if (last := self._last_step(name.string)) is not None:
                 # What an earlier start of the run has written beyond the resumed step was rolled back.
                 is_this_start = name["start_id"] == term.start_id
                 self._wanted = (last if is_this_start else min(last, term.start_step)) + 1
@@ -55,7 +57,7 @@ class TensorBoardSink:
     def write(self, rows: Sequence[Row]) -> None:
         """See ``Sink``."""
         # One late point from a frozen writer would make a running TensorBoard drop all of its successor's points.
-        if any(name[0] > self._name for name in self._names()):
+        if any(name.string > self._name for name in self._names()):
             raise FileExistsError(f"another group has started writing to {self._folder}")
         events: list[Any] = []
         if self._file is None:
@@ -81,6 +83,7 @@ class TensorBoardSink:
             file.close()
 
     def _names(self) -> list[re.Match[str]]:
+        """Return the parsed names of all writers' files, the oldest first."""
         return [
             match for name in sorted(self._gfile.listdir(self._folder)) if (match := _NAME.fullmatch(name))
         ]
@@ -90,7 +93,7 @@ class TensorBoardSink:
         last = b""
         with self._gfile.GFile(os.path.join(self._folder, name), "rb") as file:
             while len(header := file.read(_HEADER.size)) == _HEADER.size:
-                size = _HEADER.unpack(header)[0]
+                size, _ = _HEADER.unpack(header)
                 record = file.read(size + _CHECKSUM_BYTES)
                 if not size or len(record) < size + _CHECKSUM_BYTES:  # A host that crashes may leave zeros.
                     break

@@ -69,7 +69,8 @@ class WandbSink:
         self._folder = os.path.join(self._base, term.run_id, self._rank)
         # This comes first, because wandb takes seconds to start, in which this group may die.
         files = WriterFiles(Path(self._folder, "wandb"), self._id)
-        run = self._run = self._init(self._branch if first else {}, ends_run=False)
+        run = self._init(self._branch if first else {}, ends_run=False)
+        self._run = run
         self._resumed_step = term.start_step if first else None
         self._offline_files = None
         if run.disabled:
@@ -79,22 +80,23 @@ class WandbSink:
         files.set_file(str(run.settings.sync_file))
         if run.offline:
             return self._open_offline(term, files, is_first=first)
-        # Recent clients report step 0 for a resumed run until something has been logged.
         wanted: int = run.step
-        self.first_missing = self._next_step = wanted if wanted or not run.resumed else None
+        # Recent clients report step 0 for a resumed run until something has been logged.
+        is_known = wanted or not run.resumed
+        self._next_step = wanted if is_known else None
+        self.first_missing = self._next_step
         self._warn_if_points_are_kept(wanted)
         return wanted
 
     def _open_offline(self, term: Term, files: WriterFiles, is_first: bool) -> int:
-        """There is no server to ask which steps it has, so read the earlier writers' files."""
+        """Return the first step to write, from the earlier writers' files. There is no server to ask."""
         self._offline_files = files
         is_fresh = term.from_step == term.start_step and not term.is_resumed
         if is_first and self._branch:
             self.first_missing = term.start_step + 1
-        elif (wanted := files.continue_earlier_files()) is None and is_fresh:
-            self.first_missing = 0
         else:
-            self.first_missing = wanted
+            wanted = files.continue_earlier_files()
+            self.first_missing = 0 if wanted is None and is_fresh else wanted
         if self.first_missing is None:
             # Repeat no row, since `wandb sync` would move all later ones. A start's last row is usually written.
             self._next_step = max(term.from_step, term.start_step + 1)
@@ -113,7 +115,8 @@ class WandbSink:
             if self._next_step is None or row.step >= self._next_step:
                 self._run.log(dict(row.values), step=row.step, commit=True)
             if self._next_step is None:
-                wanted = self._next_step = int(self._run.step)
+                wanted = int(self._run.step)
+                self._next_step = wanted
                 if wanted > row.step + 1:
                     # The client has dropped the row, because the server has later ones.
                     self.first_missing = wanted

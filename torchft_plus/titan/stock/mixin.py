@@ -43,10 +43,12 @@ class FaultTolerantMixin(_Stock):
     """The validated configuration. Set on the class before the trainer is built."""
 
     def __init__(self, config: Any) -> None:
-        session = self.ft_session = Session(self.plugin, self.connect)
+        session = Session(self.plugin, self.connect)
+        self.ft_session = session
         self._trains = not config.checkpoint.create_seed_checkpoint
         self._compiles = config.compile.enable
         self._micro_batches = 0
+        """The calls of ``forward_backward_step`` in the running attempt. The vote follows the last one."""
         with (
             setting_up(),
             building_shared_loggers("torchtitan.components.metrics", self.plugin, session.shared_loggers),
@@ -54,73 +56,10 @@ class FaultTolerantMixin(_Stock):
             super().__init__(config)
         session.built(_Port(self))
 
-    # --- where the versions differ -----------------------------------------------------------------------------------
-
-    @abstractmethod
-    def lower_timeouts(self) -> None:
-        """Apply torchtitan's training timeout to the group's collectives after the first step, if the stock loop will not."""
-        ...
-
-    @abstractmethod
-    def tokens_of(self, labels: torch.Tensor) -> int:
-        """Return how much one batch adds to torchtitan's ``ntokens_seen``."""
-        ...
-
-    @property
-    @abstractmethod
-    def training_config(self) -> Any:
-        """The ``training`` table of torchtitan's config."""
-        ...
-
-    # --- for subclasses ----------------------------------------------------------------------------------------------
-
-    def connect(self) -> Manager:
-        """Create the Manager."""
-        return connect(self.plugin)
-
-    @property
-    def manager(self) -> Manager:
-        """The Manager of this rank. Available once training has started."""
-        return self.ft_session.manager
-
-    @property
-    def share(self) -> VirtualGroup:
-        """The virtual ranks whose data this group reads."""
-        return self.ft_session.share
-
-    @property
-    def reader(self) -> VirtualGroupReader:
-        """The reader of this group's data."""
-        return self.ft_session.reader
-
-    @property
-    def batches(self) -> CommittedBatches:
-        """The batches of this group's data."""
-        return self.reader.batches
-
-    @property
-    def losses(self) -> list[torch.Tensor]:
-        """The losses of the current step's micro-batches."""
-        return self.ft_session.context.losses
-
-    @property
-    def batches_per_step(self) -> int:
-        """The number of batches that one rank reads per step."""
-        return self.ft_session.context.batches_per_step
-
-    @property
-    def position_name(self) -> str:
-        """The name under which the Manager stores the position of this group's data."""
-        return self.reader.name
-
-    def tokens_given(self) -> int:
-        """Return the tokens of the current step's batches."""
-        return self.ft_session.context.tokens_of(self.batches.given)
-
-    # --- the stock trainer's methods -----------------------------------------------------------------------------------
+    # --- the stock trainer's methods ----------------------------------------------------------------------------------
 
     def init_distributed(self) -> Any:
-        """See ``Session.groups_formed``."""
+        """Create the process groups, and let the session check whether peers hold the state."""
         parallel_dims = super().init_distributed()
         # A user's trainer may use ``manager`` in any step, and a warm-up runs before there is one.
         self.ft_session.groups_formed(
@@ -133,11 +72,11 @@ class FaultTolerantMixin(_Stock):
         return parallel_dims
 
     def build_shares(self, build: Callable[..., Any], /, **named: Any) -> Any:
-        """See ``Session.build_shares``."""
-        return self.ft_session.build_shares(partial(with_shared_sources, build), **named)
+        """Build the dataloader of this group's virtual group. See ``Session.build_own_loader``."""
+        return self.ft_session.build_own_loader(partial(with_shared_sources, build), **named)
 
     def train_step(self, data_iterator: Iterator[Any]) -> None:
-        """See ``Session.train_step``. ``data_iterator`` is ignored, since the session provides the batches."""
+        """Let the session run one attempt at a step. It provides the batches, so ``data_iterator`` is ignored."""
         self.ft_session.train_step()
 
     def stock_train_step(self, batches: Iterator[Any]) -> None:
@@ -171,7 +110,7 @@ class FaultTolerantMixin(_Stock):
         return super().state_dict() | self.ft_session.state_dict()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Inverse of ``state_dict``."""
+        """Load torchtitan's ``train_state`` and the session's entries."""
         super().load_state_dict(state_dict)
         self.ft_session.load_state_dict(state_dict)
 
@@ -179,6 +118,69 @@ class FaultTolerantMixin(_Stock):
         """Leave the run gracefully, then close torchtitan's own components."""
         self.ft_session.close()
         super().close()
+
+    # --- where the versions differ -----------------------------------------------------------------------------------
+
+    @abstractmethod
+    def lower_timeouts(self) -> None:
+        """Apply torchtitan's training timeout to the group's collectives after the first step, if the stock loop will not."""
+        ...
+
+    @abstractmethod
+    def tokens_of(self, labels: torch.Tensor) -> int:
+        """Return how much one batch adds to torchtitan's ``ntokens_seen``."""
+        ...
+
+    @property
+    @abstractmethod
+    def training_config(self) -> Any:
+        """The ``training`` table of torchtitan's config."""
+        ...
+
+    # --- for subclasses ----------------------------------------------------------------------------------------------
+
+    def connect(self) -> Manager:
+        """Create the Manager."""
+        return connect(self.plugin)
+
+    @property
+    def manager(self) -> Manager:
+        """The Manager of this rank. Available once training has started."""
+        return self.ft_session.manager
+
+    @property
+    def share(self) -> VirtualGroup:
+        """The virtual ranks whose data this group reads."""
+        return self.ft_session.virtual_group
+
+    @property
+    def reader(self) -> VirtualGroupReader:
+        """The reader of this group's data."""
+        return self.ft_session.reader
+
+    @property
+    def batches(self) -> CommittedBatches:
+        """The batches of this group's data."""
+        return self.reader.batches
+
+    @property
+    def losses(self) -> list[torch.Tensor]:
+        """The losses of the current step's micro-batches."""
+        return self.ft_session.context.losses
+
+    @property
+    def batches_per_step(self) -> int:
+        """The number of batches that one rank reads per step."""
+        return self.ft_session.context.batches_per_step
+
+    @property
+    def position_name(self) -> str:
+        """The name under which the Manager stores the position of this group's data."""
+        return self.reader.name
+
+    def tokens_given(self) -> int:
+        """Return the tokens of the current step's batches."""
+        return self.ft_session.context.tokens_of(self.batches.given)
 
 
 class _Port(StockPort):
@@ -206,7 +208,9 @@ class _Port(StockPort):
         self.pipeline_batches = getattr(trainer, "num_pipeline_parallel_microbatches", 1)
         labels = torch.empty(training.local_batch_size, training.seq_len, device="meta")
         self.micro_batch_tokens = trainer.tokens_of(labels)
-        self.token_copies = trainer.tokens_of(torch.empty(dims.cp)) * dims.tp * dims.pp
+        # This is 1 if the version divides its count among the context-parallel ranks, and otherwise their number.
+        context_copies = trainer.tokens_of(torch.empty(dims.cp))
+        self.token_copies = context_copies * dims.tp * dims.pp
 
     @property
     def completed_steps(self) -> int:
@@ -235,10 +239,12 @@ class _Port(StockPort):
         """Do nothing, because these loaders have only worker processes, which their reader ends."""
 
     def tokens_of(self, batch: Any) -> int:
-        return self._trainer.tokens_of(batch[1])
+        labels = batch[1]
+        return self._trainer.tokens_of(labels)
 
     def token_counts_of(self, batch: Any) -> torch.Tensor:
-        return (batch[1] != IGNORE_INDEX).sum().reshape(1)
+        labels = batch[1]
+        return (labels != IGNORE_INDEX).sum().reshape(1)
 
     def run_step(self, step: int, batches: Iterator[Any]) -> None:
         self._trainer.step = step
@@ -264,14 +270,15 @@ class _Port(StockPort):
         return ""
 
     def warm_up(self, batch: Batch) -> None:
-        """Bypass the ``forward_backward_step`` of subclasses, which may expect a Manager."""
+        """Run a step without the ``forward_backward_step`` of subclasses, which may expect a Manager."""
         with replaced(self._trainer, forward_backward_step=self._trainer.compute_micro_batch):
             super().warm_up(batch)
 
     def gradients_change_late(self) -> bool:
-        """torch's DDP, which 0.2 uses for plain data parallelism, averages within the group at the end of the backward.
+        """Return True under torch's DDP, or if a user's trainer overrides ``forward_backward_step``.
 
-        A user's own ``forward_backward_step`` may do anything after the backward.
+        DDP, which 0.2 uses for plain data parallelism, averages within the group at the end of the backward. A user's
+        method may do anything after the backward.
         """
         kinds = type(self._trainer).__mro__
         owners = [kind.__module__ for kind in kinds if "forward_backward_step" in vars(kind)]
@@ -279,7 +286,10 @@ class _Port(StockPort):
         return foreign or any(isinstance(part, DDP) for part in self.model_parts)
 
     def intercept(self, events: Events) -> None:
-        """The trainer calls ``checkpointer.load`` before its first step, even if checkpoints are disabled."""
+        """Redirect the trainer's calls, and join the run in ``checkpointer.load``.
+
+        The trainer calls that before its first step, even if checkpoints are disabled.
+        """
         super().intercept(events)
 
         def load_then_join(step: int = -1) -> bool:
@@ -304,11 +314,11 @@ class LoaderState:
         # torchtitan's class only pickles torchdata's state, and pickles are never sent over the network (P9).
         self.is_pickled = type(loader).state_dict is ParallelAwareDataloader.state_dict
         self._class: Any = StatefulDataLoader if self.is_pickled else type(loader)
-        self._taken = False
+        self._was_read = False
 
     def state_dict(self) -> dict[str, Any]:
-        first = not self._taken
-        self._taken = True
+        first = not self._was_read
+        self._was_read = True
         # The first call creates an iterator, which draws a seed.
         with torch.random.fork_rng(devices=[], enabled=first):
             return self._class.state_dict(self._loader)

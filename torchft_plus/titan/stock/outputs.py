@@ -86,7 +86,8 @@ def job_profiler(
     def start(step: int) -> Generator[Any]:
         with ExitStack() as stack:
             stack.callback(link_new_entries)  # A profiler may also write when it ends.
-            with session.context.loaders.identity(session.share):  # A profiler reads its rank when it starts.
+            # A profiler reads its rank when it starts.
+            with session.context.loaders.identity(session.virtual_group):
                 stock = stack.enter_context(build_in_job(global_step=step))
             for name in _folders_in(config):
                 if earlier := _lead_to_job(session.plugin, base_folder, name):
@@ -97,7 +98,10 @@ def job_profiler(
 
 
 def _discard_trace(profiler: Any) -> None:
-    """torch's profiler is the object itself in 0.2, its attribute in 0.3 and 0.4, and within its ``trace`` in 0.5."""
+    """Keep a profiler from writing its trace.
+
+    torch's profiler is the object itself in 0.2, its attribute in 0.3 and 0.4, and within its ``trace`` in 0.5.
+    """
     trace = getattr(profiler, "trace", None)
     for one in (profiler, getattr(profiler, "torch_profiler", None), getattr(trace, "_torch_profiler", None)):
         if isinstance(one, torch.profiler.profile):

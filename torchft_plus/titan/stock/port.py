@@ -52,7 +52,9 @@ class StockPort(TrainerPort):
         self._optim = optim
         self._training = training
         self._checkpointer = checkpointer
-        self.device, self.model_parts, self.loader = engine.device, engine.model_parts, trainer.dataloader
+        self.device = engine.device
+        self.model_parts = engine.model_parts
+        self.loader = trainer.dataloader
         self.optimizers = optim.optimizers
         self.schedulers = optim.lr_schedulers
         self.layout = Layout(
@@ -101,15 +103,17 @@ class StockPort(TrainerPort):
         ):
             self.run_step(1, itertools.repeat(batch))
         self._optim.optimizers.zero_grad(set_to_none=True)
-        self.completed_steps = self.tokens = 0
+        self.completed_steps = 0
+        self.tokens = 0
 
     def set_schedule_step(self, steps: int) -> None:
-        """torchtitan's schedules are functions of the step (``LambdaLR``)."""
+        """Move the schedulers to ``steps`` at once, which works because they are functions of the step (``LambdaLR``)."""
         for scheduler in self._optim.lr_schedulers.schedulers:
             scheduler.last_epoch = steps
             scheduler._step_count = steps + 1
             pairs = zip(scheduler.base_lrs, scheduler.lr_lambdas, strict=True)
-            scheduler._last_lr = rates = [base * factor(steps) for base, factor in pairs]
+            rates = [base * factor(steps) for base, factor in pairs]
+            scheduler._last_lr = rates
             for group, rate in zip(scheduler.optimizer.param_groups, rates, strict=True):
                 if isinstance(group["lr"], torch.Tensor):
                     group["lr"].fill_(rate)
@@ -126,7 +130,10 @@ class StockPort(TrainerPort):
         self._trainer.metrics_processor.ntokens_since_last_log += tokens
 
     def intercept(self, events: Events) -> None:
-        """Instances are patched rather than classes, so no other code is affected."""
+        """Redirect the optimizers, schedulers, checkpointer, log and validator to ``events``.
+
+        Instances are patched rather than classes, so no other code is affected.
+        """
         optimizers = self._optim.optimizers
         schedulers = self._optim.lr_schedulers
         update = self._update(optimizers.step)
@@ -153,12 +160,15 @@ class StockPort(TrainerPort):
         return step_optimizers
 
     def register_state(self, manager: Manager) -> None:
-        for owner in {id(part): part for part in (self._trainer, self._engine)}.values():
+        owners = [self._trainer]
+        if self._engine is not self._trainer:
+            owners.append(self._engine)
+        for owner in owners:
             if hasattr(owner, "register_shared_state"):  # A user's subclass may have its own state.
                 owner.register_shared_state(manager.state)
 
     def release_graphs(self) -> None:
-        """The garbage collector cannot traverse the graphs that an interrupted pipeline holds."""
+        """Free the graphs that an interrupted pipeline holds, because the garbage collector cannot traverse them."""
         if (schedule := getattr(self._engine, "pp_schedule", None)) is None:
             return
         for part in self._engine.model_parts:
@@ -177,14 +187,16 @@ def committed_log(log: Callable[..., None], processor: Any, events: Events) -> C
     ) -> None:
         own_loss = float(global_avg_loss)
         own_largest = float(global_max_loss)
+        grad_norm = rest[0] if rest else named.get("grad_norm", 0.0)
         # torchtitan was given zero for each rank's loss that is not finite. Only the group's norm still shows that.
-        if math.isnan(rest[0] if rest else named.get("grad_norm", 0.0)):
+        if math.isnan(grad_norm):
             own_loss = math.nan
         if (values := events.values_to_log(own_loss)) is None:
             return
         loss = values.pop(MEAN_LOSS)
         # With context parallelism, torchtitan's own maximum can be below its mean.
-        largest = values.pop(MAX_LOSS, own_largest if loss == own_loss else max(loss, own_largest))
+        fallback = own_largest if loss == own_loss else max(loss, own_largest)
+        largest = values.pop(MAX_LOSS, fallback)
         # torchtitan divides by the number of batches read since the last log, which may be zero.
         if not processor.data_loading_times:
             processor.data_loading_times.append(0.0)

@@ -116,7 +116,10 @@ class DividedValidator:
         validator.validate = partial(self._validate, validator.validate)
 
     def _can_build_loaders(self, is_subclass: bool) -> bool:
-        """In 0.2 the validator holds a finished loader, which a user may have replaced. Later ones hold its config."""
+        """Return whether a loader like the validator's can be built for another virtual group.
+
+        In 0.2 the validator holds a finished loader, which a user may have replaced. Later ones hold its config.
+        """
         if not self._is_0_2:
             return True
         if is_subclass:

@@ -45,7 +45,7 @@ class SavedHead:
     norms: Mapping[str, Any] = field(default_factory=dict[str, Any])
     """The history of gradient norms."""
     run: str = ""
-    """The launch that wrote it, if that has an ``exclude_from_loading``."""
+    """The name of the launch that wrote the checkpoint. Empty unless that launch has an ``exclude_from_loading``."""
     virtual_groups: int = 0
     """Number of virtual groups that the virtual ranks formed. Release 0.6.0 and earlier did not store it."""
     run_values: RunValues = field(default_factory=dict[str, int])
@@ -89,24 +89,26 @@ class SavedHead:
 
     def to_text(self) -> str:
         """Serialize to one line of JSON, which a torch checkpoint stores under a single key whatever its fields are."""
-        return json.dumps(
-            {
-                "format_version": FORMAT,
-                "step": self.step,
-                "quorum_id": self.quorum_id,
-                "shares": self.virtual_ranks,
-                "positions": encode_positions(self.positions, self.run_values),
-                "steps_per_commit": self.steps_per_commit,
-                "metrics": dict(self.metrics),
-                **({"norms": dict(self.norms)} if self.norms else {}),
-                **({"run": self.run} if self.run else {}),
-                **({"virtual_groups": self.virtual_groups} if self.virtual_groups else {}),
-            }
-        )
+        value: dict[str, Any] = {
+            "format_version": FORMAT,
+            "step": self.step,
+            "quorum_id": self.quorum_id,
+            "shares": self.virtual_ranks,  # The stored format's name for them.
+            "positions": encode_positions(self.positions, self.run_values),
+            "steps_per_commit": self.steps_per_commit,
+            "metrics": dict(self.metrics),
+        }
+        if self.norms:
+            value["norms"] = dict(self.norms)
+        if self.run:
+            value["run"] = self.run
+        if self.virtual_groups:
+            value["virtual_groups"] = self.virtual_groups
+        return json.dumps(value)
 
     @classmethod
     def from_text(cls, text: str) -> SavedHead:
-        """Inverse of ``to_text``.
+        """Parse a result of ``to_text``.
 
         Raises:
             FormatError: A newer release wrote ``text``.
@@ -116,16 +118,16 @@ class SavedHead:
         stored = {str(name): int(count) for name, count in value["positions"].items()}
         positions, run_values = decode_positions(stored)
         return cls(
-            int(value["step"]),
-            int(value["quorum_id"]),
-            int(value["shares"]),
-            positions,
-            int(value.get("steps_per_commit", 1)),
-            value.get("metrics", {}),
-            value.get("norms", {}),
-            value.get("run", ""),
-            int(value.get("virtual_groups", 0)),
-            run_values,
+            step=int(value["step"]),
+            quorum_id=int(value["quorum_id"]),
+            virtual_ranks=int(value["shares"]),
+            positions=positions,
+            steps_per_commit=int(value.get("steps_per_commit", 1)),
+            metrics=value.get("metrics", {}),
+            norms=value.get("norms", {}),
+            run=value.get("run", ""),
+            virtual_groups=int(value.get("virtual_groups", 0)),
+            run_values=run_values,
         )
 
 
@@ -140,12 +142,14 @@ class CommittedCheckpoints:
     def __init__(self, port: CheckpointPort | None, data_only: Stateful | None = None) -> None:
         self._data_only = data_only
         self.excluded: Sequence[str] = ()
-        """The entries that the running load leaves out."""
+        """The entries that the running or the last load leaves out."""
         self._port = port
-        self._noted = False
+        self._has_train_state = False
+        """Whether the running save has read ``train_state``. A save of only the weights does not."""
         self.expects_head = True
-        """Whether the trainer's ``state_dict`` should request our entry from the checkpoint."""
+        """Whether the trainer's ``state_dict`` includes ``KEY``. False only within a load whose checkpoint lacks it."""
         self.expects_readers = True
+        """The same for the ranks' ``READERS`` entries."""
         self.outer: OuterState | None = None
         """The additional state that a DiLoCo or LocalSGD run saves."""
 
@@ -155,30 +159,12 @@ class CommittedCheckpoints:
         if self._port is not None:
             self._port.set_entry(OUTER, outer)
 
-    def save(self, step: int, last_step: bool) -> bool:
-        """Write a checkpoint if one is due. Return whether training can resume from it.
-
-        With DiLoCo or LocalSGD, its model has the global parameters.
-        """
-        self._noted = False
-        if self._port is None:
-            return False
-        fragments = [] if self.outer is None else self.outer.fragments
-        moved = [fragment for fragment in fragments if not fragment.is_global]
-        with ExitStack() as stack:
-            for fragment in moved:
-                stack.enter_context(fragment.global_in_model())
-            self._port.save(step, last_step)
-            if moved:
-                self._port.wait_for_staging()
-        return self._noted
-
-    def note_saved(self) -> None:
-        """Record that ``train_state`` was read, which means that training can resume from this checkpoint."""
-        self._noted = True
-
     def load(self, step: int, excluded: Sequence[str] = ()) -> bool:
-        """Load the checkpoint of ``step``, and return whether there was one. It may be the stock trainer's."""
+        """Load the checkpoint of ``step``, and return whether there was one.
+
+        It may lack some of our entries, as the stock trainer's does. torch cannot load optional keys, so the load is
+        repeated without each entry that it reports as missing.
+        """
         self.excluded = excluded
         if self._port is None:
             return False
@@ -200,5 +186,29 @@ class CommittedCheckpoints:
                     else:
                         raise
         finally:
-            self.expects_head = self.expects_readers = True
+            self.expects_head = True
+            self.expects_readers = True
             self._port.set_entry(OUTER, self.outer)
+
+    def save(self, step: int, last_step: bool) -> bool:
+        """Write a checkpoint if one is due. Return whether training can resume from it.
+
+        With DiLoCo or LocalSGD, its model has the global parameters.
+        """
+        self._has_train_state = False
+        if self._port is None:
+            return False
+        fragments = [] if self.outer is None else self.outer.fragments
+        moved = [fragment for fragment in fragments if not fragment.is_global]
+        with ExitStack() as stack:
+            for fragment in moved:
+                stack.enter_context(fragment.global_in_model())
+            self._port.save(step, last_step)
+            if moved:
+                # An asynchronous save must have copied the global parameters before the model gets its own back.
+                self._port.wait_for_staging()
+        return self._has_train_state
+
+    def note_saved(self) -> None:
+        """Record that ``train_state`` was read, which means that training can resume from this checkpoint."""
+        self._has_train_state = True

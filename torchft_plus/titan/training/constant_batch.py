@@ -47,7 +47,7 @@ from torchft_plus.titan.training.step_mode import GradientSteps
 logger = get_logger("titan.training.constant_batch")
 
 _IDLE_READERS = 2
-"""So many further readers stay open after their last use, because the same group often fails again."""
+"""The number of further readers that stay open after their last use, because the same group often fails again."""
 
 
 class ConstantSteps(GradientSteps):
@@ -56,18 +56,26 @@ class ConstantSteps(GradientSteps):
     def __init__(self, context: Context, reader: VirtualGroupReader) -> None:
         super().__init__(context, reader)
         port = context.port
-        self._full_micro_batches = self._options.virtual_groups or self.virtual_groups
         if port.has_global_batch:
             self._full_micro_batches = port.accumulation_steps
-        port.accumulation_steps = 1
-        groups = context.plugin.batch_groups if port.has_global_batch else self._full_micro_batches
+            groups = context.plugin.batch_groups
+        else:
+            self._full_micro_batches = self._options.virtual_groups or self.virtual_groups
+            groups = self._full_micro_batches
+        port.accumulation_steps = 1  # The stock step only gets placeholders, and the runner accumulates.
+        # A checkpoint or the other groups may still replace this number: see ``follow_checkpoint`` and ``_start_step``.
         self.virtual_groups = virtual_groups_of_new_run(self._options, self._full_micro_batches, groups)
         self._readers = VirtualGroupReaders(context, lambda: self.virtual_groups, reader)
+        self._runner: ConstantBatchRunner[list[Batch]]
+        """Built by ``join``."""
+        self._plan: StepPlan
+        """The plan of the running attempt, set by ``start``."""
         self._counts: dict[int, torch.Tensor] = {}
         """The token counts of the micro-batches that are computed next, by their ``id``."""
         self._placeholder: Batch | None = None
+        """A copy of one real batch, which the stock step gets in every step. None until the first is needed."""
         self._placeholder_contents: Contents | None = None
-        """None once a change has been reported."""
+        """What the placeholder held when it was copied. None before that, and once a change has been reported."""
         self._changes_are_noted = False
         """Whether the running step has recorded what the trainer has done to its dataloader."""
         self._audited: dict[VirtualGroup, list[Batch]] = {}
@@ -78,15 +86,12 @@ class ConstantSteps(GradientSteps):
             self._full_micro_batches,
         )
 
-    # --- before the first step ---
+    # --- before the first step ----------------------------------------------------------------------------------------
 
     def follow_checkpoint(self, virtual_groups: int) -> None:
-        """See ``StepMode``."""
-        if (
-            virtual_groups
-            and not self._full_micro_batches % virtual_groups
-            and not self._options.virtual_groups
-        ):
+        """Adopt a checkpoint's number of virtual groups, unless the configuration sets one."""
+        divides_step = virtual_groups != 0 and self._full_micro_batches % virtual_groups == 0
+        if divides_step and not self._options.virtual_groups:
             self.virtual_groups = virtual_groups
 
     @property
@@ -95,6 +100,7 @@ class ConstantSteps(GradientSteps):
         return self._full_micro_batches // self.virtual_groups * self._context.batches_per_step
 
     def _join_data(self) -> None:
+        """Register the readers, declare the settings that all groups must agree on, and build the runner."""
         context = self._context
         if text := self._options.unread_micro_batches(self._full_micro_batches, context.virtual_group.size):
             self._warn(text)
@@ -106,6 +112,14 @@ class ConstantSteps(GradientSteps):
         terms.add({"the number of tokens in a rank's micro-batch": self._port.micro_batch_tokens})
         terms.add_end("the number of steps", self._port.total_steps)
         job_of(context.manager).parts.add(terms)
+        self._warn_of_ineffective_settings()
+        if self._options.audit_every:
+            source = VirtualGroup(0, self.virtual_groups)
+            self._audited[source] = self._read_beginning(source)
+        self._runner = self._build_runner()
+
+    def _warn_of_ineffective_settings(self) -> None:
+        context = self._context
         if self._port.loader is not context.loaders.own:
             self._reserve(
                 "the trainer has replaced its dataloader",
@@ -117,10 +131,6 @@ class ConstantSteps(GradientSteps):
                 "parallelism.fsdp_defer_gradient_reduction has no effect, because exact_sums needs the gradient of each"
                 " micro-batch: remove one of the two"
             )
-        if self._options.audit_every:
-            source = VirtualGroup(0, self.virtual_groups)
-            self._audited[source] = self._read_beginning(source)
-        self._runner = self._build_runner()
 
     def _build_runner(self) -> ConstantBatchRunner[list[Batch]]:
         context = self._context
@@ -138,12 +148,14 @@ class ConstantSteps(GradientSteps):
             model_seed_rank=seeds.index(script_seed()),
         )
 
-    # --- a step begins, and the trainer gets placeholders ---
+    # --- a step begins, and the trainer gets placeholders -------------------------------------------------------------
 
     def _start_step(self) -> StepPlan:
+        """Start the Manager's step, and keep the readers of the virtual groups that it assigns to this group."""
         manager = self._context.manager
         self._changes_are_noted = False
         self._plan = manager.start_step()
+        # A joiner receives the run's number with the state, and it may differ from the expected one.
         self.virtual_groups = job_of(manager).record.get(VIRTUAL_GROUPS) or self.virtual_groups
         needed = self._runner.begin_step(self._plan, self.virtual_groups)
         self._readers.step_begins(needed)
@@ -152,7 +164,7 @@ class ConstantSteps(GradientSteps):
         return self._plan
 
     def placeholders(self) -> Iterator[Batch]:
-        """See ``StepMode``. The first is read only when the trainer asks for it, since it may change its loader before."""
+        """Yield the placeholder. It is read only when the trainer first asks, since it may change its loader before."""
         if self._placeholder is None:
             # A resumed run has read its data before, so an error may pass, and a restart is worth trying.
             is_new_run = self._context.step == 1
@@ -183,6 +195,7 @@ class ConstantSteps(GradientSteps):
         self._placeholder_contents = contents_of(self._placeholder)
 
     def _note_changes(self) -> None:
+        """Record what the trainer has done to its dataloader, at most once in an attempt."""
         if not self._changes_are_noted:
             self._changes_are_noted = True
             self._readers.note_changes()
@@ -197,7 +210,7 @@ class ConstantSteps(GradientSteps):
                 "it only gets placeholders, so the change has no effect. Make it in microbatch_generator or in the engine",
             )
 
-    # --- the real micro-batches are computed ---
+    # --- the real micro-batches are computed --------------------------------------------------------------------------
 
     def compute_and_vote(self) -> None:
         """Run the forward and the backward of this group's micro-batches, vote, and record the outcome."""
@@ -209,18 +222,21 @@ class ConstantSteps(GradientSteps):
         self._record_outcome(outcome)
 
     def _count_tokens(self, micro_batches: Sequence[list[Batch]]) -> float:
+        """Return the group's valid tokens in ``micro_batches``, and keep each one's counts for ``_forward_backward``."""
         counts = self._context.token_counts(micro_batches)
         self._counts = dict(zip(map(id, micro_batches), counts, strict=True))
-        return float(counts[:, 0].sum())
+        valid_tokens = counts[:, 0]
+        return float(valid_tokens.sum())
 
     def _forward_backward(self, micro_batch: MicroBatch[list[Batch]]) -> torch.Tensor:
+        """Accumulate the gradient of one micro-batch, and return this rank's part of its loss."""
         batches = micro_batch.data
         virtual_group = micro_batch.virtual_group
         counts = self._counts[id(batches)]
         with self._context.computing():
             loss = self._port.accumulate(batches, counts, micro_batch.divisor, micro_batch.more_follow)
         self._losses.add_loss(virtual_group, loss, micro_batch.divisor)
-        if virtual_group is not None:
+        if virtual_group is not None:  # Otherwise the micro-batch does not count in the step.
             self._losses.add_batches(virtual_group, batches)
         return loss * self._port.layout.loss_share
 
@@ -228,7 +244,10 @@ class ConstantSteps(GradientSteps):
         return [batch for micro_batch in self._runner.counted for batch in micro_batch]
 
     def _audit_batch(self) -> list[Batch]:
-        """Without regular audits, only an update needs one. It is then read within that step, and not kept."""
+        """Return the micro-batch that an audit computes: the first one of virtual group 0.
+
+        Without regular audits, only an update needs one. It is then read within that step, and not kept.
+        """
         source = VirtualGroup(0, self.virtual_groups)
         if source in self._audited:
             return self._audited[source]
@@ -246,18 +265,20 @@ class ConstantSteps(GradientSteps):
                 reader.batches.seek(0)
                 return reader.batches.prefetch(context.batches_per_step)
 
-    # --- after the vote ---
+    # --- after the vote -----------------------------------------------------------------------------------------------
 
     def mean_loss(self, own: float) -> float:
         """Return the mean over all tokens of the step, or NaN if it was skipped. ``own`` is only the placeholder's zero."""
         outcome = self._outcome
-        return outcome.scalars["loss_sum"] / outcome.total_weight if outcome and outcome.applied else math.nan
+        if outcome is None or not outcome.applied:
+            return math.nan
+        return outcome.scalars["loss_sum"] / outcome.total_weight
 
     def close(self) -> None:
         """See ``StepMode``."""
         self._readers.close()
 
-    # --- warnings ---
+    # --- warnings -----------------------------------------------------------------------------------------------------
 
     def _warn(self, text: str) -> None:
         if dist.get_rank() == 0:
@@ -265,6 +286,7 @@ class ConstantSteps(GradientSteps):
             self._context.warn(text)
 
     def _reserve(self, cause: str, effect: str) -> None:
+        """Warn, and give the verdict a reservation, because the trainer does something that has no effect."""
         text = f'{cause}, but with batch = "constant" {effect}'
         logger.warning("%s", text)
         self._context.warn(
@@ -294,11 +316,12 @@ class VirtualGroupReaders(BatchReader[list[Batch]]):
         self._virtual_groups = virtual_groups
         self._own = own
         self._own_is_retired = False
+        """Set for good once the trainer's loader must not be read. A further loader then reads its virtual group."""
         self.reservations = DataReservations(self._emit, context.port.loader)
         self._open: dict[int, VirtualGroupReader] = {}
-        """The open readers by virtual group, the newest last."""
+        """The open readers by virtual group, the newest last. The helper thread changes it too, in ``open_ahead``."""
         self._used: dict[int, VirtualGroupReader] = {}
-        """Those that the running step has read from."""
+        """The readers that the running step has read from. Their states travel with its commit."""
         self._opening: tuple[int, ...] = ()
         """The virtual group that the helper thread is opening, if any."""
         self.handover_expected = False
@@ -307,7 +330,7 @@ class VirtualGroupReaders(BatchReader[list[Batch]]):
     def _emit(self, kind: str, **named: Any) -> None:
         self._context.manager.events.emit(kind, **named)
 
-    # --- a step ---
+    # --- a step -------------------------------------------------------------------------------------------------------
 
     def step_begins(self, virtual_groups: Collection[int]) -> None:
         """Close the readers of the virtual groups that are not in ``virtual_groups``, except for the newest few without workers."""
@@ -326,7 +349,7 @@ class VirtualGroupReaders(BatchReader[list[Batch]]):
         changes.batch_read(position - 1)
 
     def needs_seed(self, virtual_group: int) -> bool:
-        """See ``BatchReader``. The trainer's own dataloader sees the global generators as it does in the stock job."""
+        """Return False for the trainer's own dataloader, which sees the global generators as it does in the stock job."""
         return not self._is_own(virtual_group)
 
     def prepare(self, virtual_group: int, position: int, may_be_own: bool = True) -> None:
@@ -345,9 +368,10 @@ class VirtualGroupReaders(BatchReader[list[Batch]]):
             raise
 
     def load(self, virtual_group: int, position: int, micro_batches: int) -> list[list[Batch]]:
-        """See ``BatchReader``."""
+        """Read ``micro_batches`` micro-batches of ``virtual_group``, from ``position`` on."""
         reader = self._reader(virtual_group)
         self._used[virtual_group] = reader
+        # If the read continues after the batches of the last one, those are not needed again.
         if position == reader.batches.position:
             reader.batches.commit()
         reader.seek(position)
@@ -365,12 +389,12 @@ class VirtualGroupReaders(BatchReader[list[Batch]]):
         )
 
     def plan_seek(self) -> Callable[[], None] | None:
-        """See ``Reader``. A joiner does not know its virtual groups before it is in sync."""
+        """Return None, because a joiner does not know its virtual groups before it is in sync."""
 
-    # --- opening and closing ---
+    # --- opening and closing ------------------------------------------------------------------------------------------
 
     def open_ahead(self, virtual_group: int, position: int) -> None:
-        """See ``BatchReader``. Called on a helper thread."""
+        """Open a further loader at ``position``, before a step needs it. Called on a helper thread."""
         self._opening = (virtual_group,)
         try:
             # The trainer may change its own loader at any time, so this thread never reads that.
@@ -381,12 +405,10 @@ class VirtualGroupReaders(BatchReader[list[Batch]]):
             self._opening = ()
 
     def _reader(self, virtual_group: int, may_be_own: bool = True) -> VirtualGroupReader:
+        """Return the reader of ``virtual_group``, and open it if necessary."""
         if virtual_group not in self._open:
-            reader = (
-                self._own
-                if may_be_own and self._is_own(virtual_group)
-                else self._further_reader(virtual_group)
-            )
+            uses_own = may_be_own and self._is_own(virtual_group)
+            reader = self._own if uses_own else self._further_reader(virtual_group)
             reader.reservations = self.reservations
             self._open[virtual_group] = reader
         return self._open[virtual_group]
@@ -401,10 +423,11 @@ class VirtualGroupReaders(BatchReader[list[Batch]]):
         """Return whether ``virtual_group`` is read from the trainer's own dataloader."""
         if virtual_group in self._open:
             return self._open[virtual_group] is self._own
-        return (
+        # The trainer's loader was built for the expected number of virtual groups, which may not be the run's.
+        is_same_part = (
             VirtualGroup(virtual_group, self._virtual_groups()) == self._context.loaders.virtual_group
-            and not self._own_is_retired
         )
+        return is_same_part and not self._own_is_retired
 
     def retire_own(self) -> None:
         """Use a further dataloader instead of the trainer's own, which must not be open."""
@@ -415,6 +438,7 @@ class VirtualGroupReaders(BatchReader[list[Batch]]):
         self._close_others(self._opening, kept=0)
 
     def _close_others(self, virtual_groups: Collection[int], kept: int) -> None:
+        """Close the further readers outside ``virtual_groups``, except for the newest ``kept`` without workers."""
         readers = self._open.copy()  # The helper thread may add one.
         idle = [
             virtual_group

@@ -1,8 +1,8 @@
 """The batches that a replica group trains on, in order, each committed once.
 
-A group reads the virtual group that matches its index, regardless of which other groups are present. The *position* of a
-virtual group is its number of committed batches. Every group tracks the positions of all virtual groups, so a restarted group
-resumes at its previous incarnation's last commit.
+The data is split among *virtual groups*. With an elastic batch, a group reads the one that matches its index, regardless
+of which other groups are present. The *position* of a virtual group is its number of committed batches. Every group tracks
+all positions, so a restarted group resumes at its previous incarnation's last commit.
 """
 
 from __future__ import annotations
@@ -15,20 +15,6 @@ from typing import Any
 Batch = object
 """One item of torchtitan's dataloader. Only the adapter looks inside."""
 _LAG = " (lag)"
-
-
-def lag_of(name: str, reader_states: Mapping[str, Sequence[Any]]) -> int:
-    """Return by how many batches this rank's loader is behind the position of the virtual group ``name``.
-
-    A virtual rank has a lag if a resumed run has put it into one virtual group with others that had read more. The lag
-    stays the same during a launch. It is stored among the rank's reader states, so joiners and checkpoints get it.
-    """
-    return int(reader_states[name + _LAG][1]) if name + _LAG in reader_states else 0
-
-
-def lag_entry(name: str, lag: int) -> dict[str, list[Any]]:
-    """Inverse of ``lag_of``."""
-    return {name + _LAG: [0, str(lag)]}
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,9 +64,13 @@ class CommittedBatches:
         self._load = load
         self._prepare = prepare
         self._batches: Iterator[Batch] | None = None
+        """Yields the batches that follow ``_held``. None before the first ``seek``."""
         self._held: list[Batch] = []
+        """The batches that were read but are not committed. The first one is at the position ``committed``."""
         self._sample: Batch | None = None
+        """The batch that was read last. It survives commits and seeks, and serves as the placeholder."""
         self._given = 0
+        """How many batches the running attempt has taken. ``step`` and ``commit`` reset it, but ``seek`` does not."""
         self.committed = 0
         """The number of committed batches of this virtual group. The next step starts there."""
 
@@ -112,6 +102,7 @@ class CommittedBatches:
         return self._held[:count]
 
     def _fill(self, count: int) -> None:
+        """Read until ``count`` uncommitted batches are held."""
         assert self._batches is not None, "seek must be called first"
         while len(self._held) < count:
             self._sample = next(self._batches)
@@ -142,3 +133,20 @@ class CommittedBatches:
         self.committed += self._given
         del self._held[: self._given]
         self._given = 0
+
+
+def lag_of(name: str, reader_states: Mapping[str, Sequence[Any]]) -> int:
+    """Return by how many batches this rank's loader is behind the position of the virtual group ``name``.
+
+    A virtual rank has a lag if a resumed run has put it into one virtual group with others that had read more. The lag
+    stays the same during a launch. It is stored among the rank's reader states, so joiners and checkpoints get it.
+    """
+    if name + _LAG not in reader_states:
+        return 0
+    text = reader_states[name + _LAG][1]  # A reader state is a position and a text.
+    return int(text)
+
+
+def lag_entry(name: str, lag: int) -> dict[str, list[Any]]:
+    """Return the reader state from which ``lag_of`` reads ``lag``."""
+    return {name + _LAG: [0, str(lag)]}

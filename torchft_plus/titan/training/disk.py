@@ -50,6 +50,7 @@ from torchft_plus.titan.training.step_folder import ASIDE, StepFolder, Steps
 logger = get_logger("titan.training.disk")
 
 _MAX_TRIES = 100
+"""A load falls back over at most this many checkpoints."""
 
 
 class Disk(StepObserver):
@@ -70,14 +71,19 @@ class Disk(StepObserver):
         self._checkpoints = checkpoints
         self._settings = settings
         self._made_keeper: FolderKeeper | None = None
+        """Made by the first call of ``_keeper`` that needs one, so never on other ranks than 0."""
         self._loaded_commit: int | None = None
-        """The step of the Manager's head when it joined, until its first commit."""
+        """The step of the Manager's head when it joined. None before that, and after its first commit."""
         self._table = context.plugin.checkpoint_table
+        """The name of the checkpoint settings in this version of torchtitan, for messages."""
         self._has_staged = False
+        """Whether this process has finished the copy for an asynchronous save, and so has pinned its memory."""
         self.warnings: list[str] = []
         """Warnings from loading, kept until the event log exists."""
         self._unusable: list[str] = []
+        """The damaged checkpoints that the load has skipped, kept until the event log exists. Empty except on rank 0."""
         self._folder_has_run = False
+        """Whether the load has found checkpoints of a trained model in a folder that this job would write to."""
         self.source: str | None = None
         """The checkpoint that is being loaded, or was loaded last."""
         # It needs no peers, because the session does not call ``load`` if they hold the state.
@@ -90,73 +96,10 @@ class Disk(StepObserver):
         )
         self._run_checkpoints = RunCheckpoints(group)
 
-    # --- the folder's owner ------------------------------------------------------------------------------------------
-
-    def _keeper(self) -> FolderKeeper | None:
-        """Return None on other ranks than 0, and in a job that cannot save."""
-        port = self._context.port.checkpoints
-        if port is None or port.load_only or dist.get_rank() or (is_verifying() and "://" in port.folder):
-            return None
-        if self._made_keeper is None:
-            self._made_keeper = FolderKeeper(port, self._settings(), self._report_loss)
-        return self._made_keeper
-
-    def _acquire_folder(self) -> None:
-        """Raise ConfigError on all ranks if another launch writes the folder."""
-
-        def refusal() -> str:
-            try:
-                if (keeper := self._keeper()) is not None:
-                    keeper.owner.acquire()
-            except FolderInUse as error:
-                reason = f"{error} (dump_folder or {self._table}.folder)."
-                exit_report.report(exit_status.REFUSED, reason, Refusal.FOLDER_IN_USE)
-                return reason
-            return ""
-
-        if text := by_leader(refusal, self._context.port.device):
-            raise ConfigError(text)
-
-    def _report_loss(self, reason: str, cause: Refusal) -> None:
-        if self._context.joined is None:
-            exit_report.report(exit_status.REFUSED, reason, cause)
-        else:
-            job_of(self._context.manager).events.emit(
-                "fatal", reason=reason, status=exit_status.REFUSED, cause=cause.value
-            )
-
-    def joined(self) -> None:
-        """Call when the Manager has the loaded head. A group that has loaded nothing claims the folder now."""
-        self._loaded_commit = self._context.manager.head().step
-        job_of(self._context.manager).parts.add(self)
-        job_of(self._context.manager).parts.get(RehearsalGuard).folder_has_run = self._folder_has_run
-        for checkpoint in self._unusable:
-            self._context.manager.events.emit("unusable", checkpoint=checkpoint)
-        if (keeper := self._keeper()) is not None:
-            keeper.owner.start()
-
-    def step_finished(self, outcome: StepOutcome) -> None:
-        if self._loaded_commit is None or outcome.refused:
-            return
-        follows_load = outcome.head.step == self._loaded_commit + 1
-        self._loaded_commit = None
-        if self._made_keeper is not None:
-            self._made_keeper.first_commit(follows_load, self._context.manager.is_writer_group())
-
-    def release_folder(self, has_finished: bool) -> None:
-        """Call when the group's saves have ended."""
-        if self._made_keeper is None:
-            return
-        is_last_holder = False
-        if self._context.joined is not None:
-            role = job_of(self._context.manager).writer.role
-            is_last_holder = role.is_leaving and role.holds_state
-        self._made_keeper.close(whole_launch=has_finished or is_last_holder)
-
     # --- loading -----------------------------------------------------------------------------------------------------
 
     def begins_with(self, step: int) -> None:
-        """Call with ``load_step``, also in a group that loads nothing."""
+        """Record the checkpoint that the user has named. Call with ``load_step``, also in a group that loads nothing."""
         port = self._context.port.checkpoints
         if port is not None and step != -1 and dist.get_rank() == 0:
             self._run_checkpoints.begin_with(port.path_of(step))
@@ -183,45 +126,43 @@ class Disk(StepObserver):
                 exit_report.emit("unusable", checkpoint=checkpoint)
             raise
 
-    def _note_unusable(self, checkpoint: str) -> None:
-        if dist.get_rank() == 0:
-            self._unusable.append(without_password(checkpoint))
-
-    def _restore(self) -> None:
-        if dist.get_rank() == 0:
-            self.warnings.extend(restore_without_manager())
-
     def _load_newest(
         self, port: CheckpointPort, step: int, newer: list[str], listing: dict[str, Any]
     ) -> bool:
+        """Load the best checkpoint that is intact, and return whether there was one.
+
+        Args:
+            port: torchtitan's checkpoint manager.
+            step: The step that the user has named, or -1.
+            newer: The paths of this run's checkpoints that replace the named one.
+            listing: Rank 0's result of ``_listing``.
+        """
         if "problem" in listing:
             raise ConfigError(f"{listing['problem']}.")
         found = Steps(**listing["steps"])
-        self._folder_has_run = not port.load_only and any((*found.current, *found.discarded))
+        saved_steps = (*found.current, *found.discarded)
+        has_trained = any(saved_step != 0 for saved_step in saved_steps)  # Step 0 is a seed checkpoint.
+        self._folder_has_run = has_trained and not port.load_only
         self._refuse_if_missing(port, step, found, is_replaced=bool(newer), names=listing["names"])
-        if not (found.current or found.discarded) and (step == -1 or not port.is_export(step)):
-            return self._load_initial(port, step, is_folder_empty=not listing["names"])
-        steps = found.current[:_MAX_TRIES]
-        if step != -1:
-            steps = [*(int(path.rpartition("-")[2]) for path in newer), step]
-        # Do not fall back to a seed checkpoint: it holds only a model, and would leave the optimizer with parts of a
-        # damaged checkpoint.
-        steps = [saved_step for saved_step in steps if saved_step] or steps
+        if not saved_steps:
+            names_export = step != -1 and port.is_export(step)
+            if not names_export:
+                return self._load_initial(port, step, is_folder_empty=not listing["names"])
+        steps = _steps_to_try(step, newer, found)
         # The undisturbed job applies exclude_from_loading once, so a restart loads all of a checkpoint that the run has written.
-        whole: list[int] = []
+        loaded_whole: list[int] = []
         if port.excluded:
-            whole = by_leader(
+            loaded_whole = by_leader(
                 lambda: [at for at in steps if _is_of_this_run(port.path_of(at))], self._context.port.device
             )
 
         def load(saved_step: int) -> None:
-            self._load(
-                port, saved_step, () if saved_step in whole else port.excluded, saved_step in found.aside
-            )
+            excluded = () if saved_step in loaded_whole else port.excluded
+            self._load(port, saved_step, excluded, is_aside=saved_step in found.aside)
 
         try:
             base = newest_usable(
-                sorted(steps, key=lambda saved_step: saved_step not in whole),
+                sorted(steps, key=lambda saved_step: saved_step not in loaded_whole),
                 load,
                 self.warnings.append,
                 describe=port.path_of,
@@ -229,9 +170,28 @@ class Disk(StepObserver):
             )
         except NoUsableCheckpoint as error:
             raise ConfigError(f"{error}: restore one, or set another {self._table}.folder.") from error
-        if base is not None and (keeper := self._keeper()) is not None:
+        if base is None:
+            return True
+        if (keeper := self._keeper()) is not None:
             keeper.loaded(base, found)
         return True
+
+    def _refuse_if_missing(
+        self, port: CheckpointPort, step: int, found: Steps, is_replaced: bool, names: list[str]
+    ) -> None:
+        """Raise ConfigError if the checkpoint to start from is gone, but others exist."""
+        key = f"{self._table}.load_step"
+        if step == -1 and found.discarded and not found.current:
+            raise ConfigError(
+                f"{port.folder} has only checkpoints of a discarded history, up to step {found.discarded[0]}: select one"
+                f" with {key}, or set another {self._table}.folder."
+            )
+        exists = f"step-{step}" in names or step in found.aside
+        if step != -1 and found.current and not (exists or is_replaced):
+            raise ConfigError(
+                f"{key} is {step}, but {port.path_of(step)} does not exist, or has been pruned. To continue from the"
+                f" newest checkpoint, which is of step {found.current[0]}, remove that key."
+            )
 
     def _load_initial(self, port: CheckpointPort, step: int, is_folder_empty: bool) -> bool:
         """Leave the choice to torchtitan, in a folder without checkpoints."""
@@ -256,37 +216,24 @@ class Disk(StepObserver):
                 " Face's format."
             ) from error
 
-    def _refuse_if_missing(
-        self, port: CheckpointPort, step: int, found: Steps, is_replaced: bool, names: list[str]
-    ) -> None:
-        """Raise ConfigError if the checkpoint to start from is gone, but others exist."""
-        key = f"{self._table}.load_step"
-        if step == -1 and found.discarded and not found.current:
-            raise ConfigError(
-                f"{port.folder} has only checkpoints of a discarded history, up to step {found.discarded[0]}: select one"
-                f" with {key}, or set another {self._table}.folder."
-            )
-        exists = f"step-{step}" in names or step in found.aside
-        if step != -1 and found.current and not (exists or is_replaced):
-            raise ConfigError(
-                f"{key} is {step}, but {port.path_of(step)} does not exist, or has been pruned. To continue from the"
-                f" newest checkpoint, which is of step {found.current[0]}, remove that key."
-            )
-
     def _load(self, port: CheckpointPort, step: int, excluded: Sequence[str], is_aside: bool) -> None:
-        """torch raises a ``CheckpointException`` on all ranks of the group, so they need not compare their results."""
-        path = self.source = (
-            os.path.join(port.folder, ASIDE, f"step-{step}") if is_aside else port.path_of(step)
-        )
+        """Load one checkpoint. Raise ConfigError if it is intact, but does not fit this run.
+
+        torch raises a ``CheckpointException`` on all ranks of the group, so they need not compare their results.
+        """
+        path = os.path.join(port.folder, ASIDE, f"step-{step}") if is_aside else port.path_of(step)
+        self.source = path
         try:
             with port.reading(ASIDE) if is_aside else contextlib.nullcontext():
                 self._checkpoints.load(step, excluded)
         except FormatError as error:
             raise ConfigError(f"training cannot resume from {path}: {error}.") from error
         except CheckpointException as error:
-            if _is_mismatch(error) and (advice := other_version_advice(path)):
+            is_mismatch = _is_mismatch(error)
+            advice = other_version_advice(path) if is_mismatch else None
+            if advice:
                 raise ConfigError(f"training cannot resume from {path}: {advice}") from error
-            if _is_mismatch(error) or port.is_export(step):
+            if is_mismatch or port.is_export(step):
                 raise ConfigError(
                     f"training cannot resume from {path} ({cause_of(error)}). That checkpoint is from another model,"
                     " optimizer or torchtitan version, or holds only weights because of"
@@ -295,13 +242,46 @@ class Disk(StepObserver):
                 ) from error
             raise
 
+    def _note_unusable(self, checkpoint: str) -> None:
+        if dist.get_rank() == 0:
+            self._unusable.append(without_password(checkpoint))
+
+    def _restore(self) -> None:
+        if dist.get_rank() == 0:
+            self.warnings.extend(restore_without_manager())
+
+    # --- joining ------------------------------------------------------------------------------------------------------
+
+    def joined(self) -> None:
+        """Start to observe the steps, and claim the folder if no load has. Call when the Manager has the loaded head."""
+        self._loaded_commit = self._context.manager.head().step
+        job_of(self._context.manager).parts.add(self)
+        job_of(self._context.manager).parts.get(RehearsalGuard).folder_has_run = self._folder_has_run
+        for checkpoint in self._unusable:
+            self._context.manager.events.emit("unusable", checkpoint=checkpoint)
+        if (keeper := self._keeper()) is not None:
+            keeper.owner.start()
+
+    def step_finished(self, outcome: StepOutcome) -> None:
+        """At this process's first commit, tell the keeper whether the run continues from what was loaded here."""
+        if self._loaded_commit is None or outcome.refused:
+            return
+        follows_load = outcome.head.step == self._loaded_commit + 1
+        self._loaded_commit = None
+        if self._made_keeper is not None:
+            self._made_keeper.first_commit(follows_load, self._context.manager.is_writer_group())
+
     # --- saving ------------------------------------------------------------------------------------------------------
 
     def save(self, step: int, last_step: bool, every_group: bool = False) -> bool:
-        """Save if a checkpoint is due, and return whether this group has written it. See ``Checkpoints.run``."""
+        """Save if a checkpoint is due, and return whether this group has written it.
+
+        Every group that holds the state makes this call, and ``Checkpoints.run`` decides in which of them ``_write`` runs.
+        """
         port = self._context.port.checkpoints
         job = job_of(self._context.manager)
         if port is not None and job.saves.files.must_save_again:
+            # A checkpoint was lost, so this step's replaces it whatever the interval is.
             job.saves.files.must_save_again = False
             with port.made_due():
                 return self.save(step, last_step, every_group)
@@ -313,39 +293,13 @@ class Disk(StepObserver):
         may_take_over = job.saves.checkpoints.stands_by and not last_step
         as_requested = None
         if may_take_over:
+            # If the writer dies, this group writes within the next step, when the trainer's counters have moved on.
             with contextlib.suppress(Exception):  # The writer reports a state that cannot be saved.
                 as_requested = port.keep_train_state()
-
         step_write = StepWrite(self._keeper(), port, step, last_step, job.saves.files.pruned)
-
-        def write(save: RunningSave) -> None:
-            self._await_upload(port)
-            if port.is_asynchronous():
-                save_process.replace_if_dead(job.group.exchange)
-            if save.restore_point is not None and any(job.group.exchange(as_requested is None)):
-                raise OSError("its writer is gone, and the other groups could not copy the trainer's state")
-            self._begin_on_all_ranks(step_write)
-            if save.restore_point is not None and as_requested is not None:
-                # A save that was made due is taken over after that block has ended.
-                due = contextlib.nullcontext() if port.is_due(step, last_step) else port.made_due()
-                with due, as_requested, save.restore_point.objects_restored():
-                    self._checkpoints.save(step, last_step)
-                    port.wait_for_staging()
-            else:
-                save.resumable = self._checkpoints.save(step, last_step)
-            if "://" not in (path := port.path_of(step, last_step)):
-                save.paths = [os.path.abspath(path)]
-            else:
-                save.url = path
-            save.background = port.upload()
-            if save.background is None:
-                step_write.complete()
-            else:
-                save.background.add_done_callback(partial(_complete_if_written, step_write))
-
         save = job.saves.run(
             "",
-            write,
+            partial(self._write, port, step, last_step, step_write, as_requested),
             step=step,
             last=last_step,
             automatic=True,
@@ -362,16 +316,59 @@ class Disk(StepObserver):
             self._has_staged = True
         return save.written
 
+    def _write(
+        self,
+        port: CheckpointPort,
+        step: int,
+        last_step: bool,
+        step_write: StepWrite,
+        as_requested: contextlib.AbstractContextManager[None] | None,
+        save: RunningSave,
+    ) -> None:
+        """Write the checkpoint of ``step`` as its writer, or in place of a writer that has died, and fill in ``save``.
+
+        ``as_requested`` is the result of ``keep_train_state`` at the time of the request, if this group has taken one.
+        """
+        group = job_of(self._context.manager).group
+        self._await_upload(port)
+        if port.is_asynchronous():
+            save_process.replace_if_dead(group.exchange)
+        is_taken_over = save.restore_point is not None
+        if is_taken_over and any(group.exchange(as_requested is None)):
+            raise OSError("its writer is gone, and the other groups could not copy the trainer's state")
+        self._begin_on_all_ranks(step_write)
+
+        if save.restore_point is not None and as_requested is not None:
+            # A save that was made due is taken over after that block has ended.
+            due = contextlib.nullcontext() if port.is_due(step, last_step) else port.made_due()
+            with due, as_requested, save.restore_point.objects_restored():
+                self._checkpoints.save(step, last_step)
+                port.wait_for_staging()  # The objects hold the requested state only within this block.
+        else:
+            save.resumable = self._checkpoints.save(step, last_step)
+
+        path = port.path_of(step, last_step)
+        if "://" in path:
+            save.url = path
+        else:
+            save.paths = [os.path.abspath(path)]
+        save.background = port.upload()
+        if save.background is None:
+            step_write.complete()
+        else:
+            save.background.add_done_callback(partial(_complete_if_written, step_write))
+
     def _begin_on_all_ranks(self, step_write: StepWrite) -> None:
-        """No rank may write before rank 0 has made room. If it cannot, raise OSError on all ranks."""
+        """Wait until rank 0 has made room for the checkpoint. If it cannot, raise OSError on all ranks."""
         failure = None
         try:
             step_write.begin()
         except OSError as error:
             failure = error
-        cause = job_of(self._context.manager).group.exchange("" if failure is None else cause_of(failure))[0]
-        if cause:
-            raise failure or OSError(cause)
+        own_cause = "" if failure is None else cause_of(failure)
+        leaders_cause = job_of(self._context.manager).group.exchange(own_cause)[0]
+        if leaders_cause:
+            raise failure or OSError(leaders_cause)
 
     def save_seed(self, step: int, last_step: bool) -> bool:
         """Write a seed checkpoint, for which there is no Manager. Of a launcher's groups, only the first one writes."""
@@ -393,7 +390,7 @@ class Disk(StepObserver):
     def save_before_leaving(self, step: int) -> None:
         """Write a checkpoint, unless that of ``step`` is complete. If no group stays, wait until one has written it."""
         context = self._context
-        port = self._context.port.checkpoints
+        port = context.port.checkpoints
         if port is None or port.load_only:
             reason = "checkpoints are not enabled" if port is None else f"{self._table}.load_only is true"
             text = f"no checkpoint is written before leaving, because {reason}"
@@ -423,9 +420,13 @@ class Disk(StepObserver):
                 context.warn(text)
 
     def _may_write_as_leaver(self, keeper: FolderKeeper | None, step: int) -> bool:
-        """Where the Lighthouse names no writer, the leaving groups would ruin each other's files. So they take turns."""
+        """Return whether this leaving group may write, and wait for its turn if it needs one.
+
+        Where the Lighthouse names no writer, the leaving groups would ruin each other's files. So they take turns.
+        """
         role = job_of(self._context.manager).writer.role
-        if keeper is None or (role.is_leaving and not role.is_self_appointed):
+        lighthouse_decides = role.is_leaving and not role.is_self_appointed
+        if keeper is None or lighthouse_decides:
             return True
         timeout_s = self._context.plugin.fault_tolerance.busy_timeout_ms / 1000
         return keeper.await_turn(step, self._context.manager.head().quorum_id, timeout_s)
@@ -435,6 +436,54 @@ class Disk(StepObserver):
         if (upload := port.upload()) is not None:
             upload.exception(self._context.plugin.fault_tolerance.busy_timeout_ms / 1000)
             port.upload(forget=True)
+
+    # --- the folder's owner -------------------------------------------------------------------------------------------
+
+    def _keeper(self) -> FolderKeeper | None:
+        """Return the keeper of the checkpoint folder. Only rank 0 of a job that can save has one."""
+        port = self._context.port.checkpoints
+        if port is None or port.load_only or dist.get_rank() != 0:
+            return None
+        if is_verifying() and "://" in port.folder:  # ``save`` refuses such a folder.
+            return None
+        if self._made_keeper is None:
+            self._made_keeper = FolderKeeper(port, self._settings(), self._report_loss)
+        return self._made_keeper
+
+    def _acquire_folder(self) -> None:
+        """Become the folder's owner. Raise ConfigError on all ranks if another launch writes it."""
+
+        def refusal() -> str:
+            try:
+                if (keeper := self._keeper()) is not None:
+                    keeper.owner.acquire()
+            except FolderInUse as error:
+                reason = f"{error} (dump_folder or {self._table}.folder)."
+                exit_report.report(exit_status.REFUSED, reason, Refusal.FOLDER_IN_USE)
+                return reason
+            return ""
+
+        if text := by_leader(refusal, self._context.port.device):
+            raise ConfigError(text)
+
+    def _report_loss(self, reason: str, cause: Refusal) -> None:
+        """Report that this launch has lost the folder, to the event log if there is one yet."""
+        if self._context.joined is None:
+            exit_report.report(exit_status.REFUSED, reason, cause)
+        else:
+            job_of(self._context.manager).events.emit(
+                "fatal", reason=reason, status=exit_status.REFUSED, cause=cause.value
+            )
+
+    def release_folder(self, has_finished: bool) -> None:
+        """Give up the folder, for the whole launch if no group trains on. Call when the group's saves have ended."""
+        if self._made_keeper is None:
+            return
+        is_last_holder = False
+        if self._context.joined is not None:
+            role = job_of(self._context.manager).writer.role
+            is_last_holder = role.is_leaving and role.holds_state
+        self._made_keeper.close(whole_launch=has_finished or is_last_holder)
 
 
 def _listing(port: CheckpointPort) -> dict[str, Any]:
@@ -446,6 +495,19 @@ def _listing(port: CheckpointPort) -> dict[str, Any]:
     return {"steps": asdict(steps), "names": [name for name in port.list_folder() if name != OWN_FOLDER]}
 
 
+def _steps_to_try(step: int, newer: list[str], found: Steps) -> list[int]:
+    """Return the steps of the checkpoints that a load of ``step`` may take, the best first."""
+    if step == -1:
+        steps = found.current[:_MAX_TRIES]
+    else:
+        steps = [int(path.rpartition("-")[2]) for path in newer]  # A path ends in "step-N".
+        steps.append(step)
+    # Do not fall back to a seed checkpoint: it holds only a model, and would leave the optimizer with parts of a
+    # damaged checkpoint.
+    without_seed = [saved_step for saved_step in steps if saved_step != 0]
+    return without_seed or steps
+
+
 def _complete_if_written(step_write: StepWrite, upload: Future[Any]) -> None:
     if not upload.cancelled() and upload.exception() is None:
         step_write.complete()
@@ -454,6 +516,7 @@ def _complete_if_written(step_write: StepWrite, upload: Future[Any]) -> None:
 def by_leader(decide: Callable[[], Any], device: torch.device) -> Any:
     """Run ``decide`` on rank 0 and broadcast its JSON result to the group. Collective."""
     text = json.dumps(decide()) if dist.get_rank() == 0 else ""
+    # The other ranks need the length first, to allocate the buffer.
     length = torch.tensor([len(text)], device=device)
     dist.broadcast(length, 0)
     data = torch.tensor(list(text.ljust(int(length)).encode()), dtype=torch.uint8, device=device)

@@ -56,8 +56,11 @@ class ExpertBalance:
         self._moves = [torch.zeros_like(bias) for bias in self._biases]
         self._stock_hook: Callable[[], None] | None = None
         self._predecessor: AttachedReduction | None = None
-        self._in_step = self._contributes = False
+        self._in_step = False
+        self._contributes = False
+        """Whether this group has weight in the running step. If not, it adds zeros."""
         self._posted_on: Communicator | None = None
+        """The communicator on which this try's sum was posted, or None if it is still to be posted."""
         self._posted = Posted(())
         self._sums = torch.empty(0)
 
@@ -124,7 +127,9 @@ class ExpertBalance:
         self.discard()
 
     def discard(self) -> None:
-        self._in_step, self._posted_on, self._posted = False, None, Posted(())
+        self._in_step = False
+        self._posted_on = None
+        self._posted = Posted(())
 
     def has_posted(self) -> bool:
         return bool(self._posted.operations)

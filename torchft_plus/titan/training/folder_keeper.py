@@ -49,18 +49,22 @@ class FolderKeeper:
         self._planned: History | None = None
         """The history that begins if this group trains on from the checkpoint that it has loaded."""
         self._unstored: History | None = None
+        """The history that has begun, but is not stored yet. Every save must store it first."""
         self._storing: Future[None] | None = None
         self._history_lock = threading.Lock()
         self._discarded: list[int] = []
         self._turn: FolderOwner | None = None
-        self._steps_in_save: tuple[int, Steps | None] | None = None
-        """The step of the running save, and the folder as its pruning has found it."""
+        """This group's claim to be the one leaving group that saves, from ``await_turn`` until ``end_turn``."""
+        self._pruning_for: int | None = None
+        """The step of the save whose pruning has listed the folder, or None if none has."""
+        self._steps_at_pruning: Steps | None = None
+        """What that listing has found. None if it has failed or the claim is uncertain, and then nothing is pruned."""
         port.prune_only_if(self._may_prune)
 
     # --- the history ---
 
     def loaded(self, base: int, steps: Steps) -> None:
-        """Call with the step of the checkpoint that was loaded, and the listing from which it was chosen."""
+        """Plan the history that follows the loaded checkpoint of step ``base``, which was chosen from ``steps``."""
         self._planned = self.folder.history_after(base, steps)
         self._discarded = steps.discarded
 
@@ -102,23 +106,27 @@ class FolderKeeper:
     # --- saves ---
 
     def prepare_save(self) -> None:
-        """Call before each save. Raises OSError if the save must not be written."""
+        """Check the claim and store the history, before each save. Raise OSError if the save must not be written."""
         self._require_folder()
         self._store_history()  # Without it, a later launch would prefer a discarded checkpoint to this one.
-        self._steps_in_save = None
+        self._pruning_for = None
 
     def _require_folder(self) -> None:
-        """If the claims cannot be read, the save is still tried. Only the pruning needs certainty."""
+        """Raise ``SaveDeclined`` if another launch has taken the folder.
+
+        If the claims cannot be read, the save is still tried. Only the pruning needs certainty.
+        """
         if not self.owner.check() and self.owner.is_ousted:
             raise SaveDeclined(f"another launch has taken over {self._port.folder}")
 
     def _may_prune(self, step: int, saving: int) -> bool:
-        if self._steps_in_save is None or self._steps_in_save[0] != saving:
+        if self._pruning_for != saving:
             steps = None
             with contextlib.suppress(OSError, FormatError):
                 steps = self.folder.steps() if self.owner.check() else None
-            self._steps_in_save = (saving, steps)
-        steps = self._steps_in_save[1]
+            self._steps_at_pruning = steps
+            self._pruning_for = saving
+        steps = self._steps_at_pruning
         return steps is not None and self.folder.is_superseded(step, saving, steps)
 
     def has(self, step: int) -> bool:
@@ -195,7 +203,9 @@ class StepWrite:
         self._last_step = last_step
         self._forget = forget
         self._has_begun = False
+        """Whether the save may have changed the folder, so that ``discard`` has something to undo."""
         self._replaces = False
+        """Whether the step had a checkpoint already, which is kept aside until the save has ended."""
 
     def begin(self) -> None:
         """Make the step's folder ready to be written. Raises OSError."""
@@ -205,9 +215,10 @@ class StepWrite:
             return
         self._keeper.prepare_save()
         path = self._port.path_of(self._step, self._last_step)
-        self._replaces = path == self._port.path_of(self._step) and self._keeper.folder.has_torch_checkpoint(
+        is_usual_place = path == self._port.path_of(
             self._step
-        )
+        )  # A final export may have a folder of its own.
+        self._replaces = is_usual_place and self._keeper.folder.has_torch_checkpoint(self._step)
         self._has_begun = True
         if self._replaces:
             if "://" not in path:
@@ -215,7 +226,7 @@ class StepWrite:
             self._keeper.folder.set_aside(self._step)
 
     def complete(self) -> None:
-        """Call when the save has succeeded. Never raises."""
+        """Tidy the folder after a save that has succeeded. Never raises."""
         if self._keeper is None or self._keeper.owner.is_ousted:
             return
         if self._replaces:
@@ -224,7 +235,7 @@ class StepWrite:
         self._keeper.folder.tidy(self._step)
 
     def discard(self) -> None:
-        """Call when the save has failed. A partial checkpoint would use disk space. Raises OSError."""
+        """Remove what a failed save has left, because it would use disk space. Raises OSError."""
         if self._keeper is None or not self._has_begun or self._keeper.owner.is_ousted:
             return
         if self._replaces:

@@ -44,10 +44,10 @@ def split(
             f"fault_tolerance.num_fragments is {fragments}, but this model has {len(units)} parts to distribute"
             " (each layer, the modules before the layers, and those after them): lower num_fragments."
         )
-    share, more = divmod(len(units), fragments)
+    least, larger_fragments = divmod(len(units), fragments)
     result: list[tuple[str, ...]] = []
     for index in range(fragments):
-        count = share + (index < more)
+        count = least + 1 if index < larger_fragments else least
         result.append(tuple(name for unit in units[:count] for name in unit))
         del units[:count]
     return result
@@ -56,12 +56,15 @@ def split(
 def _units(names: Sequence[str]) -> Mapping[str, str]:
     """Map each parameter to its unit: a layer, everything before the layers, or everything after them."""
     found: dict[str, str] = {}
-    layers = False
+    has_seen_layer = False
     for name in names:
         parts = name.split(".")
-        layer = len(parts) > 2 and parts[1].isdecimal()
-        layers = layers or layer
-        found[name] = ".".join(parts[:2]) if layer else "after" if layers else "before"
+        is_in_layer = len(parts) > 2 and parts[1].isdecimal()  # As in "layers.0.weight".
+        if is_in_layer:
+            has_seen_layer = True
+            found[name] = ".".join(parts[:2])
+        else:
+            found[name] = "after" if has_seen_layer else "before"
     return found
 
 

@@ -43,14 +43,14 @@ class JobLosses(StepObserver):
         """The whole job's metrics in the last step. Empty unless that was applied and is logged."""
 
     def begin(self, step: int) -> None:
-        """Call before each attempt at a step."""
+        """Forget the last attempt's losses. Call before each attempt at a step."""
         self._is_logged = self._port.is_logged(step)
         self._computed.clear()
         self._batches.clear()
         self.values = {}
 
     def add_loss(self, virtual_group: int | None, loss: torch.Tensor, divisor: float | torch.Tensor) -> None:
-        """Call after each backward.
+        """Record a loss and its metrics, if the step is logged. Call after each backward.
 
         Args:
             virtual_group: Whose data was computed, or None if it does not count in the step.
@@ -64,7 +64,7 @@ class JobLosses(StepObserver):
             self._computed.append(_Computed(virtual_group, divisor, loss.detach().sum(), metrics))
 
     def add_batches(self, virtual_group: int, batches: Sequence[Batch]) -> None:
-        """Call with the batches that count in the step."""
+        """Record batches that count in the step, if it is logged."""
         if self._is_logged:
             self._batches[virtual_group] += batches
 
@@ -86,9 +86,10 @@ class JobLosses(StepObserver):
                     notes[f"extreme {source}.{index} {name}"] = float(value)
                 else:
                     notes[f"sum all {name}"] += float(value) * divisor
-        for virtual_group, batches in self._batches.items() if has_own_loss else ():
-            counts = (float(self._port.token_counts_of(batch)[0]) for batch in batches)
-            notes[f"tokens {virtual_group}.{rank}"] = sum(counts)
+        if has_own_loss:
+            for virtual_group, batches in self._batches.items():
+                counts = (float(self._port.token_counts_of(batch)[0]) for batch in batches)
+                notes[f"tokens {virtual_group}.{rank}"] = sum(counts)
         return {_PREFIX + name: value for name, value in notes.items()}
 
     def step_committed(self, outcome: StepOutcome, notes: Mapping[str, float]) -> None:
@@ -103,7 +104,9 @@ def _metrics_of(notes: Mapping[str, float], context_degree: int) -> dict[str, fl
     sums: dict[str, float] = {}
     extremes: defaultdict[str, list[float]] = defaultdict(list)
     for note, value in notes.items():
-        match note.removeprefix(_PREFIX).split(" ", 2) if note.startswith(_PREFIX) else None:
+        if not note.startswith(_PREFIX):
+            continue
+        match note.removeprefix(_PREFIX).split(" ", 2):
             case ["loss", place]:
                 losses[place] = value
             case ["tokens", place] if value:

@@ -48,9 +48,11 @@ class FaultToleranceMetrics:
         self._run_stats = RunStatistics()
         self._throughput = Throughput(self._window)
         self._term: Term | None = None
+        """This group's term as the writer of the metrics, or None while it is not the writer."""
         self._unsent: dict[str, float] = {}
         """Scalars to send with the next step that this group contributes to."""
         self._catching_up_since: float | None = None
+        """The monotonic time at which the running catch-up began, or None if there is none."""
         self._own_tokens = 0.0
         self._logged_s: float | None = None
         self._logged_tokens = 0.0
@@ -65,10 +67,9 @@ class FaultToleranceMetrics:
         lost = 0
         # A checkpoint from another folder starts a new experiment.
         if saved and saved["folder"] == self._folder:
-            self._run_stats, lost = (
-                replace(RunStatistics(**saved["ledger"]), start_id=""),
-                saved["batches_lost"],
-            )
+            # "ledger" is the stored format's name for the statistics.
+            self._run_stats = replace(RunStatistics(**saved["ledger"]), start_id="")
+            lost = saved["batches_lost"]
             for shared_logger in self._context.shared_loggers:
                 shared_logger.restore(rows)
         for shared_logger in self._context.shared_loggers:
@@ -136,7 +137,7 @@ class FaultToleranceMetrics:
             self._update_loggers(outcome.head.step, writes=False)
             return
         context = self._context
-        layout = self._context.port.layout
+        layout = context.port.layout
         tokens = outcome.scalars.get("tokens", 0.0) / self._copies
         self._run_stats.commit(outcome, quorum_id, tokens, time.time())
         slow = self._throughput.commit(outcome.head.step, outcome.speeds, time.monotonic())
@@ -155,6 +156,7 @@ class FaultToleranceMetrics:
                 context.warn(text)
 
     def _update_loggers(self, commits: int, writes: bool) -> None:
+        """Begin or end this group's term as the writer, and tell the loggers which step is committed."""
         run_stats = self._run_stats
         step = commits * self._window
         if not (writes and run_stats.start_id):
@@ -165,6 +167,23 @@ class FaultToleranceMetrics:
             )
         for shared_logger in self._context.shared_loggers:
             shared_logger.committed(step, self._term, done=step >= self._context.port.total_steps)
+
+    def take_values(self) -> dict[str, float]:
+        """Return the metrics to log now, and start the next logging interval."""
+        run_stats = self._run_stats
+        if run_stats.committed_at is None:
+            return {}
+        values = run_stats.values(self._batches_read()) | self._throughput.take_values()
+        seconds = 0.0 if self._logged_s is None else run_stats.elapsed_s - self._logged_s
+        if seconds > 0:
+            values["ft/committed_tokens_per_second"] = (run_stats.tokens - self._logged_tokens) / seconds
+        self._logged_s = run_stats.elapsed_s
+        self._logged_tokens = run_stats.tokens
+        if self._windowed:
+            values["ft/syncs"] = self._context.manager.current_step()
+        return values
+
+    # --- the end ------------------------------------------------------------------------------------------------------
 
     def last_step_committed(self) -> None:
         """Call on all ranks of a group that holds the final state, before its last save and validation."""
@@ -197,29 +216,15 @@ class FaultToleranceMetrics:
         """
         job = job_of(self._context.manager)
         role = job.writer.role
+        if not role.is_leaving:
+            return
         # Without the Lighthouse every group appoints itself, although the writer is probably alive.
-        if role.is_leaving and job.group.from_leader(
-            lambda: role.is_writer_group and not role.is_self_appointed
-        ):
+        if job.group.from_leader(lambda: role.is_writer_group and not role.is_self_appointed):
             self._become_writer()
 
     def _become_writer(self) -> None:
         if self._term is None:
             self._update_loggers(self._context.manager.current_step(), writes=True)
-
-    def take_values(self) -> dict[str, float]:
-        """Return the metrics to log now, and start the next logging interval."""
-        run_stats = self._run_stats
-        if run_stats.committed_at is None:
-            return {}
-        values = run_stats.values(self._batches_read()) | self._throughput.take_values()
-        if self._logged_s is not None and (seconds := run_stats.elapsed_s - self._logged_s) > 0:
-            values["ft/committed_tokens_per_second"] = (run_stats.tokens - self._logged_tokens) / seconds
-        self._logged_s = run_stats.elapsed_s
-        self._logged_tokens = run_stats.tokens
-        if self._windowed:
-            values["ft/syncs"] = self._context.manager.current_step()
-        return values
 
     def _batches_read(self) -> int:
         return sum(self._context.manager.positions.values())

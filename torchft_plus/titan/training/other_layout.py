@@ -58,7 +58,7 @@ class RankEntry:
 
     @classmethod
     def from_text(cls, text: str | None) -> RankEntry:
-        """Inverse of ``to_stored``."""
+        """Parse a result of ``to_stored``."""
         if text is None:
             return cls()
         layout, readers = from_stored(text)
@@ -159,7 +159,7 @@ class SavedRanks:
         return self.layout is not None and self.layout.loader_format == now.loader_format
 
     def _metric_rows(self) -> Sequence[Any]:
-        """Another rank may log now. torchtitan logs on the first rank of the first or the last stage."""
+        """Return the saved points, which another rank may have logged: the first of the first or the last stage."""
         if self._own.metric_rows or self.layout is None:
             return self._own.metric_rows
         first, last = self._read([0, self.layout.first_rank(0, stage=self.layout.pp - 1)])

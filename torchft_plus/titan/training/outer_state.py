@@ -31,7 +31,7 @@ class OuterState:
 
     @torch.no_grad()
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Inverse of ``state_dict``; torch may have loaded into the same tensors in place."""
+        """Copy in the loaded tensors, unless torch has loaded into ours in place."""
         for kind, own in (("global", self._global()), ("momentum", self._momentum())):
             for name, tensor in own.items():
                 loaded = state_dict[kind][name]

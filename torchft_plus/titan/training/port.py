@@ -45,111 +45,6 @@ class Optimizers(Protocol):
     def __iter__(self) -> Iterator[torch.optim.Optimizer]: ...
 
 
-class CheckpointPort(Protocol):
-    """torchtitan's checkpoint manager. ``load`` and ``save`` are collective."""
-
-    folder: str
-    initial_path: str | None
-    """The checkpoint that is loaded if ``folder`` has none."""
-    load_only: bool
-    excluded: Sequence[str]
-    """The user's ``exclude_from_loading``."""
-
-    @property
-    def keep(self) -> int:
-        """The ``keep_latest_k`` in force, or 0 if all checkpoints are kept."""
-        ...
-
-    def prune_only_if(self, may_prune: Callable[[int, int], bool]) -> None:
-        """Ask before a complete checkpoint is pruned. ``may_prune`` gets its step, and that of the running save."""
-        ...
-
-    def complete_steps(self) -> list[int]:
-        """Return the steps of the complete checkpoints, newest first. Since 0.4, exports for Hugging Face are left out."""
-        ...
-
-    def path_of(self, step: int, last_step: bool = False) -> str:
-        """Return the folder of a step's checkpoint. Since 0.5, a final save of only the weights is in ``exports``."""
-        ...
-
-    def is_export(self, step: int) -> bool:
-        """Return whether a step's folder holds weights in Hugging Face's format."""
-        ...
-
-    def remove(self, step: int, last_step: bool) -> None:
-        """Remove what there is of a step's checkpoint, as far as the storage allows."""
-        ...
-
-    def is_due(self, step: int, last_step: bool) -> bool:
-        """Return whether the configuration asks for a checkpoint of this step."""
-        ...
-
-    def made_due(self) -> AbstractContextManager[None]:
-        """Make a checkpoint due at every step within the block. Such checkpoints remove no older ones."""
-        ...
-
-    def stop_writing_in_background(self) -> None:
-        """Write from this process from now on, if the checkpoint manager can. Call while there is no ``upload``."""
-        ...
-
-    def set_entry(self, name: str, state: Stateful | None) -> None:
-        """Add a top-level entry to the checkpoints, or remove it with None."""
-        ...
-
-    def keep_train_state(self) -> AbstractContextManager[None]:
-        """Read the trainer's own entry now, and return a block in which a save writes it as it was."""
-        ...
-
-    def loading(self, excluded: Sequence[str], data_only: Stateful | None) -> AbstractContextManager[None]:
-        """Return a block in which ``load`` leaves out the ``excluded`` entries.
-
-        The data's position is in ``train_state``. If only the former is wanted, ``data_only`` loads that entry.
-        """
-        ...
-
-    def reading(self, subfolder: str) -> AbstractContextManager[None]:
-        """Return a block in which ``load`` takes ``subfolder`` of ``folder`` for the folder."""
-        ...
-
-    def load(self, step: int) -> bool:
-        """Load the checkpoint of ``step``. For -1, load the newest or the initial one. Return False if there is none."""
-        ...
-
-    def save(self, step: int, last_step: bool) -> bool:
-        """Write a checkpoint if one is due."""
-        ...
-
-    def is_asynchronous(self) -> bool:
-        """Return whether periodic saves continue in the background."""
-        ...
-
-    def list_folder(self) -> list[str]:
-        """Return the names in ``folder``. Any thread."""
-        ...
-
-    def wait_for_staging(self) -> None:
-        """Wait until the last asynchronous save has copied the state."""
-        ...
-
-    def upload(self, *, forget: bool = False) -> Future[Any] | None:
-        """Return the last asynchronous save, if any. With ``forget``, torchtitan no longer waits for it."""
-        ...
-
-
-class Events(Protocol):
-    """The calls of the trainer that a port redirects to its ``Session``, which documents them."""
-
-    @property
-    def manager(self) -> Manager: ...
-    def load_checkpoint(self, step: int) -> bool: ...
-    def save_checkpoint(self, step: int, last_step: bool) -> bool: ...
-    def step_optimizers(self, step: Callable[[], object]) -> None: ...
-    def step_schedulers(self, step: Callable[[], object]) -> None: ...
-    def values_to_log(self, own_loss: float) -> dict[str, float] | None: ...
-    def may_validate(self) -> bool: ...
-    def validating(self) -> AbstractContextManager[None]: ...
-
-
 class TrainerPort(Protocol):
     """A trainer that is completely built."""
 
@@ -161,7 +56,7 @@ class TrainerPort(Protocol):
     checkpoints: CheckpointPort | None
     """None if checkpoints are disabled."""
 
-    # --- counters, which the session overwrites with the committed values ---
+    # --- counters, which the session overwrites with the committed values ---------------------------------------------
 
     @property
     def completed_steps(self) -> int: ...
@@ -181,7 +76,7 @@ class TrainerPort(Protocol):
     @tokens.setter
     def tokens(self, tokens: int) -> None: ...
 
-    # --- data ---
+    # --- data ---------------------------------------------------------------------------------------------------------
 
     loader: Loader
     """The dataloader of this group's virtual group."""
@@ -241,7 +136,7 @@ class TrainerPort(Protocol):
         """Return a vector with the number of tokens in ``batch`` that count in the loss, and any further counts."""
         ...
 
-    # --- steps ---
+    # --- steps --------------------------------------------------------------------------------------------------------
 
     def run_step(self, step: int, batches: Iterator[Batch]) -> None:
         """Run the trainer's own ``train_step`` as step number ``step``. It must not modify the batches."""
@@ -258,7 +153,7 @@ class TrainerPort(Protocol):
         ...
 
     def loss_difference(self, batch: Batch) -> str:
-        """Return how the loss differs from the stock job's if a step with ``batch`` is computed in parts, if it does."""
+        """Return how the loss differs from the stock job's when a step with ``batch`` is computed in parts, if at all."""
         ...
 
     def warm_up(self, batch: Batch) -> None:
@@ -288,7 +183,7 @@ class TrainerPort(Protocol):
         """Return True if a gradient may change after autograd has accumulated it."""
         ...
 
-    # --- start and end ---
+    # --- start and end ------------------------------------------------------------------------------------------------
 
     def intercept(self, events: Events) -> None:
         """Redirect the trainer's calls to ``events`` from now on."""
@@ -304,4 +199,110 @@ class TrainerPort(Protocol):
 
     def release_graphs(self) -> None:
         """Free the autograd graphs of an interrupted step. The trainer is unusable afterwards."""
+        ...
+
+
+class Events(Protocol):
+    """The calls of the trainer that a port redirects to its ``Session``, which documents them."""
+
+    @property
+    def manager(self) -> Manager: ...
+    def load_checkpoint(self, step: int) -> bool: ...
+    def save_checkpoint(self, step: int, last_step: bool) -> bool: ...
+    def step_optimizers(self, step: Callable[[], object]) -> None: ...
+    def step_schedulers(self, step: Callable[[], object]) -> None: ...
+    def values_to_log(self, own_loss: float) -> dict[str, float] | None: ...
+    def may_validate(self) -> bool: ...
+    def validating(self) -> AbstractContextManager[None]: ...
+
+
+class CheckpointPort(Protocol):
+    """torchtitan's checkpoint manager. ``load`` and ``save`` are collective."""
+
+    folder: str
+    initial_path: str | None
+    """The checkpoint that is loaded if ``folder`` has none."""
+    load_only: bool
+    excluded: Sequence[str]
+    """The user's ``exclude_from_loading``."""
+
+    @property
+    def keep(self) -> int:
+        """The ``keep_latest_k`` in force, or 0 if all checkpoints are kept."""
+        ...
+
+    def prune_only_if(self, may_prune: Callable[[int, int], bool]) -> None:
+        """Prune a complete checkpoint only if ``may_prune`` agrees. It gets that step, and the running save's."""
+        ...
+
+    def complete_steps(self) -> list[int]:
+        """Return the steps of the complete checkpoints, newest first. Since 0.4, exports for Hugging Face are left out."""
+        ...
+
+    def path_of(self, step: int, last_step: bool = False) -> str:
+        """Return the folder of a step's checkpoint. Since 0.5, a final save of only the weights is in ``exports``."""
+        ...
+
+    def is_export(self, step: int) -> bool:
+        """Return whether a step's folder holds weights in Hugging Face's format."""
+        ...
+
+    def remove(self, step: int, last_step: bool) -> None:
+        """Remove what there is of a step's checkpoint, as far as the storage allows."""
+        ...
+
+    def is_due(self, step: int, last_step: bool) -> bool:
+        """Return whether the configuration asks for a checkpoint of this step."""
+        ...
+
+    def made_due(self) -> AbstractContextManager[None]:
+        """Make a checkpoint due at every step within the block. Such checkpoints remove no older ones."""
+        ...
+
+    def stop_writing_in_background(self) -> None:
+        """Write from this process from now on, if the checkpoint manager can. Call while there is no ``upload``."""
+        ...
+
+    def set_entry(self, name: str, state: Stateful | None) -> None:
+        """Add a top-level entry to the checkpoints, or remove it with None."""
+        ...
+
+    def keep_train_state(self) -> AbstractContextManager[None]:
+        """Read the trainer's own entry now, and return a block in which a save writes it as it was."""
+        ...
+
+    def loading(self, excluded: Sequence[str], data_only: Stateful | None) -> AbstractContextManager[None]:
+        """Return a block in which ``load`` leaves out the ``excluded`` entries.
+
+        The data's position is stored in ``train_state``. If that entry is excluded but the dataloader is not, ``data_only``
+        loads it in place of the trainer.
+        """
+        ...
+
+    def reading(self, subfolder: str) -> AbstractContextManager[None]:
+        """Return a block in which ``load`` takes ``subfolder`` of ``folder`` for the folder."""
+        ...
+
+    def load(self, step: int) -> bool:
+        """Load the checkpoint of ``step``. For -1, load the newest or the initial one. Return False if there is none."""
+        ...
+
+    def save(self, step: int, last_step: bool) -> bool:
+        """Write a checkpoint if one is due."""
+        ...
+
+    def is_asynchronous(self) -> bool:
+        """Return whether periodic saves continue in the background."""
+        ...
+
+    def list_folder(self) -> list[str]:
+        """Return the names in ``folder``. Any thread may call this."""
+        ...
+
+    def wait_for_staging(self) -> None:
+        """Wait until the last asynchronous save has copied the state."""
+        ...
+
+    def upload(self, *, forget: bool = False) -> Future[Any] | None:
+        """Return the last asynchronous save, if any. With ``forget``, torchtitan no longer waits for it."""
         ...

@@ -67,7 +67,7 @@ class Profiler:
             self._stack.close()
 
     def step(self) -> None:
-        """torchtitan calls this after each attempt at a step."""
+        """Advance the profiler if the next step has been completed. torchtitan calls this after each attempt."""
         if self._step is not None and self._completed == self._step + 1:
             self._step = self._completed
             if self._stock is not None:

@@ -98,7 +98,10 @@ class VirtualGroupReader:
         self._is_prepared = True
 
     def _adopt(self, states: Mapping[str, Sequence[Any]], position: int) -> None:
-        """A prepared loader that is near ``position`` reads on, because loading a newer state opens its files again."""
+        """Give the loader the states that the groups have kept, and read its lag from them.
+
+        A prepared loader that is near ``position`` reads on, because loading a newer state opens its files again.
+        """
         near = 2 * self._context.plugin.fault_tolerance.reader_state_every
         self._lag = lag_of(self.name, states)
         if self._is_prepared and 0 <= self._in_loader(position) - self._checked.position <= near:
@@ -153,7 +156,7 @@ class VirtualGroupReader:
 
     @contextmanager
     def _one_pass(self, position: int) -> Generator[Iterator[Batch]]:
-        """Like the stock trainer, this calls no ``set_epoch``."""
+        """Open one pass over the loader. Like the stock trainer, this calls no ``set_epoch``."""
         self._follow(position)
         with one_pass(self._loader) as batches:
             yield batches if self._replayer is None else self._following(batches, position)

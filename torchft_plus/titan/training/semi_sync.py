@@ -40,7 +40,8 @@ class Windows:
         checkpoints: Saves the global weights and the outer momentum.
     """
 
-    catching_up = False  # a group that lacks the state waits for it between two steps
+    catching_up = False
+    """A group that lacks the state waits for it between two steps."""
 
     def __init__(
         self, context: Context, reader: VirtualGroupReader, checkpoints: CommittedCheckpoints
@@ -70,10 +71,12 @@ class Windows:
         """The number of inner steps that ``_losses`` covers."""
         self._partial = False
         """Whether the current window began between two syncs of the other groups, and so may not contribute."""
-        self._seek = True
+        self._has_entered = False
+        """Whether the first step has joined the run. Never reset."""
         self._synced = False
-        """Whether this group held the state at its last sync."""
+        """Whether this group held the state at the commit ``_head``, and has seen that commit itself. Only then may it save."""
         self._head = Head()
+        """The last sync that this group has seen committed, or whose state it has loaded or fetched."""
         self.virtual_groups: int = context.virtual_group.size
 
     @property
@@ -95,8 +98,7 @@ class Windows:
     def prepare(self) -> None:
         """Create the global copy of the weights, so that torchtitan can load a checkpoint into it."""
         table = self._context.plugin.fault_tolerance.windows
-        named = [(n, p) for n, p in named_parameters(self._port.model_parts) if p.requires_grad]
-        parameters = dict(named)
+        parameters = {name: p for name, p in named_parameters(self._port.model_parts) if p.requires_grad}
         for names in split(list(parameters), table.num_fragments, table.module_fqns_per_model_fragment):
             own = [(name, parameters[name]) for name in names]
             self._fragments.append(Fragment(own, outer_optimizer(table, own), table.fragment_update_alpha))
@@ -104,13 +106,14 @@ class Windows:
         self._checkpoints.add_outer(self._outer)
 
     def join(self) -> None:
-        """See ``StepMode``."""
+        """Make the model and its global copy equal, create the outer loop, and register the state."""
         manager = self._context.manager
         table = self._context.plugin.fault_tolerance.windows
         assert self._outer is not None, "prepare() must be called first"
         for fragment in self._fragments:
             if self._outer.loaded:
-                fragment.reset()  # start a new window at the last sync, even if saved mid-window
+                # Start a new window at the last sync, even if the checkpoint was saved within a window.
+                fragment.reset()
             else:
                 fragment.copy_from_model()
         self._tokens = self._port.tokens
@@ -141,12 +144,12 @@ class Windows:
     # --- a step ------------------------------------------------------------------------------------------------------
 
     def start(self) -> int:
-        """See ``StepMode``. The first call joins the run."""
+        """Start an inner step, and return its number. The first call joins the run."""
         self.loop.exit_if_left()
-        if self._seek:
+        if not self._has_entered:
             self._enter()
         job_of(self._context.manager).parts.get(Exits).between_inner_steps(self.loop.rest_s)
-        return self._step() + 1
+        return self._completed_steps() + 1
 
     def _enter(self) -> None:
         """Join the run, before the first step."""
@@ -155,11 +158,11 @@ class Windows:
         if self.loop.joined:
             self.metrics.started(True, began)
         self.metrics.started(False, time.monotonic())
-        self._take_over()
+        self._resume_from_head()
 
-    def _take_over(self) -> None:
+    def _resume_from_head(self) -> None:
         """Resume from the global copy: seek to the committed data position, and reset the window's counters."""
-        self._seek = False
+        self._has_entered = True
         if self._head != self._context.manager.head():  # Another group has written the checkpoints meanwhile.
             self._head = self._context.manager.head()
             self._synced = False
@@ -169,9 +172,9 @@ class Windows:
         self._partial = self.loop.joined
         self._own_tokens = 0
         self._clear_window()
-        self._port.set_schedule_step(self._step())
+        self._port.set_schedule_step(self._completed_steps())
 
-    def _step(self) -> int:
+    def _completed_steps(self) -> int:
         return self._context.manager.current_step() * self.steps_per_commit + self.loop.inner_steps
 
     def placeholders(self) -> None:
@@ -195,6 +198,7 @@ class Windows:
         self._port.tokens = self._tokens + self._window_tokens * self._groups
 
     def _end_inner_step(self) -> None:
+        """Count the step's loss, tokens and batches, and let the outer loop run a sync that is due."""
         self._losses += self._context.losses
         self._steps += 1
         tokens = self._context.tokens_of(self._reader.batches.given)
@@ -204,15 +208,18 @@ class Windows:
         positions = {self._reader.name: self._reader.batches.position}
         began = time.monotonic()
         outcome = self.loop.inner_step_done(lambda: self._scalars(positions), positions, float(tokens))
-        if outcome is None:
-            return
+        if outcome is not None:
+            self._begin_next_window(outcome, began)
+
+    def _begin_next_window(self, outcome: StepOutcome, began: float) -> None:
+        """Continue after a sync, which began at the monotonic time ``began``."""
         # A committed sync has been recorded by ``_committed``.
         if outcome.refused:
             self.metrics.finished(outcome, self._context.manager.quorum_id())
         if self.loop.joined:
             self.metrics.started(True, began)
             self.metrics.started(False, time.monotonic())
-            self._take_over()
+            self._resume_from_head()
             return
         if self.loop.dropped_progress:
             # The window was not finite, so the inner optimizers' moments are not either, and we clear them.
@@ -221,12 +228,13 @@ class Windows:
                 optimizer.state.clear()
         elif (self._partial or was_successor(outcome)) and not outcome.contributed:
             # The window did not count, so its batches are read again.
-            self._take_over()
+            self._resume_from_head()
         self._partial = False
         self._clear_window()
-        self._port.set_schedule_step(self._step())
+        self._port.set_schedule_step(self._completed_steps())
 
     def _scalars(self, positions: Mapping[str, int]) -> Mapping[str, float]:
+        """Return this rank's loss, tokens and metrics, which a sync sums over all ranks."""
         loss = self._context.loss_scalars(self._losses, max(self._steps, 1))
         before = self._context.manager.positions
         batches = sum(position - before.get(name, 0) for name, position in positions.items())
@@ -247,12 +255,14 @@ class Windows:
             self._own_tokens = 0
         self._synced = not outcome.catching_up
         if outcome.head.step * self.steps_per_commit >= self._port.total_steps:
-            self.loop.reset()  # all groups end with the same parameters
+            self.loop.reset()  # All groups must end with the same parameters.
 
     def end(self) -> None:
-        """See ``StepMode``. A checkpoint resumes at the last sync, so it must have the tokens of that."""
-        self._port.completed_steps = self._step()
+        """Set the trainer's counts. The tokens are those of the last sync, because a checkpoint resumes there."""
+        self._port.completed_steps = self._completed_steps()
         self._port.tokens = self._tokens
+
+    # --- after a step -------------------------------------------------------------------------------------------------
 
     @property
     def counts(self) -> bool:
@@ -264,7 +274,7 @@ class Windows:
         return {MEAN_LOSS: own}
 
     def may_save(self) -> bool:
-        """See ``StepMode``; there is no writer before the first sync."""
+        """Return whether this group held the state at its last sync. Before the first there is no writer."""
         return self._synced
 
     def head(self) -> Head:
@@ -272,7 +282,7 @@ class Windows:
         return self._head
 
     def end_of_training(self) -> None:
-        """See ``StepMode``."""
+        """Do nothing, because a group catches up only between two steps."""
 
     def close(self) -> None:
         """Do nothing, because the trainer closes its own dataloader."""

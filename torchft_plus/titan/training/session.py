@@ -65,7 +65,7 @@ class Session:
 
     An adapter calls these methods, in this order:
 
-    1. While the trainer is built: ``groups_formed``, ``build_shares`` and ``built``.
+    1. While the trainer is built: ``groups_formed``, ``build_own_loader`` and ``built``.
     2. Before the first step: ``load_checkpoint`` if checkpoints are enabled, and ``join``.
     3. For each attempt at a step: ``train_step``. Within it the trainer reaches ``forward_backward`` one or more times,
        then ``compute_and_vote``, ``step_optimizers``, ``step_schedulers`` and ``values_to_log``.
@@ -80,29 +80,45 @@ class Session:
     def __init__(self, plugin: TitanConfig, connect_manager: Callable[[], Manager] | None = None) -> None:
         require(Feature.TITAN)
         self.plugin = plugin
-        self.share = VirtualGroup(plugin.replica_index, plugin.group_size)
-        """The virtual ranks whose data this group reads."""
+        self.virtual_group = VirtualGroup(plugin.replica_index, plugin.group_size)
+        """The part of the data that has this group's index. With a constant batch the group may read others."""
         self.shared_loggers: list[SharedLogger] = []
         """The loggers that replace torchtitan's. The adapter adds them while the trainer is built."""
         self.profilers: list[Profiler] = []
         """The profilers that the trainer is running."""
+        self.relies_on_peers = False
+        """Whether other groups hold the state, so that this one reads no checkpoint. Decided once, in ``groups_formed``."""
+        self._connect = connect_manager or (lambda: connect(plugin))
+
+        # Set while the trainer is built, and constant afterwards.
         self._place: GroupPlace
+        self._trains = True
+        """False if this process only writes a seed checkpoint."""
+        self._warms_up = False
+        """Whether ``built`` runs a step within the group before it joins."""
         self._data_rank: int | None = None
         """This rank's place among the data-parallel ranks of its group, if the config has built the loader."""
         self._loaders: VirtualGroupLoaders | None = None
-        self._trains = True
-        self._has_finished = False
-        self.relies_on_peers = False
-        """Whether other groups hold the state, so that this one reads no checkpoint."""
-        self._connect = connect_manager or (lambda: connect(plugin))
-        self._placeholders: Iterator[Batch] | None = None
+        """None if the trainer has not built its dataloader from its config."""
+
+        # A checkpoint is loaded before the Manager exists, so these keep its contents until ``join`` passes them on.
         self._saved: SavedHead | None = None
+        """The checkpoint's head, converted to this run's layout. None if no ``train_state`` was loaded."""
         self._saved_readers: dict[str, Any] = {}
+        """This rank's reader states. A reader without one skips batches up to its position."""
         self._saved_attributes: str | None = None
         self._saved_rows: list[Any] = []
+        """The last logged points, which the metrics' sinks may lack."""
         self._data_doubt = ""
         """Why the loaded checkpoint may not continue the data where it was, or an empty string."""
-        self._warms_up = self._timeouts_lowered = False
+
+        # Changed during training.
+        self._placeholders: Iterator[Batch] | None = None
+        """What the stock step gets in place of real batches, or None if it computes. Set at the start of each attempt."""
+        self._timeouts_lowered = False
+        """Set for good by the first step that counts after this process has run a forward."""
+        self._has_finished = False
+        """Whether training has reached its last step, as opposed to leaving or failing."""
 
     # --- set-up ------------------------------------------------------------------------------------------------------
 
@@ -126,11 +142,10 @@ class Session:
         """
         self._trains = trains
         self._place = GroupPlace(dist.get_rank(), dist.get_world_size(), pipeline_degree)
-        if (
-            device.type != "cpu"
-            and self.share.size > 1
-            and self.plugin.fault_tolerance.process_group == "gloo"
-        ):
+        reduces_over_gloo = (
+            self.virtual_group.size > 1 and self.plugin.fault_tolerance.process_group == "gloo"
+        )
+        if device.type != "cpu" and reduces_over_gloo:
             logger.warning("%s", GLOO_BETWEEN_GPUS)
         standby.wait_before_building()
         self.relies_on_peers = standby.was_one() or (
@@ -138,17 +153,18 @@ class Session:
         )
         # The other groups would wait for a joiner's first backward. On a GPU, attention is compiled in any case.
         slow_start = compiles or device.type != "cpu"
-        self._warms_up = standby.is_waiting() or (self.relies_on_peers and slow_start and may_warm_up)
+        is_slow_joiner = self.relies_on_peers and slow_start
+        self._warms_up = standby.is_waiting() or (is_slow_joiner and may_warm_up)
 
     @property
     def needs_no_weights(self) -> bool:
         """Whether the initial weights are never used. A warm-up needs them: zeros would send all tokens to one expert."""
         return self.relies_on_peers and not self._warms_up
 
-    def build_shares(
+    def build_own_loader(
         self, build: Callable[..., Loader], /, *, dp_world_size: int, dp_rank: int, **named: Any
     ) -> Loader:
-        """Call in place of torchtitan's dataloader ``build``. Return the dataloader for this group's virtual group."""
+        """Build the dataloader of this group's virtual group. Call in place of torchtitan's dataloader ``build``."""
 
         def build_loader(virtual_group: VirtualGroup) -> Loader:
             rank, size = virtual_group.shift(dp_rank, dp_world_size)
@@ -162,7 +178,10 @@ class Session:
 
         self._data_rank = dp_rank
         stands_in = self.plugin.fault_tolerance.batching.is_constant
-        own = expected_split(self.plugin, dp_world_size).own(self.share.index) if stands_in else self.share
+        own = self.virtual_group
+        if stands_in:
+            # With a constant batch, the number of virtual groups may differ from that of the groups.
+            own = expected_split(self.plugin, dp_world_size).own(self.virtual_group.index)
         self._loaders = VirtualGroupLoaders(build_loader, own, self._place, stands_in)
         return self._loaders.own
 
@@ -174,34 +193,16 @@ class Session:
         """Build a further dataloader like torchtitan's."""
         return self.context.loaders.further(virtual_group)
 
-    def _loaders_of(self, port: TrainerPort) -> VirtualGroupLoaders:
-        if self._loaders is not None:
-            return self._loaders
-        if self.plugin.fault_tolerance.batching.is_constant:
-            raise ConfigError(
-                'fault_tolerance.batch is "constant", but the trainer has not built its dataloader from its config, so'
-                " no group could build one for another: call config.dataloader.build."
-            )
-        return VirtualGroupLoaders(
-            lambda virtual_group: port.loader, self.share, self._place, stands_in=False
-        )
-
     def built(self, port: TrainerPort) -> None:
         """Take control of the finished trainer. A waiting standby, or a joiner that must compile, warms up first."""
-        table = self.plugin.fault_tolerance
         self.port = port
         loaders = self._loaders_of(port)
-        self.context = context = Context(self.plugin, port, self.share, loaders, self.shared_loggers)
+        context = Context(self.plugin, port, self.virtual_group, loaders, self.shared_loggers)
+        self.context = context
         self.reader = VirtualGroupReader(context, port.loader, loaders.virtual_group)
         self._checkpoints = CommittedCheckpoints(port.checkpoints, _DataOnly(self))
         self._disk = Disk(context, self._checkpoints, lambda: settings_of(self.plugin))
-        self._mode: StepMode
-        if self.windowed:
-            self._mode = Windows(context, self.reader, self._checkpoints)
-        else:
-            self._mode = (ConstantSteps if table.batching.is_constant else GradientSteps)(
-                context, self.reader
-            )
+        self._mode = self._build_mode()
         # Between two syncs the groups have different models, so they cannot share a validation.
         self.validations = Validations(context, lambda: 1 if self.windowed else self._mode.virtual_groups)
         with setting_up():
@@ -211,6 +212,26 @@ class Session:
                 self._mode.read_placeholder()  # The other groups would wait for that in a step.
             self._mode.prepare()
         port.intercept(self)
+
+    def _loaders_of(self, port: TrainerPort) -> VirtualGroupLoaders:
+        """Return the loaders of ``build_own_loader``, or else wrap the one that the trainer has built by itself."""
+        if self._loaders is not None:
+            return self._loaders
+        if self.plugin.fault_tolerance.batching.is_constant:
+            raise ConfigError(
+                'fault_tolerance.batch is "constant", but the trainer has not built its dataloader from its config, so'
+                " no group could build one for another: call config.dataloader.build."
+            )
+        return VirtualGroupLoaders(
+            lambda virtual_group: port.loader, self.virtual_group, self._place, stands_in=False
+        )
+
+    def _build_mode(self) -> StepMode:
+        if self.windowed:
+            return Windows(self.context, self.reader, self._checkpoints)
+        if self.plugin.fault_tolerance.batching.is_constant:
+            return ConstantSteps(self.context, self.reader)
+        return GradientSteps(self.context, self.reader)
 
     @property
     def windowed(self) -> bool:
@@ -230,43 +251,194 @@ class Session:
             for optimizer in self.port.optimizers:
                 optimizer.state.clear()  # Inner optimizers are not fetched.
 
+    # --- before the first step: loading a checkpoint ------------------------------------------------------------------
+
+    def load_checkpoint(self, step: int) -> bool:
+        """Load a checkpoint unless peers hold the state, and return whether one was loaded. See ``Disk.load``."""
+        self._disk.begins_with(step)
+        if self.relies_on_peers:
+            logger.info("other groups hold the state: no checkpoint is read")
+            return False
+        with setting_up(), loading_together(self.plugin):
+            return self._disk.load(step)
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        """Read the entries that ``state_dict`` has added. Call after the trainer has loaded its own."""
+        self._load_head(state_dict, self.port.completed_steps)
+
+    def load_data_position(self, state_dict: Mapping[str, Any]) -> None:
+        """Take only the position of the data from a checkpoint's ``train_state``. The run begins with its first step."""
+        self._load_head(state_dict, state_dict["step"])
+        assert self._saved is not None
+        self._saved = replace(self._saved, step=0, quorum_id=0, metrics={}, norms={})
+        self._saved_attributes = None
+
+    def _load_head(self, state_dict: Mapping[str, Any], step: int) -> None:
+        """Convert our entries of a checkpoint to this run's layout, and keep them for ``join``."""
+        restarts_data = "dataloader" in self._checkpoints.excluded
+        if restarts_data:
+            self._disk.warnings.append(
+                f'the data is read from its beginning after step {step}, because exclude_from_loading has "dataloader".'
+                " Remove that before you launch this run again"
+            )
+        if (text := state_dict.get(KEY)) is None:
+            self._load_stock_head(step, restarts_data)
+            return
+        saved = SavedHead.from_text(text)
+        own = RankEntry.from_text(state_dict.get(f"{READERS}{dist.get_rank()}"))
+        saved_ranks = SavedRanks(self._disk.source, saved, dist.get_rank(), own)
+        if restarts_data:
+            saved = saved.without_data(self._virtual_ranks)
+        self._follow_checkpoint(saved.virtual_ranks)
+        layout = self._data_layout
+        saved, entry = saved_ranks.converted(saved.for_virtual_ranks(self._virtual_ranks), layout)
+        # The ranks of one group share the count of the whole job's tokens.
+        self.port.tokens = self.port.tokens * saved_ranks.data_ranks(layout) // layout.data_ranks
+        self._saved = saved.for_steps_per_commit(self._mode.steps_per_commit)
+        self._saved_attributes = entry.attributes
+        self._saved_rows = list(entry.metric_rows)
+        self._saved_readers = dict(entry.readers) if saved.has_data_state else {}
+        self._data_doubt = ""
+        if restarts_data:
+            self._saved_readers = {}
+        elif saved.step and not saved.has_data_state:
+            self._data_doubt = (
+                f"the checkpoint of step {step} holds no data positions for {self._virtual_ranks} virtual ranks: every group"
+                " reads its data from the beginning"
+            )
+        elif saved.has_data_state and (doubt := saved_ranks.doubt(layout)):
+            self._data_doubt = (
+                f"the checkpoint of step {step} {doubt}:"
+                " each virtual rank skips its saved number of batches, which may not be the same samples"
+            )
+
+    def _load_stock_head(self, step: int, restarts_data: bool) -> None:
+        """Continue from a checkpoint of the stock trainer, each of whose ranks has read the same number of batches."""
+        stock_ranks = data_ranks_of(self._disk.source) if self._disk.source else 0
+        # The log sums the counts of one group's ranks, so these also count the tokens of all other groups.
+        group_ranks = self.port.layout.dp_replicate * self.port.layout.dp_shard
+        self.port.tokens = self.port.tokens * (stock_ranks or self._virtual_ranks) // group_ranks
+        ranks = 0 if restarts_data else stock_ranks  # 0 stands for an unknown number.
+        self._follow_checkpoint(ranks)
+        # A dataloader that does not name its ranks is taken to match, unless this run has to split its data further.
+        is_same_split = ranks == self._virtual_ranks or (not ranks and self._mode.virtual_groups == 1)
+        positions: dict[str, int] = {}
+        has_positions = is_same_split or self._mode.virtual_groups == 1
+        if has_positions and not restarts_data:
+            positions = {
+                str(virtual_group): step * self._mode.batches_per_virtual_group
+                for virtual_group in range(self._mode.virtual_groups)
+            }
+        saved = SavedHead(step, quorum_id=0, virtual_ranks=self._virtual_ranks, positions=positions)
+        self._saved = saved.for_steps_per_commit(self._mode.steps_per_commit)
+        self._saved_attributes = None
+        self._data_doubt = ""  # ``_stock_readers`` may set it.
+        self._saved_readers = self._stock_readers(positions) if ranks == self._virtual_ranks else {}
+        if step and not (is_same_split or restarts_data):
+            effect = (
+                "skips as many batches as it would have read" if positions else "is read from the beginning"
+            )
+            self._data_doubt = (
+                f"the stock trainer's checkpoint of step {step} holds the data positions of {ranks} data-parallel ranks, but"
+                f" this run has {self._virtual_ranks} virtual ranks: each {effect}, so samples may be repeated."
+                " To continue the data, use"
+                ' batch = "constant" with the same global batch size, or as many data-parallel ranks in all groups together'
+            )
+
+    def _stock_readers(self, positions: Mapping[str, int]) -> dict[str, Any]:
+        """Return the states of the stock job's loaders. Its steps may not tell where they are, as after a change of the data."""
+        readers: dict[str, Any] = {}
+        if self._data_rank is None or self._disk.source is None:
+            return readers
+        virtual_groups = self._mode.virtual_groups
+        for name, position in positions.items():
+            rank, ranks = VirtualGroup(int(name), virtual_groups).shift(
+                self._data_rank, self._virtual_ranks // virtual_groups
+            )
+            read = partial(entry_in, self._disk.source, f"dataloader.dp_rank_{rank}")
+            try:
+                state = self.port.stock_loader_state(read, rank, ranks)
+            except CheckpointException as error:
+                self._data_doubt = (
+                    f"the stock trainer's state of the dataloader cannot be loaded ({cause_of(error)}): each virtual rank skips as"
+                    " many batches as it would have read, which may not be the same samples"
+                )
+                return {}
+            if state is None:
+                continue
+            if text := to_json({"position": position, "epoch": 0, "state": state}):
+                readers[name] = [position, text]
+        return readers
+
+    def _follow_checkpoint(self, data_ranks: int) -> None:
+        """Let the mode adopt a checkpoint's split of the data, if its ``data_ranks`` form whole groups of this size."""
+        groups, rest = divmod(data_ranks, self.port.layout.dp_replicate * self.port.layout.dp_shard)
+        if not rest:
+            self._mode.follow_checkpoint(groups)
+
+    @property
+    def _data_layout(self) -> DataLayout:
+        layout = self.port.layout
+        degrees = (layout.dp_replicate, layout.dp_shard, layout.cp, layout.tp, layout.pp)
+        return DataLayout(self._mode.virtual_groups, *degrees, self.port.loader_format())
+
+    @property
+    def _virtual_ranks(self) -> int:
+        """The number of parts that the data is split into, over all virtual groups."""
+        return self._mode.virtual_groups * self.port.layout.dp_replicate * self.port.layout.dp_shard
+
+    # --- before the first step: joining -------------------------------------------------------------------------------
+
     def join(self) -> None:
-        """Create the Manager and register the state. Later calls do nothing."""
+        """Create the Manager, register the state, and pass on what was loaded. Later calls do nothing."""
         if self.context.joined is not None:
             return
         with setting_up():
-            manager = self.context.joined = self._connect()
+            manager = self._connect()
+            self.context.joined = manager
             job_of(manager).end.script_writes_output = program.is_users_script
             self._mode.join()
             self.port.register_state(manager)
-            # With a token budget the number of steps is not known in advance.
-            if dist.get_rank() == 0 and self.plugin.fault_tolerance.batching.budget != "tokens":
-                window = self._mode.steps_per_commit
-                manager.events.emit(
-                    "plan", steps_wanted=self.port.total_steps // window, steps_per_commit=window
-                )
-            if dist.get_rank() == 0 and not self.plugin.fault_tolerance.batching.is_constant:
-                declare_own_share(manager.events, "TorchTitan's data loader", self.plugin.group_size)
-            for text in self._disk.warnings:
-                self.context.warn(text)
-            if self._data_doubt and dist.get_rank() == 0:
-                logger.warning("%s", self._data_doubt)
-                manager.events.emit(
-                    "samples_lost", data=self.reader.name, start=0, end=0, text=self._data_doubt
-                )
+            self._report_plan(manager)
+            self._report_load_warnings(manager)
             if self.relies_on_peers:
                 manager.rely_on_peers()
-            if (saved := self._saved) is not None:
-                progress = SavedProgress(
-                    positions=saved.positions,
-                    reader_states=self._saved_readers,
-                    attributes=self._saved_attributes,
-                    norms=saved.norms,
-                    run_values=saved.run_values,
-                )
-                restore_progress(manager, Head(saved.step, saved.quorum_id), progress)
+            saved = self._saved
+            if saved is not None:
+                self._restore_progress(manager, saved)
+            # These two need the Manager's head and positions, so they come last.
             self._disk.joined()
             self._mode.metrics.join({} if saved is None else saved.metrics, self._saved_rows)
+
+    def _report_plan(self, manager: Manager) -> None:
+        """Log how many steps the run wants, and whether each group reads a fixed part of the data."""
+        if dist.get_rank() != 0:
+            return
+        batching = self.plugin.fault_tolerance.batching
+        # With a token budget the number of steps is not known in advance.
+        if batching.budget != "tokens":
+            window = self._mode.steps_per_commit
+            manager.events.emit("plan", steps_wanted=self.port.total_steps // window, steps_per_commit=window)
+        if not batching.is_constant:
+            declare_own_share(manager.events, "TorchTitan's data loader", self.plugin.group_size)
+
+    def _report_load_warnings(self, manager: Manager) -> None:
+        """Log what the load has found. It ran before there was an event log."""
+        for text in self._disk.warnings:
+            self.context.warn(text)
+        if self._data_doubt and dist.get_rank() == 0:
+            logger.warning("%s", self._data_doubt)
+            manager.events.emit("samples_lost", data=self.reader.name, start=0, end=0, text=self._data_doubt)
+
+    def _restore_progress(self, manager: Manager, saved: SavedHead) -> None:
+        progress = SavedProgress(
+            positions=saved.positions,
+            reader_states=self._saved_readers,
+            attributes=self._saved_attributes,
+            norms=saved.norms,
+            run_values=saved.run_values,
+        )
+        restore_progress(manager, Head(saved.step, saved.quorum_id), progress)
 
     @property
     def manager(self) -> Manager:
@@ -321,10 +493,12 @@ class Session:
         if self.may_validate():
             for profiler in self.profilers:
                 profiler.step_completed(self.port.completed_steps)
-        if self.port.completed_steps >= self.port.total_steps and self._mode.may_save():
+        is_last_step = self.port.completed_steps >= self.port.total_steps
+        if is_last_step and self._mode.may_save():
             self._mode.metrics.last_step_committed()
 
     def _align_profilers(self) -> None:
+        """Tell the profilers which step begins, or interrupt them if this group does not compute it."""
         for profiler in self.profilers:
             if self._mode.catching_up:
                 profiler.interrupt()
@@ -354,7 +528,7 @@ class Session:
         return torch.nan_to_num(loss, nan=0.0, posinf=0.0, neginf=0.0)
 
     def check_placeholders(self, batches: Sequence[Batch]) -> None:
-        """Call with the batches that a user's ``train_step`` has passed on, if they are not computed."""
+        """Warn if a user's ``train_step`` has changed its placeholders. Call with the batches that it has passed on."""
         if isinstance(self._mode, ConstantSteps):
             self._mode.check_placeholders(batches)
 
@@ -381,6 +555,22 @@ class Session:
             return None
         return self._mode.losses_to_log(own_loss) | self._mode.metrics.take_values()
 
+    def _end_out_of_data(self) -> NoReturn:
+        """Exit with ``OUT_OF_DATA``. torchtitan would exit with 0, which a launcher cannot distinguish from leaving."""
+        reason = (
+            f"{self.plugin.replica_name} is out of data at step {self.port.completed_steps} of"
+            f" {self.port.total_steps}: lower training.steps, or provide more data"
+        )
+        logger.error("%s", reason)
+        # A forward or an inner step may have changed the state of the last commit.
+        may_have_changed = self.windowed or self.context.computed_step == self.context.step
+        if not may_have_changed:
+            job_of(self.manager).parts.get(Stepper).compare_in_open_step()
+        self.manager.events.emit("fatal", reason=reason, status=exit_status.OUT_OF_DATA)
+        raise Ended(reason, exit_status.OUT_OF_DATA)
+
+    # --- between steps: validating ------------------------------------------------------------------------------------
+
     def may_validate(self) -> bool:
         """Return whether the last step was committed and this group holds its result."""
         return self.counts and not self._mode.catching_up
@@ -389,7 +579,7 @@ class Session:
     def validating(self) -> Generator[None]:
         """Wrap a validation, so that the group does not look hung, and can leave within it."""
         manager = self.manager
-        if self.windowed and self.share.size > 1 and self.step == 1:
+        if self.windowed and self.virtual_group.size > 1 and self.step == 1:
             logger.info("each group validates its own model, with the batches of one group's ranks")
         is_last = self.port.completed_steps >= self.port.total_steps  # Its checkpoint has been written.
         try:
@@ -406,53 +596,28 @@ class Session:
                 )
             self._save_before_leaving(left)
             raise
-        # Without a backward, FSDP2 keeps the last layers unsharded. The model would then list those copies as its
-        # parameters, and keep computing with them after its shards have changed.
+        self._reshard_model()
+
+    def _reshard_model(self) -> None:
+        """Free the gathered parameters that a validation has left.
+
+        Without a backward, FSDP2 keeps the last layers unsharded. The model would then list those copies as its
+        parameters, and keep computing with them after its shards have changed.
+        """
         for module in (module for part in self.port.model_parts for module in part.modules()):
             if isinstance(module, FSDPModule):
                 module.reshard()
 
-    def _end_out_of_data(self) -> NoReturn:
-        """Exit with ``OUT_OF_DATA``. torchtitan would exit with 0, which a launcher cannot distinguish from leaving."""
-        reason = (
-            f"{self.plugin.replica_name} is out of data at step {self.port.completed_steps} of"
-            f" {self.port.total_steps}: lower training.steps, or provide more data"
-        )
-        logger.error("%s", reason)
-        # A forward or an inner step may have changed the state of the last commit.
-        if not self.windowed and self.context.computed_step != self.context.step:
-            job_of(self.manager).parts.get(Stepper).compare_in_open_step()
-        self.manager.events.emit("fatal", reason=reason, status=exit_status.OUT_OF_DATA)
-        raise Ended(reason, exit_status.OUT_OF_DATA)
-
-    # --- checkpoints -------------------------------------------------------------------------------------------------
-
-    def load_checkpoint(self, step: int) -> bool:
-        """See ``Disk.load``. Load nothing if peers hold the state."""
-        self._disk.begins_with(step)
-        if self.relies_on_peers:
-            logger.info("other groups hold the state: no checkpoint is read")
-            return False
-        with setting_up(), loading_together(self.plugin):
-            return self._disk.load(step)
+    # --- between steps: saving ----------------------------------------------------------------------------------------
 
     def save_checkpoint(self, step: int, last_step: bool) -> bool:
         """Write a checkpoint if one is due and this group is the writer."""
-        if self.context.joined is None:
-            if not self._trains:
-                return self._disk.save_seed(step, last_step)
-            return self.port.checkpoints is not None and self.port.checkpoints.save(step, last_step)
-        return self._mode.may_save() and self._disk.save(step, last_step)
-
-    def _save_before_leaving(self, left: Left) -> None:
-        for profiler in self.profilers:
-            profiler.interrupt()
-        is_wanted = left.save or self.plugin.fault_tolerance.checkpoint_on_sigterm
-        head = self._mode.head()
-        if is_wanted and head.step and self.manager.is_participating():
-            step = self.port.completed_steps = head.step * self._mode.steps_per_commit
-            self._disk.save_before_leaving(step)
-            self._mode.metrics.saved_before_leaving()
+        if self.context.joined is not None:
+            return self._mode.may_save() and self._disk.save(step, last_step)
+        if not self._trains:
+            return self._disk.save_seed(step, last_step)
+        # Before the join there is no elected writer.
+        return self.port.checkpoints is not None and self.port.checkpoints.save(step, last_step)
 
     def state_dict(self) -> dict[str, str]:
         """Return the entries to add to torchtitan's ``train_state``: the head and this rank's reader states."""
@@ -461,7 +626,6 @@ class Session:
         head = self._mode.head()
         manager = self.context.joined
         self._checkpoints.note_saved()
-        # The parts of the progress that are equal on all ranks go into one entry, and the others into the rank's own.
         progress = SavedProgress() if manager is None else progress_of(manager)
         has_exclusions = self.port.checkpoints is not None and self.port.checkpoints.excluded
         saved = SavedHead(
@@ -476,6 +640,7 @@ class Session:
             virtual_groups=self._mode.virtual_groups,
             run_values=progress.run_values,
         )
+        # The parts of the progress that are equal on all ranks go into one entry, and the others into the rank's own.
         state = {KEY: saved.to_text()}
         if self._checkpoints.expects_readers:
             rows = self._mode.metrics.rows_to_save(head.step)
@@ -483,129 +648,22 @@ class Session:
             state[f"{READERS}{dist.get_rank()}"] = of_rank
         return state
 
-    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Inverse of ``state_dict``. Call after the trainer has loaded its own entries."""
-        self._load_head(state_dict, self.port.completed_steps)
-
-    def load_data_position(self, state_dict: Mapping[str, Any]) -> None:
-        """Take only the position of the data from a checkpoint's ``train_state``. The run begins with its first step."""
-        self._load_head(state_dict, state_dict["step"])
-        assert self._saved is not None
-        self._saved = replace(self._saved, step=0, quorum_id=0, metrics={}, norms={})
-        self._saved_attributes = None
-
-    def _load_head(self, state_dict: Mapping[str, Any], step: int) -> None:
-        restarts_data = "dataloader" in self._checkpoints.excluded
-        if restarts_data:
-            self._disk.warnings.append(
-                f'the data is read from its beginning after step {step}, because exclude_from_loading has "dataloader".'
-                " Remove that before you launch this run again"
-            )
-        if (text := state_dict.get(KEY)) is None:
-            self._load_stock_head(step, restarts_data)
-            return
-        saved = SavedHead.from_text(text)
-        own = RankEntry.from_text(state_dict.get(f"{READERS}{dist.get_rank()}"))
-        saved_ranks = SavedRanks(self._disk.source, saved, dist.get_rank(), own)
-        if restarts_data:
-            saved = saved.without_data(self._virtual_ranks)
-        self._follow_checkpoint(saved.virtual_ranks)
-        layout = self._data_layout
-        saved, entry = saved_ranks.converted(saved.for_virtual_ranks(self._virtual_ranks), layout)
-        # The ranks of one group share the count of the whole job's tokens.
-        self.port.tokens = self.port.tokens * saved_ranks.data_ranks(layout) // layout.data_ranks
-        self._saved = saved.for_steps_per_commit(self._mode.steps_per_commit)
-        self._saved_attributes = entry.attributes
-        self._saved_rows = list(entry.metric_rows)
-        self._saved_readers = dict(entry.readers) if saved.has_data_state else {}
-        self._data_doubt = ""
-        if restarts_data:
-            self._saved_readers = {}
-        elif saved.step and not saved.has_data_state:
-            self._data_doubt = (
-                f"the checkpoint of step {step} holds no data positions for {self._virtual_ranks} virtual ranks: every group"
-                " reads its data from the beginning"
-            )
-        elif saved.has_data_state and (doubt := saved_ranks.doubt(layout)):
-            self._data_doubt = (
-                f"the checkpoint of step {step} {doubt}:"
-                " each virtual rank skips its saved number of batches, which may not be the same samples"
-            )
-
-    def _load_stock_head(self, step: int, restarts_data: bool) -> None:
-        """Continue from a checkpoint of the stock trainer, each of whose ranks has read the same number of batches."""
-        stock_ranks = data_ranks_of(self._disk.source) if self._disk.source else 0
-        # The log sums the counts of one group's ranks, so these also count the tokens of all other groups.
-        group_ranks = self.port.layout.dp_replicate * self.port.layout.dp_shard
-        self.port.tokens = self.port.tokens * (stock_ranks or self._virtual_ranks) // group_ranks
-        ranks = 0 if restarts_data else stock_ranks
-        self._follow_checkpoint(ranks)
-        # A dataloader that does not name its ranks is taken to match, unless this run has to split its data further.
-        is_same_split = ranks == self._virtual_ranks or (not ranks and self._mode.virtual_groups == 1)
-        positions: dict[str, int] = {}
-        if not restarts_data and (is_same_split or self._mode.virtual_groups == 1):
-            positions = {
-                str(virtual_group): step * self._mode.batches_per_virtual_group
-                for virtual_group in range(self._mode.virtual_groups)
-            }
-        saved = SavedHead(step, 0, self._virtual_ranks, positions)
-        self._saved = saved.for_steps_per_commit(self._mode.steps_per_commit)
-        self._saved_attributes = None
-        self._data_doubt = ""
-        self._saved_readers = self._stock_readers(positions) if ranks == self._virtual_ranks else {}
-        if step and not (is_same_split or restarts_data):
-            effect = (
-                "skips as many batches as it would have read" if positions else "is read from the beginning"
-            )
-            self._data_doubt = (
-                f"the stock trainer's checkpoint of step {step} holds the data positions of {ranks} data-parallel ranks, but"
-                f" this run has {self._virtual_ranks} virtual ranks: each {effect}, so samples may be repeated."
-                " To continue the data, use"
-                ' batch = "constant" with the same global batch size, or as many data-parallel ranks in all groups together'
-            )
-
-    def _stock_readers(self, positions: Mapping[str, int]) -> dict[str, Any]:
-        """Return the states of the stock job's loaders. Its steps may not tell where they are, as after a change of the data."""
-        readers: dict[str, Any] = {}
-        if self._data_rank is None or self._disk.source is None:
-            return readers
-        virtual_groups = self._mode.virtual_groups
-        for name, position in positions.items():
-            rank, ranks = VirtualGroup(int(name), virtual_groups).shift(
-                self._data_rank, self._virtual_ranks // virtual_groups
-            )
-            read = partial(entry_in, self._disk.source, f"dataloader.dp_rank_{rank}")
-            try:
-                state = self.port.stock_loader_state(read, rank, ranks)
-            except CheckpointException as error:
-                self._data_doubt = (
-                    f"the stock trainer's state of the dataloader cannot be loaded ({cause_of(error)}): each virtual rank skips as"
-                    " many batches as it would have read, which may not be the same samples"
-                )
-                return {}
-            if state is not None and (text := to_json({"position": position, "epoch": 0, "state": state})):
-                readers[name] = [position, text]
-        return readers
-
-    def _follow_checkpoint(self, data_ranks: int) -> None:
-        groups, rest = divmod(data_ranks, self.port.layout.dp_replicate * self.port.layout.dp_shard)
-        if not rest:
-            self._mode.follow_checkpoint(groups)
-
-    @property
-    def _data_layout(self) -> DataLayout:
-        layout = self.port.layout
-        degrees = (layout.dp_replicate, layout.dp_shard, layout.cp, layout.tp, layout.pp)
-        return DataLayout(self._mode.virtual_groups, *degrees, self.port.loader_format())
-
-    @property
-    def _virtual_ranks(self) -> int:
-        return self._mode.virtual_groups * self.port.layout.dp_replicate * self.port.layout.dp_shard
+    def _save_before_leaving(self, left: Left) -> None:
+        """Save the last commit, if the job stops or ``checkpoint_on_sigterm`` is set."""
+        for profiler in self.profilers:
+            profiler.interrupt()
+        is_wanted = left.save or self.plugin.fault_tolerance.checkpoint_on_sigterm
+        head = self._mode.head()
+        if is_wanted and head.step and self.manager.is_participating():
+            step = head.step * self._mode.steps_per_commit
+            self.port.completed_steps = step
+            self._disk.save_before_leaving(step)
+            self._mode.metrics.saved_before_leaving()
 
     # --- end ---------------------------------------------------------------------------------------------------------
 
     def training_ended(self) -> None:
-        """Call after the last step."""
+        """Finish a catch-up that is under way, and have the last metrics written. Call after the last step."""
         self._has_finished = True
         self._mode.end_of_training()
         self._mode.metrics.training_ended()
@@ -613,6 +671,7 @@ class Session:
     def close(self) -> None:
         """Leave the run gracefully. Call before the trainer closes its own components."""
         if surviving_rank.is_unwinding():
+            # This process outlives its group, and will build another trainer.
             self.port.release_graphs()
         elif self.context.joined is not None:
             self.manager.shutdown()

@@ -59,10 +59,10 @@ def virtual_groups_of_new_run(options: BatchOptions, micro_batches: int, groups:
             " micro-batches: choose a divisor of that, or change the global batch size."
         )
     virtual_groups = options.virtual_groups or options.active_groups or groups
+    if micro_batches % virtual_groups:
+        return micro_batches
     # The micro-batch that a short step lacks can wait for the next step only if it has a virtual group of its own.
     may_be_short = options.on_death != "top_up" or options.max_micro_batches
-    return (
-        micro_batches
-        if micro_batches % virtual_groups or (may_be_short and not options.virtual_groups)
-        else virtual_groups
-    )
+    if may_be_short and not options.virtual_groups:
+        return micro_batches
+    return virtual_groups

@@ -81,7 +81,7 @@ class StepFolder:
         return sum(step < other < saving for other in steps.current) >= max(1, self._port.keep - 1)
 
     def _checkpoint(self, step: int) -> Checkpoint:
-        """Its stamp comes from its contents, so that it survives a copy of the folder."""
+        """Identify a step's checkpoint by a stamp of its contents, which survives a copy of the folder."""
         for folder in (self._place(step), self._aside(step)):
             if self.storage.is_file(f"{folder}/{_MARK}"):
                 with self.storage.opened(f"{folder}/{_MARK}") as file:

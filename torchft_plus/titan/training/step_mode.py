@@ -9,6 +9,7 @@ from typing import Any, Protocol, cast
 
 import torch
 import torch.distributed as dist
+from torch.distributed.checkpoint.stateful import Stateful
 from torch.distributed.tensor import DTensor
 
 from lighthouse.common.messages import Head
@@ -25,13 +26,11 @@ from torchft_plus.titan.metrics.combining import MEAN_LOSS
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import Batch
 from torchft_plus.titan.training.experts import ExpertBalance
-from torchft_plus.titan.training.gradients import lay_out_gradient
 from torchft_plus.titan.training.job_losses import JobLosses
 from torchft_plus.titan.training.metrics import FaultToleranceMetrics
 from torchft_plus.titan.training.optimizers import container_may_be_collective
 from torchft_plus.titan.training.reader import VirtualGroupReader
 from torchft_plus.titan.training.smaller_batches import TokenBudget, scaled_rates
-from torchft_plus.titan.training.state import TrainingState
 
 logger = get_logger("titan.training.step_mode")
 
@@ -46,7 +45,7 @@ class StepMode(Protocol):
     metrics: FaultToleranceMetrics
 
     def prepare(self) -> None:
-        """Called after the trainer is built and before any checkpoint is loaded."""
+        """Create the state that a checkpoint is loaded into. Called after the trainer is built."""
         ...
 
     def follow_checkpoint(self, virtual_groups: int) -> None:
@@ -76,19 +75,19 @@ class StepMode(Protocol):
         ...
 
     def computed(self, loss: torch.Tensor, divisor: float | torch.Tensor) -> None:
-        """Called when the trainer has computed real batches. See ``JobLosses.add_loss``."""
+        """Record the loss of real batches that the trainer has computed. See ``JobLosses.add_loss``."""
         ...
 
     def compute_and_vote(self) -> None:
-        """See ``Session.compute_and_vote``."""
+        """Finish the step's gradients with the other groups. See ``Session.compute_and_vote``."""
         ...
 
     def step_optimizers(self, step: Callable[[], object]) -> None:
-        """Called instead of the optimizers' ``step``."""
+        """Call the optimizers' ``step``, unless the step must not change the weights."""
         ...
 
     def step_schedulers(self, step: Callable[[], object]) -> None:
-        """Called instead of the schedulers' ``step``. This is the last state change in a step."""
+        """Call the schedulers' ``step`` as often as is due. This is the last state change in a step."""
         ...
 
     def end(self) -> None:
@@ -113,24 +112,12 @@ class StepMode(Protocol):
         ...
 
     def end_of_training(self) -> None:
-        """Called after the last step."""
+        """Finish what is still open after the last step."""
         ...
 
     def close(self) -> None:
         """Release the dataloaders that this mode has opened."""
         ...
-
-
-def compared_layout(parameters: Sequence[tuple[str, torch.Tensor]], plain_are_replicated: bool) -> Layout:
-    """Return a layout that averages nothing, and warns if the copies that HSDP, DDP or TP keep within a group differ."""
-    plain_peers = "all" if plain_are_replicated else ""
-    return Layout(
-        copies=[
-            Copy(name, tensor, peers, strict=False)
-            for name, tensor in parameters
-            if (peers := replicas_of(tensor) if isinstance(tensor, DTensor) else plain_peers)
-        ]
-    )
 
 
 class GradientSteps:
@@ -148,8 +135,11 @@ class GradientSteps:
         self._port = context.port
         self._reader = reader
         self._outcome: StepOutcome | None = None
+        """The result of the running attempt's vote. ``start`` clears it, so None means that the vote is still to come."""
         self._catching_up = False
+        """Whether this group lacks the state of the last commit. Follows each step's plan, and each committed outcome."""
         self._head = Head()
+        """The last commit that this process has seen or has caught up to. Loading a checkpoint does not set it."""
         self._state = TrainingState(context.port.schedulers)
         self._experts = ExpertBalance(context.port.model_parts)
         self.metrics = FaultToleranceMetrics(context)
@@ -157,14 +147,22 @@ class GradientSteps:
         self.virtual_groups: int = context.virtual_group.size
         self._options = context.plugin.fault_tolerance.batching
         self._budget: TokenBudget | None = None
+        """Set by ``join`` if the run's length is counted in tokens."""
         self._schedule_steps = 1
-        """The number of scheduler steps for the committed step."""
+        """The number of scheduler steps for the committed step. Always 1 without a token budget."""
         self._full_micro_batches = context.plugin.batch_groups
         """The number of contributions to a full batch: groups, or with a constant batch micro-batches."""
         self._weight = 1.0
         """This group's weight in the running step, with an elastic batch."""
         self._was_short = False
+        """Whether a short step has been reported. Only the first one is."""
         self._loss_differs = False
+        """Whether a loss that needs the whole batch has been reported. Only the first one is."""
+
+    # --- before the first step ----------------------------------------------------------------------------------------
+
+    def prepare(self) -> None:
+        """Do nothing, because a checkpoint is loaded into the trainer's own state."""
 
     def follow_checkpoint(self, virtual_groups: int) -> None:
         """Do nothing, because each group has one virtual group."""
@@ -174,25 +172,14 @@ class GradientSteps:
         """See ``StepMode``."""
         return self._context.batches_per_step
 
-    def prepare(self) -> None:
-        """See ``StepMode``."""
-
     def join(self) -> None:
-        """See ``StepMode``."""
+        """Register the trainer's state, its gradients and its data with the Manager."""
         port = self._port
         manager = self._context.manager
         self._state.tokens = port.tokens
-        parameters: list[tuple[str, torch.nn.Parameter]] = []
-        for index, part in enumerate(port.model_parts):
-            manager.state.register_module(f"model_{index}", part)
-            parameters += [(f"{index}.{n}", p) for n, p in part.named_parameters() if p.requires_grad]
-        for _, parameter in parameters:
-            parameter.register_post_accumulate_grad_hook(lay_out_gradient)  # before the reducer's hooks
-        for index, optimizer in enumerate(port.optimizers):
-            manager.state.register_optimizer(f"optimizer_{index}", optimizer)
-        manager.state.register_values("titan", self._state.get, self._state.set)
+        parameters = self._register_state()
         manager.attach(gradient_reducer(parameters, port.gradients_change_late(), manager.wire_options()))
-        # Only then is a parameter that is no DTensor known to be the same on all ranks.
+        # Only in a group without any other parallelism is a parameter that is no DTensor known to be the same on all ranks.
         only_replicates = 1 < port.layout.dp_replicate == dist.get_world_size()
         manager.ranks.declare(compared_layout(parameters, only_replicates))
         self._experts.join(manager, port.optimizers)
@@ -202,10 +189,28 @@ class GradientSteps:
         if self._options.budget == "tokens":
             step_tokens = self._full_micro_batches * port.accumulation_steps * port.micro_batch_tokens
             self._budget = TokenBudget(port.total_steps, step_tokens)
-            self._add_tokens(0, port.completed_steps)
+            self._add_tokens(0, port.completed_steps)  # A resumed run has used a part of the budget.
+
+    def _register_state(self) -> list[tuple[str, torch.nn.Parameter]]:
+        """Register the models, optimizers and schedule. Return the trained parameters, prepared for the reducer."""
+        state = self._context.manager.state
+        parameters: list[tuple[str, torch.nn.Parameter]] = []
+        for index, part in enumerate(self._port.model_parts):
+            state.register_module(f"model_{index}", part)
+            parameters += [(f"{index}.{name}", p) for name, p in part.named_parameters() if p.requires_grad]
+        for _, parameter in parameters:
+            # Hooks run in the order of their registration, and this one must precede the reducer's.
+            parameter.register_post_accumulate_grad_hook(lay_out_gradient)
+        for index, optimizer in enumerate(self._port.optimizers):
+            state.register_optimizer(f"optimizer_{index}", optimizer)
+        state.register_values("titan", self._state.get, self._state.set)
+        return parameters
 
     def _join_data(self) -> None:
+        """Register the data with the Manager. ``ConstantSteps`` overrides this."""
         self._context.manager.add_reader(self._reader)
+
+    # --- a step begins ------------------------------------------------------------------------------------------------
 
     def start(self) -> int:
         """See ``StepMode``."""
@@ -221,18 +226,22 @@ class GradientSteps:
         return step
 
     def _start_step(self) -> StepPlan:
+        """Start the Manager's step, and seek to the committed position. ``ConstantSteps`` overrides this."""
         manager = self._context.manager
         if not self._catching_up:
             self._weigh()
         plan = manager.start_step()
-        if plan.caught_up and self._weigh():
-            plan = manager.start_step()  # restart the step, since its batches are known only now
+        if plan.caught_up:
+            # The batches, and so the weight, of a group that has just caught up are known only at this point.
+            has_new_weight = self._weigh()
+            if has_new_weight:
+                plan = manager.start_step()
         if not plan.catching_up:
             self._reader.seek()
         return plan
 
     def _weigh(self) -> bool:
-        """Weight this group's gradient by its token count, if configured. Returns whether it did."""
+        """Weight this group's gradient by its token count, if configured. Return whether it did."""
         context = self._context
         if context.plugin.fault_tolerance.weighting != "tokens":
             return False
@@ -254,6 +263,8 @@ class GradientSteps:
     def computed(self, loss: torch.Tensor, divisor: float | torch.Tensor) -> None:
         """See ``StepMode``."""
         self._losses.add_loss(self._context.virtual_group.index, loss, divisor)
+
+    # --- the vote -----------------------------------------------------------------------------------------------------
 
     def compute_and_vote(self) -> None:
         """Vote, and record the outcome. The trainer has already computed this group's batches."""
@@ -282,19 +293,8 @@ class GradientSteps:
             batches.commit()
         return outcome
 
-    def _record_outcome(self, outcome: StepOutcome) -> None:
-        self._outcome = outcome
-        if not outcome.refused:
-            # A group whose replay was rejected in this step has nothing to validate or save.
-            self._head = outcome.head
-            self._catching_up = outcome.catching_up
-        # All ranks of all groups advance by the same amount, which includes the tokens of every group.
-        self._add_tokens(round(outcome.scalars.get("tokens", 0.0) / dist.get_world_size()), outcome.head.step)
-        if outcome.contributed:
-            self._report_short_step(outcome)
-        self.metrics.finished(outcome, self._context.manager.quorum_id())
-
     def _scalars(self, batches: Sequence[Batch]) -> dict[str, float]:
+        """Return the token count of ``batches`` and this rank's metrics, which the commit sums over all ranks."""
         self._report_other_loss(batches)
         tokens = float(self._context.tokens_of(batches))
         return self.metrics.with_report({"tokens": tokens}, len(batches))
@@ -310,10 +310,24 @@ class GradientSteps:
             reservation = Reservation(Code.LOSS_NEEDS_WHOLE_BATCH, difference)
             self._context.manager.events.emit("warning", **warning_fields(text, reservation))
 
+    def _record_outcome(self, outcome: StepOutcome) -> None:
+        """Update the head, the token count and the metrics after a vote."""
+        self._outcome = outcome
+        if not outcome.refused:
+            self._head = outcome.head
+            # A group whose replay was rejected in this step has nothing to validate or save.
+            self._catching_up = outcome.catching_up
+        # All ranks of all groups advance by the same amount, which includes the tokens of every group.
+        self._add_tokens(round(outcome.scalars.get("tokens", 0.0) / dist.get_world_size()), outcome.head.step)
+        if outcome.contributed:
+            self._report_short_step(outcome)
+        self.metrics.finished(outcome, self._context.manager.quorum_id())
+
     def _report_short_step(self, outcome: StepOutcome) -> None:
         """Give the verdict a reservation at the first step that this process applies with a part of the batch."""
         present = outcome.micro_batches or outcome.contributors
-        if self._was_short or not outcome.applied or present >= self._full_micro_batches:
+        is_short = outcome.applied and present < self._full_micro_batches
+        if self._was_short or not is_short:
             return
         self._was_short = True
         advice = "" if self._options.is_constant else ' (fault_tolerance.batch = "constant" keeps it whole)'
@@ -326,15 +340,18 @@ class GradientSteps:
     def _add_tokens(self, tokens: int, step: int) -> None:
         """Add to the token count. With a token budget, also move torchtitan's final step to match the tokens left."""
         before = self._state.tokens
-        self._port.tokens = self._state.tokens = before + tokens
+        self._state.tokens = before + tokens
+        self._port.tokens = self._state.tokens
         if self._budget is not None:
             left = self._budget.steps_left(before + tokens)
             # The schedule follows the tokens too, so a short step may not advance it.
             self._schedule_steps = self._budget.steps_left(before) - left
             self._port.total_steps = step + left
 
+    # --- after the vote -----------------------------------------------------------------------------------------------
+
     def step_optimizers(self, step: Callable[[], object]) -> None:
-        """See ``StepMode``."""
+        """Apply the averaged gradients if the step was committed. A group that is catching up records them instead."""
         if self._outcome is None:
             raise ConfigError(
                 "the trainer steps its optimizers before the groups have voted: its train_step must first call"
@@ -344,7 +361,8 @@ class GradientSteps:
         if self._outcome.applied:
             self._experts.find_moves()
             optimizers = list(self._port.optimizers)
-            fraction = (self._outcome.micro_batches or self._outcome.contributors) / self._full_micro_batches
+            present = self._outcome.micro_batches or self._outcome.contributors
+            fraction = present / self._full_micro_batches
             with scaled_rates(optimizers, self._options.lr_factor(fraction)):
                 # Replay the container's stock step with its hooks, because its ``step`` attribute would call this
                 # method.
@@ -389,6 +407,8 @@ class GradientSteps:
         """See ``StepMode``."""
         return self._head
 
+    # --- the end ------------------------------------------------------------------------------------------------------
+
     def end_of_training(self) -> None:
         """Let a joiner that is still catching up load the state that it has fetched."""
         if self._catching_up:
@@ -396,3 +416,55 @@ class GradientSteps:
 
     def close(self) -> None:
         """Do nothing, because the trainer closes its own dataloader."""
+
+
+class TrainingState:
+    """The token count and the learning rate schedule, which advance only with committed steps.
+
+    A joiner receives them at the head where it joins, before its first step, and advances them itself from then on.
+
+    Args:
+        schedulers: torchtitan's container of learning rate schedulers.
+    """
+
+    def __init__(self, schedulers: Stateful) -> None:
+        self._schedulers = schedulers
+        self.tokens = 0
+        """The tokens that all groups committed, divided by the ranks per group. This is torchtitan's ``ntokens_seen``."""
+
+    def get(self) -> dict[str, Any]:
+        """Return the values for the state registry."""
+        return {"tokens": self.tokens, "schedulers": self._schedulers.state_dict()}
+
+    def set(self, values: dict[str, Any]) -> None:
+        """Load a donor's values."""
+        self.tokens = int(values["tokens"])
+        self._schedulers.load_state_dict(values["schedulers"])
+
+
+def lay_out_gradient(parameter: torch.Tensor) -> None:
+    """Redistribute a gradient to the placements of its parameter.
+
+    Tensor parallelism without FSDP leaves some gradients as partial sums, which the optimizer would redistribute in
+    its step. All ranks of a group run the same backward, so any collective that this needs runs in the same order
+    on each.
+    """
+    gradient = parameter.grad
+    if (
+        isinstance(gradient, DTensor)
+        and isinstance(parameter, DTensor)
+        and gradient.placements != parameter.placements
+    ):
+        with torch.no_grad():
+            parameter.grad = gradient.redistribute(placements=parameter.placements)
+
+
+def compared_layout(parameters: Sequence[tuple[str, torch.Tensor]], plain_are_replicated: bool) -> Layout:
+    """Return a layout that averages nothing, and warns if the copies that HSDP, DDP or TP keep within a group differ."""
+    plain_peers = "all" if plain_are_replicated else ""
+    copies: list[Copy] = []
+    for name, tensor in parameters:
+        peers = replicas_of(tensor) if isinstance(tensor, DTensor) else plain_peers
+        if peers:
+            copies.append(Copy(name, tensor, peers, strict=False))
+    return Layout(copies=copies)

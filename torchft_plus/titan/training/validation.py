@@ -91,7 +91,10 @@ class Validations:
             shared_logger.on_handover.append(check)
 
     def _of_group(self, own: Part) -> Part:
-        """Only the last stage of a pipeline has the loss, and only data-parallel ranks have different tokens."""
+        """Combine the ranks' results into the group's.
+
+        Only the last stage of a pipeline has the loss, and only data-parallel ranks have different tokens.
+        """
         layout = self._context.port.layout
         answers = job_of(self._context.manager).group.exchange(asdict(own) if layout.has_loss else None)
         ranks = [Part(**answer) for answer in answers if answer is not None]

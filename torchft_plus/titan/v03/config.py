@@ -163,7 +163,7 @@ def _map(tables: Tables) -> Trainer.Config:
 
 
 def _model_spec(name: str, flavor: str) -> Any:
-    """torchtitan's model ``name`` in size ``flavor``; a flavor may end in 0.2.2's attention suffix."""
+    """Return torchtitan's model ``name`` in size ``flavor``. A flavor may end in 0.2.2's attention suffix."""
     # llama3_ft is llama3 plus a function for DiLoCo's fragments, which the plugin does not need.
     if name == "llama3_ft":
         name = "llama3"
@@ -181,7 +181,7 @@ def _model_spec(name: str, flavor: str) -> Any:
 
 
 def _use_plain_attention(model: Any) -> None:
-    """torchtitan 0.3's flex and varlen attention need a GPU and triton for their backward."""
+    """Replace flex and varlen attention, whose backward needs a GPU and triton in torchtitan 0.3."""
     for kind in (FlexAttention.Config, VarlenAttention.Config):
         for _, _, parent, key in list(model.traverse(kind)):
             setattr(parent, key, ScaledDotProductAttention.Config())

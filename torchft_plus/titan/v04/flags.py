@@ -40,6 +40,7 @@ def parse_flags(arguments: Sequence[str]) -> dict[str, Any]:
         text = found[2]
         if text is None and rest and not re.match(f"--|{_SUBCOMMAND}", rest[0]):
             text = rest.pop(0)
+        without_no = re.sub(r"(^|\.)no_(\w+)$", r"\1\2", name)
         if name in ("override", "override.imports"):
             if text is None:
                 raise ConfigError(f"--{name} needs a value, such as my_package.my_override.")
@@ -47,8 +48,8 @@ def parse_flags(arguments: Sequence[str]) -> dict[str, Any]:
                 values["override"] = [*values.get("override", ()), *parse_cli_imports([text])]
             except ValueError as error:
                 raise ConfigError(f"--{name} {text} is invalid: {error}") from error
-        elif text is None and (negated := re.sub(r"(^|\.)no_(\w+)$", r"\1\2", name)) != name:
-            values[negated] = False
+        elif text is None and without_no != name:
+            values[without_no] = False
         else:
             values[_STOCK_FLAGS.get(name, name)] = Flag(text)
     return values

@@ -43,7 +43,7 @@ def to_stock(state: Any) -> Any:
 
 
 def _dumps(cursor: object) -> bytes:
-    """A cursor that JSON cannot hold is pickled, and only this process can load it."""
+    """Serialize a cursor as JSON. One that JSON cannot hold is pickled, and only this process can load it."""
     text = to_json(_plain(cursor))
     return _signed(pickle.dumps(cursor)) if text is None else text.encode()
 
@@ -84,7 +84,7 @@ class LoaderState:
         return _plain(self._loader.state_dict())
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Inverse of ``state_dict``.
+        """Load a result of ``state_dict``.
 
         Raises:
             StateError: another process has pickled a cursor.
@@ -94,7 +94,8 @@ class LoaderState:
 
 def _plain(state: Any) -> Any:
     if isinstance(state, dict):
-        if isinstance(cursor := state.get("hf"), bytes) and cursor.startswith(b"{"):
+        cursor = state.get("hf")
+        if isinstance(cursor, bytes) and cursor.startswith(b"{"):
             state = {**state, "hf": {_CURSOR: cursor[1:].decode()}}
         return {key: _plain(value) for key, value in state.items()}
     if type(state) in (list, tuple):

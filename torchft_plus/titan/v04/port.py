@@ -65,7 +65,7 @@ class Port(StockPort):
         self.token_copies = self.layout.tp * self.layout.pp
         self.defers_reduction = trainer.config.parallelism.fsdp_defer_gradient_reduction
         self._sharded_parameters = [parameter for part in self.model_parts for parameter in part.parameters()]
-        """While a reduction is deferred, the models list gathered copies instead."""
+        """The parameters that receive the reduced gradients. While a reduction is deferred, the models list gathered copies."""
 
     @property
     def completed_steps(self) -> int:
@@ -78,7 +78,10 @@ class Port(StockPort):
     # --- data --------------------------------------------------------------------------------------------------------
 
     def timed(self, batches: Iterable[Batch]) -> Iterator[Batch]:
-        """Tokens are counted in ``compute`` instead: a step first resets the count, and its batches may be prefetched."""
+        """Yield ``batches`` through the trainer's generator, and undo its count of their tokens.
+
+        ``compute`` counts them instead, because a step first resets the count, and its batches may be prefetched.
+        """
         for batch in self._trainer.microbatch_generator(batches):
             self._processor.ntokens_since_last_log -= self._training.num_tokens_per_microbatch_per_dp_rank
             yield batch
@@ -91,14 +94,15 @@ class Port(StockPort):
         if loader.__class__.state_dict is not GrainDataLoader.state_dict:
             return None
         state = copy.deepcopy(loader.state_dict())
-        template = state.pop(next(key for key in state if key.startswith("dp_rank_")))
+        own_key = next(key for key in state if key.startswith("dp_rank_"))
+        template = state.pop(own_key)
         return from_stock(state | {"dp_world_size": ranks, f"dp_rank_{rank}": read(template)})
 
     def loader_format(self) -> str:
         return type(self.loader).__name__
 
     def may_reuse_memory(self, loader: Loader) -> bool:
-        """Grain reads ahead in the stock job too."""
+        """Return False for Grain's loader, which reads ahead in the stock job too."""
         return type(loader) is not GrainDataLoader
 
     def close_loader(self, loader: Any) -> None:
@@ -113,6 +117,7 @@ class Port(StockPort):
     # --- steps -------------------------------------------------------------------------------------------------------
 
     def run_step(self, step: int, batches: Iterator[Batch]) -> None:
+        """Undo what an earlier attempt has left in the trainer's counters, and run its own ``train_step``."""
         self.completed_steps = step - 1
         # The log divides by the steps since this one, and a DiLoCo window may be repeated.
         if self._processor.step_last_log is not None:
@@ -122,37 +127,18 @@ class Port(StockPort):
         self._taken_aux = {}
         self._trainer.stock_train_step(batches)
 
-    def take_loss_metrics(self) -> Mapping[str, torch.Tensor]:
-        """torchtitan sums an auxiliary loss over its mesh and the pipeline's stages, and averages it over the layers."""
-        totals: dict[str, Any] = {}
-        for loss in self._aux_losses:
-            mesh = self._engine.parallelism_context.get_optional_mesh(loss.reduce_mesh)
-            copies = dist.get_world_size() / self.layout.pp / (1 if mesh is None else mesh.size())
-            layers = AuxLoss._group_counts[loss.reduce_mesh, loss.metric_name]  # pyright: ignore[reportPrivateUsage]
-            name = f"{loss.metric_name}/mean"
-            totals[name] = totals.get(name, 0.0) + local_part(loss.instance_acc) / (copies * layers)
-        before = self._taken_aux
-        self._taken_aux = totals
-        return {name: total - before.get(name, 0.0) for name, total in totals.items()}
-
-    def compute(self, *, microbatch_groups: list[list[Any]], **named: Any) -> Any:
-        """Run the ``forward_backward`` of the underlying engine class."""
-        batches = sum(map(len, microbatch_groups))
-        self._processor.ntokens_since_last_log += (
-            batches * self._training.num_tokens_per_microbatch_per_dp_rank
-        )
-        return self._engine.stock_forward_backward(microbatch_groups=microbatch_groups, **named)
-
     def accumulate(
         self, batches: Sequence[Any], counts: torch.Tensor, valid_tokens: float, more_follow: bool
     ) -> torch.Tensor:
-        """The result must not depend on which other micro-batches this group computes.
+        """Run the forward and the backward of one micro-batch, and return its loss. See ``TrainerPort``.
 
-        The counts of routed tokens and of further objectives are therefore scaled like the valid tokens, and an
-        auxiliary loss sees the expert counts of this micro-batch only.
+        The result must not depend on which other micro-batches this group computes. The counts of routed tokens and of
+        further objectives are therefore scaled like the valid tokens, and an auxiliary loss sees the expert counts of
+        this micro-batch only.
         """
-        losses = batches[0].loss_token_counts
-        routed = batches[0].routing_token_counts
+        # ``token_counts_of`` has joined these two. Only their shapes are used here, to take ``counts`` apart again.
+        loss_counts = batches[0].loss_token_counts
+        routing_counts = batches[0].routing_token_counts
         counts = counts.clamp(min=1).double()
         scaled = (counts * valid_tokens / counts[0]).float().to(self.device, non_blocking=True)
         for loss in self._aux_losses:
@@ -173,16 +159,41 @@ class Port(StockPort):
         ):
             return self.compute(
                 microbatch_groups=[list(batches)],
-                global_loss_token_counts=scaled[: losses.numel()].reshape(losses.shape),
-                global_routing_token_counts=scaled[losses.numel() :].reshape(routed.shape),
+                global_loss_token_counts=scaled[: loss_counts.numel()].reshape(loss_counts.shape),
+                global_routing_token_counts=scaled[loss_counts.numel() :].reshape(routing_counts.shape),
             ).loss
 
+    def compute(self, *, microbatch_groups: list[list[Any]], **named: Any) -> Any:
+        """Run the ``forward_backward`` of the underlying engine class."""
+        batches = sum(map(len, microbatch_groups))
+        self._processor.ntokens_since_last_log += (
+            batches * self._training.num_tokens_per_microbatch_per_dp_rank
+        )
+        return self._engine.stock_forward_backward(microbatch_groups=microbatch_groups, **named)
+
     def _replayer_for_next_backward(self) -> Any:
-        """The SDC replayer can check only a backward that starts without gradients."""
+        """Return the SDC replayer, unless there are gradients: it can check only a backward that starts without any."""
         replayer = self._engine.sdc_replayer
         if replayer is None or any(parameter.grad is not None for parameter in self._sharded_parameters):
             return None
         return replayer
+
+    def take_loss_metrics(self) -> Mapping[str, torch.Tensor]:
+        """Return what the last backward has added to each auxiliary loss.
+
+        torchtitan sums an auxiliary loss over its mesh and the pipeline's stages, and averages it over the layers.
+        """
+        totals: dict[str, Any] = {}
+        for loss in self._aux_losses:
+            mesh = self._engine.parallelism_context.get_optional_mesh(loss.reduce_mesh)
+            mesh_size = 1 if mesh is None else mesh.size()
+            copies = dist.get_world_size() / self.layout.pp / mesh_size
+            layers = AuxLoss._group_counts[loss.reduce_mesh, loss.metric_name]  # pyright: ignore[reportPrivateUsage]
+            name = f"{loss.metric_name}/mean"
+            totals[name] = totals.get(name, 0.0) + local_part(loss.instance_acc) / (copies * layers)
+        before = self._taken_aux
+        self._taken_aux = totals
+        return {name: total - before.get(name, 0.0) for name, total in totals.items()}
 
     def results_for(self, placeholder: Any) -> dict[str, Any]:
         """Return the fields of ``ForwardBackwardResult`` besides the loss, for a step that was given placeholders."""
@@ -197,12 +208,15 @@ class Port(StockPort):
             scheduler.host_lrs = list(scheduler._last_lr)  # These are the rates that are logged.
 
     def gradients_change_late(self) -> bool:
-        """A user's own engine may do anything after the backward."""
+        """Return True if a user's engine overrides the backward, because it may do anything afterwards."""
         kinds = type(self._engine).__mro__
         owners = [kind.__module__ for kind in kinds if any("forward_backward" in name for name in vars(kind))]
         return not all(owner.startswith(("torchtitan.training_engine", "torchft_plus.")) for owner in owners)
 
+    # --- start and end ------------------------------------------------------------------------------------------------
+
     def intercept(self, events: Events) -> None:
+        """Redirect the trainer's calls, and keep a gradient norm that is not finite from ending the process."""
         super().intercept(events)
         clipper = self._optim.gradient_clipper
         clip = clipper.clip_grad_norm_
@@ -210,10 +224,11 @@ class Port(StockPort):
         def clip_to_finite_norm(*arguments: Any, **named: Any) -> torch.Tensor:
             # torchtitan exits if the norm is not finite. An infinite norm clips the gradients to zero, and a DiLoCo
             # sync excludes a window with NaNs. Only a NaN that would reach the shared weights must stop the process.
-            self.grad_norm = norm = clip(*arguments, **named)
+            norm = clip(*arguments, **named)
+            self.grad_norm = norm
             outcome = self._session.manager.last_outcome
-            shared = not self._session.windowed and outcome is not None and outcome.applied
-            return norm.nan_to_num(nan=math.nan if shared else 0.0)
+            reaches_weights = not self._session.windowed and outcome is not None and outcome.applied
+            return norm.nan_to_num(nan=math.nan if reaches_weights else 0.0)
 
         clipper.clip_grad_norm_ = clip_to_finite_norm
 
@@ -233,11 +248,13 @@ class Port(StockPort):
             step_ema(step)
             ema._maybe_wait_pending()  # Digests and donors read offloaded copies from host memory.
 
+        def average_if_finite(step: int) -> None:
+            if self.grad_norm is not None and self.grad_norm.isfinite():
+                average(step)
+
         if self._session.windowed:
             # Each group averages its own weights. A sync resets weights that are not finite, but not their average.
-            ema.step = lambda step: (
-                average(step) if self.grad_norm is not None and self.grad_norm.isfinite() else None
-            )
+            ema.step = average_if_finite
             return step_optimizers
 
         def update() -> None:
@@ -250,17 +267,20 @@ class Port(StockPort):
     def register_state(self, manager: Manager) -> None:
         if self._engine.sdc_replayer is not None:
             self._engine.sdc_replayer.reset_schedule()  # A warm-up must not use up the checked steps.
-        if self._optim.ema is not None and self._session.windowed:
-            manager.state.register_tensors("ema", self._ema_tensors, shared=False, changes_in_forward=True)
-        elif self._optim.ema is not None:
-            manager.state.register_tensors("ema", self._ema_tensors, advanced_by_optimizer=True)
+        if self._optim.ema is not None:
+            if self._session.windowed:
+                manager.state.register_tensors(
+                    "ema", self._ema_tensors, shared=False, changes_in_forward=True
+                )
+            else:
+                manager.state.register_tensors("ema", self._ema_tensors, advanced_by_optimizer=True)
         super().register_state(manager)
 
     def _ema_tensors(self) -> dict[str, torch.Tensor]:
         return {
-            f"{index}.{name}.{key}": copy
+            f"{index}.{name}.{key}": average
             for index, part in enumerate(self._optim.ema.optimizers)
             for group in part.param_groups
             for name, tensor in zip(group.get("param_names", ()), group["params"], strict=True)
-            for key, copy in part.state[tensor]["ema_params"].items()
+            for key, average in part.state[tensor]["ema_params"].items()
         }

@@ -1,4 +1,8 @@
-"""The fault-tolerant trainer for torchtitan 0.4 and later. It overrides public methods only."""
+"""The fault-tolerant trainer for torchtitan 0.4 and later. It overrides public methods only.
+
+``settings`` puts ``FaultTolerantTrainer`` in front of the recipe's trainer class, and ``train`` runs torchtitan's own entry
+point with it. That trainer and its engine report their events to a ``Session``.
+"""
 
 from __future__ import annotations
 
@@ -37,83 +41,28 @@ from torchft_plus.titan.v04.refusals import refuse_cuda_graphs
 from torchft_plus.titan.v04.sources import with_shared_sources
 
 
-class FaultTolerantEngine(TrainingEngine):
-    """Reports the engine's events to the session. It precedes the trainer's ``engine_cls`` among the engine's bases."""
+def settings(config: TitanConfig) -> Any:
+    """Build torchtitan's config for the fault-tolerant trainer or, if fault tolerance is off, for the stock one.
 
-    ft_session: Session
-    ft_trainer: Trainer
+    Raises:
+        ConfigError: torchtitan rejected a value, or a feature cannot be used with fault tolerance.
+    """
+    with torchtitan_validation():
+        made: Any = config.made or trainer_config(config)
+        if not config.fault_tolerance.enable:
+            return made
+        refuse_cuda_graphs(config, made)
+        TITAN.refuse_features(made)
+        refuse_qk_clip(config, _configs_in(made.model))
+        trainer = type(made._owner.__name__, (FaultTolerantTrainer, made._owner), {"plugin": config})
+        return with_members(made, _owner=trainer)
 
-    def __init__(self, config: Any, *arguments: Any, **named: Any) -> None:
-        # Logged auxiliary losses are divided by these counts, which an earlier incarnation in this process has left.
-        AuxLoss._group_counts.clear()  # pyright: ignore[reportPrivateUsage]
-        super().__init__(config, *arguments, **named)
-        compiles = bool(TITAN.value_of(config, "model.local_compile_regions"))
-        self.ft_session.groups_formed(
-            self.device,
-            trains=not config.create_seed_checkpoint,
-            compiles=compiles,
-            pipeline_degree=self.parallelism_context.pp,
-        )
-        # Overrides have been applied by now, and the trainer builds its loggers and its dataloader next.
-        TITAN.refuse_features(config)
-        TITAN.configure_loggers(config, self.ft_session)
-        is_pipelined = self.parallelism_context.pp_enabled
-        pipeline_batches = config.parallelism.num_pp_microbatches if is_pipelined else 1
-        config.dataloader = _sharded(config.dataloader, self.ft_session, pipeline_batches)
 
-    def initialize(self, **named: Any) -> None:
-        """Build the model and the optimizers. A joiner skips the random initialization."""
-        parts = (self, self.ft_trainer, *_configs_in(self.model_config))
-        with drawing_zeros() if self.ft_session.needs_no_weights and are_stock(parts) else nullcontext():
-            super().initialize(**named)
-
-    def forward_backward(self, **named: Any) -> ForwardBackwardResult:
-        """Run all micro-batches, or none for placeholders, and then finish the step with the other groups."""
-        results: list[ForwardBackwardResult] = []
-
-        def compute() -> torch.Tensor:
-            results.append(self._ft_port.compute(**named))
-            return results[0].loss
-
-        # optim_step asserts that this attribute is finite.
-        self.loss = self.ft_session.forward_backward(compute, named.get("global_loss_token_counts"))
-        if not results:  # The stock method would have done these.
-            self.garbage_collector.run(self.num_completed_steps + 1)
-            self.optim.zero_grad()
-        if not results and not are_stock([self.ft_trainer]):
-            self.ft_session.check_placeholders([one for group in named["microbatch_groups"] for one in group])
-        self.ft_session.compute_and_vote()
-        if results:
-            return results[0]._replace(loss=self.loss)
-        return ForwardBackwardResult(self.loss, **self._ft_port.results_for(named["microbatch_groups"][0][0]))
-
-    def stock_forward_backward(self, **named: Any) -> ForwardBackwardResult:
-        """Run the ``forward_backward`` of the underlying engine class."""
-        return super().forward_backward(**named)
-
-    def optim_step(self) -> torch.Tensor:
-        """Update the weights, and return the gradient norm even if it is not finite."""
-        norm = super().optim_step()
-        return norm if self._ft_port.grad_norm is None else self._ft_port.grad_norm
-
-    def load_checkpoint(self) -> bool:
-        """Load a checkpoint if there is one, and join the run."""
-        loaded = super().load_checkpoint()
-        self.ft_session.join()
-        return loaded
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return torchtitan's ``train_state`` with the session's entries."""
-        return super().state_dict() | self.ft_session.state_dict()
-
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Inverse of ``state_dict``."""
-        super().load_state_dict(state_dict)
-        self.ft_session.load_state_dict(state_dict)
-
-    @property
-    def _ft_port(self) -> Port:
-        return cast(Port, self.ft_session.port)
+def train(config: TitanConfig, settings: Any) -> None:
+    """Train with the stock entry point."""
+    outputs.start_structured_log(config, settings)
+    with replaced(entry, ConfigLoader=lambda: SimpleNamespace(load=lambda: settings)):
+        entry.main()
 
 
 class FaultTolerantTrainer(Trainer):
@@ -123,7 +72,9 @@ class FaultTolerantTrainer(Trainer):
     """The validated configuration. Set on the class before the trainer is built."""
 
     def __init__(self, config: Any) -> None:
-        session = self.ft_session = Session(self.plugin)
+        session = Session(self.plugin)
+        self.ft_session = session
+        # The stock constructor builds the engine from this attribute, so the class carries the session to it.
         bases = (FaultTolerantEngine, self.engine_cls)
         members = {"ft_session": session, "ft_trainer": self}
         self.engine_cls = cast(Any, type(self.engine_cls.__name__, bases, members))
@@ -151,11 +102,12 @@ class FaultTolerantTrainer(Trainer):
         try:
             super().train()
         except SystemExit as end:
-            if end.code != 0 and not isinstance(end, Left):
+            is_graceful = end.code == 0 or isinstance(end, Left)
+            if not is_graceful:
                 raise
 
     def train_step(self, data_iterator: Iterator[Any]) -> None:
-        """See ``Session.train_step``. ``data_iterator`` is ignored, since the session provides the batches."""
+        """Let the session run one attempt at a step. It provides the batches, so ``data_iterator`` is ignored."""
         self.ft_session.train_step()
 
     def stock_train_step(self, batches: Iterator[Any]) -> None:
@@ -175,16 +127,101 @@ class FaultTolerantTrainer(Trainer):
         super().close()
 
 
+class FaultTolerantEngine(TrainingEngine):
+    """Reports the engine's events to the session. It precedes the trainer's ``engine_cls`` among the engine's bases."""
+
+    ft_session: Session
+    ft_trainer: Trainer
+
+    def __init__(self, config: Any, *arguments: Any, **named: Any) -> None:
+        # Logged auxiliary losses are divided by these counts, which an earlier incarnation in this process has left.
+        AuxLoss._group_counts.clear()  # pyright: ignore[reportPrivateUsage]
+        super().__init__(config, *arguments, **named)
+        compiles = bool(TITAN.value_of(config, "model.local_compile_regions"))
+        self.ft_session.groups_formed(
+            self.device,
+            trains=not config.create_seed_checkpoint,
+            compiles=compiles,
+            pipeline_degree=self.parallelism_context.pp,
+        )
+        # Overrides have been applied by now, and the trainer builds its loggers and its dataloader next.
+        TITAN.refuse_features(config)
+        TITAN.configure_loggers(config, self.ft_session)
+        is_pipelined = self.parallelism_context.pp_enabled
+        pipeline_batches = config.parallelism.num_pp_microbatches if is_pipelined else 1
+        config.dataloader = _for_virtual_group(config.dataloader, self.ft_session, pipeline_batches)
+
+    def initialize(self, **named: Any) -> None:
+        """Build the model and the optimizers. A joiner skips the random initialization."""
+        parts = (self, self.ft_trainer, *_configs_in(self.model_config))
+        skips_drawing = self.ft_session.needs_no_weights and are_stock(parts)
+        with drawing_zeros() if skips_drawing else nullcontext():
+            super().initialize(**named)
+
+    def load_checkpoint(self) -> bool:
+        """Load a checkpoint if there is one, and join the run."""
+        loaded = super().load_checkpoint()
+        self.ft_session.join()
+        return loaded
+
+    def forward_backward(self, **named: Any) -> ForwardBackwardResult:
+        """Run all micro-batches, or none for placeholders, and then finish the step with the other groups."""
+        results: list[ForwardBackwardResult] = []  # Stays empty if the session does not call ``compute``.
+
+        def compute() -> torch.Tensor:
+            result = self._ft_port.compute(**named)
+            results.append(result)
+            return result.loss
+
+        # optim_step asserts that this attribute is finite.
+        self.loss = self.ft_session.forward_backward(compute, named.get("global_loss_token_counts"))
+        if results:
+            self.ft_session.compute_and_vote()
+            return results[0]._replace(loss=self.loss)
+
+        # The batches are placeholders, so the stock method has not run. It would have done these two.
+        self.garbage_collector.run(self.num_completed_steps + 1)
+        self.optim.zero_grad()
+        if not are_stock([self.ft_trainer]):
+            self.ft_session.check_placeholders([one for group in named["microbatch_groups"] for one in group])
+        self.ft_session.compute_and_vote()
+        placeholder = named["microbatch_groups"][0][0]
+        return ForwardBackwardResult(self.loss, **self._ft_port.results_for(placeholder))
+
+    def stock_forward_backward(self, **named: Any) -> ForwardBackwardResult:
+        """Run the ``forward_backward`` of the underlying engine class."""
+        return super().forward_backward(**named)
+
+    def optim_step(self) -> torch.Tensor:
+        """Update the weights, and return the gradient norm even if it is not finite."""
+        norm = super().optim_step()
+        return norm if self._ft_port.grad_norm is None else self._ft_port.grad_norm
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return torchtitan's ``train_state`` with the session's entries."""
+        return super().state_dict() | self.ft_session.state_dict()
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Load torchtitan's ``train_state`` and the session's entries."""
+        super().load_state_dict(state_dict)
+        self.ft_session.load_state_dict(state_dict)
+
+    @property
+    def _ft_port(self) -> Port:
+        return cast(Port, self.ft_session.port)
+
+
 def _configs_in(model: Any) -> list[object]:
     return [part for _, part, _, _ in model.traverse(Configurable.Config, recurse=True)]
 
 
-def _sharded(config: Any, session: Session, pipeline_batches: int) -> Any:
+def _for_virtual_group(config: Any, session: Session, pipeline_batches: int) -> Any:
     """Return a copy of the dataloader config that builds the loader for one virtual group's data."""
 
     def build(_: object, **named: Any) -> Any:
         ahead = session.batches_to_prefetch(named["dp_world_size"]) * pipeline_batches
-        return session.build_shares(_with_prefetch(with_shared_sources(config), ahead).build, **named)
+        loader_config = _with_prefetch(with_shared_sources(config), ahead)
+        return session.build_own_loader(loader_config.build, **named)
 
     return with_members(config, build=build)
 
@@ -202,25 +239,8 @@ def _with_prefetch(config: Any, batches: int) -> Any:
     return config
 
 
-def settings(config: TitanConfig) -> Any:
-    """Build torchtitan's config for the fault-tolerant trainer or, if fault tolerance is off, for the stock one.
-
-    Raises:
-        ConfigError: torchtitan rejected a value, or a feature cannot be used with fault tolerance.
-    """
-    with torchtitan_validation():
-        made: Any = config.made or trainer_config(config)
-        if not config.fault_tolerance.enable:
-            return made
-        refuse_cuda_graphs(config, made)
-        TITAN.refuse_features(made)
-        refuse_qk_clip(config, _configs_in(made.model))
-        trainer = type(made._owner.__name__, (FaultTolerantTrainer, made._owner), {"plugin": config})
-        return with_members(made, _owner=trainer)
-
-
 def stock_loaders(settings: Any) -> StockLoaders:
-    """See ``Adapter``."""
+    """Return the stock job's dataloaders, without building a trainer. See ``Adapter``."""
     if settings.override.imports:
         apply_overrides(settings.override, settings)
     write_cursors_as_json()
@@ -232,10 +252,3 @@ def stock_loaders(settings: Any) -> StockLoaders:
         **TITAN.dataloader_arguments(settings),
     )
     return StockLoaders(build, LoaderState, lambda loader: to_stock(loader.state_dict()))
-
-
-def train(config: TitanConfig, settings: Any) -> None:
-    """Train with the stock entry point."""
-    outputs.start_structured_log(config, settings)
-    with replaced(entry, ConfigLoader=lambda: SimpleNamespace(load=lambda: settings)):
-        entry.main()

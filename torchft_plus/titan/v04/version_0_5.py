@@ -78,7 +78,7 @@ class Port05(Port):
         self._others_tokens += tokens
 
     def results_for(self, placeholder: Any) -> dict[str, Any]:
-        """The session adds the loss's metrics when the step is logged."""
+        """Return the step's FLOPs, and no metrics of the loss: the session adds those when the step is logged."""
         flops = self._flops
         if self._others_tokens:
             batches = self._others_tokens / self._training.num_tokens_per_microbatch_per_dp_rank
@@ -86,7 +86,10 @@ class Port05(Port):
         return {"loss_metrics": [], "num_flops": flops}
 
     def _intercept_log(self, events: Events) -> None:
-        """torchtitan would emit a step's values during the next step, which a group that leaves does not take."""
+        """Log only committed steps, and do so at once.
+
+        torchtitan would emit a step's values during the next step, which a group that leaves does not take.
+        """
         processor = self._processor
         queue = processor.log_async
 
@@ -116,7 +119,7 @@ class Titan05(Titan04):
     port_class = Port05
 
     def translate(self, made: Any, values: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
-        """0.4 has a switch for each logger and profiler, where 0.5 has a config object or none."""
+        """Convert 0.4's keys. It has a switch for each logger and profiler, where 0.5 has a config object or none."""
         made = copy.copy(made)
         values = {self.key_for(key): value for key, value in values.items()}
         _switch_loggers(made, values)
@@ -139,7 +142,7 @@ class Titan05(Titan04):
                 )
 
     def training_fields(self, context_length: int) -> dict[str, Any]:
-        """The context length belongs to the model's config."""
+        """Leave out the context length, which belongs to the model's config."""
         return {"disable_accelerator_graphs": True}
 
     def model_defaults(self, name: str, has_gpu: bool) -> dict[str, Any]:
