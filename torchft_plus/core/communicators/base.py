@@ -2,6 +2,9 @@
 
 A *communicator* connects rank r of every replica group for one quorum. A *backend* creates communicators. Supporting another
 library takes one more backend module. This module imports no backend.
+
+``Backend.create`` builds a communicator from a ``CommunicatorSpec``. Each collective returns an ``Operation`` at once. The first
+failure, or ``abort``, breaks the communicator for good and ends its pending operations. ``retire`` then frees it.
 """
 
 from __future__ import annotations
@@ -80,7 +83,7 @@ class Communicator(ABC):
     def __init__(self, spec: CommunicatorSpec) -> None:
         self.spec = spec
         self.error: CommunicatorError | None = None
-        """The first failure, or None. A failed communicator never recovers."""
+        """The first failure, or None. ``_break`` sets it once, under ``_lock``: a failed communicator never recovers."""
         self.renewed_s = 0.0
         """When ``renew_deadline`` was last called, on the monotonic clock."""
         self._lock = threading.RLock()
@@ -161,6 +164,7 @@ class Communicator(ABC):
         self.abort("the communicator is retired")
 
     def _break(self, error: CommunicatorError) -> None:
+        """Fail the communicator with ``error``, and end its operations. Only the first call has an effect."""
         # Set the error first, because a stopped operation may look as if it had succeeded.
         with self._lock:
             if self.error is not None:
@@ -204,7 +208,7 @@ def device_of(communicator: Any) -> torch.device:
 
 
 class StateLink:
-    """The ``state.transport.link.Link`` over a communicator whose backend ``carries_state``.
+    """Sends state over a communicator whose backend ``carries_state``. Implements ``state.transport.link.Link``.
 
     Such a communicator has ``_device`` and ``_exchange``. They are private because a script can reach the communicator through
     its process group. ``exchange`` waits for a peer that is still computing, so only an abort or ``deadlines.EXCHANGE`` ends it.

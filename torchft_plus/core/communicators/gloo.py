@@ -11,6 +11,9 @@ This module adds what gloo (torch 2.13) lacks:
 - Cancellable builds. gloo's constructor cannot be interrupted, so the members wait for each other before they call it.
 - A deadline that moving data restarts. The kernel counts the bytes of each connection.
 - Averages. We sum and divide (pytorch issue 162338).
+
+``GlooBackend.create`` builds a ``GlooCommunicator``. Its collectives go through ``_start``, and gloo's thread ends them through
+``_on_done``. One thread for each communicator runs ``_watch``. ``_GlooResources`` holds what must be destroyed in the background.
 """
 
 from __future__ import annotations
@@ -62,6 +65,306 @@ _DEADLINE_CHECKS = 16
 """How often the watcher looks for progress within one timeout."""
 
 
+def make(name: str) -> GlooBackend:
+    """See ``BackendRow``."""
+    del name
+    return GlooBackend()
+
+
+class GlooBackend:
+    """Creates gloo communicators.
+
+    Args:
+        host: The local address to bind to. Defaults to ``TORCHFT_PLUS_BIND``, or else the address that routes to the store.
+    """
+
+    carries_state = True
+
+    def __init__(self, host: str | None = None) -> None:
+        self._host = host
+
+    def release(self) -> None:
+        """Do nothing: a retired gloo communicator frees all its resources."""
+
+    def create(self, spec: CommunicatorSpec) -> Communicator:
+        """Build a communicator that connects all peers. Thread-safe; blocks up to the build timeout without the GIL.
+
+        Raises:
+            CommunicatorTimeout: A peer did not arrive in time. The message names the peer if the store shows which.
+            CommunicatorError: A peer left during the build, or ``spec.cancelled`` was set.
+        """
+        if spec.world_size == 1:
+            return LocalCommunicator(spec, lambda: _alone(spec, self._host or "127.0.0.1"))
+        host = self._host or bind_address(spec.store)
+        timeout_ms = spec.build_timeout_ms or spec.timeout_ms
+        started_s = time.monotonic()
+        try:
+            group = call_within(
+                timeout_ms + _BUILD_GRACE_MS,
+                lambda: _build(spec, lambda: self.connect(spec, host)),
+                f"build gloo communicator {spec.quorum_id}",
+                discard=_GlooResources.retire,
+                cancelled=spec.cancelled,
+            )
+        except Cancelled as error:
+            raise CommunicatorError(
+                f"quorum {spec.quorum_id} ended while its communicator was being built"
+            ) from error
+        except DeadlineExceeded as error:
+            raise CommunicatorTimeout(f"{error}: the rendezvous store does not respond") from error
+        except Exception as error:
+            # torch has no common type for failures of the store and of connections.
+            timed_out = time.monotonic() - started_s >= timeout_ms / 1000
+            raise _build_error(spec, error, timeout_ms, timed_out) from error
+        return GlooCommunicator(group)
+
+    def connect(self, spec: CommunicatorSpec, host: str) -> Any:
+        """Return a connected ``ProcessGroupGloo`` whose members have published their addresses in ``spec.store``."""
+        return _connect(spec.store, spec, host)
+
+
+class GlooCommunicator(Communicator):
+    """A communicator over one gloo group, created by ``GlooBackend.create``."""
+
+    _device = torch.device("cpu")
+
+    def __init__(self, group: _GlooResources) -> None:
+        super().__init__(group.spec)
+        self._group = group
+        self._pending = group.pending
+        # How many operations have succeeded.
+        self._completed = 0
+        # The watcher's last reading of ``progress``. Only ``_check_deadline`` changes it and ``_moved_s``.
+        self._last_progress = 0
+        # When ``progress`` was last seen to change, or no operation was pending.
+        self._moved_s = time.monotonic()
+        # Whether the watcher times operations out. It does under a Manager, because gloo's own timeout cannot be
+        # renewed.
+        self._keeps_deadline = group.spec.rendezvous is not None and len(group.sockets) > 0
+        # Also retires the group if the communicator is garbage collected. At exit, ``_retire_all`` does that.
+        self._retire_once = weakref.finalize(self, group.retire)
+        self._retire_once.atexit = False
+        if len(group.sockets):
+            name = f"watch gloo communicator {group.spec.quorum_id}"
+            group.watcher = threading.Thread(
+                target=_watch, args=(weakref.ref(self), group, self._keeps_deadline), name=name, daemon=True
+            )
+            group.watcher.start()
+
+    # --- starting operations ---
+
+    def allreduce(
+        self, tensor: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM, place: Place | None = None
+    ) -> PostedOperation:
+        check_arguments(tensor, op, "gloo", "cpu")
+        options = self._timed(AllreduceOptions())
+        options.reduceOp = op
+        return self._order.post(
+            lambda: self._start(lambda group: group.allreduce([tensor], options), (tensor,)), place
+        )
+
+    def all_to_all(self, output: torch.Tensor, input: torch.Tensor) -> PostedOperation:
+        check_exchange(output, input, 1, self.spec.world_size, "cpu")
+        options = self._timed(AllToAllOptions())
+        return self._order.post(
+            lambda: self._start(
+                lambda group: group.alltoall_base(output, input, [], [], options), (output, input)
+            )
+        )
+
+    def all_gather(
+        self, output: torch.Tensor, input: torch.Tensor, place: Place | None = None
+    ) -> PostedOperation:
+        check_exchange(output, input, self.spec.world_size, self.spec.world_size, "cpu")
+        options = self._timed(AllgatherOptions())
+
+        def start() -> PostedOperation:
+            return self._start(lambda group: group._allgather_base(output, input, options), (output, input))
+
+        return self._order.post(start, place)
+
+    def _timed(self, options: Any) -> Any:
+        """Return ``options``, without gloo's own timeout if the watcher keeps the deadline."""
+        if self._keeps_deadline:
+            options.timeout = _NEVER
+        return options
+
+    def _start(self, call: Callable[[Any], Any], tensors: tuple[torch.Tensor, ...]) -> PostedOperation:
+        """Start the collective that ``call`` issues on the gloo group. Only ``PostingOrder`` may call this."""
+        with self._lock:
+            error = self.error
+            group = self._group.group
+            operation = PostedOperation(*tensors)
+            is_usable = error is None and group is not None
+            if is_usable:
+                self._pending.add(operation)
+        if not is_usable:
+            return ended(error or CommunicatorError("the communicator is retired"))
+        try:
+            future = call(group).get_future()
+        except RuntimeError as failure:
+            self._end(operation, CommunicatorError(f"gloo did not start the operation: {failure}"))
+            return operation
+        communicator: weakref.ref[GlooCommunicator] = weakref.ref(self)
+        future.add_done_callback(lambda done: _on_done(communicator, operation, done))
+        return operation
+
+    def _exchange(
+        self, sends: Sequence[tuple[torch.Tensor, int]], receives: Sequence[tuple[torch.Tensor, int]]
+    ) -> None:
+        """Send and receive (tensor, rank) pairs, and wait for all of them. See ``StateLink``. Raises CommunicatorError.
+
+        gloo's wait cannot be interrupted on every system, so another thread waits.
+        """
+        works: deque[Any] = deque()
+        limit = collectives.EXCHANGE
+        resources = self._group
+
+        def wait_for_all() -> None:
+            waiting = PostedOperation()
+            resources.exchanges.add(waiting)
+            try:
+                # After a disconnection the watcher may have left, and would not end this wait.
+                while works and not resources.disconnected.is_set():
+                    works.popleft().wait(timedelta(seconds=limit.s))
+                if works:
+                    raise Cancelled("the communicator is retired")
+            finally:
+                resources.exchanges.discard(waiting)
+
+        group = resources.group
+        if self.error is not None or group is None:
+            raise self.error or CommunicatorError("the communicator is retired")
+        try:
+            works.extend(group.recv([tensor], rank, _EXCHANGE_TAG) for tensor, rank in receives)
+            works.extend(group.send([tensor], rank, _EXCHANGE_TAG) for tensor, rank in sends)
+            call_within(limit.ms, wait_for_all, "gloo exchange", cancelled=resources.disconnected)
+            return
+        except RuntimeError as failure:
+            if self.error is None:
+                self._break(CommunicatorError(_brief(failure), resources.sockets.broken_peer()))
+            close_connections(group)  # The caller may reuse its tensors.
+        finally:
+            works.clear()
+            del group  # The error's traceback must not keep it alive.
+        raise self.error or CommunicatorError("the communicator is retired")
+
+    def process_group(self) -> Any:
+        """Return the gloo group as a ``torch.distributed.ProcessGroup``. Do not keep it after the communicator is retired.
+
+        Raises:
+            CommunicatorError: The communicator has failed or is retired.
+        """
+        if self.error is not None:
+            raise self.error
+        with self._lock:
+            if self._group.dispatch is None:
+                self._group.dispatch = as_process_group(self._group.group, "GLOO", "cpu")
+            return self._group.dispatch
+
+    # --- their progress and their end ---
+
+    def progress(self) -> int:
+        return self._completed + self._group.sockets.transferred_bytes()
+
+    def _check_deadline(self, stall_detector: StallDetector) -> None:
+        """Fail the communicator if operations are pending and nothing has moved for ``timeout_ms``. Watcher thread."""
+        progress = self.progress()
+        now_s = time.monotonic()
+        if progress != self._last_progress or not self._pending:
+            self._last_progress = progress
+            self._moved_s = now_s
+        if stall_detector.look(max(self._moved_s, self.renewed_s), self.spec.timeout_ms / 1000):
+            self._break(
+                CommunicatorTimeout(f"gloo: an operation moved no data for {self.spec.timeout_ms} ms")
+            )
+
+    def _end(self, operation: PostedOperation, failure: CommunicatorError | None) -> None:
+        """Finish ``operation``. If it is the first to fail, break the communicator."""
+        with self._lock:
+            self._pending.discard(operation)
+            if failure is None:
+                self._completed += 1
+            first_error = self.error
+        if failure is not None and first_error is None:
+            failure = CommunicatorError(str(failure), self._group.sockets.broken_peer())
+            self._break(failure)
+        if failure is not None:
+            # After an abort gloo reports only a closed connection, so the communicator's first error is the better one.
+            failure = self.error or failure
+        operation.finish(failure)
+
+    def _stop(self) -> None:
+        with self._lock:
+            unreachable = list(self._pending) if not len(self._group.sockets) else []
+        self._group.disconnect()
+        for operation in unreachable:
+            # If no connections can be shut down, gloo keeps the operations and their tensors until its own timeout.
+            self._end(operation, self.error)
+
+    def retire(self) -> None:
+        """Abort the communicator and destroy its group on a background thread."""
+        super().retire()
+        self._retire_once()
+
+
+def _on_done(
+    communicator_reference: weakref.ref[GlooCommunicator],
+    operation: PostedOperation,
+    future: torch.futures.Future[Any],
+) -> None:
+    """Finish ``operation`` with the outcome of its future. Runs on gloo's thread."""
+    failure: CommunicatorError | None = None
+    try:
+        future.value()
+    except Exception as error:  # noqa: BLE001 - gloo's errors have no common type; every one means the operation failed
+        failure = CommunicatorError(_brief(error))
+    communicator = communicator_reference()
+    if communicator is None:
+        operation.finish(failure)
+    else:
+        communicator._end(operation, failure)  # pyright: ignore[reportPrivateUsage]
+
+
+def _brief(error: Exception) -> str:
+    """Shorten gloo's error to one clause, without its source location and advice."""
+    first = str(error).split("\n", 1)[0]
+    return "gloo: " + re.sub(r"^\[[^\]]*\]\s*", "", first).split(". This is typically", 1)[0]
+
+
+def _watch(
+    communicator_reference: weakref.ref[GlooCommunicator], group: _GlooResources, keeps_deadline: bool
+) -> None:
+    """Fail the communicator when a connection breaks or an operation stalls, and see to it that its operations end."""
+    look_ms = min(_MAX_LOOK_MS, max(1, group.spec.timeout_ms // _DEADLINE_CHECKS))
+    stall_detector = StallDetector(look_ms / 1000)
+    while not group.sockets.wait_broken(look_ms if keeps_deadline else None):
+        if (communicator := communicator_reference()) is not None:
+            communicator._check_deadline(stall_detector)  # pyright: ignore[reportPrivateUsage]
+        del communicator  # Do not keep the communicator alive while this thread waits.
+    # A peer that has its results may exit while this rank still reads its own.
+    group.disconnected.wait(collectives.LAST_RESULTS.s)
+    communicator = communicator_reference()
+    if communicator is not None and not group.disconnected.is_set():
+        peer = group.sockets.broken_peer()
+        closer = "a replica" if peer is None else f"replica rank {peer}"
+        communicator._break(CommunicatorError(f"{closer} has closed its connection", peer))  # pyright: ignore[reportPrivateUsage]
+    error = None if communicator is None else communicator.error
+    del communicator
+    if stuck := group.end_operations():
+        logger.warning(
+            "gloo has not ended %d aborted operations of quorum %d; it keeps their threads and tensors",
+            len(stuck),
+            group.spec.quorum_id,
+        )
+    for operation in stuck:
+        # gloo's connections are closed and its threads will not wake, so nothing writes to the tensors.
+        operation.finish(error or CommunicatorError("the communicator is retired"))
+
+
+# --- teardown ---
+
+
 class _GlooResources:
     """The torch group and duplicates of its sockets, which outlive the communicator until they can be destroyed.
 
@@ -70,14 +373,17 @@ class _GlooResources:
     """
 
     def __init__(self, group: Any, sockets: GroupSockets, spec: CommunicatorSpec) -> None:
+        # The ``ProcessGroupGloo``. None once ``_destroy`` has run.
         self.group: Any = group
+        # ``group`` as a ``ProcessGroup``. None unless ``process_group`` was called, and again after ``_destroy``.
         self.dispatch: Any = None
         self.sockets = sockets
         self.spec = spec
+        # The collectives that gloo has not ended. The communicator changes it under its lock. The watcher reads a
+        # copy.
         self.pending: set[PostedOperation] = set()
-        """The collectives that gloo has not ended."""
+        # One operation for each thread that waits for the messages of an ``_exchange``.
         self.exchanges: set[PostedOperation] = set()
-        """One operation for each thread that waits for the messages of an ``_exchange``."""
         self.disconnected = threading.Event()
         self.destroyed = threading.Event()
         self._retired = False
@@ -171,299 +477,11 @@ def _retire_all() -> None:
         group.destroyed.wait(max(0.0, deadline - time.monotonic()))
 
 
-class GlooCommunicator(Communicator):
-    """A communicator over one gloo group, created by ``GlooBackend.create``."""
-
-    _device = torch.device("cpu")
-
-    def __init__(self, group: _GlooResources) -> None:
-        super().__init__(group.spec)
-        self._group = group
-        self._pending = group.pending
-        self._completed = 0
-        self._last_progress = 0
-        self._moved_s = time.monotonic()
-        """When ``progress`` was last seen to change, or no operation was pending."""
-        self._keeps_deadline = group.spec.rendezvous is not None and len(group.sockets) > 0
-        """Under a Manager the watcher times operations out, because gloo's own timeout cannot be renewed."""
-        self._retire_once = weakref.finalize(self, group.retire)
-        self._retire_once.atexit = False
-        if len(group.sockets):
-            name = f"watch gloo communicator {group.spec.quorum_id}"
-            group.watcher = threading.Thread(
-                target=_watch, args=(weakref.ref(self), group, self._keeps_deadline), name=name, daemon=True
-            )
-            group.watcher.start()
-
-    def allreduce(
-        self, tensor: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM, place: Place | None = None
-    ) -> PostedOperation:
-        check_arguments(tensor, op, "gloo", "cpu")
-        options = self._timed(AllreduceOptions())
-        options.reduceOp = op
-        return self._order.post(
-            lambda: self._start(lambda group: group.allreduce([tensor], options), (tensor,)), place
-        )
-
-    def all_to_all(self, output: torch.Tensor, input: torch.Tensor) -> PostedOperation:
-        check_exchange(output, input, 1, self.spec.world_size, "cpu")
-        options = self._timed(AllToAllOptions())
-        return self._order.post(
-            lambda: self._start(
-                lambda group: group.alltoall_base(output, input, [], [], options), (output, input)
-            )
-        )
-
-    def all_gather(
-        self, output: torch.Tensor, input: torch.Tensor, place: Place | None = None
-    ) -> PostedOperation:
-        check_exchange(output, input, self.spec.world_size, self.spec.world_size, "cpu")
-        options = self._timed(AllgatherOptions())
-
-        def start() -> PostedOperation:
-            return self._start(lambda group: group._allgather_base(output, input, options), (output, input))
-
-        return self._order.post(start, place)
-
-    def _exchange(
-        self, sends: Sequence[tuple[torch.Tensor, int]], receives: Sequence[tuple[torch.Tensor, int]]
-    ) -> None:
-        """See ``StateLink``. Raises CommunicatorError.
-
-        gloo's wait cannot be interrupted on every system, so another thread waits.
-        """
-        works: deque[Any] = deque()
-        limit = collectives.EXCHANGE
-        resources = self._group
-
-        def wait_for_all() -> None:
-            waiting = PostedOperation()
-            resources.exchanges.add(waiting)
-            try:
-                # After a disconnection the watcher may have left, and would not end this wait.
-                while works and not resources.disconnected.is_set():
-                    works.popleft().wait(timedelta(seconds=limit.s))
-                if works:
-                    raise Cancelled("the communicator is retired")
-            finally:
-                resources.exchanges.discard(waiting)
-
-        group = resources.group
-        if self.error is not None or group is None:
-            raise self.error or CommunicatorError("the communicator is retired")
-        try:
-            works.extend(group.recv([tensor], rank, _EXCHANGE_TAG) for tensor, rank in receives)
-            works.extend(group.send([tensor], rank, _EXCHANGE_TAG) for tensor, rank in sends)
-            call_within(limit.ms, wait_for_all, "gloo exchange", cancelled=resources.disconnected)
-            return
-        except RuntimeError as failure:
-            if self.error is None:
-                self._break(CommunicatorError(_brief(failure), resources.sockets.broken_peer()))
-            close_connections(group)  # The caller may reuse its tensors.
-        finally:
-            works.clear()
-            del group  # The error's traceback must not keep it alive.
-        raise self.error or CommunicatorError("the communicator is retired")
-
-    def progress(self) -> int:
-        return self._completed + self._group.sockets.transferred_bytes()
-
-    def _timed(self, options: Any) -> Any:
-        if self._keeps_deadline:
-            options.timeout = _NEVER
-        return options
-
-    def _check_deadline(self, stall_detector: StallDetector) -> None:
-        """Fail the communicator if operations are pending and nothing has moved for ``timeout_ms``. Watcher thread."""
-        progress = self.progress()
-        now_s = time.monotonic()
-        if progress != self._last_progress or not self._pending:
-            self._last_progress = progress
-            self._moved_s = now_s
-        if stall_detector.look(max(self._moved_s, self.renewed_s), self.spec.timeout_ms / 1000):
-            self._break(
-                CommunicatorTimeout(f"gloo: an operation moved no data for {self.spec.timeout_ms} ms")
-            )
-
-    def _start(self, call: Callable[[Any], Any], tensors: tuple[torch.Tensor, ...]) -> PostedOperation:
-        """Start the collective that ``call`` issues on the gloo group. Only ``PostingOrder`` may call this."""
-        with self._lock:
-            error = self.error
-            group = self._group.group
-            operation = PostedOperation(*tensors)
-            if error is None and group is not None:
-                self._pending.add(operation)
-        if error is not None or group is None:
-            return ended(error or CommunicatorError("the communicator is retired"))
-        try:
-            future = call(group).get_future()
-        except RuntimeError as failure:
-            self._end(operation, CommunicatorError(f"gloo did not start the operation: {failure}"))
-            return operation
-        communicator: weakref.ref[GlooCommunicator] = weakref.ref(self)
-        future.add_done_callback(lambda done: _on_done(communicator, operation, done))
-        return operation
-
-    def process_group(self) -> Any:
-        """Return the gloo group as a ``torch.distributed.ProcessGroup``. Do not keep it after the communicator is retired.
-
-        Raises:
-            CommunicatorError: The communicator has failed or is retired.
-        """
-        if self.error is not None:
-            raise self.error
-        with self._lock:
-            if self._group.dispatch is None:
-                self._group.dispatch = as_process_group(self._group.group, "GLOO", "cpu")
-            return self._group.dispatch
-
-    def retire(self) -> None:
-        """Abort the communicator and destroy its group on a background thread."""
-        super().retire()
-        self._retire_once()
-
-    def _stop(self) -> None:
-        with self._lock:
-            unreachable = list(self._pending) if not len(self._group.sockets) else []
-        self._group.disconnect()
-        for operation in unreachable:
-            # If no connections can be shut down, gloo keeps the operations and their tensors until its own timeout.
-            self._end(operation, self.error)
-
-    def _end(self, operation: PostedOperation, failure: CommunicatorError | None) -> None:
-        with self._lock:
-            self._pending.discard(operation)
-            self._completed += failure is None
-            first = self.error
-        if failure is not None and first is None:
-            failure = CommunicatorError(str(failure), self._group.sockets.broken_peer())
-            self._break(failure)
-        # After an abort gloo reports only a closed connection, so the communicator's first error is the better one.
-        operation.finish(failure if failure is None else self.error or failure)
-
-
-def _watch(
-    communicator_reference: weakref.ref[GlooCommunicator], group: _GlooResources, keeps_deadline: bool
-) -> None:
-    """Fail the communicator when a connection breaks or an operation stalls, and see to it that its operations end."""
-    look_ms = min(_MAX_LOOK_MS, max(1, group.spec.timeout_ms // _DEADLINE_CHECKS))
-    stall_detector = StallDetector(look_ms / 1000)
-    while not group.sockets.wait_broken(look_ms if keeps_deadline else None):
-        if (communicator := communicator_reference()) is not None:
-            communicator._check_deadline(stall_detector)  # pyright: ignore[reportPrivateUsage]
-        del communicator  # Do not keep the communicator alive while this thread waits.
-    # A peer that has its results may exit while this rank still reads its own.
-    group.disconnected.wait(collectives.LAST_RESULTS.s)
-    communicator = communicator_reference()
-    if communicator is not None and not group.disconnected.is_set():
-        peer = group.sockets.broken_peer()
-        closer = "a replica" if peer is None else f"replica rank {peer}"
-        communicator._break(CommunicatorError(f"{closer} has closed its connection", peer))  # pyright: ignore[reportPrivateUsage]
-    error = None if communicator is None else communicator.error
-    del communicator
-    if stuck := group.end_operations():
-        logger.warning(
-            "gloo has not ended %d aborted operations of quorum %d; it keeps their threads and tensors",
-            len(stuck),
-            group.spec.quorum_id,
-        )
-    for operation in stuck:
-        # gloo's connections are closed and its threads will not wake, so nothing writes to the tensors.
-        operation.finish(error or CommunicatorError("the communicator is retired"))
-
-
-def _brief(error: Exception) -> str:
-    """Shorten gloo's error to one clause, without its source location and advice."""
-    first = str(error).split("\n", 1)[0]
-    return "gloo: " + re.sub(r"^\[[^\]]*\]\s*", "", first).split(". This is typically", 1)[0]
-
-
-def _on_done(
-    communicator_reference: weakref.ref[GlooCommunicator],
-    operation: PostedOperation,
-    future: torch.futures.Future[Any],
-) -> None:
-    """Finish ``operation`` with the outcome of its future. Runs on gloo's thread."""
-    failure: CommunicatorError | None = None
-    try:
-        future.value()
-    except Exception as error:  # noqa: BLE001 - gloo's errors have no common type; every one means the operation failed
-        failure = CommunicatorError(_brief(error))
-    communicator = communicator_reference()
-    if communicator is None:
-        operation.finish(failure)
-    else:
-        communicator._end(operation, failure)  # pyright: ignore[reportPrivateUsage]
-
-
-class GlooBackend:
-    """Creates gloo communicators.
-
-    Args:
-        host: The local address to bind to. Defaults to ``TORCHFT_PLUS_BIND``, or else the address that routes to the store.
-    """
-
-    carries_state = True
-
-    def __init__(self, host: str | None = None) -> None:
-        self._host = host
-
-    def release(self) -> None:
-        """Do nothing: a retired gloo communicator frees all its resources."""
-
-    def create(self, spec: CommunicatorSpec) -> Communicator:
-        """Build a communicator that connects all peers. Thread-safe; blocks up to the build timeout without the GIL.
-
-        Raises:
-            CommunicatorTimeout: A peer did not arrive in time. The message names the peer if the store shows which.
-            CommunicatorError: A peer left during the build, or ``spec.cancelled`` was set.
-        """
-        if spec.world_size == 1:
-            return LocalCommunicator(spec, lambda: _alone(spec, self._host or "127.0.0.1"))
-        host = self._host or bind_address(spec.store)
-        timeout_ms = spec.build_timeout_ms or spec.timeout_ms
-        started_s = time.monotonic()
-        try:
-            group = call_within(
-                timeout_ms + _BUILD_GRACE_MS,
-                lambda: _build(spec, lambda: self.connect(spec, host)),
-                f"build gloo communicator {spec.quorum_id}",
-                discard=_GlooResources.retire,
-                cancelled=spec.cancelled,
-            )
-        except Cancelled as error:
-            raise CommunicatorError(
-                f"quorum {spec.quorum_id} ended while its communicator was being built"
-            ) from error
-        except DeadlineExceeded as error:
-            raise CommunicatorTimeout(f"{error}: the rendezvous store does not respond") from error
-        except Exception as error:
-            # torch has no common type for failures of the store and of connections.
-            late = time.monotonic() - started_s >= timeout_ms / 1000
-            missing = _missing_ranks(spec)
-            detail = f"; missing: replica rank {', '.join(map(str, missing))}" if missing else ""
-            peer_rank = missing[0] if len(missing) == 1 else None
-            communicator = f"the gloo communicator of quorum {spec.quorum_id}"
-            if late:
-                text = f"{communicator} timed out after {timeout_ms / 1000:g} seconds{detail} ({error})"
-                raise CommunicatorTimeout(text, peer_rank) from error
-            raise CommunicatorError(
-                f"{communicator} could not be built{detail} ({error})", peer_rank
-            ) from error
-        return GlooCommunicator(group)
-
-    def connect(self, spec: CommunicatorSpec, host: str) -> Any:
-        """Return a connected ``ProcessGroupGloo`` whose members have published their addresses in ``spec.store``."""
-        return _connect(spec.store, spec, host)
-
-
-def make(name: str) -> GlooBackend:
-    """See ``BackendRow``."""
-    del name
-    return GlooBackend()
+# --- the build ---
 
 
 def _build(spec: CommunicatorSpec, connect: Callable[[], Any]) -> _GlooResources:
+    """Connect the group, and find its sockets so that it can be aborted."""
     if spec.rendezvous is not None:  # Without a Manager nothing cancels, and the peers may be torchft's.
         _await_members(spec)
     group = connect()
@@ -475,6 +493,20 @@ def _build(spec: CommunicatorSpec, connect: Callable[[], Any]) -> _GlooResources
             spec.quorum_id,
         )
     return _GlooResources(group, sockets, spec)
+
+
+def _build_error(
+    spec: CommunicatorSpec, cause: Exception, timeout_ms: int, timed_out: bool
+) -> CommunicatorError:
+    """Return the error for a failed build. It names the peers that the store shows to be missing."""
+    missing = _missing_ranks(spec)
+    detail = f"; missing: replica rank {', '.join(map(str, missing))}" if missing else ""
+    peer_rank = missing[0] if len(missing) == 1 else None
+    communicator = f"the gloo communicator of quorum {spec.quorum_id}"
+    if timed_out:
+        text = f"{communicator} timed out after {timeout_ms / 1000:g} seconds{detail} ({cause})"
+        return CommunicatorTimeout(text, peer_rank)
+    return CommunicatorError(f"{communicator} could not be built{detail} ({cause})", peer_rank)
 
 
 def _await_members(spec: CommunicatorSpec) -> None:
@@ -507,13 +539,15 @@ def _connect(store: Store, spec: CommunicatorSpec, host: str) -> Any:
 
 
 def _alone(spec: CommunicatorSpec, host: str) -> Any:
+    """Return a process group whose only member is this rank."""
     return as_process_group(_connect(HashStore(), spec, host), "GLOO", "cpu")
 
 
 def _listeners(spec: CommunicatorSpec) -> dict[int, Endpoint] | None:
+    """Return the address that each rank listens on, or None if one cannot be parsed."""
     listeners: dict[int, Endpoint] = {}
     for rank in range(spec.world_size):
-        endpoint = parse_listener(spec.store.get(_key(rank)))
+        endpoint = parse_listener(spec.store.get(_address_key(rank)))
         if endpoint is None:
             return None
         listeners[rank] = endpoint
@@ -524,7 +558,9 @@ def _missing_ranks(spec: CommunicatorSpec) -> list[int]:
     """Return the ranks that have not arrived or not published their address; an empty list if the store is unreachable."""
 
     def ask() -> list[int]:
-        for key in (_key,) if spec.rendezvous is None else (_arrival_key, _key):
+        # Members announce their arrival only under a Manager: see ``_build``.
+        stages = (_address_key,) if spec.rendezvous is None else (_arrival_key, _address_key)
+        for key in stages:
             if missing := [rank for rank in range(spec.world_size) if not spec.store.check([key(rank)])]:
                 return missing
         return []
@@ -539,5 +575,6 @@ def _arrival_key(rank: int) -> str:
     return f"arrived/{rank}"
 
 
-def _key(rank: int) -> str:
+def _address_key(rank: int) -> str:
+    """Return the store key under which gloo publishes the address of ``rank``."""
     return f"0/{rank}"

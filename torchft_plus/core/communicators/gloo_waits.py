@@ -76,7 +76,10 @@ class ForgottenWaits:
         with contextlib.suppress(OSError):  # No descriptor is free. The next call tries again.
             for thread in os.listdir("/proc/self/task"):
                 sleep = _long_sleep(thread)
-                if sleep is None or (buffer := self._layout.buffer_around(sleep.address)) is None:
+                if sleep is None:
+                    continue
+                buffer = self._layout.buffer_around(sleep.address)
+                if buffer is None:
                     continue
                 self._seen.add(sleep)
                 if sleep in previous and _long_sleep(thread) == sleep:

@@ -52,11 +52,13 @@ class PostingOrder:
         self._ahead = ahead
         self._lock = threading.Lock()
         self._entries: deque[_Collective] = deque()
+        """The collectives that have their place and are not posted yet, in order."""
         self._without_place: deque[_Collective] = deque()
         """Second stages whose place depends on what is called next."""
         self._posting = False
         """True while a thread drains the queue. If it is False, the first entry is not ready."""
         self._broken = False
+        """Set by ``abandon``, for good. A collective is then started as soon as it is ready, in any order."""
 
     @property
     def is_posting(self) -> bool:
@@ -68,11 +70,11 @@ class PostingOrder:
         if place is not None:
             return place.take(start)
         with self._lock:
-            # On a failed communicator the order no longer matters. Otherwise this thread may post only if nothing is
-            # ahead of it, and it then has the turn to drain the queue.
-            at_once = self._broken or not (self._entries or self._posting)
-            self._posting = self._posting or (at_once and not self._broken)
             broken = self._broken
+            is_next = not (self._entries or self._posting)
+            if is_next and not broken:
+                self._posting = True  # This thread must also post what others queue meanwhile.
+            at_once = is_next or broken  # On a failed communicator the order no longer matters.
             if not at_once:
                 entry = _Collective(PostedOperation(), start)
                 self._entries.append(entry)
@@ -91,10 +93,12 @@ class PostingOrder:
         place = Place(self)
         with self._lock:
             self._without_place.append(place._entry)  # pyright: ignore[reportPrivateUsage]
-            while len(self._without_place) > (0 if last else self._ahead):
+            may_wait = 0 if last else self._ahead
+            while len(self._without_place) > may_wait:
                 self._entries.append(self._without_place.popleft())
             drains = not self._broken and not self._posting
-            self._posting = self._posting or drains
+            if drains:
+                self._posting = True
         if drains:
             self._drain()  # The stage that was just queued may already be ready.
         return place
@@ -111,11 +115,13 @@ class PostingOrder:
                 _start(entry)
 
     def _fill(self, entry: _Collective, start: Start) -> PostedOperation:
+        """Make the reserved ``entry`` ready, and post it if nothing is ahead of it."""
         with self._lock:
             entry.start = start
             broken = self._broken
             drains = not broken and not self._posting
-            self._posting = self._posting or drains
+            if drains:
+                self._posting = True
         if broken:
             _start(entry)
         elif drains:

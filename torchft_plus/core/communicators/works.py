@@ -250,7 +250,10 @@ class SwallowingWork(Work):
         """Wait for all reductions, up to the Manager's timeout. Never raises."""
         for work in self._inner:
             try:
-                work.wait(timeout) if timeout else work.wait()
+                if timeout:
+                    work.wait(timeout)
+                else:
+                    work.wait()
             except Exception as error:  # noqa: BLE001 - the commit vote handles every kind of failure
                 self._report_once(error)
         return True

@@ -311,6 +311,7 @@ class ConstantBatchRunner(Generic[B]):
         return self._feed.read(virtual_group, self._setup.splits)
 
     def _compute(self, step: _ConstantStep[B], batch: B) -> None:
+        """Weigh one micro-batch, run its forward and backward, and record its loss."""
         tokens = step.weigh_ahead(self._count, batch)
         micro_batch = MicroBatch(
             batch,
@@ -428,6 +429,7 @@ class _ConstantStep(StepRunner, Generic[B]):
         self._ends[str(virtual_group)] = self._end_of(virtual_group)
 
     def _end_of(self, virtual_group: int) -> int:
+        """Return the position of ``virtual_group`` after this step."""
         return self._feed.position(virtual_group, self._setup.splits)
 
     def _fill(self) -> Iterator[Any]:
@@ -435,6 +437,7 @@ class _ConstantStep(StepRunner, Generic[B]):
         return iter(())
 
     def _vote(self) -> StepOutcome:
+        """Report which readers are open, and finish the step with this group's loss and new positions."""
         setup = self._setup
         setup.sums.vote_begins()
         if not self._ends:  # This group has no work, and may get some as soon as a reader is open.
@@ -456,6 +459,8 @@ class _ConstantStep(StepRunner, Generic[B]):
 
 
 class _SeedProposal(StepObserver):
+    """Proposes this group's seed for the run, just before the first step."""
+
     stage = Stage.DATA
 
     def __init__(self, manager: Manager) -> None:

@@ -1,4 +1,7 @@
-"""A step is an iterator over batches. It ends when the groups have voted, so a top-up is only more batches.
+"""Runs one optimizer step as an iterator over batches.
+
+The iteration ends when the groups have voted. So a *top-up*, in which a group takes over micro-batches from one that has
+failed, only yields more batches.
 
 ``Step`` is what a script sees. ``StepRunner`` does the work, and its ``run`` shows the order of a step's parts. A
 framework's loop needs more than a script, and gets that from ``StepControl``.
@@ -6,9 +9,10 @@ framework's loop needs more than a script, and gets that from ``StepControl``.
 An *accumulation* is the micro-batches that one virtual rank has in a step. A group computes one accumulation after the
 other. The quorum assigns the work by micro-batch index, which ``StepSetup.splits`` explains.
 
-While a returning group proves itself, its witness keeps one of that group's micro-batches for one more step, or a whole
-accumulation if those are not split. With ``ConstantBatch``, the returning group gets no other work in that step, so that
-the script's own sums never include a repeated micro-batch.
+A returning group proves itself by repeating work that another group, its *witness*, computes too. For that, the witness
+keeps one of the returning group's micro-batches for one more step, or a whole accumulation if those are not split. With
+``ConstantBatch``, the returning group gets no other work in that step, so that the script's own sums never include a
+repeated micro-batch.
 """
 
 from __future__ import annotations
@@ -235,8 +239,7 @@ class StepRunner:
         """See ``StepControl``."""
         self.accumulation = Accumulation()
         self._had_batches = False
-        """Whether this group had any batch in the last call of ``_yield_accumulation``.
-        If not, ``accumulation`` is an earlier one."""
+        """Whether the last ``_yield_accumulation`` had a batch for this group. If not, ``accumulation`` is an earlier one."""
         self._read_batches: dict[int, list[Any]] = {}
         """By virtual group, the accumulations that were computed only in part. A top-up may need the rest."""
         self._is_last = False
@@ -310,7 +313,7 @@ class StepRunner:
         if not self.accumulation.batches:
             yield from self._fill()
         if has_work and self.accumulation.role is not Role.COUNTS:
-            # Its virtual groups had no batch left, which must be committed.
+            # Its virtual groups had no batch left. It still contributes, so that their end is committed.
             setup.sums.clear()
             self.accumulation.role = Role.COUNTS
             self._is_last = False
@@ -355,7 +358,8 @@ class StepRunner:
                 self.accumulation.index = index
                 self._is_last = is_last and done == len(own)
                 self._begin_batch(share_done=done / len(batches))
-                with self._sampling() if may_sample and index == 0 else contextlib.nullcontext():
+                is_sampled = may_sample and index == 0
+                with self._sampling() if is_sampled else contextlib.nullcontext():
                     yield batches[index]
                     self._end_batch()
         self._forwards.accumulation_ended()
@@ -417,6 +421,7 @@ class StepRunner:
         return setup.manager.finish_step(totals)
 
     def _totals(self) -> dict[str, float]:
+        """Return this rank's sum for each name that was passed to ``add``."""
         return {name: sum(map(float, some)) for name, some in self._added.items()}
 
     # --- one batch ---
@@ -609,7 +614,10 @@ class StepRunner:
         """Return the virtual group whose first batch ``StepSetup.sample`` compares, if this group computes that batch."""
         sample = self._setup.sample
         group = sample.expected_group if sample else None
-        return group if group is not None and group * self._setup.splits in planned else None
+        if group is None:
+            return None
+        first_index = group * self._setup.splits
+        return group if first_index in planned else None
 
     def _yield_expected(self, virtual_group: int, offsets: Collection[int]) -> Iterator[Any]:
         """Compute an accumulation as often as ``StepSetup.sample`` wants. Only the last time counts."""
@@ -624,9 +632,8 @@ class StepRunner:
                 )
                 if not sample.wants_repeat:
                     break
-                self.accumulation.role = (
-                    Role.PROVES
-                )  # The next ``_yield_accumulation`` then drops its gradients.
+                # With this role, the next ``_yield_accumulation`` drops the gradients.
+                self.accumulation.role = Role.PROVES
                 self._weight = 0.0
                 self._added.clear()
             self._count_accumulation(virtual_group)
@@ -652,7 +659,7 @@ class StepRunner:
 
 
 def _kept(value: float | torch.Tensor) -> float | torch.Tensor:
-    """A tensor is read only when the step ends, so that the host does not wait here."""
+    """Return a copy of ``value``. A tensor is read only when the step ends, so that the host does not wait here."""
     return value.detach().clone() if isinstance(value, torch.Tensor) else float(value)
 
 
@@ -661,6 +668,7 @@ def _as_float(loss: float | torch.Tensor) -> float:
 
 
 def _digest(batches: list[Any]) -> int:
+    """Return a digest of the contents of ``batches``, or 0 if they cannot be read."""
     try:
         return seed_of(*contents_of(batches))
     except (RuntimeError, TypeError, ValueError):  # For example, a sparse tensor.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -20,6 +20,13 @@ _CLEARED = (
     "the gradients were cleared inside `for batch in step`, which drops the step's earlier batches: remove "
     "model.zero_grad() there, since each step begins without gradients"
 )
+
+
+class _KeptBuffers(NamedTuple):
+    """Copies of the buffers after the accumulation of one virtual group."""
+
+    virtual_group: int
+    tensors: list[torch.Tensor]
 
 
 class AccumulationSums(ABC):
@@ -40,9 +47,13 @@ class AccumulationSums(ABC):
         self._parameters = [parameter for _, parameter in parameters]
         self.unit = 1.0
         """``.grad`` is the weighted sum divided by this, so a backward adds to the sum with this weight."""
-        self.in_batch = self.has_backward = False
+        self.in_batch = False
+        """True from ``batch_begins`` to ``batch_ended``."""
+        self.has_backward = False
+        """Whether the running batch has had a backward. Only ``ScriptSums`` sets it."""
         self._buffers_changed = False
-        self._kept: tuple[int, list[torch.Tensor]] | None = None
+        """Whether an accumulation has begun in this step."""
+        self._kept: _KeptBuffers | None = None
         """The lowest virtual group that was computed in this step, and the buffers after its accumulation."""
         self._further_buffers = [reducer._further_buffers for reducer in reducers]  # pyright: ignore[reportPrivateUsage]
         self._kept_written: list[dict[str, torch.Tensor]] = []
@@ -100,24 +111,28 @@ class AccumulationSums(ABC):
 
     def accumulation_ended(self, virtual_group: int) -> None:
         """Keep the buffers if they are the ones that this group sends. Call only for an accumulation that counts."""
-        if self._kept is None or virtual_group < self._kept[0]:
-            self._kept = virtual_group, [buffer.clone() for buffer in self._buffers()]
+        if self._kept is None or virtual_group < self._kept.virtual_group:
+            self._kept = _KeptBuffers(virtual_group, [buffer.clone() for buffer in self._buffers()])
             self._kept_written = [written.copies() for written in self._further_buffers]
 
     @torch.no_grad()
     def vote_begins(self) -> None:
         """Put the buffers that this group sends in place."""
         if self._kept is not None:
-            for tensor, kept in zip(self._buffers(), self._kept[1], strict=True):
+            for tensor, kept in zip(self._buffers(), self._kept.tensors, strict=True):
                 tensor.copy_(kept)
             for written, copies in zip(self._further_buffers, self._kept_written, strict=True):
                 written.put_back(copies)
         if self._first_buffers:
+            has_first_group = self._kept is not None and self._kept.virtual_group == 0
             for reducer in self._reducers:
-                reducer.contribution.take_buffers_of_one_group(self._kept is not None and self._kept[0] == 0)
+                reducer.contribution.take_buffers_of_one_group(has_first_group)
 
     def step_was_short(self) -> None:
-        """Call after a step that lacked a virtual group. That may be virtual group 0, in which case no group has sent buffers."""
+        """Undo the changes to the buffers after a step that lacked a virtual group.
+
+        That may be virtual group 0, in which case no group has sent buffers.
+        """
         if self._first_buffers:
             self.restore_buffers()
 
@@ -131,7 +146,7 @@ class AccumulationSums(ABC):
 
 
 class ModelSums(AccumulationSums):
-    """The sums of a loop that belongs to us. ``.grad`` is the mean over the tokens so far, and keeps its memory.
+    """The sums of a ``ConstantBatchRunner``. ``.grad`` is the mean over the tokens so far, and keeps its memory.
 
     Args:
         reducers, first_buffers: see ``AccumulationSums``.
@@ -153,7 +168,7 @@ class ModelSums(AccumulationSums):
             self._saved = {name: local_part(buffer).clone() for name, buffer in self._model.named_buffers()}
 
     def set_unit(self, unit: float) -> None:
-        """The caller scales the gradients, because only it knows whether there are any."""
+        """Record ``unit``. The caller scales the gradients, because only it knows whether there are any."""
         self.unit = unit
 
     @torch.no_grad()
@@ -181,9 +196,9 @@ class ModelSums(AccumulationSums):
 
 
 class ScriptSums(AccumulationSums):
-    """The sums of a script's loop, which they check.
+    """The sums of a script's own loop. This class also checks that the script only adds to the gradients.
 
-    They take over the reducers' gradient hooks, so that no backward ends a step.
+    It takes over the reducers' gradient hooks, so that no backward ends a step.
 
     Args:
         reducers, first_buffers: see ``AccumulationSums``.
@@ -248,11 +263,12 @@ class ScriptSums(AccumulationSums):
         self._after = []
         if not self._has_batches:
             # Zero gradients show in the very first batch whether the script drops those of earlier batches.
-            for parameter in [
+            plain_trainable = [
                 parameter
                 for parameter in self._parameters
                 if parameter.requires_grad and local_part(parameter) is parameter
-            ]:
+            ]
+            for parameter in plain_trainable:
                 parameter.grad = torch.zeros_like(parameter, dtype=getattr(parameter, "grad_dtype", None))
         self._before = [parameter.grad for parameter in self._parameters]
 
@@ -284,22 +300,23 @@ class ScriptSums(AccumulationSums):
             # create_graph=True adds out of place, and torch's DDP may move a gradient into a bucket.
             if now is None or not (now is was or now.requires_grad or now._is_view()):
                 raise self._misuse(_CLEARED)
-            if is_first and now is was and not version(was)[1]:
-                parameter.grad = None
+            if is_first and now is was:
+                _, writes = version(was)
+                if not writes:  # These are still the zeros from ``batch_begins``.
+                    parameter.grad = None
 
     def _gradient_arrives(self, index: int, parameter: torch.Tensor) -> bool:
+        """Check that the backward is where it belongs, and watch for its end. This is the reducers' ``before_gradient``."""
         if not self.in_batch:
             raise self._misuse(
                 "a backward ran outside `for batch in step`, so its gradients would not be averaged: move it into that "
                 "loop. A loop with two updates for a batch, such as a GAN's, needs `for batch in loader`"
             )
         zeros = None if self._has_batches or self.has_backward else parameter.grad
-        if (
-            zeros is not None
-            and any(zeros is gradient for gradient in self._before)
-            and version(zeros)[1] > 1
-        ):
-            raise self._misuse(_CLEARED)  # This backward accounts for one write, and zero_() for the other.
+        if zeros is not None and any(zeros is gradient for gradient in self._before):
+            _, writes = version(zeros)
+            if writes > 1:  # This backward accounts for one write, and zero_() for the other.
+                raise self._misuse(_CLEARED)
         self.has_backward = True
         self._watch.ends(self._watch.enter())
         return True

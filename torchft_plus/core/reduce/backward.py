@@ -75,7 +75,7 @@ class BackwardWatch:
                 self._running[task] = True
 
     def is_running(self, task: int) -> bool:
-        """True from ``enter`` to the end of the task."""
+        """Return True from ``enter`` to the end of the task."""
         return task in self._running
 
     def forget_failed(self) -> None:

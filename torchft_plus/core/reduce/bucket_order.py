@@ -31,11 +31,14 @@ class BucketOrder:
             self._communicator = communicator
         last = self._layout.always - 1
         self.buckets = [*range(last), *sorted(self.activated), last]
+        """The numbers of this round's buckets, in the order of posting. Only ``restart`` changes it."""
         self.places = {bucket: place for place, bucket in enumerate(self.buckets)}
+        """The inverse of ``buckets``. An inactive bucket has no place."""
         self.posted = 0
+        """``buckets[:posted]`` are posted. The reducer advances it, and only ``restart`` lowers it."""
 
     def is_complete(self) -> bool:
-        """True if every bucket of this round is posted."""
+        """Return whether every bucket of this round is posted."""
         return self.posted == len(self.buckets)
 
     def first_unready(self, missing: Sequence[int]) -> int:
@@ -45,7 +48,9 @@ class BucketOrder:
             missing: the number of gradients that each bucket still waits for.
         """
         place = self.posted
-        end = len(self.buckets) - (self._layout.optional > 0)
+        end = len(self.buckets)
+        if self._layout.optional > 0:
+            end -= 1  # The last bucket carries the requests.
         while place < end and not missing[self.buckets[place]]:
             place += 1
         return place

@@ -98,7 +98,8 @@ class _ScaledCodec:
         """Return (scales, numbers, values) for the full blocks, then for the short block. Each row is one block."""
         elements = values.numel()
         blocks, rest = divmod(elements, BLOCK)
-        start = _SCALE_BYTES * (blocks + (rest > 0))
+        scale_count = blocks + 1 if rest else blocks
+        start = _SCALE_BYTES * scale_count
         scales = payload[:start].view(torch.float32)
         numbers = payload[start : start + elements].view(self._dtype)
         parts: list[tuple[torch.Tensor, torch.Tensor, torch.Tensor]] = []

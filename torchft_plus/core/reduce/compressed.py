@@ -47,11 +47,11 @@ class Parts:
         return -(-self.exact // self.members)
 
     def of(self, rank: int) -> slice:
-        """The values that ``rank`` owns."""
+        """Return the values that ``rank`` owns."""
         return slice(min(rank * self.part, self.elements), min((rank + 1) * self.part, self.elements))
 
     def exact_of(self, rank: int) -> slice:
-        """The exact numbers that ``rank`` owns."""
+        """Return the exact numbers that ``rank`` owns."""
         start = min(rank * self.exact_part, self.exact)
         return slice(start, min(start + self.exact_part, self.exact))
 

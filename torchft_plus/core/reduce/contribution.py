@@ -31,7 +31,7 @@ class RankCombination(Enum):
 
 
 class Contribution:
-    """The states of a ``GradientReducer`` that the training loop decides. Only these methods change them."""
+    """The training loop's choices for a ``GradientReducer``. The reducer reads them, and only these methods change them."""
 
     def __init__(self) -> None:
         self._handling = GradientHandling.COUNTED
@@ -56,7 +56,7 @@ class Contribution:
 
     @property
     def unit(self) -> float | None:
-        """None if ``.grad`` is this rank's mean. Otherwise it is a weighted sum divided by this (see ``AccumulationSums``)."""
+        """The divisor of the weighted sum in ``.grad`` (see ``AccumulationSums``), or None if ``.grad`` is this rank's mean."""
         return self._unit
 
     def pause(self) -> None:

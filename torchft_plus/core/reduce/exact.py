@@ -117,7 +117,8 @@ class ExactBucket(StagedBucket):
         rows = self._at_least(-(-self._starts[-1] // members) * members)
         self.operation = reduction = ExactReduction(communicator, rows, self._last)
         *starts, flags, _ = (start * fixed_point.BLOCK for start in self._starts)
-        self._values, self._flags = reduction.values[:flags], reduction.values[flags : flags + len(slots)]
+        self._values = reduction.values[:flags]
+        self._flags = reduction.values[flags : flags + len(slots)]
         self._views = [
             self._values[start : start + slot.elements].view(slot.shape)
             for start, slot in zip(starts, slots, strict=True)

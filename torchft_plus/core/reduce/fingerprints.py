@@ -12,7 +12,7 @@ from torchft_plus.core.reduce.local_tensors import local_part
 
 
 def version(tensor: torch.Tensor) -> tuple[int, int]:
-    """Identity and version counter. It misses writes through ``.data`` and by collectives."""
+    """Return the identity and the version counter, which misses writes through ``.data`` and by collectives."""
     return id(tensor), local_part(tensor)._version  # pyright: ignore[reportPrivateUsage]
 
 
@@ -54,7 +54,7 @@ def read(contents: Sequence[torch.Tensor | None]) -> list[tuple[float, float] | 
 
 
 def of_gradients(parameters: Iterable[torch.Tensor]) -> tuple[float, int]:
-    """The norm of this rank's gradients, and a hash that two different gradients almost never share."""
+    """Return the norm of this rank's gradients, and a hash that two different gradients almost never share."""
     gradients = [parameter.grad for parameter in parameters]
     contents = [content(gradient) for gradient in gradients]
     # Gradients of different samples can have the same values in other places, such as the rows of an embedding.
@@ -70,5 +70,5 @@ def of_gradients(parameters: Iterable[torch.Tensor]) -> tuple[float, int]:
 
 @torch.no_grad()
 def _extremes(local: torch.Tensor) -> torch.Tensor | None:
-    """The indices of the smallest and the largest element, in the form of ``content``."""
+    """Return the indices of the smallest and the largest element, in the form of ``content``."""
     return torch.stack([local.argmin(), local.argmax()]).double() if local.numel() else None

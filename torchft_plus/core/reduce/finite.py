@@ -37,7 +37,8 @@ def examine(found: Sequence[torch.Tensor], norms: Sequence[tuple[torch.Tensor, f
 
     Synchronises once with each of their devices. A norm that is NaN becomes infinite.
     """
-    return examine_and_read(found, norms, ())[:2]
+    finite, norm, _ = examine_and_read(found, norms, ())
+    return finite, norm
 
 
 def examine_and_read(
@@ -47,7 +48,9 @@ def examine_and_read(
     numbers = iter(read_scalars([*found, *[value for value, _ in norms], *others]))
     bounds = [next(numbers) for _ in found]
     norm = math.hypot(*[next(numbers) * factor for _, factor in norms])
-    return all(map(math.isfinite, bounds)), math.inf if math.isnan(norm) else norm, list(numbers)
+    if math.isnan(norm):
+        norm = math.inf
+    return all(map(math.isfinite, bounds)), norm, list(numbers)
 
 
 def read_scalars(values: Sequence[torch.Tensor]) -> list[float]:
@@ -72,7 +75,10 @@ def _widened(values: torch.Tensor) -> torch.Tensor:
 
 
 def _stride(tensor: torch.Tensor, sample: bool) -> int:
-    return tensor.numel() // SAMPLE_SIZE | 1 if sample and tensor.numel() > 2 * SAMPLE_SIZE else 1
+    """Return the distance between the examined values, which is odd."""
+    if sample and tensor.numel() > 2 * SAMPLE_SIZE:
+        return (tensor.numel() // SAMPLE_SIZE) | 1
+    return 1
 
 
 def _every(tensor: torch.Tensor, stride: int) -> torch.Tensor:

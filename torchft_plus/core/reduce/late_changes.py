@@ -70,7 +70,9 @@ class LateChanges:
             now = [content(self._parameters[at].grad) for at in self._at_hook]
             has_moved = tuple(self._versions([at]) for at in self._at_hook) != versions
             self.found = has_moved or read(contents) != read(now)
-        self.thorough = self.thorough and not (self.found or (counts and self._at_hook))
+        has_checked_real_backward = counts and bool(self._at_hook)
+        if self.found or has_checked_real_backward:
+            self.thorough = False
         self.forget()
         return self.found
 

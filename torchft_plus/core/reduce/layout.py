@@ -125,28 +125,31 @@ def with_optional(layout: BucketLayout, optional: BucketLayout) -> BucketLayout:
     """
     if not optional.buckets:
         return layout
-    own = len(layout.bucket_of)
-    moved = tuple(
-        replace(bucket, slots=tuple(replace(slot, index=slot.index + own) for slot in bucket.slots))
+    first_optional = len(layout.bucket_of)
+    renumbered = tuple(
+        replace(
+            bucket, slots=tuple(replace(slot, index=slot.index + first_optional) for slot in bucket.slots)
+        )
         for bucket in optional.buckets
     )
     last = layout.buckets[-1]
-    first_request = own + len(optional.bucket_of)
+    first_request = first_optional + len(optional.bucket_of)
     requests = tuple(
-        Slot(first_request + number, last.flags_offset + number, 1, (1,)) for number in range(len(moved))
+        Slot(index=first_request + number, offset=last.flags_offset + number, elements=1, shape=(1,))
+        for number in range(len(renumbered))
     )
-    asking = replace(
+    last_with_requests = replace(
         last,
         slots=last.slots + requests,
         flags_offset=last.flags_offset + len(requests),
-        elements=last.elements + 2 * len(requests),
+        elements=last.elements + 2 * len(requests),  # Each request has a value and a flag.
     )
-    always = (*layout.buckets[:-1], asking)
+    always = (*layout.buckets[:-1], last_with_requests)
     return BucketLayout(
-        always + moved,
-        layout.bucket_of + tuple(len(always) + bucket for bucket in optional.bucket_of),
-        hashlib.sha256(f"{layout.digest} {optional.digest}".encode()).hexdigest()[:16],
-        len(moved),
+        buckets=always + renumbered,
+        bucket_of=layout.bucket_of + tuple(len(always) + bucket for bucket in optional.bucket_of),
+        digest=hashlib.sha256(f"{layout.digest} {optional.digest}".encode()).hexdigest()[:16],
+        optional=len(renumbered),
     )
 
 
@@ -169,6 +172,7 @@ def _cut(entries: Sequence[TensorSpec], bucket_bytes: int, first_bucket_bytes: i
 
 
 def _bucket(entries: Sequence[TensorSpec], indices: Sequence[int], flags: bool) -> Bucket:
+    """Lay the entries ``indices`` out one after the other."""
     slots: list[Slot] = []
     offset = 0
     for index in indices:

@@ -43,12 +43,12 @@ class BufferPlace:
 
 
 def persistent_buffers(module: nn.Module) -> list[BufferPlace]:
-    """All persistent buffers of ``module`` that hold a tensor, each under every name that it has."""
+    """Return all persistent buffers of ``module`` that hold a tensor, each under every name that it has."""
     return [place for place in _places(module, persistent=True) if place.tensor() is not None]
 
 
 def transient_buffers(module: nn.Module) -> list[BufferPlace]:
-    """All non-persistent buffers of ``module``, including those that hold no tensor yet."""
+    """Return all non-persistent buffers of ``module``, including those that hold no tensor yet."""
     return _places(module, persistent=False)
 
 

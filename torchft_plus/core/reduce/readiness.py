@@ -39,11 +39,11 @@ class Readiness:
         return set(map(bucket_of.__getitem__, indices))
 
     def as_often_as_learned(self) -> bool:
-        """True if no parameter is expected to fire again in this step (also if nothing is known yet)."""
+        """Return whether no parameter is expected to fire again in this step. That is true while nothing is known."""
         return not self._has_learned or not any(self.missing)
 
     def any_fired(self) -> bool:
-        """True if this step has had (a part of) a backward."""
+        """Return whether this step has had a backward, or a part of one."""
         return self._counts.count(0) < len(self._counts)
 
     def learn(self) -> None:
@@ -53,7 +53,8 @@ class Readiness:
         self._learned = self._counts.copy()
         self._expected = [0] * len(self._expected)
         for bucket, count in zip(self._bucket_of, self._counts, strict=True):
-            self._expected[bucket] += count > 0
+            if count > 0:
+                self._expected[bucket] += 1
         if not self._has_learned:
             self._has_learned = True
             self.missing = [0] * len(self._expected)

@@ -130,7 +130,7 @@ class RecordedOperations:
         return not self._works
 
     def has_posted(self) -> bool:
-        """True if something of this step was posted on its communicator."""
+        """Return whether something of this step was posted on its communicator."""
         return self._released > 0
 
     # --- while the step is open, from any thread -----------------------------------------------------------------------

@@ -151,7 +151,7 @@ class RecordedWork(Work):
             return self._write()
 
     def is_done(self) -> bool:
-        """True once the tensor holds the result, or none will come in this step. Never blocks.
+        """Return True once the tensor holds the result, or none will come in this step. Never blocks.
 
         Raises:
             RuntimeError: as ``wait``.
@@ -332,7 +332,9 @@ class RecordedWork(Work):
                 _write_average(self._local, staging, self._saved.stride(), self._world_size)
             else:
                 self._local.copy_(staging)
-            self._written_from, self._written_mark = staging, self._streams.mark()
+            mark = self._streams.mark()
+            self._written_from = staging
+            self._written_mark = mark
         else:
             self._streams.follow(
                 self._written_mark

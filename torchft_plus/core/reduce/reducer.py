@@ -1,6 +1,12 @@
 """Reduces the gradients of a step over the replicas, overlapped with the backward.
 
-A gradient's hook usually only appends to a list. Counting, checking and copying are done for a whole bucket at a time.
+A step passes through ``GradientReducer`` in this order, which is also that of the class's first sections:
+
+1. ``begin`` saves the model's buffers, and starts a *round*: one attempt to post all buckets on one communicator.
+2. In the backward, each gradient's hook (``_on_gradient``) usually only appends to a list. Once a bucket may be full,
+   ``_post_full_buckets`` counts the list, and ``_launch`` packs the bucket and starts its all-reduce.
+3. ``post`` launches the rest, and returns the operations. After a failure or a stale round, it posts everything again.
+4. After the vote, ``write_back`` replaces ``.grad`` by the average, or ``discard`` undoes the step.
 """
 
 from __future__ import annotations
@@ -66,7 +72,7 @@ class WireOptions(TypedDict):
 
 
 class PostingState(Enum):
-    """Whether what was posted in this step still stands. ``_restart`` returns to ``CURRENT``."""
+    """Whether what was posted in this round is still valid. ``_restart_round`` returns to ``CURRENT``."""
 
     CURRENT = auto()
     STALE = auto()
@@ -136,24 +142,20 @@ class GradientReducer:
         after_backward: AfterBackward = "auto",
         exact: bool = False,
     ) -> None:
-        if exact and codec is not None:
-            raise ValueError(conflicts.CODEC.message)
-        if exact and local_buffers:
-            raise ValueError(
-                f"with exact_sums, buffer {local_buffers[0].name} cannot stay local, because it would depend on which group "
-                'computes a batch: wrap with buffers="reduce"'
-            )
-        if error_feedback and codec is None:
-            raise ValueError(
-                "error_feedback is set without a codec: pass a codec, or leave error_feedback out"
-            )
+        _check_options(exact, codec, error_feedback, local_buffers)
         distinct = _distinct(parameters)
-        trainable = [named for named in distinct if named[1].requires_grad]
-        frozen = [named for named in distinct if not named[1].requires_grad and may_be_averaged(named[1])]
+        trainable = [(name, parameter) for name, parameter in distinct if parameter.requires_grad]
+        frozen = [
+            (name, parameter)
+            for name, parameter in distinct
+            if not parameter.requires_grad and may_be_averaged(parameter)
+        ]
         if not trainable:
             raise ValueError("no trainable parameter was given: pass the same parameters as to the optimizer")
+        # A parameter's *index* is its position in this list, which never changes.
         self._parameters = trainable + frozen
         entries = [gradient_entry(name, parameter) for name, parameter in self._parameters]
+        # The dtype of each gradient, by index. With a codec, the buckets have another one.
         self._dtypes = [entry.dtype for entry in entries]
         if codec is not None:
             entries = [replace(entry, dtype=torch.float32) for entry in entries]
@@ -168,65 +170,90 @@ class GradientReducer:
         self._after_backward: AfterBackward = after_backward
         self.contribution = Contribution()
         """What the training loop has decided about this rank's part."""
+        # Hooks run on autograd's threads, and ``post`` may run on the thread that retries a broken round.
         self._lock = threading.Lock()
-        device = local_part(self._parameters[0][1].detach()).device
+        device = self._device_of(0)
         if device.type == "cpu":
             keep_freed_blocks()
         self._streams = streams_for(device)
         self._gate = LaunchGate(device, after_backward, has_stages=codec is not None)
-        self._buckets = [self._staged(bucket) for bucket in self._layout.buckets]
-        own = [
+        # The staging of each bucket. Like ``_members`` and ``_lists``, it is indexed by the bucket's number in
+        # ``_layout``, and not by its place in ``_order``.
+        self._buckets = [self._new_staging(bucket) for bucket in self._layout.buckets]
+        # The other slots hold no parameter: they request the optional buckets.
+        parameter_slots = [
             [slot for slot in planned.slots if slot.index < len(entries)] for planned in self._layout.buckets
         ]
-        self._members = [[slot.index for slot in slots] for slots in own]
-        """The parameters of each bucket, by index."""
+        # The indices of each bucket's parameters.
+        self._members = [[slot.index for slot in slots] for slots in parameter_slots]
         self._lists = [
             GradientList([self._parameters[slot.index] for slot in slots], [slot.shape for slot in slots])
-            for slots in own
+            for slots in parameter_slots
         ]
         self._readiness = Readiness(self._layout.bucket_of, len(self._buckets))
         self._buffers = ModelBuffers(buffers, local_buffers, module)
         self._further_buffers = FrontEndBuffers()
-        self._buffer_operations: tuple[Operation, ...] | None = None
         self._predecessor: AttachedReduction | None = None
-        self._communicator: Communicator | None = None
-        self._weight = 1.0
-        self._scale_exponent = 0
         self._before_gradient = before_gradient
-        self._order = BucketOrder(self._layout)
-        self._current_stream = self._streams.current
-        self._task: int | None = None
-        self._stream = 0
-        """With ``_task``, where the last gradient came from. Further ones from there need no checks of their own."""
-        self._for_each = before_gradient
-        self._arrived: list[int] = []
-        """Parameters whose hooks have fired and are not counted yet. Hooks append without the lock."""
-        self._due = 0
-        """The length of ``_arrived`` at which a hook must count."""
-        self._in_step = False
-        """True from ``begin`` until ``write_back`` or ``discard``. The buffers' values from before the step are saved."""
-        self._held = False
-        """More micro-batches follow, so neither hooks nor ``flush`` post. ``post`` still does. Only ``hold`` changes it."""
-        self._round = PostingState.CURRENT
-        self._hook_failure: Exception | None = None
-        self._examined: tuple[bool, float] | None = None
-        """Whether the posted gradients are finite, and their norm."""
         self._norms: Literal["all", "sample"] | None = None
         self.module = module
+        # The ids of the parameters that the module has dropped. Only ``note_replaced`` sets them.
+        self._replaced: set[int] = set()
+        # Set if the buckets that every step posts are summed within the group first. Optional buckets never are.
+        self._shards: GroupShards | None = None
+
+        # The step.
+        # True from ``begin`` until ``write_back`` or ``discard``. While it is true, the values that the buffers had
+        # before the step are saved.
+        self._in_step = False
+        # Set by ``begin`` and ``reweigh``, which both make everything be posted again.
+        # With 0, this rank contributes zeros.
+        self._weight = 1.0
+        self._scale_exponent = 0
+        # More micro-batches follow, so neither hooks nor ``flush`` post. ``post`` still does. Only ``hold`` changes it.
+        self._held = False
+
+        # The round. ``_restart_round`` resets all of these together.
+        # The first ``_order.posted`` buckets of ``_order`` are posted on it. If it is None, nothing is posted.
+        self._communicator: Communicator | None = None
+        self._order = BucketOrder(self._layout)
+        self._round = PostingState.CURRENT
+        # None until ``post`` has posted the model's buffers, which follow the last bucket.
+        self._buffer_operations: tuple[Operation, ...] | None = None
+        # What a launch from a hook or from ``flush`` has raised. While it is set, neither launches, and ``post`` raises it.
+        self._hook_failure: Exception | None = None
+        # Whether the posted gradients are finite, and their norm. None until they have been read.
+        self._examined: tuple[bool, float] | None = None
+
+        # The hooks.
+        self._current_stream = self._streams.current
+        # The autograd graph task and the stream of the last gradient. Further gradients from there skip
+        # ``_on_first_gradient``. With a task of None, none does.
+        self._task: int | None = None
+        self._stream = 0
+        # ``_before_gradient`` if it must see each gradient of ``_task``, and otherwise None.
+        self._for_each = before_gradient
+        # The indices of the parameters whose hooks have fired and are not counted yet. Hooks append without the lock,
+        # so ``_count`` removes only the entries that it has read.
+        self._arrived: list[int] = []
+        # The length of ``_arrived`` at which a hook must count. A value that is too low only costs time, so it is set
+        # to 0 when the conditions for posting change.
+        self._due = 0
+
+        # The last committed step. Only ``write_back`` sets these.
         self.share = 1.0
         """The factor that the last step's results still need. A lone group skips weighting, but its ranks' weights may differ."""
-        self._replaced: set[int] = set()
-        self._shards: GroupShards | None = None
-        """Set if the buckets that every step posts are summed within the group first. Optional buckets never are."""
+        # Turns the gathered sums into averages. None for a lone group.
         self._gathered_scale: float | None = None
-        """Turns the gathered sums of the committed step into averages. None for a lone group."""
         self._total_weight = 1.0
+
         hooks = [
-            _add_hook(parameter, functools.partial(self._fired, index))
+            _add_hook(parameter, functools.partial(self._on_gradient, index))
             for index, (_, parameter) in enumerate(self._parameters)
         ]
-        watched = late_changes or module is not None
-        self._late = LateChanges([parameter for _, parameter in self._parameters], hooks) if watched else None
+        self._late: LateChanges | None = None
+        if late_changes or module is not None:
+            self._late = LateChanges([parameter for _, parameter in self._parameters], hooks)
         logger.info(
             "gradients are averaged in %d buckets; their staging buffers take %d bytes on %s",
             len(self._buckets),
@@ -234,55 +261,7 @@ class GradientReducer:
             device,
         )
 
-    @property
-    def weight(self) -> float:
-        """The weight of this rank's gradients in the running step."""
-        return self._weight
-
-    @property
-    def staging_bytes(self) -> int:
-        """Memory used for staging, in addition to the local gradients."""
-        return self._layout.size_bytes + self._buffers.layout.size_bytes
-
-    def memory_bytes(self) -> dict[str, int]:
-        """See ``AttachedReduction``."""
-        values_bytes = self._layout.size_bytes
-        encoded_bytes = 0 if self._codec is None else self._codec.payload_bytes(values_bytes // 4)
-        exact = [
-            bucket.size_bytes
-            for bucket in self._buckets[: self._layout.always]
-            if isinstance(bucket, ExactBucket)
-        ]
-        shards = sum(bucket.shard_bytes for bucket in self._buckets if isinstance(bucket, ShardedBucket))
-        return {
-            **({"device, always: this rank's shard of the buckets": shards} if shards else {}),
-            "device, always: buckets": self._buffers.layout.size_bytes if exact else self.staging_bytes,
-            **({"device: exact sums, half of it only within a step": 2 * sum(exact)} if exact else {}),
-            "device, always: copies of the model's buffers from before the step": sum(
-                buffer.nbytes for buffer in self._buffers.all()
-            ),
-            "device, within a step: encoded parts, at most": 3 * encoded_bytes,
-            "device: error feedback, half of it only within a step": 2 * values_bytes * self._error_feedback,
-        }
-
-    # --- Reduction -----------------------------------------------------------------------------------------------------
-
-    def digest(self) -> str:
-        """Return a digest of the layout and the codec, which must be equal on all replicas."""
-        both = f"{self._layout.digest} {self._buffers.layout.digest}"
-        if self._exact:
-            both = f"{both} exact"
-        if self._shards is not None:
-            both = f"{both} sharded"
-        if self._codec is not None:
-            dtypes = " ".join(map(str, self._dtypes))
-            both = f"{both} {self._codec.name} {self._codec.block} {self._error_feedback} {dtypes}"
-        return hashlib.sha256(both.encode()).hexdigest()[:16]
-
-    def set_scale(self, exponent: int) -> None:
-        """See ``Reduction``."""
-        with self._lock:
-            self._scale_exponent = exponent
+    # --- 1. the step begins ---
 
     def begin(self, communicator: Communicator | None, weight: float) -> None:
         """Start a step. Within a step, change the weight, so that everything is posted again."""
@@ -297,348 +276,74 @@ class GradientReducer:
             self._invalidate_shards()
             self._forget_gradients()
             self._streams.produced()
-            self._restart(communicator)
+            self._restart_round(communicator)
 
-    def post(self, communicator: Communicator) -> Posted:
-        """Post what the hooks have not posted on ``communicator``. Post everything if it is new, or after ``retry``.
-
-        Raises:
-            ValueError: a gradient cannot be reduced (sparse, or in another layout than its parameter).
-        """
+    def set_scale(self, exponent: int) -> None:
+        """See ``Reduction``."""
         with self._lock:
-            if self._hook_failure is not None:
-                raise self._hook_failure
-            if self._predecessor is not None:
-                self._predecessor.post(communicator)
-            self._count()
-            if self._shards is not None:
-                self._shards.raise_if_failed()
-                self._check_late_changes()  # What was scattered outlasts the restart below.
-            if communicator is not self._communicator or self._round is PostingState.WITHDRAWN:
-                self._restart(communicator)
-            self._check_late_changes()
-            self._readiness.learn()
-            self._gate.learn()
-            self._streams.produced()
-            if self._sends_nothing(communicator):
-                if self._shards is None:
-                    return Posted((), False, *self._examine_locally())
-                self._launch(len(self._order.buckets))
-                within = tuple(staged.operation for staged in self._posted())
-                return Posted(within, self._shards.stale, *self._examine_locally())
-            self._launch(len(self._order.buckets))
-            if self._buffer_operations is None:
-                with self._streams.packing(self._streams.producers()):
-                    factor = self._buffer_factor(communicator)
-                    persistent = self._buffers.post(communicator, factor)
-                    further = self._further_buffers.post(communicator, factor, contributes=self._weight > 0)
-                    self._buffer_operations = persistent + further
-            operations = tuple(staged.operation for staged in self._posted()) + self._buffer_operations
-            stale = self._round is PostingState.STALE or any(
-                self._is_asked_for(bucket) for bucket in self._order.inactive()
-            )
-            stale = stale or (self._shards is not None and self._shards.stale)
-            stale = stale or (self._weight > 0 and self._further_buffers.is_stale())
-            return Posted(operations, stale, *self._examine())
-
-    def reweigh(self, weight: float) -> None:
-        """Change the weight for a new quorum. Unlike ``begin``, keep track of the gradients that have arrived."""
-        with self._lock:
-            self._weight = weight
-            self._round = PostingState.WITHDRAWN
-
-    def retry(self) -> None:
-        """Make the next ``post`` post everything again, plus the optional buckets that replicas requested in this round."""
-        with self._lock:
-            self._round = PostingState.WITHDRAWN
-            self._activate_requested()
-            self._further_buffers.retry()
-            if self._shards is not None:
-                self._shards.next_round()
-
-    def has_inputs(self) -> bool:
-        """True if a gradient was accumulated in this step."""
-        return self._in_step and self._readiness.any_fired()
-
-    def has_posted(self) -> bool:
-        """True if something of this step was posted on its communicator."""
-        return self._in_step and (self._order.posted > 0 or self._buffer_operations is not None)
-
-    def inputs_changed(self) -> None:
-        """Mark what was posted as stale, because the script has dropped this step's gradients and computes new ones."""
-        with self._lock:
-            self._outdate_round()
-            self._invalidate_shards()
-            self._forget_gradients()
-
-    @torch.no_grad()
-    def write_back(self, total_weight: float) -> None:
-        """Replace local gradients and buffers by the averages. A parameter gets a gradient if any replica had one."""
-        self._in_step = False
-        self.share = 1.0
-        self._gate.committed(self._communicator)
-        self._gathered_scale = None
-        self._total_weight = total_weight
-        if self._communicator is None or self._sends_nothing(self._communicator):
-            if (unit := self.contribution.unit) is None:
-                self.share = self._weight / total_weight
-            else:
-                self.scale_gradients(unit / total_weight)
-            return
-        scale = average_factor(total_weight, self._communicator.spec.world_size, self._scale_exponent)
-        if self._exact:
-            scale = 1 / total_weight
-        self._gathered_scale = scale
-        self._write_gradients(
-            self._order.buckets if self._shards is None else sorted(self._order.activated), scale
-        )
-        buffer_scale = scale if self.contribution.buffers is BufferRole.AVERAGED else 1.0
-        self._buffers.write_back(buffer_scale)
-        if self._weight == 0:  # Its forward has had a batch that does not count.
-            self._further_buffers.restore()
-        self._further_buffers.write_back(buffer_scale)
-        if self._exact:
-            self._drop_exact_sums()
-            for buffer in filter(torch.is_floating_point, self._buffers.reduced()):
-                buffer.add_(0.0)  # The zeros of other replicas, if there are any, turn -0.0 into 0.0.
-
-    def _write_gradients(self, buckets: Sequence[int], scale: float) -> None:
-        self._streams.produced()
-        # The training stream may have much queued, which the host need not wait for.
-        with self._streams.packing([]):
-            all_absent = read_absent([self._buckets[bucket] for bucket in buckets])
-        parts: list[tuple[StagedBucket, list[torch.Tensor | None]]] = []
-        for bucket, absent in zip(buckets, all_absent, strict=True):
-            staged = self._buckets[bucket]
-            listed = self._lists[bucket]
-            gradients = listed.read(again=self._weight > 0)
-            for place in absent:
-                if place < len(gradients):
-                    listed.named[place][1].grad = gradients[place] = None
-            for place in [
-                at for at, gradient in enumerate(gradients) if gradient is None and at not in absent
-            ]:
-                average = (staged.views()[place] * scale).to(self._dtypes[self._members[bucket][place]])
-                set_gradient(listed.named[place][1], average)
-            parts.append((staged, gradients + [None] * (len(staged.bucket.slots) - len(gradients))))
-            if isinstance(staged, CompressedBucket):
-                staged.commit()
-        unpack(parts, scale)
-
-    @torch.no_grad()
-    def discard(self) -> None:
-        """Zero the local gradients, and roll the buffers back to their values before the step.
-
-        Gradients are not set to None, because the script's code between the backward and the optimizer's step still
-        runs, and ``clip_grad_value_`` and ``GradScaler.step`` raise if no parameter has a gradient.
-        """
-        if self._in_step:
-            self.restore_buffers()
-        self._in_step = False
-        self._invalidate_shards()
-        self._drop_exact_sums()
-        for _, parameter in self._parameters:
-            if parameter.grad is not None:
-                parameter.grad.zero_()
-
-    # --- order on the communicator -------------------------------------------------------------------------------------------
-
-    def follow(self, predecessor: AttachedReduction) -> None:
-        """Post nothing of a step before ``predecessor`` has posted everything of it: see ``AttachedReduction``."""
-        self._predecessor = predecessor
-
-    def is_posted(self) -> bool:
-        """True if everything of this step has been posted."""
-        if self._communicator is not None and self._sends_nothing(self._communicator):
-            return True
-        return self._order.is_complete() and self._buffer_operations is not None
-
-    def may_post(self) -> bool:
-        """True once this step's inputs are ready: it has had a backward, or there will be none (weight 0)."""
-        return self._weight == 0 or self._readiness.any_fired()
-
-    # --- the sum within a group of replicated ranks: see the ``sharded`` module -----------------------------------------
-
-    def _shardable(self) -> list[Parameter]:
-        """Return the parameters whose gradients ``_shard`` would cover. Empty with a codec or exact sums."""
-        if self._exact or self._codec is not None:
-            return []
-        return [parameter for listed in self._lists[: self._layout.always] for _, parameter in listed.named]
-
-    def _shard(self, shards: GroupShards) -> None:
-        """Sum within the group first. Call before the first step. ``_write_gathered`` then completes ``write_back``."""
-        self._shards, always = shards, self._layout.always
-        self._buckets[:always] = map(shards.add, self._layout.buckets[:always])
-        self._gate = LaunchGate(self._device_of(0), self._after_backward, has_stages=True)
-        if self._after_backward == "always":
-            shards.serialize()
-
-    def _scatter_rest(self) -> None:
-        """Scatter the complete gradients although there is no communicator, because the other ranks may have done so."""
-        with self._lock:
-            self._count()
-            self._check_late_changes()
-            self._streams.produced()
-            for bucket in range(self._layout.always):
-                self._scatter(bucket)
-
-    @torch.no_grad()
-    def _write_gathered(self) -> None:
-        assert self._shards is not None
-        scale = self._gathered_scale or self._shards.heaviest / self._total_weight
-        self._write_gradients(range(self._layout.always), scale)
-
-    def _scatter(self, bucket: int) -> None:
-        shards = self._shards
-        staged = self._buckets[bucket]
-        assert shards is not None and isinstance(staged, ShardedBucket)
-        weight = self._gradient_weight()
-        if not shards.has_scattered(staged):
-            with torch.no_grad(), self._streams.packing(self._streams.producers()):
-                self._pack(bucket, float(weight > 0), weight)
-                shards.scatter(staged, weight)
-        shards.stale |= weight != shards.weight
-
-    def _invalidate_shards(self, buckets: Iterable[int] = (0,)) -> None:
-        """Mark the round as stale if one of ``buckets`` was scattered, by default the first."""
-        if self._shards is not None and any(
-            self._shards.has_scattered(self._buckets[bucket]) for bucket in buckets
-        ):
-            self._shards.stale = True
-
-    # --- for the owner -----------------------------------------------------------------------------------------------
-
-    def check_buffers(self) -> None:
-        """Check the buffers once the step's inputs are complete. See ``ModelBuffers.check``."""
-        self._buffers.check()
-
-    def restore_buffers(self) -> None:
-        """Give the buffers the values that they had when the step began."""
-        self._buffers.restore()
-        self._further_buffers.restore()
-
-    @torch.no_grad()
-    def scale_gradients(self, factor: float) -> None:
-        """Multiply the local gradients by ``factor``."""
-        present = [
-            local_part(parameter.grad) for _, parameter in self._parameters if parameter.grad is not None
-        ]
-        if factor != 1:
-            scaled_copy(list(zip(present, present, strict=True)), factor)
-
-    @torch.no_grad()
-    def add_exactly(self, factor: float) -> list[torch.Tensor]:
-        """With ``exact``, add ``factor`` times the local gradients to the step's sums, and zero the gradients.
-
-        Returns:
-            The norm of each gradient before that, on its device. Empty unless norms are measured.
-        """
-        norms: list[tuple[torch.Tensor, float]] = []
-        for staged, listed in zip(self._buckets, self._lists, strict=True):
-            assert isinstance(staged, ExactBucket)
-            gradients = listed.read()
-            if self._norms:
-                norms += [norm_of(one, self._norms == "sample") for one in gradients if one is not None]
-            staged.take(gradients, factor)
-        return [norm.double() * scale for norm, scale in norms]
-
-    def measure_norms(self, values: Literal["all", "sample"] | None) -> None:
-        """Post the gradient's norm from now on, computed from these values. See ``norm_of``.
-
-        On a GPU it is read together with the result of ``check_finite``. Without that, the host would have to wait.
-        """
-        self._norms = values if self.check_finite or self._device_of(0).type == "cpu" else None
-
-    def stop_finite_check(self) -> None:
-        """Let non-finite gradients through from now on, because the script handles them."""
-        self.check_finite = False
-        self._examined = None
-
-    def watch_gradients(self, before_gradient: Callable[[int, torch.Tensor], bool | None]) -> None:
-        """Replace the constructor's ``before_gradient``. Call outside a backward."""
-        self._before_gradient = before_gradient
-        self._task = None
-
-    def flush(self) -> None:
-        """Post all buckets at the end of a backward, unless more backwards are expected in this step."""
-        with self._lock:
-            self._count()
-            self._check_late_changes()
-            if not self._held and self._readiness.as_often_as_learned() and self._may_launch():
-                self._guarded_launch(len(self._order.buckets))
+            self._scale_exponent = exponent
 
     def hold(self, held: bool) -> None:
-        """While ``held``, hooks only count, because more micro-batches follow."""
+        """Set whether more micro-batches follow. While they do, hooks only count."""
         self._held = held
         self._due = 0
 
-    def note_replaced(self, module: nn.Module) -> None:
-        """Exempt from registration the parameters that ``module`` no longer holds, for example after weight tying."""
-        kept = set(map(id, module.parameters()))
-        # FSDP takes its sharded parameters out of the module while they are gathered.
-        self._replaced = {
-            id(parameter) for _, parameter in self._parameters if local_part(parameter) is parameter
-        } - kept
+    def _restart_round(self, communicator: Communicator | None) -> None:
+        """Begin a round on ``communicator``, in which nothing is posted yet."""
+        self._order.restart(communicator)
+        self._communicator = communicator
+        self._due = 0
+        if self._late is not None:
+            self._late.forget_posted()
+        self._round = PostingState.CURRENT
+        self._buffer_operations = None
+        self._hook_failure = None
+        self._examined = None
 
-    def reduced_parameters(self) -> Sequence[tuple[str, torch.Tensor]]:
-        """Return the named parameters, except repeated ones, replaced ones, and frozen ones whose bucket is inactive."""
-        return [
-            named
-            for named, bucket in zip(self._parameters, self._layout.bucket_of, strict=True)
-            if (named[1].requires_grad or bucket in self._order.places) and id(named[1]) not in self._replaced
-        ]
+    def _forget_gradients(self) -> None:
+        """Count this step's gradients from zero again. ``.grad`` is left alone."""
+        self._arrived.clear()
+        self._due = 0
+        self._readiness.begin()
+        if self._late is not None:
+            self._late.forget()
 
-    def held_parameters(self) -> Sequence[tuple[str, torch.Tensor]]:
-        """Return all named parameters whose gradients would be averaged, including currently frozen ones."""
-        return self._parameters
+    # --- 2. the backward: hooks count the gradients, and launch full buckets ---
 
-    def kept_buffers(self) -> list[torch.Tensor]:
-        """See ``AttachedReduction``."""
-        return self._buffers.all()
+    def _on_gradient(self, index: int, parameter: torch.Tensor) -> None:
+        """Record that a gradient was accumulated. This is each parameter's hook, and runs on any thread.
 
-    def buffers_at_boundary(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
-        """See ``AttachedReduction``."""
-        return self._buffers.saved()
-
-    def reduced_buffers(self) -> list[torch.Tensor]:
-        """See ``AttachedReduction``."""
-        return self._buffers.reduced()
-
-    def caught_up(self) -> None:
-        """Drop the error-feedback residuals, which belong to the state that was replaced."""
-        for staged in self._buckets:
-            if isinstance(staged, CompressedBucket):
-                staged.forget()
-
-    # --- internals ---------------------------------------------------------------------------------------------------
-
-    def _fired(self, index: int, parameter: torch.Tensor) -> None:
-        """Note an accumulated gradient, on any thread. The backward evicts Python from the caches, so every call counts."""
+        The backward evicts Python from the caches, so the usual path calls no other Python function.
+        """
         if current_task() != self._task or self._current_stream() != self._stream:
-            if not self._enter(index, parameter):
+            if not self._on_first_gradient(index, parameter):
                 return
         elif self._for_each is not None:
             self._for_each(index, parameter)
         self._arrived.append(index)
         if len(self._arrived) >= self._due:
-            self._post_full(index)
+            self._post_full_buckets(index)
 
-    def _enter(self, index: int, parameter: torch.Tensor) -> bool:
+    def _on_first_gradient(self, index: int, parameter: torch.Tensor) -> bool:
         """Handle the first gradient from a graph task and stream, and return whether it belongs to a step."""
         self._task = None
         if self.contribution.handling is GradientHandling.IGNORED or self._streams.capturing():
             return False
-        is_informed = self._before_gradient is None or self._before_gradient(index, parameter) is True
+        may_skip_callback = self._before_gradient is None or self._before_gradient(index, parameter) is True
         with self._lock:
             self._streams.produced()
-            self._for_each = None if is_informed else self._before_gradient
+            self._for_each = None if may_skip_callback else self._before_gradient
             self._stream = self._current_stream()
             self._due = 0
-            self._task = None if (task := current_task()) == -1 else task
+            task = current_task()
+            self._task = None if task == -1 else task  # -1 means that no backward is running.
         return True
 
-    def _post_full(self, index: int) -> None:
-        """Count, and post the full buckets. Posting must not raise here, or the backward would lose gradients."""
+    def _post_full_buckets(self, index: int) -> None:
+        """Count the gradients that have arrived, post the full buckets, and set when a hook must count again.
+
+        Posting must not raise here, or the backward would lose gradients.
+        """
         with self._lock:
             self._count()
             order = self._order
@@ -656,65 +361,61 @@ class GradientReducer:
                         break
                 self._gate.await_launches()
             if late is not None and late.thorough:
-                self._due = 0
+                self._due = 0  # ``late`` must see every gradient.
             elif self._overlaps() and self._has_peers() and not order.is_complete():
-                self._due = missing[order.buckets[order.posted]]
+                self._due = missing[order.buckets[order.posted]]  # The next bucket cannot be full earlier.
             else:
-                self._due = len(self._parameters)
+                self._due = len(self._parameters)  # No hook can post, so the count can wait.
+
+    def flush(self) -> None:
+        """Post all buckets at the end of a backward, unless more backwards are expected in this step."""
+        with self._lock:
+            self._count()
+            self._check_late_changes()
+            if not self._held and self._readiness.as_often_as_learned() and self._may_launch():
+                self._guarded_launch(len(self._order.buckets))
 
     def _count(self) -> None:
         """Count the gradients that have arrived. Call before posting: one that is counted after its bucket makes it stale."""
-        if not (arrived := self._arrived[:]):
+        arrived = self._arrived[:]
+        if not arrived:
             return
         del self._arrived[: len(arrived)]
         places = self._order.places
         posted = self._order.posted
-        self._invalidate_shards(fired := self._readiness.fired(arrived))
+        fired = self._readiness.fired(arrived)
+        self._invalidate_shards(fired)
         # A bucket without a place is inactive, and ``post`` requests it.
         if any(places.get(bucket, posted) < posted for bucket in fired):
             self._outdate_round()
             if self._late is not None:
                 self._late.forget_posted()
 
-    def _outdate_round(self) -> None:
-        if self._round is PostingState.CURRENT and self._order.posted > 0:
-            self._round = PostingState.STALE
-
-    def _forget_gradients(self) -> None:
-        self._arrived.clear()
-        self._due = 0
-        self._readiness.begin()
-        if self._late is not None:
-            self._late.forget()
-
     def _overlaps(self) -> bool:
         """Return whether a hook may post a bucket while the backward is still running."""
-        if self._held or self._after_backward == "always" or (self._late is not None and self._late.found):
+        changes_late = self._late is not None and self._late.found
+        if self._held or self._after_backward == "always" or changes_late:
             return False
         shares_queues = self._communicator is not None and self._communicator.shares_queues
         if shares_queues and self._after_backward == "auto":
             return False
         return self._gate.is_open(self._communicator)
 
-    def _check_late_changes(self) -> None:
-        """At the end of a backward, mark what the hooks have posted as stale if a gradient has changed since its hook."""
-        if self._late is not None and self._late.check(counts=self._weight > 0):
-            self._outdate_round()
-            self._invalidate_shards()
+    def _may_launch(self) -> bool:
+        """Return whether there are peers to post to, and it is this reduction's turn."""
+        is_next = self._predecessor is None or self._predecessor.is_posted()
+        return is_next and self._hook_failure is None and self._has_peers() and not self._exact
 
     def _has_peers(self) -> bool:
+        """Return whether the communicator is intact, and there are other groups or ranks to sum with."""
         communicator = self._communicator
         if communicator is None or communicator.error is not None:
             return False
         # A lone predecessor counts as posted, but the scatters of all reducers need one order.
         return not _alone(communicator) or (self._shards is not None and self._predecessor is None)
 
-    def _may_launch(self) -> bool:
-        """Return whether there are peers to post to, and it is this reduction's turn."""
-        is_next = self._predecessor is None or self._predecessor.is_posted()
-        return is_next and self._hook_failure is None and self._has_peers() and not self._exact
-
     def _guarded_launch(self, end: int) -> bool:
+        """Call ``_launch``, and return whether it succeeded. An exception is kept for ``post``."""
         try:
             self._launch(end)
         except Exception as error:  # noqa: BLE001 - re-raised by post(), on the training thread
@@ -735,12 +436,10 @@ class GradientReducer:
                 staged.refuse(communicator.error)
             else:
                 with torch.no_grad(), self._streams.packing(self._streams.producers()):
+                    divisor = 1 / contribution_factor(1.0, communicator.spec.world_size, self._scale_exponent)
                     if isinstance(staged, CompressedBucket):
-                        staged.divide_by(
-                            1 / contribution_factor(1.0, communicator.spec.world_size, self._scale_exponent)
-                        )
-                    scale = contribution_factor(1.0, communicator.spec.world_size, self._scale_exponent)
-                    self._pack(bucket, self._factor(communicator), 1 / scale)
+                        staged.divide_by(divisor)
+                    self._pack(bucket, self._factor(communicator), divisor)
                     staged.post(communicator)
             self._order.posted += 1
 
@@ -753,10 +452,18 @@ class GradientReducer:
         if self._norms and self._weight:
             staged.note_norm(self._norms == "sample", divisor)
 
-    def _gradient_weight(self) -> float:
-        """Return the factor that turns ``.grad`` into this rank's weighted sum."""
-        unit = self.contribution.unit
-        return unit if unit is not None and self._weight else self._weight
+    def _gradients(self, bucket: int) -> list[torch.Tensor | None]:
+        """Return what to pack into each slot of ``bucket``, or an empty list if this rank contributes zeros."""
+        if self._weight == 0:
+            return []
+        gradients = self._lists[bucket].read()
+        layout = self._layout
+        if bucket == layout.always - 1:  # The last bucket of a round carries the requests.
+            optional = range(layout.always, len(layout.buckets))
+            gradients += [
+                self._request(optional_bucket, self._buckets[bucket]) for optional_bucket in optional
+            ]
+        return gradients
 
     def _factor(self, communicator: Communicator) -> float:
         """Return this rank's weight, scaled down so that the sum cannot overflow if the average fits."""
@@ -764,60 +471,238 @@ class GradientReducer:
             self._gradient_weight(), communicator.spec.world_size, self._scale_exponent
         )
 
+    def _gradient_weight(self) -> float:
+        """Return the factor that turns ``.grad`` into this rank's weighted sum."""
+        unit = self.contribution.unit
+        return unit if unit is not None and self._weight else self._weight
+
+    # --- 3. the inputs are complete: the rest is posted ---
+
+    def post(self, communicator: Communicator) -> Posted:
+        """Post what the hooks have not posted on ``communicator``. Post everything if it is new, or after ``retry``.
+
+        Raises:
+            ValueError: a gradient cannot be reduced (sparse, or in another layout than its parameter).
+        """
+        with self._lock:
+            if self._hook_failure is not None:
+                raise self._hook_failure
+            if self._predecessor is not None:
+                self._predecessor.post(communicator)
+            self._prepare_round(communicator)
+            if self._sends_nothing(communicator):
+                return self._post_within_group()
+            self._launch(len(self._order.buckets))
+            if self._buffer_operations is None:
+                self._buffer_operations = self._post_buffers(communicator)
+            operations = tuple(staged.operation for staged in self._round_buckets()) + self._buffer_operations
+            stale = self._is_stale()
+            finite, norm = self._examine()
+            return Posted(operations, stale, finite, norm)
+
+    def _prepare_round(self, communicator: Communicator) -> None:
+        """Count the last gradients, restart the round unless it can continue on ``communicator``, and learn from the backward."""
+        self._count()
+        if self._shards is not None:
+            self._shards.raise_if_failed()
+            self._check_late_changes()  # What was scattered outlasts the restart below.
+        if communicator is not self._communicator or self._round is PostingState.WITHDRAWN:
+            self._restart_round(communicator)
+        self._check_late_changes()
+        self._readiness.learn()
+        self._gate.learn()
+        self._streams.produced()
+
+    def _post_within_group(self) -> Posted:
+        """Complete the round of a lone group, which posts only the sum among its own ranks, if there is one."""
+        operations: tuple[Operation, ...] = ()
+        stale = False
+        if self._shards is not None:
+            self._launch(len(self._order.buckets))
+            operations = tuple(staged.operation for staged in self._round_buckets())
+            stale = self._shards.stale
+        finite, norm = self._examine_locally()
+        return Posted(operations, stale, finite, norm)
+
+    def _post_buffers(self, communicator: Communicator) -> tuple[Operation, ...]:
+        """Post the model's buffers, and then those of the front end."""
+        with self._streams.packing(self._streams.producers()):
+            factor = self._buffer_factor(communicator)
+            persistent = self._buffers.post(communicator, factor)
+            further = self._further_buffers.post(communicator, factor, contributes=self._weight > 0)
+            return persistent + further
+
     def _buffer_factor(self, communicator: Communicator) -> float:
-        if (role := self.contribution.buffers) is not BufferRole.AVERAGED:
-            return float(role is BufferRole.SENT and self._weight > 0)
+        """Return the factor for this rank's buffers. If one group sends them to all, it is 1 there and 0 elsewhere."""
+        role = self.contribution.buffers
+        if role is not BufferRole.AVERAGED:
+            is_sender = role is BufferRole.SENT and self._weight > 0
+            return 1.0 if is_sender else 0.0
         return contribution_factor(self._weight, communicator.spec.world_size, self._scale_exponent)
 
-    def _gradients(self, bucket: int) -> list[torch.Tensor | None]:
-        if self._weight == 0:
-            return []
-        gradients = self._lists[bucket].read()
-        layout = self._layout
-        if bucket == layout.always - 1:
-            optional = range(layout.always, len(layout.buckets))
-            gradients += [
-                self._request(optional_bucket, self._buckets[bucket]) for optional_bucket in optional
-            ]
-        return gradients
+    def _is_stale(self) -> bool:
+        """Return whether the round must be repeated, because what was posted is not all that this rank has now."""
+        if self._round is PostingState.STALE:
+            return True
+        # A parameter was unfrozen, and the next round must include its bucket.
+        if any(self._has_gradient_in(bucket) for bucket in self._order.inactive()):
+            return True
+        if self._shards is not None and self._shards.stale:
+            return True
+        return self._weight > 0 and self._further_buffers.is_stale()
 
-    def _request(self, bucket: int, staged: StagedBucket) -> torch.Tensor | None:
-        """Return the content of the slot that requests the optional ``bucket``, or None for no request."""
-        if bucket in self._order.activated or not self._is_asked_for(bucket):
-            return None
-        return torch.ones(1, dtype=staged.bucket.dtype, device=self._device_of(staged.bucket.slots[0].index))
-
-    def _activate_requested(self) -> None:
-        """Activate the buckets that were requested in the finished round. All replicas read the same requests."""
-        communicator = self._communicator
-        last = self._buckets[self._layout.always - 1]
-        if (
-            not self._layout.optional
-            or communicator is None
-            or self._sends_nothing(communicator)
-            or not self._order.is_complete()
-        ):
-            return
-        if last.operation.poll() and last.operation.error is None:
-            self._order.activate(last.flags()[-self._layout.optional :].tolist())
-
-    def _is_asked_for(self, bucket: int) -> bool:
-        """Return whether this replica contributes a gradient in ``bucket``."""
-        return self._weight > 0 and self._lists[bucket].any()
-
-    def _posted(self) -> list[StagedBucket]:
-        """Return the buckets of this step."""
+    def _round_buckets(self) -> list[StagedBucket]:
+        """Return the buckets of this round, in their order."""
         return [self._buckets[bucket] for bucket in self._order.buckets]
 
-    def _restart(self, communicator: Communicator | None) -> None:
-        self._order.restart(communicator)
-        self._communicator = communicator
-        self._due = 0
-        if self._late is not None:
-            self._late.forget_posted()
-        self._round = PostingState.CURRENT
-        self._buffer_operations = None
-        self._hook_failure = self._examined = None
+    def _sends_nothing(self, communicator: Communicator) -> bool:
+        """Return whether ``.grad`` is the result already. Exact sums take the same path with and without peers."""
+        return _alone(communicator) and not self._exact
+
+    # --- 4. after the vote ---
+
+    @torch.no_grad()
+    def write_back(self, total_weight: float) -> None:
+        """Replace local gradients and buffers by the averages. A parameter gets a gradient if any replica had one."""
+        self._in_step = False
+        self.share = 1.0
+        self._gate.committed(self._communicator)
+        self._gathered_scale = None
+        self._total_weight = total_weight
+        if self._communicator is None or self._sends_nothing(self._communicator):
+            # Nothing was sent, so ``.grad`` still holds the local gradient.
+            if (unit := self.contribution.unit) is None:
+                self.share = self._weight / total_weight
+            else:
+                self.scale_gradients(unit / total_weight)
+            return
+        scale = average_factor(total_weight, self._communicator.spec.world_size, self._scale_exponent)
+        if self._exact:
+            scale = 1 / total_weight
+        self._gathered_scale = scale
+        if self._shards is None:
+            self._write_gradients(self._order.buckets, scale)
+        else:  # ``_write_gathered`` writes the sharded buckets, once the ranks have gathered them.
+            self._write_gradients(sorted(self._order.activated), scale)
+        buffer_scale = scale if self.contribution.buffers is BufferRole.AVERAGED else 1.0
+        self._buffers.write_back(buffer_scale)
+        if self._weight == 0:  # Its forward has had a batch that does not count.
+            self._further_buffers.restore()
+        self._further_buffers.write_back(buffer_scale)
+        if self._exact:
+            self._drop_exact_sums()
+            for buffer in filter(torch.is_floating_point, self._buffers.reduced()):
+                buffer.add_(0.0)  # The zeros of other replicas, if there are any, turn -0.0 into 0.0.
+
+    def _write_gradients(self, buckets: Sequence[int], scale: float) -> None:
+        """Set the gradients of ``buckets`` to ``scale`` times their sums."""
+        self._streams.produced()
+        # The training stream may have much queued, which the host need not wait for.
+        with self._streams.packing([]):
+            all_absent = read_absent([self._buckets[bucket] for bucket in buckets])
+        parts: list[tuple[StagedBucket, list[torch.Tensor | None]]] = []
+        for bucket, absent in zip(buckets, all_absent, strict=True):
+            staged = self._buckets[bucket]
+            listed = self._lists[bucket]
+            gradients = listed.read(again=self._weight > 0)
+            # A gradient that no replica had becomes None.
+            for place in absent:
+                if place < len(gradients):  # The slots beyond these are requests.
+                    _, parameter = listed.named[place]
+                    parameter.grad = None
+                    gradients[place] = None
+            # A gradient that only other replicas had needs a new tensor. ``unpack`` overwrites the existing ones.
+            only_elsewhere = [
+                place for place, gradient in enumerate(gradients) if gradient is None and place not in absent
+            ]
+            for place in only_elsewhere:
+                _, parameter = listed.named[place]
+                dtype = self._dtypes[self._members[bucket][place]]
+                set_gradient(parameter, (staged.views()[place] * scale).to(dtype))
+            request_slots = len(staged.bucket.slots) - len(gradients)
+            parts.append((staged, gradients + [None] * request_slots))
+            if isinstance(staged, CompressedBucket):
+                staged.commit()
+        unpack(parts, scale)
+
+    @torch.no_grad()
+    def discard(self) -> None:
+        """Zero the local gradients, and roll the buffers back to their values before the step.
+
+        Gradients are not set to None, because the script's code between the backward and the optimizer's step still
+        runs, and ``clip_grad_value_`` and ``GradScaler.step`` raise if no parameter has a gradient.
+        """
+        if self._in_step:
+            self.restore_buffers()
+        self._in_step = False
+        self._invalidate_shards()
+        self._drop_exact_sums()
+        for _, parameter in self._parameters:
+            if parameter.grad is not None:
+                parameter.grad.zero_()
+
+    def restore_buffers(self) -> None:
+        """Give the buffers the values that they had when the step began."""
+        self._buffers.restore()
+        self._further_buffers.restore()
+
+    @torch.no_grad()
+    def scale_gradients(self, factor: float) -> None:
+        """Multiply the local gradients by ``factor``."""
+        present = [
+            local_part(parameter.grad) for _, parameter in self._parameters if parameter.grad is not None
+        ]
+        if factor != 1:
+            scaled_copy(list(zip(present, present, strict=True)), factor)
+
+    # --- repeating a round ---
+
+    def retry(self) -> None:
+        """Make the next ``post`` post everything again, plus the optional buckets that replicas requested in this round."""
+        with self._lock:
+            self._round = PostingState.WITHDRAWN
+            self._activate_requested()
+            self._further_buffers.retry()
+            if self._shards is not None:
+                self._shards.next_round()
+
+    def reweigh(self, weight: float) -> None:
+        """Change the weight for a new quorum. Unlike ``begin``, keep track of the gradients that have arrived."""
+        with self._lock:
+            self._weight = weight
+            self._round = PostingState.WITHDRAWN
+
+    def inputs_changed(self) -> None:
+        """Mark what was posted as stale, because the script has dropped this step's gradients and computes new ones."""
+        with self._lock:
+            self._outdate_round()
+            self._invalidate_shards()
+            self._forget_gradients()
+
+    def _check_late_changes(self) -> None:
+        """At the end of a backward, mark what the hooks have posted as stale if a gradient has changed since its hook."""
+        if self._late is not None and self._late.check(counts=self._weight > 0):
+            self._outdate_round()
+            self._invalidate_shards()
+
+    def _outdate_round(self) -> None:
+        """Mark the round as stale, if it has posted something and is not withdrawn anyway."""
+        if self._round is PostingState.CURRENT and self._order.posted > 0:
+            self._round = PostingState.STALE
+
+    # --- finite check and norm ---
+
+    def measure_norms(self, values: Literal["all", "sample"] | None) -> None:
+        """Post the gradient's norm from now on, computed from these values. See ``norm_of``.
+
+        On a GPU it is read together with the result of ``check_finite``. Without that, the host would have to wait.
+        """
+        self._norms = values if self.check_finite or self._device_of(0).type == "cpu" else None
+
+    def stop_finite_check(self) -> None:
+        """Let non-finite gradients through from now on, because the script handles them."""
+        self.check_finite = False
+        self._examined = None
 
     def _examine(self) -> tuple[bool, float]:
         """Return whether the posted gradients are finite, and the norm of their mean."""
@@ -843,38 +728,263 @@ class GradientReducer:
 
     def _read_results(self, scalars: Sequence[torch.Tensor], marks: list[Any]) -> list[float]:
         """Set ``_examined`` from the posted buckets, and return the values that ``scalars`` have after ``marks``."""
-        posted = self._posted()
+        posted = self._round_buckets()
         found = [value for staged in posted for value in staged.extremes] if self.check_finite else []
         norms = [norm for staged in posted for norm in staged.norms]
         with self._streams.packing(marks):
             finite, norm, numbers = examine_and_read(found, norms, scalars)
-        self._examined = finite, self._reported(norm / self._weight)
+        self._examined = finite, self._norm_to_report(norm / self._weight)
         return numbers
 
     def _examine_locally(self) -> tuple[bool, float]:
-        """Like ``_examine``, if nothing is packed."""
+        """Like ``_examine``, but read ``.grad``, because a lone group has posted nothing to other groups."""
         if not (self.check_finite or self._norms):
             return True, 0.0
         gradients = [gradient for listed in self._lists for gradient in listed.read() if gradient is not None]
         sample = self.check_finite == "sample"
         norms = [norm_of(gradient, self._norms == "sample") for gradient in gradients] if self._norms else []
         # A finite norm shows that its values are finite, which saves a second pass unless the check needs more values.
-        is_enough = bool(norms) and (sample or self._norms == "all") and gradients[0].is_cpu
-        finite, norm = examine([], norms) if is_enough else (True, math.inf)
+        norm_suffices = bool(norms) and (sample or self._norms == "all") and gradients[0].is_cpu
+        finite = True
+        norm = math.inf
+        if norm_suffices:
+            finite, norm = examine([], norms)
         if norm == math.inf:
-            found = (
-                [value for gradient in gradients for value in extremes(gradient, sample)]
-                if self.check_finite
-                else []
-            )
+            found: list[torch.Tensor] = []
+            if self.check_finite:
+                found = [value for gradient in gradients for value in extremes(gradient, sample)]
             finite, norm = examine(found, norms)
-        return finite, self._reported(norm * self._gradient_weight() / self._weight) if self._weight else 0.0
+        if not self._weight:
+            return finite, 0.0
+        return finite, self._norm_to_report(norm * self._gradient_weight() / self._weight)
 
-    def _reported(self, norm: float) -> float:
-        """Without ``check_finite``, an overflow is for a ``GradScaler`` to handle, and is no spike."""
+    def _norm_to_report(self, norm: float) -> float:
+        """Return ``norm``, or 0 for an overflow without ``check_finite``: that is for a ``GradScaler``, and is no spike."""
         return norm if self.check_finite or math.isfinite(norm) else 0.0
 
-    def _staged(self, bucket: Bucket) -> StagedBucket:
+    # --- optional buckets, for parameters that are unfrozen later: see ``BucketOrder`` ---
+
+    def _request(self, bucket: int, staged: StagedBucket) -> torch.Tensor | None:
+        """Return the content of the slot that requests the optional ``bucket``, or None for no request."""
+        if bucket in self._order.activated or not self._has_gradient_in(bucket):
+            return None
+        return torch.ones(1, dtype=staged.bucket.dtype, device=self._device_of(staged.bucket.slots[0].index))
+
+    def _has_gradient_in(self, bucket: int) -> bool:
+        """Return whether this replica contributes a gradient in ``bucket``."""
+        return self._weight > 0 and self._lists[bucket].any()
+
+    def _activate_requested(self) -> None:
+        """Activate the buckets that were requested in the finished round. All replicas read the same requests."""
+        communicator = self._communicator
+        last = self._buckets[self._layout.always - 1]
+        if not self._layout.optional or communicator is None:
+            return
+        if self._sends_nothing(communicator) or not self._order.is_complete():
+            return  # No requests were posted.
+        if last.operation.poll() and last.operation.error is None:
+            self._order.activate(last.flags()[-self._layout.optional :].tolist())
+
+    # --- order among the reductions on one communicator ---
+
+    def follow(self, predecessor: AttachedReduction) -> None:
+        """Post nothing of a step before ``predecessor`` has posted everything of it: see ``AttachedReduction``."""
+        self._predecessor = predecessor
+
+    def is_posted(self) -> bool:
+        """Return whether everything of this step has been posted."""
+        if self._communicator is not None and self._sends_nothing(self._communicator):
+            return True
+        return self._order.is_complete() and self._buffer_operations is not None
+
+    def may_post(self) -> bool:
+        """Return whether this step's inputs are ready: it has had a backward, or there will be none (weight 0)."""
+        return self._weight == 0 or self._readiness.any_fired()
+
+    def has_posted(self) -> bool:
+        """Return whether something of this step was posted on its communicator."""
+        return self._in_step and (self._order.posted > 0 or self._buffer_operations is not None)
+
+    def has_inputs(self) -> bool:
+        """Return whether a gradient was accumulated in this step."""
+        return self._in_step and self._readiness.any_fired()
+
+    # --- the sum within a group of replicated ranks: see the ``sharded`` module ---
+
+    def _shardable(self) -> list[Parameter]:
+        """Return the parameters whose gradients ``_shard`` would cover. Empty with a codec or exact sums."""
+        if self._exact or self._codec is not None:
+            return []
+        return [parameter for listed in self._lists[: self._layout.always] for _, parameter in listed.named]
+
+    def _shard(self, shards: GroupShards) -> None:
+        """Sum within the group first. Call before the first step. ``_write_gathered`` then completes ``write_back``."""
+        self._shards = shards
+        always = self._layout.always
+        self._buckets[:always] = map(shards.add, self._layout.buckets[:always])
+        self._gate = LaunchGate(self._device_of(0), self._after_backward, has_stages=True)
+        if self._after_backward == "always":
+            shards.serialize()
+
+    def _scatter(self, bucket: int) -> None:
+        """Pack ``bucket`` and start its sum within the group, unless that has been done."""
+        shards = self._shards
+        staged = self._buckets[bucket]
+        assert shards is not None and isinstance(staged, ShardedBucket)
+        weight = self._gradient_weight()
+        if not shards.has_scattered(staged):
+            with torch.no_grad(), self._streams.packing(self._streams.producers()):
+                self._pack(bucket, float(weight > 0), weight)
+                shards.scatter(staged, weight)
+        shards.stale |= weight != shards.weight  # It was scattered with another weight.
+
+    def _scatter_rest(self) -> None:
+        """Scatter the complete gradients although there is no communicator, because the other ranks may have done so."""
+        with self._lock:
+            self._count()
+            self._check_late_changes()
+            self._streams.produced()
+            for bucket in range(self._layout.always):
+                self._scatter(bucket)
+
+    @torch.no_grad()
+    def _write_gathered(self) -> None:
+        """Complete ``write_back`` for the sharded buckets, which the group's ranks have gathered."""
+        assert self._shards is not None
+        scale = self._gathered_scale or self._shards.heaviest / self._total_weight
+        self._write_gradients(range(self._layout.always), scale)
+
+    def _invalidate_shards(self, buckets: Iterable[int] = (0,)) -> None:
+        """Mark the round as stale if one of ``buckets`` was scattered, by default the first."""
+        if self._shards is not None and any(
+            self._shards.has_scattered(self._buckets[bucket]) for bucket in buckets
+        ):
+            self._shards.stale = True
+
+    # --- exact sums ---
+
+    @torch.no_grad()
+    def add_exactly(self, factor: float) -> list[torch.Tensor]:
+        """With ``exact``, add ``factor`` times the local gradients to the step's sums, and zero the gradients.
+
+        Returns:
+            The norm of each gradient before that, on its device. Empty unless norms are measured.
+        """
+        norms: list[tuple[torch.Tensor, float]] = []
+        for staged, listed in zip(self._buckets, self._lists, strict=True):
+            assert isinstance(staged, ExactBucket)
+            gradients = listed.read()
+            if self._norms:
+                norms += [norm_of(one, self._norms == "sample") for one in gradients if one is not None]
+            staged.take(gradients, factor)
+        return [norm.double() * scale for norm, scale in norms]
+
+    def _drop_exact_sums(self) -> None:
+        if self._exact:
+            for staged in self._buckets:
+                assert isinstance(staged, ExactBucket)
+                staged.clear()
+
+    # --- parameters, buffers and memory ---
+
+    @property
+    def weight(self) -> float:
+        """The weight of this rank's gradients in the running step."""
+        return self._weight
+
+    def digest(self) -> str:
+        """Return a digest of the layout and the codec, which must be equal on all replicas."""
+        text = f"{self._layout.digest} {self._buffers.layout.digest}"
+        if self._exact:
+            text = f"{text} exact"
+        if self._shards is not None:
+            text = f"{text} sharded"
+        if self._codec is not None:
+            dtypes = " ".join(map(str, self._dtypes))
+            text = f"{text} {self._codec.name} {self._codec.block} {self._error_feedback} {dtypes}"
+        return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+    @property
+    def staging_bytes(self) -> int:
+        """Memory used for staging, in addition to the local gradients."""
+        return self._layout.size_bytes + self._buffers.layout.size_bytes
+
+    def memory_bytes(self) -> dict[str, int]:
+        """See ``AttachedReduction``."""
+        values_bytes = self._layout.size_bytes
+        encoded_bytes = 0 if self._codec is None else self._codec.payload_bytes(values_bytes // 4)
+        exact = [
+            bucket.size_bytes
+            for bucket in self._buckets[: self._layout.always]
+            if isinstance(bucket, ExactBucket)
+        ]
+        shards = sum(bucket.shard_bytes for bucket in self._buckets if isinstance(bucket, ShardedBucket))
+        feedback_bytes = 2 * values_bytes if self._error_feedback else 0
+        sizes: dict[str, int] = {}
+        if shards:
+            sizes["device, always: this rank's shard of the buckets"] = shards
+        if exact:
+            sizes["device, always: buckets"] = self._buffers.layout.size_bytes
+            sizes["device: exact sums, half of it only within a step"] = 2 * sum(exact)
+        else:
+            sizes["device, always: buckets"] = self.staging_bytes
+        sizes["device, always: copies of the model's buffers from before the step"] = sum(
+            buffer.nbytes for buffer in self._buffers.all()
+        )
+        sizes["device, within a step: encoded parts, at most"] = 3 * encoded_bytes
+        sizes["device: error feedback, half of it only within a step"] = feedback_bytes
+        return sizes
+
+    def check_buffers(self) -> None:
+        """Check the buffers once the step's inputs are complete. See ``ModelBuffers.check``."""
+        self._buffers.check()
+
+    def watch_gradients(self, before_gradient: Callable[[int, torch.Tensor], bool | None]) -> None:
+        """Replace the constructor's ``before_gradient``. Call outside a backward."""
+        self._before_gradient = before_gradient
+        self._task = None
+
+    def note_replaced(self, module: nn.Module) -> None:
+        """Exempt from registration the parameters that ``module`` no longer holds, for example after weight tying."""
+        kept = set(map(id, module.parameters()))
+        # FSDP takes its sharded parameters out of the module while they are gathered.
+        self._replaced = {
+            id(parameter) for _, parameter in self._parameters if local_part(parameter) is parameter
+        } - kept
+
+    def reduced_parameters(self) -> Sequence[tuple[str, torch.Tensor]]:
+        """Return the named parameters, except repeated ones, replaced ones, and frozen ones whose bucket is inactive."""
+        return [
+            (name, parameter)
+            for (name, parameter), bucket in zip(self._parameters, self._layout.bucket_of, strict=True)
+            if (parameter.requires_grad or bucket in self._order.places)
+            and id(parameter) not in self._replaced
+        ]
+
+    def held_parameters(self) -> Sequence[tuple[str, torch.Tensor]]:
+        """Return all named parameters whose gradients would be averaged, including currently frozen ones."""
+        return self._parameters
+
+    def kept_buffers(self) -> list[torch.Tensor]:
+        """See ``AttachedReduction``."""
+        return self._buffers.all()
+
+    def buffers_at_boundary(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
+        """See ``AttachedReduction``."""
+        return self._buffers.saved()
+
+    def reduced_buffers(self) -> list[torch.Tensor]:
+        """See ``AttachedReduction``."""
+        return self._buffers.reduced()
+
+    def caught_up(self) -> None:
+        """Drop the error-feedback residuals, which belong to the state that was replaced."""
+        for staged in self._buckets:
+            if isinstance(staged, CompressedBucket):
+                staged.forget()
+
+    def _new_staging(self, bucket: Bucket) -> StagedBucket:
+        """Create the staging of ``bucket``."""
         device = self._device_of(bucket.slots[0].index)
         last = bucket is self._layout.buckets[self._layout.always - 1]
         if self._exact:
@@ -883,23 +993,43 @@ class GradientReducer:
             return StagedBucket(bucket, device)
         return CompressedBucket(bucket, device, self._codec, last, self._error_feedback)
 
-    def _sends_nothing(self, communicator: Communicator) -> bool:
-        """Return whether ``.grad`` is the result already. Exact sums take the same path with and without peers."""
-        return _alone(communicator) and not self._exact
-
-    def _drop_exact_sums(self) -> None:
-        if self._exact:
-            for staged in self._buckets:
-                assert isinstance(staged, ExactBucket)
-                staged.clear()
-
     def _device_of(self, index: int) -> torch.device:
-        return local_part(self._parameters[index][1].detach()).device
+        _, parameter = self._parameters[index]
+        return local_part(parameter.detach()).device
 
 
 def include_buffers(reducer: GradientReducer, buffers: FrontEndBuffers) -> None:
     """Let ``buffers`` take part in the rounds of ``reducer``. All replicas must do so before the first step."""
     reducer._further_buffers = buffers  # pyright: ignore[reportPrivateUsage]
+
+
+class Sharding(NamedTuple):
+    """How the ranks of a group make a reducer sum among them first. These are not among the reducer's public members."""
+
+    shardable: Callable[[], list[Parameter]]
+    shard: Callable[[GroupShards], None]
+    scatter_rest: Callable[[], None]
+    write_gathered: Callable[[], None]
+
+
+def sharding_of(reducer: GradientReducer) -> Sharding:
+    """Return the reducer's methods of those names."""
+    return Sharding(reducer._shardable, reducer._shard, reducer._scatter_rest, reducer._write_gathered)  # pyright: ignore[reportPrivateUsage]
+
+
+def _check_options(
+    exact: bool, codec: Codec | None, error_feedback: bool, local_buffers: Sequence[BufferPlace]
+) -> None:
+    """Raise a ValueError if these arguments of ``GradientReducer`` do not go together."""
+    if exact and codec is not None:
+        raise ValueError(conflicts.CODEC.message)
+    if exact and local_buffers:
+        raise ValueError(
+            f"with exact_sums, buffer {local_buffers[0].name} cannot stay local, because it would depend on which group "
+            'computes a batch: wrap with buffers="reduce"'
+        )
+    if error_feedback and codec is None:
+        raise ValueError("error_feedback is set without a codec: pass a codec, or leave error_feedback out")
 
 
 def _alone(communicator: Communicator) -> bool:
@@ -908,6 +1038,7 @@ def _alone(communicator: Communicator) -> bool:
 
 
 def _distinct(parameters: Sequence[tuple[str, Parameter]]) -> list[tuple[str, Parameter]]:
+    """Return each parameter once, under its first name."""
     seen: set[int] = set()
     distinct: list[tuple[str, Parameter]] = []
     for name, parameter in parameters:
@@ -926,17 +1057,3 @@ def _add_hook(parameter: Parameter, hook: Callable[[torch.Tensor], None]) -> int
     if frozen:
         parameter.requires_grad_(False)
     return handle.id
-
-
-class Sharding(NamedTuple):
-    """How the ranks of a group make a reducer sum among them first. These are not among the reducer's public members."""
-
-    shardable: Callable[[], list[Parameter]]
-    shard: Callable[[GroupShards], None]
-    scatter_rest: Callable[[], None]
-    write_gathered: Callable[[], None]
-
-
-def sharding_of(reducer: GradientReducer) -> Sharding:
-    """Return the reducer's methods of those names."""
-    return Sharding(reducer._shardable, reducer._shard, reducer._scatter_rest, reducer._write_gathered)  # pyright: ignore[reportPrivateUsage]

@@ -48,8 +48,7 @@ class Reduction(Protocol):
         ...
 
     def begin(self, communicator: Communicator | None, weight: float) -> None:
-        """Start a step. With a communicator, data may be posted as soon as it is ready; without one, it is only
-        counted.
+        """Start a step. With a communicator, data may be posted as soon as it is ready. Without one, it is only counted.
 
         ``weight`` is the weight of this group's contribution. With 0 the group contributes zeros, as a joiner does.
         """
@@ -69,7 +68,7 @@ class Reduction(Protocol):
         ...
 
     def write_back(self, total_weight: float) -> None:
-        """Replace the inputs by the results. All operations of the last ``post`` have succeeded, and the step is committed."""
+        """Replace the inputs by the results. Call when the last ``post`` has succeeded and the step is committed."""
         ...
 
     def discard(self) -> None:
@@ -84,7 +83,7 @@ class Reduction(Protocol):
 class AttachedReduction(Reduction, Protocol):
     """A reduction that shares its communicator with others (``Manager.attach``).
 
-    A communicator matches operations by their order, but the moment at which a hook posts depends on what its replica
+    A communicator matches operations by their order, but the time at which a hook posts depends on what its replica
     has learned so far. So the reductions of a step form a chain: none posts before its predecessor has posted
     everything.
     """
@@ -94,11 +93,11 @@ class AttachedReduction(Reduction, Protocol):
         ...
 
     def is_posted(self) -> bool:
-        """True if everything of this step has been posted."""
+        """Return whether everything of this step has been posted."""
         ...
 
     def may_post(self) -> bool:
-        """True once this step's inputs can be complete: ``post`` would not be premature."""
+        """Return whether this step's inputs can be complete, so that ``post`` would not be premature."""
         ...
 
     def has_inputs(self) -> bool:

@@ -96,7 +96,8 @@ class ShardedBucket(StagedBucket):
         """Return ``factor`` times the sum, followed by the flags. The memory is new, because a failed operation may use the old."""
         size = self.shard_elements
         flat = torch.empty(size + len(self._own_flags), dtype=self.bucket.dtype, device=self._device)
-        self._shard, self._reduced_flags = flat[:size], flat[size:]
+        self._shard = flat[:size]
+        self._reduced_flags = flat[size:]
         torch.mul(self._sum, factor, out=self._shard)
         self._reduced_flags.copy_(self._own_flags)
         return flat

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from operator import attrgetter
 
 import torch
@@ -24,63 +24,6 @@ SMALL_ELEMENTS = 8192
 _dtype_of = attrgetter("dtype")
 
 
-def scaled_copy(pairs: Sequence[tuple[torch.Tensor, torch.Tensor]], factor: float) -> None:
-    """Set the target of each (target, source) pair to ``factor`` times its source, rounded once, in the wider dtype.
-
-    This takes two kernel launches in total on a GPU, and one pass per tensor on a CPU.
-    """
-    batched: list[tuple[torch.Tensor, torch.Tensor]] = []
-    for target, source in pairs:
-        widens = target.itemsize > source.itemsize
-        narrows = target.itemsize < source.itemsize
-        if factor == 1 or widens or not (target.is_cpu or narrows):
-            batched.append((target, source))
-        else:
-            torch.mul(source, factor, out=target)
-    if batched:
-        targets, sources = zip(*batched, strict=True)
-        torch._foreach_copy_(targets, sources)
-        if factor != 1:
-            torch._foreach_mul_(targets, factor)
-
-
-def read_absent(buckets: Sequence[StagedBucket]) -> list[set[int]]:
-    """Return, per bucket, the places of the tensors that no replica had. Needs at most one copy from the device, usually none."""
-    unknown = [staged.flags() for staged in buckets if not staged.had_all]
-    counts = iter(torch.cat([flags.to(unknown[0].device) for flags in unknown]).tolist() if unknown else ())
-    return [
-        set() if staged.had_all else {at for at in range(len(staged.bucket.slots)) if not next(counts) > 0}
-        for staged in buckets
-    ]
-
-
-def unpack(parts: Sequence[tuple[StagedBucket, list[torch.Tensor | None]]], factor: float) -> None:
-    """Set the tensors of each bucket to ``factor`` times their reduced values. The staging is undefined afterwards.
-
-    On a GPU this takes two kernel launches for each dtype, and one for each bucket of half precision.
-    """
-    batches: dict[torch.dtype, tuple[list[torch.Tensor], list[torch.Tensor]]] = {}
-    unscaled: dict[torch.dtype, list[torch.Tensor]] = {}
-    pairs: list[tuple[torch.Tensor, torch.Tensor]] = []
-    for staged, tensors in parts:
-        views, present = staged._present(tensors)
-        if present and staged._copies_at_once(present, factor):
-            if factor != 1 and staged.bucket.dtype in (torch.float32, torch.float64):
-                unscaled.setdefault(staged.bucket.dtype, []).append(staged._values)
-            elif factor != 1:  # On a CPU, _foreach_mul_ would round the factor to half precision.
-                staged._values.mul_(factor)
-            targets, sources = batches.setdefault(staged.bucket.dtype, ([], []))
-            targets += present
-            sources += views
-        else:
-            pairs += zip(present, views, strict=True)
-    for values in unscaled.values():
-        torch._foreach_mul_(values, factor)
-    for targets, sources in batches.values():
-        torch._foreach_copy_(targets, sources)
-    scaled_copy(pairs, factor)
-
-
 class StagedBucket:
     """The staging memory of one bucket, and the operation that works on it.
 
@@ -92,18 +35,21 @@ class StagedBucket:
     def __init__(self, bucket: Bucket, device: torch.device) -> None:
         self.bucket = bucket
         self._device = device
+        # The values, followed by one presence flag for each slot. None until the first ``pack``. ``_views``,
+        # ``_values`` and ``_flags`` are views of it, and ``_writable`` replaces all four together.
         self._flat: torch.Tensor | None = None
         self._views: list[torch.Tensor] = []
         self._values = self._flags = torch.empty(0)
+        # Whether one more pass over the bucket is cheaper than scaling each tensor as it is copied.
         self._scales_whole = device.type != "cpu" or bucket.flags_offset <= SMALL_ELEMENTS * len(bucket.slots)
-        """Whether one more pass over the bucket is cheaper than scaling each tensor as it is copied."""
         self.extremes: tuple[torch.Tensor, ...] = ()
         self.norms: list[tuple[torch.Tensor, float]] = []
         """The results of ``norm_of`` for the weighted gradients."""
         self.had_all = False
         """Whether this replica contributed every tensor, so that no flag of the sum can be 0."""
+        # The operation that works, or last worked, on the memory. It differs from ``operation`` after ``refuse``,
+        # when an earlier operation may still be writing.
         self._user: Operation = ended()
-        """The operation that works, or last worked, on the memory."""
         self.operation: Operation = self._user
         """The operation of this attempt."""
 
@@ -161,9 +107,8 @@ class StagedBucket:
         present = [tensor for tensor in tensors if tensor is not None]
         if len(present) == len(self._views):
             return self._views, present
-        return [
-            view for view, source in zip(self._views, tensors, strict=True) if source is not None
-        ], present
+        views = [view for view, source in zip(self._views, tensors, strict=True) if source is not None]
+        return views, present
 
     def _copies_at_once(self, tensors: list[torch.Tensor], factor: float) -> bool:
         """Return whether to copy with one call and scale the whole bucket. Between dtypes, that could round twice."""
@@ -174,9 +119,9 @@ class StagedBucket:
         return self._flat
 
     def _writable(self) -> torch.Tensor:
+        """Return the memory to pack into. Allocate it anew if an operation may still write to the old one."""
         if self._flat is None or not self._user.poll() or self._user.error is not None:
-            # Drop the references first, so that the allocator can reuse the old memory if the communicator has released
-            # it.
+            # Drop the references first, so that the allocator can reuse the old memory once the communicator releases it.
             self._flat = None
             self._views = []
             self._values = self._flags = torch.empty(0)
@@ -186,7 +131,8 @@ class StagedBucket:
                 for slot in self.bucket.slots
             ]
             offset = self.bucket.flags_offset
-            self._values, self._flags = self._flat[:offset], self._flat[offset:]
+            self._values = self._flat[:offset]
+            self._flags = self._flat[offset:]
             self._user = ended()
         return self._flat
 
@@ -209,9 +155,11 @@ class CompressedBucket(StagedBucket):
         self._last = last
         self._error_feedback = error_feedback
         self._contributes = False
+        # The ranges of the tensors that the last ``pack`` lacked.
         self._absent: list[slice] = []
+        # The rounding error of the weighted input. It is stored unscaled, so that it stays valid when the divisor
+        # changes. Only ``commit`` and ``forget`` change it, so every attempt of a step adds the same one.
         self._residual: torch.Tensor | None = None
-        """Rounding error of the weighted input, stored unscaled, so that it stays valid when the divisor changes."""
         self._divisor = 1.0
         self._reduction: CompressedReduction | None = None
 
@@ -263,3 +211,65 @@ class CompressedBucket(StagedBucket):
     def forget(self) -> None:
         """Drop the residual, because this group's state was replaced by another group's."""
         self._residual = None
+
+
+def read_absent(buckets: Sequence[StagedBucket]) -> list[set[int]]:
+    """Return, per bucket, the places of the tensors that no replica had. Needs at most one copy from the device, usually none."""
+    unknown = [staged.flags() for staged in buckets if not staged.had_all]
+    counts: Iterator[float] = iter(())
+    if unknown:
+        counts = iter(torch.cat([flags.to(unknown[0].device) for flags in unknown]).tolist())
+    absent: list[set[int]] = []
+    for staged in buckets:
+        if staged.had_all:
+            absent.append(set())
+        else:
+            absent.append({place for place in range(len(staged.bucket.slots)) if not next(counts) > 0})
+    return absent
+
+
+def unpack(parts: Sequence[tuple[StagedBucket, list[torch.Tensor | None]]], factor: float) -> None:
+    """Set the tensors of each bucket to ``factor`` times their reduced values. The staging is undefined afterwards.
+
+    On a GPU this takes two kernel launches for each dtype, and one for each bucket of half precision.
+    """
+    batches: dict[torch.dtype, tuple[list[torch.Tensor], list[torch.Tensor]]] = {}
+    unscaled: dict[torch.dtype, list[torch.Tensor]] = {}
+    pairs: list[tuple[torch.Tensor, torch.Tensor]] = []
+    for staged, tensors in parts:
+        views, present = staged._present(tensors)
+        if present and staged._copies_at_once(present, factor):
+            if factor != 1 and staged.bucket.dtype in (torch.float32, torch.float64):
+                unscaled.setdefault(staged.bucket.dtype, []).append(staged._values)
+            elif factor != 1:  # On a CPU, _foreach_mul_ would round the factor to half precision.
+                staged._values.mul_(factor)
+            targets, sources = batches.setdefault(staged.bucket.dtype, ([], []))
+            targets += present
+            sources += views
+        else:
+            pairs += zip(present, views, strict=True)
+    for values in unscaled.values():
+        torch._foreach_mul_(values, factor)
+    for targets, sources in batches.values():
+        torch._foreach_copy_(targets, sources)
+    scaled_copy(pairs, factor)
+
+
+def scaled_copy(pairs: Sequence[tuple[torch.Tensor, torch.Tensor]], factor: float) -> None:
+    """Set the target of each (target, source) pair to ``factor`` times its source, rounded once, in the wider dtype.
+
+    This takes two kernel launches in total on a GPU, and one pass per tensor on a CPU.
+    """
+    batched: list[tuple[torch.Tensor, torch.Tensor]] = []
+    for target, source in pairs:
+        widens = target.itemsize > source.itemsize
+        narrows = target.itemsize < source.itemsize
+        if factor == 1 or widens or not (target.is_cpu or narrows):
+            batched.append((target, source))
+        else:
+            torch.mul(source, factor, out=target)
+    if batched:
+        targets, sources = zip(*batched, strict=True)
+        torch._foreach_copy_(targets, sources)
+        if factor != 1:
+            torch._foreach_mul_(targets, factor)

@@ -148,7 +148,9 @@ class WithinGroup:
         while not self._store.check(list(keys.values())):
             self._check("")
             waited_s = watch.tick()
-            if waited_s > min(limit_s, report_s) and (missing := self._missing(keys)):
+            is_overdue = waited_s > min(limit_s, report_s)
+            missing = self._missing(keys) if is_overdue else ""
+            if missing:
                 if waited_s > limit_s:
                     self._fail(
                         f"{missing} did not reach the same step within {self._timeout_ms} ms"
@@ -162,13 +164,15 @@ class WithinGroup:
         return ", ".join(f"rank {rank}" for rank, key in keys.items() if not self._store.check([key]))
 
     def _mean(self, flat: torch.Tensor) -> None:
-        """Each rank adds up one part in rank order. An all-reduce may round differently on another group's hardware."""
+        """Replace ``flat`` by its mean over the group's ranks.
+
+        Each rank adds up one part in rank order, because an all-reduce may round differently on another group's hardware.
+        """
         communicator = self.connect(flat.device)
         parts = torch.empty_like(flat)
         self.wait(communicator.all_to_all(parts, flat))
-        power = (
-            1 << (self._ranks - 1).bit_length()
-        )  # Dividing by it first is exact, and the sum cannot overflow.
+        # Dividing by a power of two first is exact, and the sum cannot overflow.
+        power = 1 << (self._ranks - 1).bit_length()
         wide = torch.promote_types(flat.dtype, torch.float32)
         total = torch.zeros(len(flat) // self._ranks, dtype=wide, device=flat.device)
         for part in parts.view(self._ranks, -1):

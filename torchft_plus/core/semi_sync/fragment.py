@@ -54,7 +54,7 @@ class Fragment:
         _redirect(outer_optimizer, named, self.shared, elsewhere)
 
     def named_shared(self) -> list[tuple[str, Parameter]]:
-        """Names and tensors of the global copy."""
+        """Return the names and tensors of the global copy."""
         return list(zip(self.names, self.shared, strict=True))
 
     @torch.no_grad()

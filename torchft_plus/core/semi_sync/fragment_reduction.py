@@ -35,11 +35,15 @@ class FragmentReduction:
         self._reducers = list(reducers)
         self._turn = turn
         self._gates = dict(zip(reducers, gates, strict=True))
+        # The reducer of the running step. Only ``begin`` changes it.
         self._current = self._reducers[0]
+        # The communicator of the last ``post``.
         self._posted_on: Communicator | None = None
+        # True from ``launch`` until ``write_back`` or ``discard``. ``_norm`` is valid only meanwhile.
         self._launched = False
         self._weight = 1.0
         self._norm = 0.0
+        # The number of elements in each fragment, and at least 1.
         self._sizes = [
             sum(parameter.numel() for _, parameter in part.held_parameters()) or 1 for part in reducers
         ]
@@ -77,7 +81,7 @@ class FragmentReduction:
     # --- Reduction -----------------------------------------------------------------------------------------------
 
     def digest(self) -> str:
-        """Digest of all fragments' layouts."""
+        """Return a digest of all fragments' layouts."""
         parts = [reducer.digest() for reducer in self._reducers]
         return hashlib.sha256(" ".join(parts).encode()).hexdigest()[:16]
 
@@ -150,7 +154,7 @@ class FragmentReduction:
         return self.reduced_parameters()
 
     def reduced_parameters(self) -> Sequence[tuple[str, torch.Tensor]]:
-        """Names and tensors of the global copies."""
+        """Return the names and tensors of the global copies."""
         return [named for reducer in self._reducers for named in reducer.reduced_parameters()]
 
     def kept_buffers(self) -> list[torch.Tensor]:

@@ -4,6 +4,9 @@ The protocol's step is the *outer* step, which lasts from one sync to the next. 
 peer dies between two syncs, this group is not affected until the sync. If it dies during a sync, the saved
 pseudo-gradients are reduced again, and no inner step is lost.
 
+``OuterLoop.open`` begins the first window. ``inner_step_done`` counts each inner step, calls ``_launch`` when a fragment's
+pseudo-gradient is due, and ``_sync`` at the end of the window. That votes, steps the outer optimizer, and begins the next window.
+
 At a run's first sync, the others wait up to a quarter of ``timeout_ms`` for groups that only had to fetch the initial
 weights. A group that is still downloading them then contributes only from a later sync.
 """
@@ -125,21 +128,32 @@ class OuterLoop:
         self._clock = clock
         self._pace = WindowPace()
         self._opened = False
+        # Set once this group has left after a sync. No window is open then, and none will begin.
         self._left: Left | None = None
-        """Set once this group has left after a sync. No window is open then, and none will begin."""
+        # Inner steps of the running window. ``_end_window`` resets it, together with ``_launched`` and ``_joined``.
         self._inner_steps = 0
-        self._started_s = self._synced_s = 0.0
+        # When the running window began.
+        self._started_s = 0.0
+        # When the last sync that reported speeds ended. ``_forecast`` counts from there.
+        self._synced_s = 0.0
+        # Set in a timed window if this group was slow in the last one. Equal on all ranks of the group.
         self._forecast: Forecast | None = None
-        """Set in a timed window if this group was slow in the last one. Equal on all ranks of the group."""
+        # Whether this window's pseudo-gradient is saved and its reduction launched. That happens once, before
+        # ``_sync``.
         self._launched = False
+        # The weight of the last launch.
         self._launched_weight = 0.0
+        # Whether the last ``_sync`` dropped this group's progress, as not finite or as a spike.
         self._not_finite = False
+        # Whether this window began between two syncs of the other groups. It then ends when they reach their next
+        # sync.
         self._joined = False
-        """Whether this window began between two syncs of the other groups. It then ends when they reach their next sync."""
+        # The sync that this run resumed from (its checkpoint's), if this group was present from the start. Otherwise
+        # 0.
         self._origin = 0
-        """The sync that this run resumed from (its checkpoint's), if this group was present from the start; otherwise 0."""
+        # By fragment, the inner steps and the tokens since it was last updated from the global copy. They decide its
+        # weight.
         self._since_set = [0] * len(fragments)
-        """Inner steps since each fragment was last updated from the global copy."""
         self._tokens_since_set = [0.0] * len(fragments)
         reducers = [
             GradientReducer(
@@ -147,14 +161,17 @@ class OuterLoop:
             )
             for fragment in fragments
         ]
-        devices = [reducer.held_parameters()[0][1].device for reducer in reducers]
-        gates = [LaunchGate(device, after_backward, has_stages=codec is not None) for device in devices]
+        gates: list[LaunchGate] = []
+        for reducer in reducers:
+            _, parameter = reducer.held_parameters()[0]
+            gates.append(LaunchGate(parameter.device, after_backward, has_stages=codec is not None))
         self._reduction = FragmentReduction(reducers, self._turn, gates)
         manager.use_windows()
         manager.attach(self._reduction)
         self._register(manager.state)
 
     def _register(self, state: StateRegistry) -> None:
+        """Register the global parameters and the outer optimizers as the state that a joiner fetches."""
         state.register_tensors(
             "outer_parameters",
             lambda: {name: p for fragment in self._fragments for name, p in fragment.named_shared()},
@@ -163,46 +180,7 @@ class OuterLoop:
         for index, fragment in enumerate(self._fragments):
             state.register_optimizer(f"outer_optimizer_{index}", fragment.outer_optimizer)
 
-    @property
-    def inner_steps(self) -> int:
-        """Inner steps of the running window."""
-        return self._inner_steps
-
-    @property
-    def joined(self) -> bool:
-        """Whether the running window began with state fetched from the other groups."""
-        return self._joined
-
-    @property
-    def dropped_progress(self) -> bool:
-        """Whether the last inner step ended in a sync that dropped this group's progress as not finite, or as a spike.
-
-        The inner optimizer's state is then unusable too.
-        """
-        return self._not_finite and self._inner_steps == 0
-
-    @property
-    def rest_s(self) -> float:
-        """The expected time until the running window is committed. A window that this group has joined may end sooner."""
-        steps_s = (self._schedule.window - self._inner_steps) * self._pace.step_s
-        if self._timed is not None:
-            steps_s = min(steps_s, self._started_s + self._timed.seconds - self._clock())
-        if self._forecast is not None:
-            steps_s = min(steps_s, self._synced_s + self._forecast.seconds - self._clock())
-        return max(0.0, steps_s) + self._pace.sync_s
-
-    @property
-    def is_global(self) -> bool:
-        """Whether the model has the global parameters."""
-        return all(fragment.is_global for fragment in self._fragments)
-
-    @contextmanager
-    def global_in_model(self) -> Generator[None]:
-        """Give the model the global parameters within the block, and its own again afterwards."""
-        with ExitStack() as stack:
-            for fragment in self._fragments:
-                stack.enter_context(fragment.global_in_model())
-            yield
+    # --- what the training loop calls ---
 
     def open(self) -> bool:
         """Join the run. Blocks for the first quorum and, if other groups are ahead, for their state. Idempotent.
@@ -265,6 +243,55 @@ class OuterLoop:
             return None
         return self._sync(scalars, positions)
 
+    def reset(self) -> None:
+        """Overwrite the model with the global copy, dropping this group's local progress."""
+        for turn, fragment in enumerate(self._fragments):
+            fragment.reset()
+            self._reset_counts(turn)
+
+    @contextmanager
+    def global_in_model(self) -> Generator[None]:
+        """Give the model the global parameters within the block, and its own again afterwards."""
+        with ExitStack() as stack:
+            for fragment in self._fragments:
+                stack.enter_context(fragment.global_in_model())
+            yield
+
+    @property
+    def inner_steps(self) -> int:
+        """Inner steps of the running window."""
+        return self._inner_steps
+
+    @property
+    def joined(self) -> bool:
+        """Whether the running window began with state fetched from the other groups."""
+        return self._joined
+
+    @property
+    def dropped_progress(self) -> bool:
+        """Whether the last inner step ended in a sync that dropped this group's progress as not finite, or as a spike.
+
+        The inner optimizer's state is then unusable too.
+        """
+        return self._not_finite and self._inner_steps == 0
+
+    @property
+    def rest_s(self) -> float:
+        """The expected time until the running window is committed. A window that this group has joined may end sooner."""
+        steps_s = (self._schedule.window - self._inner_steps) * self._pace.step_s
+        if self._timed is not None:
+            steps_s = min(steps_s, self._started_s + self._timed.seconds - self._clock())
+        if self._forecast is not None:
+            steps_s = min(steps_s, self._synced_s + self._forecast.seconds - self._clock())
+        return max(0.0, steps_s) + self._pace.sync_s
+
+    @property
+    def is_global(self) -> bool:
+        """Whether the model has the global parameters."""
+        return all(fragment.is_global for fragment in self._fragments)
+
+    # --- the end of a window ---
+
     def _ends_early(self) -> bool:
         """Return whether the window ends now, before its last inner step. The result is the same on all ranks of the group."""
         if self._inner_steps >= self._schedule.launch_after:
@@ -280,9 +307,8 @@ class OuterLoop:
         steps = self._inner_steps
         ready = now_s - self._started_s >= timed.seconds
         if self._forecast is not None and not ready:
-            ready = not self._forecast.has_time(
-                now_s - self._synced_s, steps, (now_s - self._started_s) / steps
-            )
+            step_s = (now_s - self._started_s) / steps
+            ready = not self._forecast.has_time(now_s - self._synced_s, steps, step_s)
         return self._manager.window_is_due(
             steps,
             ready=ready,
@@ -290,24 +316,8 @@ class OuterLoop:
             grace_ms=int(1000 * timed.grace_seconds),
         )
 
-    def _let_others_finish(self) -> None:
-        """Stay away from the sync until the faster groups are expected there, so that their windows keep their length."""
-        if self._timed is not None and self._forecast is not None:
-            end_s = min(self._synced_s + self._forecast.seconds, self._started_s + self._timed.seconds)
-            self._manager.wait_for_window(self._inner_steps, end_s - self._clock(), self._timed.least_groups)
-
-    def _note_speeds(self, outcome: StepOutcome) -> None:
-        self._forecast = None
-        if self._timed is not None and outcome.speeds:
-            self._synced_s = self._clock()
-            steps_s = {name: speed.seconds / speed.units for name, speed in outcome.speeds.items()}
-            if own_s := steps_s.pop(self._manager.replica_id(), None):
-                self._forecast = forecast(self._timed, self._schedule.window, own_s, list(steps_s.values()))
-
-    def _turn(self) -> int:
-        return self._schedule.fragment(self._manager.current_step())
-
     def _launch(self) -> None:
+        """Save the pseudo-gradient of the fragment whose turn it is, and start its reduction."""
         turn = self._turn()
         finite, norm = self._fragments[turn].save_pseudo_gradient()
         if not finite:
@@ -322,6 +332,10 @@ class OuterLoop:
         self._manager.launch_step(self._launched_weight)
         self._reduction.await_launches()
 
+    def _turn(self) -> int:
+        """Return the index of the fragment that the running window synchronises."""
+        return self._schedule.fragment(self._manager.current_step())
+
     def _weight(self, turn: int) -> float:
         """Return the weight of this group's pseudo-gradient."""
         if self._timed is not None:
@@ -330,30 +344,29 @@ class OuterLoop:
         # A group that has joined within the window has trained less than the others, so it does not count in this sync.
         return 1.0 if full else 0.0
 
+    def _let_others_finish(self) -> None:
+        """Stay away from the sync until the faster groups are expected there, so that their windows keep their length."""
+        if self._timed is not None and self._forecast is not None:
+            end_s = min(self._synced_s + self._forecast.seconds, self._started_s + self._timed.seconds)
+            self._manager.wait_for_window(self._inner_steps, end_s - self._clock(), self._timed.least_groups)
+
+    # --- the sync ---
+
     def _sync(
         self, scalars: Callable[[], Mapping[str, float]] | None, positions: Mapping[str, int] | None
     ) -> StepOutcome:
+        """Vote on the launched reduction, apply the outcome, and begin the next window."""
         turn = self._turn()
         self._not_finite = False
         outcome = self._manager.finish_step(None if scalars is None else scalars(), positions)
         self._pace.sync_done(self._clock())
         self._note_speeds(outcome)
         if not outcome.refused:
-            self._conclude(turn, outcome)
-            # A pseudo-gradient that had weight and was still not kept was not finite, or a spike.
-            is_kept = outcome.contributed and (outcome.applied or outcome.replaced)
-            had_weight = self._launched_weight > 0 and not was_successor(outcome)
-            self._not_finite = not is_kept and had_weight
-            if outcome.applied and outcome.contributed:
-                self._fragments[turn].merge()
-                self._forget(turn)
-            elif self._not_finite:
-                self.reset()  # non-finite values in one fragment would corrupt all others in the next forward
-            else:
-                self._fragments[turn].reset()
-                self._forget(turn)
+            self._step_outer_optimizer(turn, outcome)
+            self._update_model(turn, outcome)
         self._fragments[turn].clear_pseudo_gradient()
-        if outcome.head.step == self._syncs and not outcome.catching_up:
+        is_last_sync = outcome.head.step == self._syncs
+        if is_last_sync and not outcome.catching_up:
             self._end_window()  # The run ends as it does without windows, also if this group was asked to leave.
             return outcome
         try:
@@ -364,7 +377,16 @@ class OuterLoop:
             self._left = left
         return outcome
 
-    def _conclude(self, turn: int, outcome: StepOutcome) -> None:
+    def _note_speeds(self, outcome: StepOutcome) -> None:
+        """Forecast the next timed window from the speeds that the groups have reported in a sync."""
+        self._forecast = None
+        if self._timed is not None and outcome.speeds:
+            self._synced_s = self._clock()
+            steps_s = {name: speed.seconds / speed.units for name, speed in outcome.speeds.items()}
+            if own_s := steps_s.pop(self._manager.replica_id(), None):
+                self._forecast = forecast(self._timed, self._schedule.window, own_s, list(steps_s.values()))
+
+    def _step_outer_optimizer(self, turn: int, outcome: StepOutcome) -> None:
         """Apply a committed sync: step the outer optimizer, or record its step while this group is catching up."""
         if self._before_step is not None:
             self._before_step(outcome)
@@ -375,9 +397,26 @@ class OuterLoop:
         if self._on_commit is not None:
             self._on_commit(outcome)
 
-    def _end_window(self) -> None:
-        self._joined = self._launched = False
-        self._inner_steps = 0
+    def _update_model(self, turn: int, outcome: StepOutcome) -> None:
+        """After a committed sync, update the model's fragment from the global copy."""
+        # A pseudo-gradient that had weight and was still not kept was not finite, or a spike.
+        is_kept = outcome.contributed and (outcome.applied or outcome.replaced)
+        had_weight = self._launched_weight > 0 and not was_successor(outcome)
+        self._not_finite = not is_kept and had_weight
+        if outcome.applied and outcome.contributed:
+            self._fragments[turn].merge()
+            self._reset_counts(turn)
+        elif self._not_finite:
+            self.reset()  # Non-finite values in one fragment would corrupt all others in the next forward.
+        else:
+            self._fragments[turn].reset()
+            self._reset_counts(turn)
+
+    def _reset_counts(self, turn: int) -> None:
+        self._since_set[turn] = 0
+        self._tokens_since_set[turn] = 0.0
+
+    # --- the next window ---
 
     def _next_window(self) -> None:
         """Begin a window; while this group is catching up, take part in the others' syncs without contributing."""
@@ -387,17 +426,22 @@ class OuterLoop:
             turn = self._turn()
             outcome = self._manager.finish_step()
             if not outcome.refused:
-                self._conclude(turn, outcome)
+                self._step_outer_optimizer(turn, outcome)
             if self._syncs is not None and self._manager.current_step() >= self._syncs:
                 return
             plan = self._manager.start_step()
             self._joined = True
         if self._joined or plan.caught_up:
-            self._take_over()
+            self._resume_from_global()
         self._started_s = self._clock()
         self._pace.window_begins(self._started_s)
 
-    def _take_over(self) -> None:
+    def _end_window(self) -> None:
+        self._joined = False
+        self._launched = False
+        self._inner_steps = 0
+
+    def _resume_from_global(self) -> None:
         """Resume from the global copy after catching up, and end this window when the other groups end theirs."""
         logger.info(
             "caught up at sync %d: training continues from the global parameters",
@@ -405,13 +449,3 @@ class OuterLoop:
         )
         self._joined = True
         self.reset()
-
-    def _forget(self, turn: int) -> None:
-        self._since_set[turn] = 0
-        self._tokens_since_set[turn] = 0.0
-
-    def reset(self) -> None:
-        """Overwrite the model with the global copy, dropping this group's local progress."""
-        for turn, fragment in enumerate(self._fragments):
-            fragment.reset()
-            self._forget(turn)

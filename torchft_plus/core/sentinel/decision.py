@@ -85,22 +85,28 @@ def judge(
     """
     if any(block.inspects for block in blocks):
         return _judge_parts(blocks, names, _seniors(blocks, missed_steps))
-    first: pb.SliceDigest | None = None
+    # The newest digest that differs. An empty one asks for the options alone.
+    differing: pb.SliceDigest | None = None
     equal: list[Label] = []
     for group_rank in range(max(len(block.evidence) for block in blocks)):
         for label, digests in _labels(blocks, group_rank).items():
             if len({entry.digest for entry in digests}) > 1:
-                first = digests[0] if first is None or first.step < digests[0].step else first
+                if differing is None or differing.step < digests[0].step:
+                    differing = digests[0]
             elif len(digests) > 1 and group_rank == 0:
                 equal.append(label)
-        if first is None and len(_options(blocks, group_rank)) > 1:
-            first = pb.SliceDigest()
+        if differing is None and len(_options(blocks, group_rank)) > 1:
+            differing = pb.SliceDigest()
     tolerated = all(block.warned for block in blocks if block.evidence)
-    if not tolerated and (moved_rank := _rank_with_other_moves(blocks)) is not None:
-        return Finding(Action.INSPECT, inspect=WHOLE_STATE, group_rank=moved_rank)
-    if first is None or tolerated:
-        return Finding(Action.GO_ON, equal=() if first is not None else tuple(equal))
-    return Finding(Action.INSPECT, inspect=first)
+    if not tolerated:
+        moved_rank = _rank_with_other_moves(blocks)
+        if moved_rank is not None:
+            return Finding(Action.INSPECT, inspect=WHOLE_STATE, group_rank=moved_rank)
+    if differing is None:
+        return Finding(Action.GO_ON, equal=tuple(equal))
+    if tolerated:
+        return Finding(Action.GO_ON)
+    return Finding(Action.INSPECT, inspect=differing)
 
 
 def label_of(digest: pb.SliceDigest) -> Label:
@@ -109,7 +115,7 @@ def label_of(digest: pb.SliceDigest) -> Label:
 
 
 def _labels(blocks: Sequence[pb.ControlBlock], group_rank: int) -> dict[Label, list[pb.SliceDigest]]:
-    """The digests of one group rank, by label."""
+    """Return the digests of one group rank, by label."""
     found: dict[Label, list[pb.SliceDigest]] = {}
     for block in blocks:
         if group_rank < len(block.evidence):
@@ -119,10 +125,11 @@ def _labels(blocks: Sequence[pb.ControlBlock], group_rank: int) -> dict[Label, l
                 key = (step, quorum_id, slice_, slices, layout if slice_ else 0)
                 found.setdefault(key, []).append(digest)
     # A slice that cannot exist is dropped here, once for each label, which is cheaper than validating each frame.
-    return {label: digests for label, digests in found.items() if label[2] < label[3]}
+    return {label: digests for label, digests in found.items() if digests[0].slice < digests[0].slices}
 
 
 def _options(blocks: Sequence[pb.ControlBlock], group_rank: int) -> set[int]:
+    """Return the distinct digests of the optimizers' options in one group rank."""
     reported = [block.evidence[group_rank].options for block in blocks if group_rank < len(block.evidence)]
     return {options for options in reported if options}
 
@@ -134,9 +141,42 @@ def _rank_with_other_moves(blocks: Sequence[pb.ControlBlock]) -> int | None:
         moved = [evidence.moved for evidence in reported if evidence.HasField("moved")]
         # Groups may know of different tensors. The contents are comparable only where the names are equal.
         known = {(digest.known_names, digest.known) for digest in moved}
-        if len({digest.latest for digest in moved}) > 1 or len(known) > len(dict(known)):
+        known_differ = len(known) > len(dict(known))
+        latest_differ = len({digest.latest for digest in moved}) > 1
+        if latest_differ or known_differ:
             return group_rank
     return None
+
+
+# --- the repeated round ---
+
+
+def _judge_parts(
+    blocks: Sequence[pb.ControlBlock], names: Sequence[str], seniors: Collection[int]
+) -> Finding:
+    """Return the decision of a round that was repeated with a digest for each part."""
+    differences: list[Difference] = []
+    for group_rank in range(max(len(block.evidence) for block in blocks)):
+        differences += _differences_in_rank(blocks, group_rank)
+    if not differences:
+        return Finding(Action.GO_ON)
+    has_other_moves = _rank_with_other_moves(blocks) is not None
+    differences = [
+        _by_history(difference, seniors) if has_other_moves or not difference.condemned else difference
+        for difference in differences
+    ]
+    members = {rank for rank, block in enumerate(blocks) if block.evidence}
+    condemned = frozenset(rank for difference in differences for rank in difference.condemned)
+    relapsed = _relapsed(blocks, names, differences)
+    undecided = any(not difference.condemned for difference in differences)
+    would_differ_again = has_other_moves or bool(relapsed)
+    action = Action.HEAL
+    if would_differ_again and not undecided and condemned.isdisjoint(seniors):
+        action = Action.EXPEL
+    elif undecided or relapsed or condemned >= members:
+        warns = all(block.warns for block in blocks if block.evidence)
+        action = Action.WARN if warns else Action.END
+    return Finding(action, condemned=condemned, differences=tuple(differences), relapsed=relapsed)
 
 
 def _seniors(blocks: Sequence[pb.ControlBlock], missed_steps: Sequence[int]) -> Collection[int]:
@@ -148,61 +188,35 @@ def _seniors(blocks: Sequence[pb.ControlBlock], missed_steps: Sequence[int]) -> 
     return [rank for rank in members if missed_steps[rank] == fewest]
 
 
-def _judge_parts(
-    blocks: Sequence[pb.ControlBlock], names: Sequence[str], seniors: Collection[int]
-) -> Finding:
-    differences: list[Difference] = []
-    for group_rank in range(max(len(block.evidence) for block in blocks)):
-        reported = {
-            rank: block.evidence[group_rank]
-            for rank, block in enumerate(blocks)
-            if group_rank < len(block.evidence)
-        }
-        parts = {
-            rank: {name: f"{part:016x}" for name, part in zip(report.names, report.parts, strict=False)}
-            for rank, report in reported.items()
-            if report.names
-        }
-        options = {
-            rank: dict(report.option_values) for rank, report in reported.items() if report.option_values
-        }
-        # A member omits a part that a forward pass has changed if it kept no copy. That is a difference only if the layouts differ.
-        alike = len({rank_parts.get(LAYOUT) for rank_parts in parts.values()}) <= 1
-        differences += _differences(group_rank, parts, is_option=False, missing=None if alike else "missing")
-        differences += _differences(group_rank, options, is_option=True, missing="missing")
-    if not differences:
-        return Finding(Action.GO_ON)
-    has_other_moves = _rank_with_other_moves(blocks) is not None
-    differences = [
-        _by_history(difference, seniors) if has_other_moves or not difference.condemned else difference
-        for difference in differences
-    ]
-    members = {rank for rank, block in enumerate(blocks) if block.evidence}
-    condemned = frozenset(rank for difference in differences for rank in difference.condemned)
-    healed = {entry for block in blocks for entry in block.healed}
-    relapsed = tuple(
-        sorted(
-            {
-                difference.item
-                for difference in differences
-                for rank in difference.condemned
-                if healed_entry(names[rank], difference.group_rank, difference.item) in healed
-            }
-        )
-    )
-    undecided = any(not difference.condemned for difference in differences)
-    action = Action.HEAL
-    if (has_other_moves or relapsed) and not undecided and condemned.isdisjoint(seniors):
-        action = Action.EXPEL
-    elif undecided or relapsed or condemned >= members:
-        warns = all(block.warns for block in blocks if block.evidence)
-        action = Action.WARN if warns else Action.END
-    return Finding(action, condemned=condemned, differences=tuple(differences), relapsed=relapsed)
+def _differences_in_rank(blocks: Sequence[pb.ControlBlock], group_rank: int) -> list[Difference]:
+    """Return the parts of the state and the options that differ in one group rank."""
+    reported = {
+        rank: block.evidence[group_rank]
+        for rank, block in enumerate(blocks)
+        if group_rank < len(block.evidence)
+    }
+    parts = {
+        rank: {name: f"{part:016x}" for name, part in zip(report.names, report.parts, strict=False)}
+        for rank, report in reported.items()
+        if report.names
+    }
+    options = {rank: dict(report.option_values) for rank, report in reported.items() if report.option_values}
+    # A member omits a part that a forward pass has changed if it kept no copy. That is a difference only if the layouts differ.
+    alike = len({rank_parts.get(LAYOUT) for rank_parts in parts.values()}) <= 1
+    differences = _differences(group_rank, parts, is_option=False, missing=None if alike else "missing")
+    differences += _differences(group_rank, options, is_option=True, missing="missing")
+    return differences
 
 
 def _differences(
     group_rank: int, values: Mapping[int, Mapping[str, str]], *, is_option: bool, missing: str | None
 ) -> list[Difference]:
+    """Return the items on which the members disagree, and condemn those who differ from a majority.
+
+    Args:
+        values: The value of each item, by replica rank.
+        missing: The value of a member that lacks an item. With None, that member is not compared.
+    """
     found: list[Difference] = []
     for item in sorted({item for rank_values in values.values() for item in rank_values}):
         asked = {rank: rank_values.get(item, missing) for rank, rank_values in values.items()}
@@ -210,14 +224,26 @@ def _differences(
         counts = Counter(reported.values()).most_common()
         if len(counts) < 2:
             continue
-        value, count = counts[0]
-        minority = (
-            tuple(rank for rank in sorted(reported) if reported[rank] != value)
-            if 2 * count > len(reported)
-            else ()
-        )
+        commonest, count = counts[0]
+        minority: tuple[int, ...] = ()
+        if 2 * count > len(reported):
+            minority = tuple(rank for rank in sorted(reported) if reported[rank] != commonest)
         found.append(Difference(group_rank, item, is_option, tuple(sorted(reported.items())), minority))
     return found
+
+
+def _relapsed(
+    blocks: Sequence[pb.ControlBlock], names: Sequence[str], differences: Sequence[Difference]
+) -> tuple[str, ...]:
+    """Return the items that are wrong again on a replica on which they were healed."""
+    healed = {entry for block in blocks for entry in block.healed}
+    items = {
+        difference.item
+        for difference in differences
+        for rank in difference.condemned
+        if healed_entry(names[rank], difference.group_rank, difference.item) in healed
+    }
+    return tuple(sorted(items))
 
 
 def _by_history(difference: Difference, seniors: Collection[int]) -> Difference:
@@ -233,6 +259,9 @@ def _by_history(difference: Difference, seniors: Collection[int]) -> Difference:
 def healed_entry(replica_id: str, group_rank: int, item: str) -> str:
     """Return the entry by which a block records that ``item`` was healed."""
     return f"{replica_id} {group_rank} {item}"
+
+
+# --- messages ---
 
 
 def items_of(finding: Finding, rank: int | None = None) -> list[str]:
@@ -257,12 +286,10 @@ def describe(finding: Finding, names: Sequence[str], step: int, equal_step: int 
     if finding.action is Action.HEAL:
         parts = [f"{names[rank]} in {_list(items_of(finding, rank))}" for rank in sorted(finding.condemned)]
         has_majority = all(2 * len(one.condemned) < len(one.values) for one in finding.differences)
-        right, whose = (
-            ("the majority", "the majority's")
-            if has_majority
-            else ("the groups that have run longest", "their")
-        )
+        right = "the majority" if has_majority else "the groups that have run longest"
+        whose = "the majority's" if has_majority else "their"
         return f"at step {step} {' and '.join(parts)} differs from {right}{since}: fetching {whose} state"
+    # Name one difference. Unless something has relapsed, prefer one that could not be decided. Then prefer an option.
     difference = min(
         finding.differences, key=lambda d: (bool(d.condemned) and not finding.relapsed, not d.is_option)
     )
@@ -274,7 +301,8 @@ def describe(finding: Finding, names: Sequence[str], step: int, equal_step: int 
         others = len(items_of(finding)) - 1
         more = f" and {others} others" if others else ""
         what = f"in {difference.item!r}{more} (group rank {difference.group_rank})"
-        all_differ = len({value for _, value in difference.values}) == len(difference.values) > 2
+        distinct = {value for _, value in difference.values}
+        all_differ = len(distinct) > 2 and len(distinct) == len(difference.values)
         advice = ADVICE if all_differ or finding.relapsed else f"a bit has flipped in memory, or {ADVICE}"
     members = " and ".join(names[rank] for rank, _ in difference.values)
     if finding.relapsed:
@@ -293,6 +321,7 @@ def explain_expulsion(finding: Finding, rank: int, step: int) -> str:
 
 
 def _list(items: Sequence[str]) -> str:
+    """Name the first few ``items``, and count the others."""
     more = len(items) - _NAMED
     return ", ".join(map(repr, items[:_NAMED])) + (f" and {more} others" if more > 0 else "")
 

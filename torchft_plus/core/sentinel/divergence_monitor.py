@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from torchft_plus.core.sentinel.decision import Action, Finding, describe, healed_entry, items_of, judge
 from torchft_plus.pb import peer_pb2 as pb
@@ -15,6 +15,15 @@ _CHECKED_EVERY = 10
 """The minimum number of commits between two ``checked`` events."""
 
 
+class _CycleKey(NamedTuple):
+    """Identifies one cycle, in which each slice is compared once."""
+
+    number: int
+    slices: int
+    filled: int
+    """How many of the slices are not empty."""
+
+
 class DivergenceMonitor:
     """One leader's record of whether the replicas are equal.
 
@@ -23,9 +32,13 @@ class DivergenceMonitor:
 
     def __init__(self) -> None:
         self.ends = ""
+        """Why the run must end, if a round of this quorum has decided so."""
         self.condemned: tuple[str, ...] = ()
+        """The replica ids that must fetch the state, if a round of this quorum has decided so."""
         self._healed: deque[str] = deque(maxlen=_REMEMBERED)
+        """A ``healed_entry`` for each of the latest heals. They outlast the quorum, so that a relapse is recognised."""
         self._warned = False
+        """Whether a round has ever ended with ``Action.WARN``."""
         self._equal: dict[tuple[int, int], int] = {}
         """The last step at which each (slice, number of slices) was equal."""
         self._suspect = pb.SliceDigest()
@@ -33,8 +46,8 @@ class DivergenceMonitor:
         self._suspect_rank: int | None = None
         """The only group rank being inspected, or None for all."""
         self._cycle: set[int] = set()
-        self._cycle_key: tuple[int, int, int] | None = None
-        """The cycle's index, its number of slices, and its number of non-empty slices."""
+        """The slices that were found equal in the cycle ``_cycle_key``."""
+        self._cycle_key: _CycleKey | None = None
         self._compared: set[int] = set()
         """The steps compared since the last ``checked`` event."""
         self._judged: list[list[pb.SliceDigest]] | None = None
@@ -120,6 +133,7 @@ class DivergenceMonitor:
         return finding, events
 
     def _record_divergence(self, finding: Finding, names: Sequence[str], step: int) -> dict[str, Any]:
+        """Remember the verdict on replicas that differ, and return the fields of its event."""
         self._warned = self._warned or finding.action is Action.WARN
         equal_step = self._equal_step(finding, step)
         text = describe(finding, names, step, equal_step)
@@ -143,20 +157,22 @@ class DivergenceMonitor:
         }
 
     def _equal_step(self, finding: Finding, step: int) -> int | None:
+        """Return the last step at which what differs now was found equal, or None if that is unknown."""
         if any(difference.is_option for difference in finding.differences):
             return step - 1 if self._equal else None
         return self._equal.get((self._suspect.slice, self._suspect.slices))
 
     def _note_equal(self, step: int, slice_: int, slices: int, filled: int) -> dict[str, Any] | None:
         """Record that a slice was equal. Return the fields of a ``checked`` event if that completes a cycle."""
-        if slices not in {key[1] for key in self._equal}:
+        if slices not in {known_slices for _, known_slices in self._equal}:
             self._equal.clear()  # The number of slices has changed.
         self._equal[(slice_, slices)] = max(step, self._equal.get((slice_, slices), step))
         self._compared.add(step)
-        key = (step // slices, slices, filled)
+        key = _CycleKey(step // slices, slices, filled)
         if key != self._cycle_key:
-            if self._cycle_key and key[0] < self._cycle_key[0] and slices == self._cycle_key[1]:
-                return None  # a late digest of the cycle before
+            running = self._cycle_key
+            if running and key.number < running.number and slices == running.slices:
+                return None  # This is a late digest of an earlier cycle.
             self._cycle = set()
             self._cycle_key = key
         self._cycle.add(slice_)

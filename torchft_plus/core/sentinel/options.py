@@ -80,7 +80,8 @@ class OptionsDigest:
                 seen += [option for key, option in group.items() if key != "params"]
         same = len(seen) == len(self._seen) and all(map(operator.is_, seen, self._seen))
         if not (same and self._fixed):
-            self._seen, self._fixed = seen, all(map(_is_fixed, seen))
+            self._fixed = all(map(_is_fixed, seen))
+            self._seen = seen
             self._digest = options_digest(option_values(optimizers))
         return self._digest
 

@@ -66,7 +66,7 @@ class RankComparison:
                 self._taken[label] = {copy.name: _digest(copy.tensor) for copy in due}
 
     def digests(self) -> Digests:
-        """The digests taken when this step began."""
+        """Return the digests taken when this step began."""
         return {
             label: {name: unsigned(int(digest)) for name, digest in taken.items()}
             for label, taken in self._taken.items()
@@ -86,7 +86,7 @@ class RankComparison:
 
 
 def differ_in_every_group(scalars: Mapping[str, float], contributors: int) -> bool:
-    """Whether the counts fit ranks that differ alike in all groups.
+    """Return whether the counts fit ranks that differ alike in all groups.
 
     A difference in only some groups, such as a flipped bit, is left to the comparison between groups, which can heal it.
     """
@@ -112,7 +112,7 @@ def differences(ranks: Sequence[Digests]) -> dict[str, list[str]]:
 
 
 def replicas_of(tensor: DTensor) -> str:
-    """The ranks that hold the same shard as this one, as text; "" if there are no others."""
+    """Return the ranks that hold the same shard as this one, as text. It is empty if there are no others."""
     coordinate = tensor.device_mesh.get_coordinate()
     if coordinate is None:
         return ""

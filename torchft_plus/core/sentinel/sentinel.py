@@ -3,6 +3,10 @@
 Data positions are not digested. Large host tensors are digested in the background, and the digest is discarded if they
 change meanwhile. Each rank proposes a number of slices, and the largest proposal wins. Each block repeats the last four
 digests, so that a late one is still compared.
+
+In a step, ``step_begins`` starts the digest of one slice, and ``fill`` adds the finished digests to the rank's report.
+``before_update`` waits for the others before the optimizer changes the state. If ``decision.judge`` finds that digests differ,
+``retry`` digests each part of that slice.
 """
 
 from __future__ import annotations
@@ -41,6 +45,7 @@ logger = get_logger("core.sentinel.sentinel", former="sentinel.sentinel")
 KEPT_DIGESTS = 4
 """Each block repeats this many digests, so that one that was ready late is still compared."""
 PROPOSE_EVERY = 16
+"""Once a rank has a proposal for the number of slices, it computes a new one every this many steps."""
 DRAIN_S = deadlines.DIGEST.s
 """How long an update waits for a digest in progress. It is long, because a pause of the process counts too."""
 
@@ -69,26 +74,34 @@ class Sentinel:
         self._warns = warns
         self._emit = emit
         self._refusal = refusal
+        # Nothing is digested. ``_disable`` sets it after a failure, and nothing clears it.
         self._off = every == 0
         self._shared = SharedState(registry)
         self._cadence = Cadence(every)
         self._hasher = Hasher()
+        # The number of slices of the last digest. 0 before the first, and after ``reset``.
         self._slices = 0
-        """The number of slices of the last digest."""
+        # The head that ``_digest_due_slice`` was last called for, so that a repeated step does not digest it again.
         self._last: Head | None = None
+        # The digests that were started and not collected, oldest first. ``_collect`` moves them to ``_recent``.
         self._pending: list[PendingDigest] = []
+        # The last finished digests, which each report repeats. The ``PendingDigest`` keeps copies for ``_inspect``.
         self._recent: deque[tuple[pb.SliceDigest, PendingDigest]] = deque(maxlen=KEPT_DIGESTS)
+        # The head of the last whole-state digest in the event log.
         self._whole: Head | None = None
-        """The head of the last whole-state digest in the event log."""
+        # The optimizer is applying a step, or an exception has left it half applied. No digest starts meanwhile.
         self._torn = False
-        """The optimizer is applying a step, or an exception has left it half applied."""
+        # The digests by part, which replace the usual evidence from ``retry`` until the next one or
+        # ``before_update``.
         self._inspected: pb.RankEvidence | None = None
         self._options = OptionsDigest()
+        # The result of ``digest_moves`` for the running step's head, if any. ``before_update`` clears it.
         self._moved: pb.MovedDigest | None = None
-        """Of the running step's head, if it was taken."""
+        # The number of slices that this rank proposes. 0 while it has no proposal.
         self._proposal = 0
+        # Cached evidence for ``_recent``, which rarely changes. It is valid only while ``_recent`` is not empty, and
+        # ``_collect`` drops it with each new digest.
         self._evidence: pb.RankEvidence | None = None
-        """Cached evidence for ``_recent``, which rarely changes."""
 
     def digest_each_commit_by_default(self) -> None:
         """Call before the first step if commits are so rare that a short run would end before its first digest."""
@@ -96,7 +109,7 @@ class Sentinel:
             self._every = 1
             self._cadence = Cadence(1)
 
-    # --- at the ends of a step -----------------------------------------------------------------------------------
+    # --- a step, in the order of the calls ---
 
     def step_begins(self, head: Head, slices: int) -> None:
         """Start the digest that is due. Call after hooks and schedulers have run, and before the forward pass.
@@ -111,8 +124,9 @@ class Sentinel:
         try:
             if self._cadence.wants_measure:
                 self._measure()
-            if slices and head.step and head != self._last and not self._torn:
-                self._begin(head, slices)
+            is_due = slices and head.step and head != self._last
+            if is_due and not self._torn:
+                self._digest_due_slice(head, slices)
         except StateError as error:
             raise self._refusal(str(error)) from error
         except Exception as error:  # noqa: BLE001 - A user's callable failed: training continues without the sentinel.
@@ -125,8 +139,25 @@ class Sentinel:
         movement = self._registry.movement
         try:
             self._moved = moved_digest(self._shared, movement.outside, movement.latest)
-        except Exception as error:  # noqa: BLE001 - as above
+        except Exception as error:  # noqa: BLE001 - as in ``step_begins``
             self._disable(error)
+
+    def fill(self, report: pb.RankPosted) -> None:
+        """Add this rank's evidence to its report."""
+        if self._off:
+            return
+        # Caches are cold after a backward pass, so even this much Python counts against the time budget.
+        if not self._proposal or self._cadence.step_seen % PROPOSE_EVERY == 0:
+            layout = self._shared.layout
+            if layout is None:
+                self._proposal = self._cadence.proposal(size_bytes=0, units=0)
+            else:
+                self._proposal = self._cadence.proposal(layout.size_bytes, len(layout.units))
+        report.evidence.CopyFrom(self.evidence())
+        if self._moved is not None:
+            report.evidence.moved.CopyFrom(self._moved)
+        report.digest_slices = self._proposal
+        report.warns = self._warns
 
     def evidence(self) -> pb.RankEvidence:
         """Return this rank's evidence for the round, valid until the next call. Never blocks."""
@@ -140,30 +171,17 @@ class Sentinel:
         self._evidence.options = self._options.of(self._optimizers())
         return self._evidence
 
-    def fill(self, report: pb.RankPosted) -> None:
-        """Add this rank's evidence to its report."""
-        if self._off:
-            return
-        # Caches are cold after a backward pass, so even this much Python counts against the time budget.
-        if not self._proposal or self._cadence.step_seen % PROPOSE_EVERY == 0:
-            layout = self._shared.layout
-            size_bytes, units = (layout.size_bytes, len(layout.units)) if layout is not None else (0, 0)
-            self._proposal = self._cadence.proposal(size_bytes, units)
-        report.evidence.CopyFrom(self.evidence())
-        if self._moved is not None:
-            report.evidence.moved.CopyFrom(self._moved)
-        report.digest_slices = self._proposal
-        report.warns = self._warns
-
     def retry(self, command: pb.RetryCommand) -> None:
         """Prepare for a repeated round. If ``command.inspect`` is set, digest each part to find those that differ."""
-        self._inspected = (
-            self._inspect(command.inspect) if command.HasField("inspect") and not self._off else None
-        )
+        if command.HasField("inspect") and not self._off:
+            self._inspected = self._inspect(command.inspect)
+        else:
+            self._inspected = None
 
     def before_update(self) -> None:
         """Wait for the digests in progress, because the state is about to change."""
-        self._inspected = self._moved = None
+        self._inspected = None
+        self._moved = None
         if self._pending and not self._hasher.drain(DRAIN_S):
             self._disable(TimeoutError(f"a digest did not finish within {DRAIN_S:g} s"))
         self._collect()
@@ -174,6 +192,8 @@ class Sentinel:
         self._torn = True
         yield
         self._torn = False
+
+    # --- between steps, and at the end ---
 
     def reset(self) -> None:
         """Discard all digests, because this group no longer holds the state."""
@@ -192,8 +212,8 @@ class Sentinel:
         if self._whole == head:
             return
         try:
-            pending = self._start(head, self._lay_out(), 0, 1)
-        except Exception as error:  # noqa: BLE001 - as above
+            pending = self._start_digest(head, self._lay_out(), 0, 1)
+        except Exception as error:  # noqa: BLE001 - as in ``step_begins``
             self._disable(error)
             return
         if pending is not None and self._hasher.drain(DRAIN_S):
@@ -201,38 +221,38 @@ class Sentinel:
             self._log_digest(pending, pending.result())
 
     def close(self) -> None:
-        """End the thread."""
+        """End the thread that digests in the background."""
         self._hasher.close(deadlines.THREADS.s)
 
-    # --- internals-----------------------------------------------------------------------------------------------
+    # --- digesting a slice ---
 
-    def _optimizers(self) -> list[tuple[str, Optimizer]]:
-        return compared_optimizers(self._registry.sources)
-
-    def _begin(self, head: Head, slices: int) -> None:
+    def _digest_due_slice(self, head: Head, slices: int) -> None:
+        """Start the digest of the slice that is due at ``head``, and record what that has cost the training thread."""
         self._last = head
         slice_ = slice_of(head.step, slices)
         layout = self._shared.layout
-        if layout is not None and slice_ and slices == self._slices and not units_of(layout, slice_, slices):
-            return
+        starts_cycle = slice_ == 0 or slices != self._slices
+        if layout is not None and not starts_cycle and not units_of(layout, slice_, slices):
+            return  # There are more slices than units, and this one is empty.
         started = time.thread_time()
-        if layout is None or slice_ == 0 or slices != self._slices:
+        if layout is None or starts_cycle:
             # All groups do this at the same heads, so added or removed state shows as a different layout.
             layout = self._lay_out()
-            started = time.thread_time()
+            started = time.thread_time()  # ``_lay_out`` records its own time.
         self._slices = slices
-        pending = self._start(head, layout, slice_, slices)
+        pending = self._start_digest(head, layout, slice_, slices)
         if pending is not None:
             self._pending.append(pending)
             self._cadence.began(time.thread_time() - started - pending.seconds)
 
     def _lay_out(self) -> Layout:
+        """Compute the layout of the state anew, and record how long that took."""
         started = time.thread_time()
         layout = self._shared.lay_out()
         self._cadence.laid_out(time.thread_time() - started)
         return layout
 
-    def _start(self, head: Head, layout: Layout, slice_: int, slices: int) -> PendingDigest | None:
+    def _start_digest(self, head: Head, layout: Layout, slice_: int, slices: int) -> PendingDigest | None:
         """Start a digest. Return None if the slice is empty or the layout is out of date."""
         units: list[list[Bytes]] = []
         for number in units_of(layout, slice_, slices):
@@ -270,6 +290,7 @@ class Sentinel:
                 self._log_digest(pending, digest)
 
     def _log_digest(self, pending: PendingDigest, digest: int | None) -> None:
+        """Write ``digest`` to the event log. None stands for a digest that was discarded."""
         label = pending.label
         if digest is None:
             return
@@ -279,25 +300,38 @@ class Sentinel:
         cut = {} if label.slices == 1 else {"slice": label.slice, "slices": label.slices}
         self._emit("digest", **fields, **cut)
 
+    def _optimizers(self) -> list[tuple[str, Optimizer]]:
+        return compared_optimizers(self._registry.sources)
+
+    def _disable(self, error: Exception) -> None:
+        """Switch the sentinel off for good, and report why."""
+        self._off = True
+        self._pending.clear()
+        self._recent.clear()
+        reason = f"the state cannot be digested: {type(error).__name__}: {error}"
+        logger.warning("%s; this group continues without divergence checks", reason)
+        self._emit("not_compared", reason=reason)
+
+    # --- finding the parts that differ ---
+
     def _inspect(self, label: pb.SliceDigest) -> pb.RankEvidence:
         """Return a digest for each part of a slice, and all optimizer options."""
         evidence = pb.RankEvidence(option_values=option_values(self._optimizers()))
         self._hasher.drain(DRAIN_S)
         self._collect()
-        kept = next(
-            (
-                pending.kept
-                for labelled, pending in reversed(self._recent)
-                if label_of(labelled) == label_of(label)
-            ),
-            {},
-        )
+        kept: dict[str, list[Tensor]] = {}
+        for labelled, pending in reversed(self._recent):
+            if label_of(labelled) == label_of(label):
+                kept = pending.kept
+                break
         self._recent.clear()
         evidence.options = options_digest(dict(evidence.option_values))
-        if label.slices == 0:
+        if label.slices == 0:  # Only the options differ.
             return evidence
+        layout = self._shared.layout
         # A layout of the whole state may be older in one group than in another.
-        layout = self._lay_out() if label == WHOLE_STATE else self._shared.layout or self._lay_out()
+        if label == WHOLE_STATE or layout is None:
+            layout = self._lay_out()
         parts = {LAYOUT: layout.digest}
         for number in units_of(layout, label.slice, label.slices):
             parts |= self._digests_of(layout.units[number], kept)
@@ -313,6 +347,8 @@ class Sentinel:
         found = self._shared.find(unit) or []
         return {piece.part.place: part_digest([piece.data]) for piece in found}
 
+    # --- measuring the cost ---
+
     def _measure(self) -> None:
         """Time the digest of the largest unit, to estimate how much of the state fits into the time budget."""
         layout = self._lay_out()
@@ -323,20 +359,15 @@ class Sentinel:
         self._shared.forget_fresh()
         if found is None:
             return
-        self._time(found)  # Warm-up: builds the table and fills the caches.
-        self._cadence.digested(max(1, sum(len(piece.data) for piece in found)), self._time(found))
+        self._time_digest(found)  # Warm-up: builds the table and fills the caches.
+        size_bytes = sum(len(piece.data) for piece in found)
+        # With 0 bytes, the cadence would ask for a measurement again.
+        self._cadence.digested(max(1, size_bytes), self._time_digest(found))
 
-    def _time(self, unit: list[Bytes]) -> float:
+    def _time_digest(self, unit: list[Bytes]) -> float:
+        """Digest ``unit``, and return the seconds that it took."""
         started = time.perf_counter()
         pending = PendingDigest(pb.SliceDigest(), [unit], self._hasher)
         self._hasher.drain(DRAIN_S)
         pending.synchronize()
         return pending.seconds or time.perf_counter() - started
-
-    def _disable(self, error: Exception) -> None:
-        self._off = True
-        self._pending.clear()
-        self._recent.clear()
-        reason = f"the state cannot be digested: {type(error).__name__}: {error}"
-        logger.warning("%s; this group continues without divergence checks", reason)
-        self._emit("not_compared", reason=reason)

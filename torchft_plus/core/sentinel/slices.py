@@ -99,7 +99,7 @@ def slice_of(step: int, slices: int) -> int:
 
 
 def units_of(layout: Layout, slice_: int, slices: int) -> list[int]:
-    """Numbers of the units of a slice. With more slices than units some slices are empty."""
+    """Return the numbers of the units in a slice. With more slices than units, some slices are empty."""
     count = len(layout.units)
     first = -(-slice_ * count // slices)
     last = -(-(slice_ + 1) * count // slices)

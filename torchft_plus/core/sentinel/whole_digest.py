@@ -101,8 +101,10 @@ class WholeDigest:
         optimizers = compared_optimizers(self._registry.sources)
         for name, text in sorted(option_values(optimizers).items()):
             self._digests.setdefault(name, []).append(_of_text(text))
-        if not at_once and (attributes := attributes_of(self._registry).compared()):
-            self._digests[ATTRIBUTES] = [_of_text(attributes)]
+        if not at_once:
+            attributes = attributes_of(self._registry).compared()
+            if attributes:
+                self._digests[ATTRIBUTES] = [_of_text(attributes)]
         self._digests[LAYOUT] = [layout.digest]
 
     def _digest(self, unit: tuple[Part, ...]) -> None:

@@ -139,7 +139,8 @@ class Build:
         for communicator in self._old[-1:]:
             with suppress(NcclError):
                 if communicator.quiet.is_set() and communicator.handle.poll():
-                    offer.parent, offer.parent_size = communicator.plan.name, communicator.spec.world_size
+                    offer.parent = communicator.plan.name
+                    offer.parent_size = communicator.spec.world_size
                     offer.parent_rank = communicator.spec.rank
                     offer.can_grow = offer.can_grow and not communicator.handle.revoked
         return offer

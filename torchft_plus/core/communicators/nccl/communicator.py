@@ -3,6 +3,8 @@
 Each communicator has three threads. The *launcher* posts operations in order. The *waiter* blocks on the event that follows the
 oldest one. The *watcher* checks for errors and timeouts, and stops the kernels after a failure. It makes no call that needs the
 device context, because a thread that waits for those kernels may hold the context's lock.
+
+A task goes from ``_queued`` (by ``_start``) through ``_posting`` to ``_running`` (by the launcher), and the waiter finishes it.
 """
 
 from __future__ import annotations
@@ -76,16 +78,26 @@ class NcclCommunicator(Communicator):
         self._settings = settings
         self._calls = Calls(settings.device, spec.rank, spec.world_size)
         self._stream = settings.runtime.create_stream(settings.priority)
+        # Guards ``_queued``, ``_posting`` and ``_running``. A task is in at most one of them.
         self._changed = threading.Condition(self._lock)
+        # Set by ``_stop``, after ``error``.
         self._broken = threading.Event()
+        # Set once someone has taken on the duty to free ``handle``. See ``claim``.
         self._claimed = threading.Event()
+        # The tasks that the library has not seen, in posting order. ``_stop`` empties it for good.
         self._queued: deque[_Task] = deque()
+        # The task that the launcher is posting. Only the launcher changes it.
         self._posting: _Task | None = None
+        # The posted tasks, oldest first. The launcher appends, and the waiter removes one once its events have
+        # completed.
         self._running: deque[_Task] = deque()
+        # The ``Call.route`` of each call that was posted without an error. Only the launcher uses it.
         self._connected: set[tuple[object, ...]] = set()
+        # Each ``Call.use`` for which the launcher has made room in the device's memory.
         self._uses: set[tuple[object, ...]] = set()
-        """The ``Call.use`` of each call so far."""
+        # Whether the launcher's task has a route that is not connected yet. It stays true if that post fails.
         self._is_connecting = False
+        # How many operations have succeeded. Only the waiter changes it.
         self._completed = 0
         self._has_waited_for_kernels = False
         note_kernel_source(self)
@@ -93,7 +105,7 @@ class NcclCommunicator(Communicator):
             name = f"nccl {role.__name__[1:]} {spec.quorum_id}"
             threading.Thread(target=self._run, args=(role,), name=name, daemon=True).start()
 
-    # --- Communicator: operations run behind the caller's current stream ---
+    # --- the caller: operations run behind its current stream ---
 
     def allreduce(
         self, tensor: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM, place: Place | None = None
@@ -111,7 +123,10 @@ class NcclCommunicator(Communicator):
     def _exchange(
         self, sends: Sequence[tuple[torch.Tensor, int]], receives: Sequence[tuple[torch.Tensor, int]]
     ) -> None:
-        """See ``StateLink``. Returns or raises CommunicatorError only once the kernel has ended."""
+        """Send and receive (tensor, rank) pairs. See ``StateLink``.
+
+        Returns, or raises CommunicatorError, only once the kernel has ended.
+        """
         calls = [call for tensor, rank in sends for call in self._calls.send(tensor, rank)]
         calls += [call for tensor, rank in receives for call in self._calls.recv(tensor, rank)]
         has_ended = threading.Event()
@@ -124,36 +139,8 @@ class NcclCommunicator(Communicator):
         if operation.error is not None:
             raise operation.error
 
-    def process_group(self) -> NcclGroup:
-        return NcclGroup(self.spec, self._settings.device, self._calls, self._start)
-
-    def wait_for_launches(self, timeout_s: float) -> bool:
-        while self._order.is_posting and not self._broken.wait(_POLL_S):
-            pass  # Posting never blocks.
-        with self._changed:
-            return self._changed.wait_for(
-                lambda: self.error is not None or not (self._queued or self._posting), timeout_s
-            )
-
-    def progress(self) -> int:
-        """Return how many operations have succeeded. NCCL does not report progress within an operation."""
-        return self._completed
-
-    def claim(self) -> bool:
-        """Return True to the first caller, which must free the handle. An unclaimed failed communicator frees itself."""
-        with self._changed:
-            first = not self._claimed.is_set()
-            self._claimed.set()
-        return first
-
-    def is_settled(self) -> bool:
-        """Return True once its kernels have stopped and no revoke is under way, whose end would allow a shrink.
-
-        ``stopped`` precedes the revoke if a post was slow but did not wait for a peer after all.
-        """
-        return self.stopped.is_set() and (self._has_waited_for_kernels or not self.handle.revoked)
-
     def _start(self, calls: Sequence[Call], place: Place | None = None) -> PostedOperation:
+        """Queue ``calls`` as one operation, which runs after what the caller's current stream holds now."""
         try:
             event = self._settings.mark_inputs()
         except DeviceError as error:
@@ -172,44 +159,25 @@ class NcclCommunicator(Communicator):
 
         return self._order.post(enqueue, place)
 
-    def _stop(self) -> None:
+    def process_group(self) -> NcclGroup:
+        return NcclGroup(self.spec, self._settings.device, self._calls, self._start)
+
+    def wait_for_launches(self, timeout_s: float) -> bool:
+        while self._order.is_posting and not self._broken.wait(_POLL_S):
+            pass  # Posting never blocks.
         with self._changed:
-            unposted = self._queued
-            self._queued = deque()
-            self._changed.notify_all()
-        self._broken.set()
-        for task in unposted:
-            self._finish(task)
+            return self._changed.wait_for(
+                lambda: self.error is not None or not (self._queued or self._posting), timeout_s
+            )
 
-    def _finish(self, task: _Task) -> None:
-        self._settings.unused_events.extend(task.events)
-        task.calls = ()
-        task.operation.finish(self.error)
-
-    def _run(self, role: Callable[[], None]) -> None:
-        try:
-            self._settings.enter_thread()
-            role()
-        except (DeviceError, torch.AcceleratorError) as error:
-            self._fatal(self._settings.describe(error))
-        except Exception as error:  # Without this thread, operations would never end.
-            logger.exception("a thread of an NCCL communicator failed")
-            self._fatal(f"a thread of this rank's NCCL communicator failed ({error!r})")
-
-    def _fail(self, error: NcclError) -> None:
-        # Only a first use allocates.
-        self.abort(self._settings.memory.explain(str(error)) if self._is_connecting else str(error))
-
-    def _fatal(self, message: str) -> None:
-        self.abort(message)
-        self.spec.end_process(message)
-        with self._changed:  # Reached only in tests, whose end_process returns.
-            self.quiet.set()
-            self._changed.notify_all()
+    def progress(self) -> int:
+        """Return how many operations have succeeded. NCCL does not report progress within an operation."""
+        return self._completed
 
     # --- the launcher ---
 
     def _launch(self) -> None:
+        """Post the queued tasks in order, until the communicator fails."""
         while True:
             with self._changed:
                 self._changed.wait_for(lambda: self.error or self._may_post())
@@ -219,9 +187,10 @@ class NcclCommunicator(Communicator):
                 # A first use waits for this communicator's kernels, so none of them is running here.
                 uses = {call.use for call in task.calls if call.route not in self._connected}
                 self._is_connecting = bool(uses)
-                if uses <= self._uses:
+                needs_room = not uses <= self._uses
+                if not needs_room:
                     self._posting = self._queued.popleft()
-            if not uses <= self._uses:
+            if needs_room:  # The task stays queued meanwhile, so that a failure still ends it at once.
                 self._uses |= uses
                 self._settings.memory.make_room(
                     first_use_limit_s(self.spec.timeout_ms, self.spec.is_test), self._broken.is_set
@@ -237,9 +206,9 @@ class NcclCommunicator(Communicator):
 
     def _may_post(self) -> bool:
         """Return True if the next task can be posted. A route's first use cannot be revoked, so it waits for running kernels."""
-        return bool(self._queued) and (
-            not self._running or all(call.route in self._connected for call in self._queued[0].calls)
-        )
+        if not self._queued:
+            return False
+        return not self._running or all(call.route in self._connected for call in self._queued[0].calls)
 
     def _post(self, task: _Task) -> None:
         """Post a task. Return once its kernel is on the stream or the communicator has failed."""
@@ -269,6 +238,7 @@ class NcclCommunicator(Communicator):
     # --- the waiter ---
 
     def _wait(self) -> None:
+        """Finish the posted tasks in order, until the communicator has failed and none is left."""
         become_helper("results")  # Callbacks of operations run here.
         while True:
             with self._changed:
@@ -297,9 +267,53 @@ class NcclCommunicator(Communicator):
         self.quiet.set()
         self._settings.runtime.destroy_stream(self._stream)
 
+    def _finish(self, task: _Task) -> None:
+        """End the operation of ``task``, as failed if the communicator has failed, and recycle its events."""
+        self._settings.unused_events.extend(task.events)
+        task.calls = ()
+        task.operation.finish(self.error)
+
+    # --- failure, on any thread ---
+
+    def _run(self, role: Callable[[], None]) -> None:
+        """Run one of the three threads. Any exception is fatal."""
+        try:
+            self._settings.enter_thread()
+            role()
+        except (DeviceError, torch.AcceleratorError) as error:
+            self._fatal(self._settings.describe(error))
+        except Exception as error:  # Without this thread, operations would never end.
+            logger.exception("a thread of an NCCL communicator failed")
+            self._fatal(f"a thread of this rank's NCCL communicator failed ({error!r})")
+
+    def _fail(self, error: NcclError) -> None:
+        """Abort the communicator because of an error that the library has reported."""
+        reason = str(error)
+        if self._is_connecting:  # Only a first use allocates, so only that can have run out of memory.
+            reason = self._settings.memory.explain(reason)
+        self.abort(reason)
+
+    def _fatal(self, message: str) -> None:
+        """Abort the communicator and end the process."""
+        self.abort(message)
+        self.spec.end_process(message)
+        with self._changed:  # Reached only in tests, whose end_process returns.
+            self.quiet.set()
+            self._changed.notify_all()
+
+    def _stop(self) -> None:
+        with self._changed:
+            unposted = self._queued
+            self._queued = deque()
+            self._changed.notify_all()
+        self._broken.set()
+        for task in unposted:
+            self._finish(task)
+
     # --- the watcher ---
 
     def _watch(self) -> None:
+        """Look for a failure. After one, stop the kernels, and free the handle unless a build claims it in time."""
         stall_detector = StallDetector(_LOOK_S)
         while not self._broken.wait(_LOOK_S):
             self._check_health(stall_detector)
@@ -307,10 +321,12 @@ class NcclCommunicator(Communicator):
         self._wait_for_kernels()
         # No build claims a link test's communicator, so it waits only for the peers' kernels to stop.
         keep_ms = self._settings.grace_ms if self.spec.is_test else self.spec.timeout_ms
-        if not wait_excluding_pauses(self._claimed.wait, keep_ms / 1000) and self.claim():
+        is_claimed = wait_excluding_pauses(self._claimed.wait, keep_ms / 1000)
+        if not is_claimed and self.claim():
             free(self._settings, [self.handle], after_grace=False)
 
     def _check_health(self, stall_detector: StallDetector) -> None:
+        """Fail the communicator if the library reports an error, or if the oldest operation has timed out."""
         with self._changed:
             oldest = next(iter(self._running), None) or self._posting or next(iter(self._queued), None)
         if oldest is None:
@@ -335,12 +351,13 @@ class NcclCommunicator(Communicator):
                 return
             if handle.revoke():
                 break
-            if waited_s > _POST_S and not reported:
+            waits_for_peer = waited_s > _POST_S
+            if waits_for_peer and not reported:
                 # Operations end only with the abort, which would fault the kernels of peers that have not been notified.
                 self.spec.report_failure(str(self.error))
                 reported = True
             # A call that has failed may have launched a kernel, which the launcher is about to hand over.
-            if waited_s > _POST_S and not self._running and handle.state is not HandleState.FAILED:
+            if waits_for_peer and not self._running and handle.state is not HandleState.FAILED:
                 self.stopped.set()  # The builder aborts it as soon as the peers have stopped too.
             self.quiet.wait(_POLL_S)
         # Only a communicator whose revoke has ended can be shrunk.
@@ -348,6 +365,7 @@ class NcclCommunicator(Communicator):
             handle.confirm(lambda: watch.tick() > grace_s)
 
     def _wait_for_kernels(self) -> None:
+        """Set ``stopped`` once the kernels have ended. If they take too long, abort the handle first."""
         settings = self._settings
         if not self._kernels_end():
             free(settings, [self.handle], after_grace=False)
@@ -366,12 +384,14 @@ class NcclCommunicator(Communicator):
         watch = Stopwatch()
         seen_running_s: dict[_Task, float] = {}
         while not self.quiet.wait(_LOOK_S):
-            if (now_s := watch.tick()) >= settings.abort_timeout_ms / 1000:
+            now_s = watch.tick()
+            if now_s >= settings.abort_timeout_ms / 1000:
                 return False
             running = next((task for task in self._in_library() if task.started), None)
             if running is None or self.handle.aborting:
                 continue
-            if now_s - seen_running_s.setdefault(running, now_s) >= settings.grace_ms / 1000:
+            first_seen_s = seen_running_s.setdefault(running, now_s)
+            if now_s - first_seen_s >= settings.grace_ms / 1000:
                 free(settings, [self.handle], after_grace=False)
         return True
 
@@ -387,8 +407,29 @@ class NcclCommunicator(Communicator):
         self._fatal(f"a kernel on {self._settings.device} still runs {limit_ms} ms after its abort")
 
     def _is_idle(self) -> bool:
+        """Return whether none of its kernels can be running. ``device.memory`` asks before it empties torch's cache."""
         return self.quiet.is_set() or not self._in_library()
 
     def _in_library(self) -> list[_Task]:
+        """Return the tasks that are posted or being posted."""
         with self._changed:
-            return [*self._running, *filter(None, [self._posting])]
+            tasks = list(self._running)
+            if self._posting is not None:
+                tasks.append(self._posting)
+            return tasks
+
+    # --- the next build ---
+
+    def is_settled(self) -> bool:
+        """Return True once its kernels have stopped and no revoke is under way, whose end would allow a shrink.
+
+        ``stopped`` precedes the revoke if a post was slow but did not wait for a peer after all.
+        """
+        return self.stopped.is_set() and (self._has_waited_for_kernels or not self.handle.revoked)
+
+    def claim(self) -> bool:
+        """Return True to the first caller, which must free the handle. An unclaimed failed communicator frees itself."""
+        with self._changed:
+            first = not self._claimed.is_set()
+            self._claimed.set()
+        return first

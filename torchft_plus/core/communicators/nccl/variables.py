@@ -99,7 +99,12 @@ def prepare_environment(features: frozenset[str], environment: MutableMapping[st
     """
     given = _configuration_files(environment) | dict(environment)
     _reject_unsafe(given)
-    needed = RCCL_DEFAULTS if is_rocm() else {} if "revoke" in features else WITHOUT_REVOKE
+    if is_rocm():
+        needed = RCCL_DEFAULTS
+    elif "revoke" in features:
+        needed = {}
+    else:
+        needed = WITHOUT_REVOKE
     # Even a revoke frees the proxy's buffers, unless cuMem is on. That is NCCL's default, but not RCCL's.
     cumem = given.get("NCCL_CUMEM_ENABLE")
     if is_rocm() and cumem not in (None, "0"):

@@ -197,7 +197,8 @@ class TorchNcclCommunicator(Communicator):
     def _post(self, call: Call) -> None:
         try:
             with self._posting:
-                if self.error is None and (work := call(self._group)) is not None:
+                work = call(self._group) if self.error is None else None
+                if work is not None:
                     work.wait()  # This only makes the stream wait.
         except (RuntimeError, TypeError, ValueError) as error:
             reason = str(error).partition("\n")[0]
@@ -240,7 +241,9 @@ class _Collectives:
     def __getattr__(self, name: str) -> Callable[..., OperationWork]:
         def run(*arguments: Any) -> OperationWork:
             first = arguments[0]
-            results: Sequence[Any] = [] if name == "barrier" else [first] if torch.is_tensor(first) else first
+            results: Sequence[Any] = []
+            if name != "barrier":
+                results = [first] if torch.is_tensor(first) else first
             return OperationWork(
                 [self._communicator.start(lambda group: getattr(group, name)(*arguments))], results
             )

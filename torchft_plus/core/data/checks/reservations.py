@@ -41,7 +41,7 @@ class DataReservations:
             self._after_failure(*self._withheld)
 
     def differs(self, virtual_rank: int) -> None:
-        """A batch that was read again is not what it was."""
+        """Report that a batch that was read again is not what it was."""
         self._after_failure(
             f"{self.name} does not repeat the batches of virtual rank {virtual_rank}. Its dataset, sampler or collator has a "
             "random generator or another state of its own, or has no seed, or the script has changed it. If it "
@@ -50,7 +50,7 @@ class DataReservations:
         )
 
     def generators_are_unknown(self, virtual_rank: int) -> None:
-        """The global generators with which a rank would have begun its epoch cannot be worked out."""
+        """Report that the global generators with which a rank would have begun its epoch cannot be worked out."""
         self._after_failure(
             f"{self.name} draws from a global generator that the script has also changed between two epochs, so the "
             f"batches of virtual rank {virtual_rank} may not be repeated. Seed that generator at the start of each epoch",
@@ -58,7 +58,7 @@ class DataReservations:
         )
 
     def cannot_follow(self, attribute: str) -> None:
-        """The script has made a change whose effect on another rank is unknown."""
+        """Report that the script has made a change whose effect on another rank is unknown."""
         self._after_failure(
             f"the script has changed {attribute} of {self.name}, and the value of an absent rank is unknown. Make the "
             "change in a method whose name begins with set_, and derive the rank's values there",
@@ -66,14 +66,14 @@ class DataReservations:
         )
 
     def is_shared(self) -> None:
-        """Two ranks read one stream object."""
+        """Report that two ranks read one stream object."""
         self._after_failure(
             f"two virtual ranks read one object as {self.name}. Create the stream where its loader is built",
             self._may_differ,
         )
 
     def copy_was_changed(self) -> None:
-        """The script has changed another rank's loader, through a variable that building it has rebound."""
+        """Report that the script has changed another rank's loader, through a variable that building it has rebound."""
         self._report(
             f"the script has changed a copy of {self.name} instead of its own. The code that builds the loader also runs "
             "for other ranks, and overwrites the variables that it sets. Make the change through the loader's dataset attribute",
@@ -81,7 +81,7 @@ class DataReservations:
         )
 
     def restarted_after_changes(self, are_restored: bool) -> None:
-        """This process has got the state of an autosave or a donor, whose script had changed the data."""
+        """Report that this process has got the state of an autosave or a donor, whose script had changed the data."""
         effect = (
             "It continues with the values that came with its state. That is right unless the ranks had different ones, or code at "
             "the start of an epoch adds to them"
@@ -94,7 +94,7 @@ class DataReservations:
         )
 
     def read_ahead(self, attribute: str) -> None:
-        """The script has changed a stream whose next batch was read already, unlike in the stock job."""
+        """Report that the script has changed a stream whose next batch was read already, unlike in the stock job."""
         self._report(
             f"the script has changed {attribute} of {self.name} within an epoch. A stream is read one batch ahead to find "
             "its end, so such a change takes effect one batch later than in the stock job",
@@ -104,7 +104,7 @@ class DataReservations:
         )
 
     def groups_differ(self, advice: str) -> None:
-        """The groups have dealt out different readings of one stream."""
+        """Report that the groups have dealt out different readings of one stream."""
         self.is_repeatable = False
         self._report(
             f"the groups have read different batches from {self.name}, so samples may be repeated and left out. {advice}",

@@ -119,7 +119,9 @@ class JobTerms(StepObserver):
         binding = {name: value for name, value in these.items() if name not in self._tolerated}
         if blocker := _difference(binding, those, values):
             return blocker
-        if not self._has_warned and (difference := _difference(these, those, values)):
+        if self._has_warned:
+            return ""
+        if difference := _difference(these, those, values):
             self._has_warned = True
             job_of(self._manager).events.warn(
                 f"{difference}, so the groups' epochs end at different steps",
@@ -128,7 +130,10 @@ class JobTerms(StepObserver):
         return ""
 
     def _check_late_founders(self, offers: list[Terms]) -> None:
-        """A group whose checkpoint has the run's current step fetches nothing, so it must be told the terms."""
+        """Warn about each offer that differs from the run's terms, and note that they must be corrected.
+
+        A group whose checkpoint has the run's current step fetches nothing, so it must be told the terms.
+        """
         for terms in offers:
             if difference := _difference(terms, self._agreed, "{} in that group and {} in the run"):
                 self._must_correct = True

@@ -161,7 +161,8 @@ def attribute(owner: type, name: str, override: Callable[[Identity], object]) ->
 def passed_to_workers(loader: Any) -> Generator[None]:
     """Give this thread's identity to the workers that ``loader`` starts in the block. Forked ones inherit it anyway."""
     with ExitStack() as stack:
-        if (identity := current()) and _spawns_workers(loader):
+        identity = current()
+        if identity and _spawns_workers(loader):
             identity.rank()  # It cannot be seen whether such a worker asks.
             start = functools.partial(_start_worker, identity.variables, loader.worker_init_fn)
             stack.enter_context(replaced(loader, worker_init_fn=start))
@@ -208,7 +209,8 @@ def _of_default_group(name: str, variable: str) -> Override:
 
 
 def _variable(environ: Any, name: str) -> str:
-    if name in _VARIABLES and (identity := current()):
+    identity = current() if name in _VARIABLES else None
+    if identity:
         return identity.variables[name] if name is _LISTED[name] else str(_VARIABLES[name](identity))
     return _stock_variable(environ, name)
 
@@ -234,7 +236,7 @@ def _of_group(name: str) -> str | None:
 
 
 def _is_initialized() -> bool:
-    """A group of one rank may have no process group, where the stock job has one."""
+    """Answer ``is_initialized`` as in the stock job, which may have a process group where a group of one rank has none."""
     identity = current()
     if sys._getframe(1).f_globals.get("__name__") == DataLoader.__module__:  # pyright: ignore[reportPrivateUsage]
         return _stock_is_initialized()  # It would create a process group for a DataPipe.
@@ -242,7 +244,10 @@ def _is_initialized() -> bool:
 
 
 def _barrier(group: Any = None, *args: Any, **kwargs: Any) -> Any:
-    """Only the first group has virtual rank 0, so the others must wait for what that rank prepares."""
+    """Make a barrier of all ranks span the groups.
+
+    Only the first group has virtual rank 0, so the others must wait for what that rank prepares.
+    """
     if current() is None:
         return _stock_barrier(group, *args, **kwargs)
     if group in (None, dist.group.WORLD):

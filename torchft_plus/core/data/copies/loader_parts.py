@@ -82,7 +82,9 @@ def summary(value: Any, depth: int = 2) -> object:
     """Return something small that differs if two ranks have different values. It is None for an empty value."""
     kind: Any = type(value)
     if kind in SCALARS or kind is range:
-        return None if value is None else repr(value[:256] if kind in (str, bytes) else value)
+        if value is None:
+            return None
+        return repr(value[:256] if kind in (str, bytes) else value)
     if kind in (random.Random, np.random.Generator, np.random.RandomState):
         return hash(pickle.dumps(value))
     if kind is torch.Generator:

@@ -70,7 +70,8 @@ class ShallowSnapshot:
         found: list[tuple[ChangeKind, Path, Any]] = []
         for (path, now), before in zip(self._dicts.items(), self._dicts_before, strict=True):
             for key in before | now:
-                if (value := now.get(key, MISSING)) is not before.get(key, MISSING) and key != "_iterator":
+                value = now.get(key, MISSING)
+                if value is not before.get(key, MISSING) and key != "_iterator":
                     found.append((ChangeKind.ASSIGNMENT, (*path, key), value))
         for (path, now), before in zip(self._lists.items(), self._lists_before, strict=True):
             if not _are_same(now, before):

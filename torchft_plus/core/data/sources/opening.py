@@ -72,7 +72,10 @@ class Openings:
             self._manager.events.emit("warning", text=text[:1000])
 
     def _patience_s(self) -> float:
-        """A process that has only just started or returned may lack its files, and the run does not need it."""
+        """Return how long to retry an opening.
+
+        A process that has only just started or returned does not retry: it may lack its files, and the run does not need it.
+        """
         manager = self._manager
         if manager is None or manager.last_outcome is None or not manager.is_participating():
             return 0.0

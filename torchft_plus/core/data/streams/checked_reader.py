@@ -65,6 +65,20 @@ class _Place(NamedTuple):
 _BEGINNING = _Place(0, 0)
 
 
+class _Check(NamedTuple):
+    """The sum of the fingerprints of all batches before ``position``."""
+
+    position: int
+    digest: int
+
+
+class _SharedPositions(NamedTuple):
+    """The positions of the places in the state that a reader shares."""
+
+    reference: int
+    epoch_start: int
+
+
 class CheckedReader:
     """An iterator over (batch, epoch) that can seek.
 
@@ -116,17 +130,23 @@ class CheckedReader:
         self._pristine: Any = None
         """The loader's state before anything was read."""
         self._batches: Iterator[tuple[Any, int]] | None = None
-        self.position = self._digest = self._keep_from = 0
+        self.position = 0
+        """How many batches precede the next one."""
+        self._digest = 0
+        """The sum of the fingerprints of those batches."""
+        self._keep_from = 0
+        """A seek records no checks and, within an epoch, no loader states before this position."""
         self._reference = self._epoch_start = _BEGINNING
         self._first: int | None = None
         """Fingerprint of the very first batch."""
         self._places: list[_Place] = []
         """Places recorded after the reference, in order."""
         self._checks: dict[int, int] = {}
+        """The sums of the fingerprints, by position."""
         self._labels: int | None = None
         self._labels_vary = False
         """Whether integers and text have differed between two batches, so that they can identify samples."""
-        self._shared: tuple[int, int] | None = None
+        self._shared: _SharedPositions | None = None
         """Positions of the reference and of the epoch's start in ``_states``."""
         self._states: dict[str, ReaderState] = {}
         self._match = Match.ALL
@@ -183,7 +203,9 @@ class CheckedReader:
         start = _Place(*saved.get("epoch_start", _BEGINNING))
         if start.position == reference.position:
             reference = start = reference._replace(first=start.first)
-        self._reference, self._epoch_start, self._first = reference, start, saved.get("first")
+        self._reference = reference
+        self._epoch_start = start
+        self._first = saved.get("first")
         if saved.get("check"):
             self._add_check(*saved["check"])
 
@@ -192,15 +214,21 @@ class CheckedReader:
         check = self._settle(position)
         if check is None:
             return self._states
-        now = self._reference.position, self._epoch_start.position
+        now = _SharedPositions(self._reference.position, self._epoch_start.position)
         every = 1 if newest or self._state_every is None else self._state_every
-        if self._shared is None or self._shared[1] != now[1] or not 0 <= now[0] - self._shared[0] < every:
+        last = self._shared
+        is_recent = (
+            last is not None
+            and last.epoch_start == now.epoch_start
+            and 0 <= now.reference - last.reference < every
+        )
+        if not is_recent:
             self._shared = now
-            self._share(self._name, now[0], self.state_dict(position))
+            self._share(self._name, now.reference, self.state_dict(position))
             if self._state_every is None:
                 self._note_every = self._interval_for(self._states.get(self._name))
         shared = self._states.get(self._name + _CHECK)
-        if shared is None or shared.position != check[0]:
+        if shared is None or shared.position != check.position:
             self._share(self._name + _CHECK, *check)
         return self._states
 
@@ -234,7 +262,8 @@ class CheckedReader:
         try:
             if self._name + _CHECK in states:
                 position, text = states[self._name + _CHECK]
-                if not isinstance(digest := from_json(text)[1], int):
+                _, digest = from_json(text)
+                if not isinstance(digest, int):
                     raise StateError("the stored fingerprint is not a number")
                 self._add_check(position, digest)
         except StateError as error:
@@ -247,7 +276,7 @@ class CheckedReader:
             self._places = []
         self._checks = {**self._checks, position: digest}
 
-    def _settle(self, position: int) -> tuple[int, int] | None:
+    def _settle(self, position: int) -> _Check | None:
         """Advance the reference as far as ``position`` allows, and return the last check that is not after it."""
         checks = dict(self._checks)  # A script may save while another thread seeks.
         last = max((at for at in checks if at <= position), default=None)
@@ -255,9 +284,9 @@ class CheckedReader:
             return None
         for place in tuple(self._places):
             lag = self._lag if place.first is None else 1
-            if self._reference.position < place.position <= last - lag or (
-                place.position == self._reference.position == 0 and self._reference.first is None
-            ):
+            is_checked = self._reference.position < place.position <= last - lag
+            is_very_first = place.position == self._reference.position == 0 and self._reference.first is None
+            if is_checked or is_very_first:
                 self._reference = place
                 if place.first is not None:
                     self._epoch_start = place
@@ -267,7 +296,7 @@ class CheckedReader:
         for at in checks:
             if at < last:
                 self._checks.pop(at, None)
-        return last, checks[last]
+        return _Check(last, checks[last])
 
     # --- seeking ---
 
@@ -295,7 +324,7 @@ class CheckedReader:
                     return self._match
                 self._open(nearest)
         self._read_to(position, check, None)
-        return Match.NONE if check is not None and self.position < check[0] else self._match
+        return Match.NONE if check is not None and self.position < check.position else self._match
 
     def plan_seek(self, position: int) -> Callable[[], bool]:
         """Begin a pass unless one is running, and return a function that reads it up to ``position`` on any thread.
@@ -307,24 +336,28 @@ class CheckedReader:
             self._open(nearest)
         return lambda: self._read_to(position, check, MASK)
 
-    def _aim_at(self, position: int) -> tuple[_Place, tuple[int, int] | None]:
+    def _aim_at(self, position: int) -> tuple[_Place, _Check | None]:
         """Return the place from which to read to ``position``, and the check that the batches since must give."""
         if position < self._reference.position:
             self._reference = self._epoch_start = _BEGINNING
             self._places = []
             self._checks = {}
         check = self._settle(position)
-        if check is not None and check[0] <= self._reference.position:
+        if check is not None and check.position <= self._reference.position:
             check = None
         self._keep_from = position - self._lag - self._check_every - self._note_every
         # Without a saved state, the only way to restore the loader is to read through all earlier epochs.
-        return self._reference if self._saver is not None else _BEGINNING, check
+        nearest = self._reference if self._saver is not None else _BEGINNING
+        return nearest, check
 
-    def _search(self, position: int, check: tuple[int, int], bits: int) -> bool:
+    def _search(self, position: int, check: _Check, bits: int) -> bool:
         """Try to reproduce ``check`` from here, then from the start of the epoch, then from the start of the data."""
         start = self._epoch_start
-        earlier = [start] if start is not self._reference and start.state is not None else []
-        earlier += [start._replace(state=None)] if start.position else []
+        earlier: list[_Place] = []
+        if start is not self._reference and start.state is not None:
+            earlier.append(start)
+        if start.position:
+            earlier.append(start._replace(state=None))
         if self._read_to(position, check, bits):
             return True
         for place in (*earlier, _BEGINNING):
@@ -339,7 +372,7 @@ class CheckedReader:
                 return True
         return False
 
-    def _read_to(self, position: int, check: tuple[int, int] | None, bits: int | None) -> bool:
+    def _read_to(self, position: int, check: _Check | None, bits: int | None) -> bool:
         """Read and drop batches up to ``position``, and return whether they are the samples that were trained on.
 
         Stop at the first difference in ``bits`` of the fingerprints. If ``bits`` is None, continue despite differences.
@@ -357,12 +390,12 @@ class CheckedReader:
         while True:
             if self.position == reference.position:
                 self._digest = reference.digest
-            if check is not None and self.position == check[0]:
-                if difference := self._digest ^ check[1]:
+            if check is not None and self.position == check.position:
+                if difference := self._digest ^ check.digest:
                     if difference & (bits or 0):
                         return False
                     same = self._labels_vary and not difference & LABEL_BITS
-                    self._digest = check[1]
+                    self._digest = check.digest
                     self._places = []
                     self._match = Match.LABELS if same else Match.NONE
                     if same:
@@ -370,7 +403,7 @@ class CheckedReader:
                             "%r repeats its labels but not its other values: assuming augmentation",
                             self._name,
                         )
-                self._checks[check[0]] = check[1]
+                self._checks[check.position] = check.digest
             if self.position == position:
                 return same
             first = firsts.get(self.position)
@@ -429,7 +462,8 @@ class CheckedReader:
             self._saver.load_state_dict(copy.deepcopy(self._pristine if place.state is None else place.state))
             if place.state is not None:
                 self._streams.state_loaded()
-        self.position, self._digest = place.position, place.digest
+        self.position = place.position
+        self._digest = place.digest
         self._batches = self._read(place.epoch, mid_epoch=place.state is not None and place.first is None)
         next(self._batches, None)
 
@@ -438,9 +472,8 @@ class CheckedReader:
 
     def _read(self, first_epoch: int, mid_epoch: bool) -> Iterator[tuple[Any, int]]:
         """Yield the batches. An item without meaning comes first, once the pass has begun and the workers are started."""
-        for epoch in (
-            itertools.count(first_epoch) if self._epochs is None else range(first_epoch, self._epochs)
-        ):
+        epochs = itertools.count(first_epoch) if self._epochs is None else range(first_epoch, self._epochs)
+        for epoch in epochs:
             if self._iterate is None and hasattr(self._loader, "set_epoch"):
                 self._loader.set_epoch(epoch)
             began = self.position
@@ -454,6 +487,7 @@ class CheckedReader:
             mid_epoch = False
 
     def _read_pass(self, iterator: Iterator[Any], epoch: int, mid_epoch: bool) -> Iterator[tuple[Any, int]]:
+        """Yield the batches of one epoch, and record their fingerprints, the places and the checks."""
         began = self.position
         while True:
             position = self.position
@@ -473,9 +507,9 @@ class CheckedReader:
             if starts_epoch or state is not None:
                 first = digest if starts_epoch else None
                 self._places.append(_Place(position, epoch, state, self._digest, first))
-            self.position, self._digest = position + 1, (self._digest + digest) & MASK
-            if self.position >= self._keep_from and (
-                self.position % self._check_every == 0 or self.position - began in _EARLY_CHECKS
-            ):
+            self.position = position + 1
+            self._digest = (self._digest + digest) & MASK
+            check_is_due = self.position % self._check_every == 0 or self.position - began in _EARLY_CHECKS
+            if check_is_due and self.position >= self._keep_from:
                 self._checks[self.position] = self._digest
             yield batch, epoch
