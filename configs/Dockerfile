@@ -4,7 +4,8 @@
 # For AMD, start from an image that has a ROCm build of torch (see EXTRA below), such as a tag of rocm/pytorch:
 #   docker build -f configs/Dockerfile -t my-image --build-arg BASE=rocm/pytorch:TAG --build-arg GPU=rocm .
 # The base's torch is never replaced. Only a base without torch gets TORCH, whose default is PyPI's CUDA build.
-ARG BASE=python:3.11-slim
+# The base needs Python 3.13 or 3.14.
+ARG BASE=python:3.14-slim
 FROM ${BASE}
 ARG TORCH=torch==2.16.0
 # "rocm" or "cuda" fails the build if torch is not built for it.

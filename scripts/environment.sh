@@ -7,17 +7,33 @@ unset PYTHONDONTWRITEBYTECODE
 TITAN=$(sed -n 's/^torchtitan==//p' tests/constraints/requirements.txt)
 declare -A TORCH_FOR=([$TITAN]=$(grep '^torch==' tests/constraints/requirements.txt) [0.3.0]=torch==2.14.1 [0.2.2]=torch==2.13.0)
 CONSTRAINTS=${CONSTRAINTS:-$PWD/tests/constraints/default.txt}
-UV_VERSION=0.14.0
+UV_VERSION=0.14.1
+DEFAULT_PYTHON=$(<.python-version) # The newest on which torchtitan can be installed.
+OLDEST_PYTHON=3.13                 # The newest for which Monarch and torchft are built.
+NEWEST_PYTHON=3.15
 
+# version_of PYTHON: print its version without the patch number, or nothing if it does not run.
+version_of() { "$1" -c 'import sys; print(*sys.version_info[:2], sep=".")' 2>/dev/null || true; }
+
+# find_python [VERSION]: print a Python of this version. PYTHON_3_13 names the one for 3.13, and so on.
+# Without a version, print the Python of .venv: the one that PYTHON names, or else one that can install torchtitan.
 find_python() {
-    local candidate
-    for candidate in "${PYTHON:-}" python3.11 python3.12 python3.13 python3; do
-        if [[ -n $candidate ]] && "$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
-            echo "$candidate"
+    local variable=PYTHON versions=("$DEFAULT_PYTHON" "$OLDEST_PYTHON") version candidate
+    if [[ $# -gt 0 ]]; then
+        variable=PYTHON_${1/./_}
+        versions=("$1")
+    fi
+    local candidates=("${versions[@]/#/python}" python3)
+    [[ -z ${!variable:-} ]] || candidates=("${!variable}")
+    for candidate in "${candidates[@]}"; do
+        version=$(version_of "$candidate")
+        if [[ -n $version && " ${versions[*]} " == *" $version "* ]]; then
+            # A version manager's link may be in a closed home, where the tests' ordinary users could not follow it.
+            "$candidate" -c 'import os, sys; print(os.path.realpath(sys.executable))'
             return
         fi
     done
-    echo "Python 3.11 or newer is needed: install it, or name it by PYTHON=..." >&2
+    echo "this command needs Python ${versions[0]}: install it, for example by 'uv python install ${versions[0]}', or name it by $variable=..." >&2
     return 1
 }
 
@@ -36,10 +52,18 @@ require_disk() {
 
 site_packages() { "$1/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))'; }
 
+# keep_or_create FOLDER PYTHON: create an empty environment, unless the folder has one for that version of Python.
+keep_or_create() { [[ $(version_of "$1/bin/python") == "$(version_of "$2")" ]] || new_environment "$1" "$2"; }
+
 # .venv is the only environment with pip, which installs uv there.
 require_uv() {
+    local python
+    # An environment of a supported Python is kept, also if another one would be chosen now.
+    if [[ " $DEFAULT_PYTHON $OLDEST_PYTHON " != *" $(version_of .venv/bin/python) "* || ! -x .venv/bin/pip ]]; then
+        python=$(find_python)
+        "$python" -m venv --clear .venv
+    fi
     [[ $(.venv/bin/uv --version 2>/dev/null) == "uv $UV_VERSION"* ]] && return
-    .venv/bin/python -m pip --version >/dev/null 2>&1 || "$(find_python)" -m venv --clear .venv
     .venv/bin/python -m pip install -qq --no-compile "uv==$UV_VERSION"
 }
 
@@ -51,19 +75,21 @@ install_into() {
     .venv/bin/python scripts/uv_like_pip.py --python "$folder/bin/python" "$@"
 }
 
-# new_environment FOLDER [PYTHON]: create an empty environment.
-new_environment() { "${2:-$(find_python)}" -m venv --clear --without-pip "$1"; }
+# new_environment FOLDER [PYTHON]: create an empty environment, by default for the Python of .venv.
+new_environment() { "${2:-.venv/bin/python}" -m venv --clear --without-pip "$1"; }
 
 # stamp_of FILE...: name the state of the files from which an environment is made.
 stamp_of() { cat "$@" | sha256sum | cut -c1-16; }
 
 # make_environment FOLDER TORCHTITAN_VERSION EXTRA...
 # An environment that is up to date and has these extras is left as it is.
+# ON_PYTHON names a version of Python other than that of .venv.
 make_environment() {
-    local folder=$1 torchtitan=$2 torch=${TORCH_FOR[$2]} stamp extra missing=()
+    local folder=$1 torchtitan=$2 torch=${TORCH_FOR[$2]} python=.venv/bin/python stamp extra missing=()
     shift 2
     require_uv
-    [[ -x $folder/bin/python ]] || new_environment "$folder"
+    [[ -z ${ON_PYTHON:-} ]] || python=$(find_python "$ON_PYTHON")
+    keep_or_create "$folder" "$python"
     stamp=$(stamp_of pyproject.toml "$CONSTRAINTS")-$torchtitan-$torch
     for extra in "$@"; do
         grep -qsx "$stamp $extra" "$folder/.made" || missing+=("$extra")
@@ -78,15 +104,17 @@ make_environment() {
 # torchtitan needs other versions of datasets and huggingface_hub than the training frameworks do.
 make_frameworks() {
     local folder=.venv-frameworks stamp pins=tests/constraints/frameworks.txt torch=${TORCH_FOR[0.2.2]}
-    stamp=$(stamp_of pyproject.toml $pins)-$torch
+    require_uv
+    stamp=$(stamp_of pyproject.toml $pins .venv/pyvenv.cfg)-$torch
     grep -qsxF "$stamp" $folder/.made && return
     echo "installing the training frameworks into $folder"
     new_environment $folder
     install_into $folder -c $pins -e ".[transformers,lightning,trl,torchrl]" "$torch" \
         peft gymnasium deepspeed tensorboard webdataset torchdata pytest pytest-timeout pytest-xdist hypothesis
-    # The tests only read OpenRLHF's source. It needs flash-attn and GPUs to run.
+    # The tests only read OpenRLHF's source. It needs flash-attn and GPUs to run, and its wheels are for Python 3.12 and older.
+    install_into $folder --no-deps -c $pins --python-version 3.12 openrlhf
     # litdata gets only what it imports. It also asks for torchvision, which would slow down every import of transformers.
-    install_into $folder --no-deps -c $pins openrlhf litdata boto3 botocore jmespath s3transfer
+    install_into $folder --no-deps -c $pins litdata boto3 botocore jmespath s3transfer
     # Accelerate imports boto3 in every process if it finds this metadata.
     rm -r "$(site_packages $folder)"/boto3-*.dist-info
     # Otherwise each test worker would compile these at the same time.
@@ -97,7 +125,7 @@ make_frameworks() {
 # The frameworks with the torch of .venv, for which the fake CUDA is built. Both environments must exist.
 join_frameworks_and_cuda() {
     local folder=.venv-frameworks-cuda
-    [[ -x $folder/bin/python ]] || new_environment $folder .venv/bin/python
+    keep_or_create $folder .venv/bin/python
     printf '%s\n' "$PWD" "$(site_packages .venv-frameworks)" "$(site_packages .venv)" >"$(site_packages $folder)/joined.pth"
     # These are parts of torch. It finds its backends, such as NCCL, in its metadata.
     rm -f "$(site_packages $folder)"/torch-*.dist-info

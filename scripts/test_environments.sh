@@ -15,11 +15,10 @@ make_layer() {
     echo "$stamp" >"$folder/.made"
 }
 
-# torchtitan 0.3 needs a torch of its own anyway, so its environment also stands for the newer Pythons.
+# torchtitan 0.3 needs a torch of its own anyway, so its environment also stands for the oldest Python.
 make_other_titans() {
     make_environment .venv-022 0.2.2 titan02 dev
-    [[ -d .venv-030/lib/python3.13 ]] || new_environment .venv-030 "$PYTHON_3_13"
-    make_environment .venv-030 0.3.0 titan03 dev
+    ON_PYTHON=$OLDEST_PYTHON make_environment .venv-030 0.3.0 titan03 dev
     # Their Float8 layers are torchao's.
     install_into .venv-022 -c "$CONSTRAINTS" torchao
     install_into .venv-030 -c "$CONSTRAINTS" torchao
@@ -28,16 +27,22 @@ make_other_titans() {
     echo 'raise ModuleNotFoundError("No module named attn_gym", name="attn_gym")' >"$(site_packages .venv-050)/attn_gym.py"
 }
 
-require_python_3_13() {
-    PYTHON_3_13=${PYTHON_3_13:-python3.13}
-    [[ $("$PYTHON_3_13" --version 2>/dev/null) == "Python 3.13."* ]] && return
-    echo "this run also needs Python 3.13: install it, or name it by PYTHON_3_13=..." >&2
-    return 1
+# The newest Python has no torchtitan, because torchtitan's dependency grain is not built for it.
+make_newest_python() {
+    local folder=.venv-newest torch=${TORCH_FOR[$TITAN]} python stamp
+    python=$(find_python $NEWEST_PYTHON)
+    stamp=$(stamp_of pyproject.toml "$CONSTRAINTS")-$NEWEST_PYTHON-$torch
+    grep -qsxF "$stamp" $folder/.made && return
+    echo "installing torchft-plus and $torch for Python $NEWEST_PYTHON into $folder"
+    new_environment $folder "$python"
+    install_into $folder -c "$CONSTRAINTS" -e . "$torch" torchdata pytest pytest-timeout pytest-xdist hypothesis trustme
+    echo "$stamp" >$folder/.made
 }
 
-# Monarch is kept apart, because it also installs packages named tests and examples.
+# Monarch is kept apart, because it needs the oldest Python, and also installs packages named tests and examples.
 make_monarch() {
-    make_layer .venv-monarch .venv tests/constraints/monarch.txt
+    ON_PYTHON=$OLDEST_PYTHON make_environment .venv-monarch "$TITAN" titan
+    install_into .venv-monarch -c "$CONSTRAINTS" -r tests/constraints/monarch.txt pytest
     # The SLURM cluster's user cannot store bytecode here, and would compile Monarch in each process.
     .venv-monarch/bin/python -m compileall -qq "$(site_packages .venv-monarch)/monarch"
 }
@@ -47,7 +52,7 @@ make_oldest_frameworks() { make_layer .venv-frameworks-oldest .venv-frameworks t
 # SkyPilot needs older versions of some of our dependencies. It installs itself on its nodes with uv.
 make_skypilot() {
     local folder=.venv-skypilot stamp pins=tests/constraints/skypilot.txt
-    stamp=$(stamp_of $pins)
+    stamp=$(stamp_of $pins .venv/pyvenv.cfg)
     grep -qsxF "$stamp" $folder/.made && return
     echo "installing SkyPilot into $folder"
     new_environment $folder
@@ -61,9 +66,9 @@ make_oldest_torches() {
     local version folder
     for version in 2.9.1 2.10.0; do
         folder=.venv-torch-$version
+        keep_or_create $folder .venv-022/bin/python
         [[ -e $folder/.made ]] && continue
         echo "installing torch==$version into $folder"
-        new_environment $folder
         install_into $folder -c "$CONSTRAINTS" torch==$version
         in_front_of $folder .venv-022
         touch $folder/.made

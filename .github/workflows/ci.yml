@@ -23,7 +23,7 @@ jobs:
           fetch-depth: 0 # The compatibility tests run earlier releases.
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: scripts/test
 
   full:
@@ -38,5 +38,5 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: scripts/docs

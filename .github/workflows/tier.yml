@@ -18,7 +18,7 @@ jobs:
     timeout-minutes: 180
     container:
       # .ci/run installs Debian's packages as root. The tests make network namespaces and mount file systems.
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --privileged --init --shm-size 2g
     steps:
       - uses: actions/checkout@v4

@@ -97,7 +97,7 @@ def _passed_by(source: logging.Logger, record: logging.LogRecord) -> logging.Log
         return None
     own = _renamed(record, source.name)
     answer = cast(object, source.filter(own))
-    if isinstance(answer, logging.LogRecord):  # From Python 3.12, a filter may replace the record.
+    if isinstance(answer, logging.LogRecord):  # A filter may replace the record.
         return answer
     return own if answer else None
 

@@ -48,7 +48,7 @@ class Removal:
         """See ``process_end.Ending``."""
         if reason is not None or not exit_report.has_succeeded():
             return
-        # From Python 3.12 on, an exit handler cannot start a thread.
+        # An exit handler cannot start a thread.
         _started[self] = start_reading(self._remove_last)
 
     def _remove_last(self) -> None:

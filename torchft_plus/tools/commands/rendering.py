@@ -420,7 +420,7 @@ def _skypilot_parser() -> Parser:
     )
     parser.add_argument(
         "--setup",
-        help="commands that each node runs first (default: install Python 3.11, torch and the package in this directory)",
+        help="commands that each node runs first (default: install Python 3.14, torch and the package in this directory)",
     )
     parser.add_argument(
         "--port",

@@ -11,12 +11,12 @@ from torchft_plus.core.config import RunFile
 from torchft_plus.tools.render import LAUNCHER_PORT
 
 _ENVIRONMENT = "~/.torchft-plus-venv"
-# The images' own Python may be older than 3.11.
+# The images' own Python may be too old for this package, or too new for torchtitan.
 _VENV = f"""\
 set -e
 exec 9>{_ENVIRONMENT}.lock; flock 9 || true  # Under SLURM, the nodes share their home.
 command -v uv || pip install uv
-uv venv --allow-existing --python 3.11 {_ENVIRONMENT}
+uv venv --allow-existing --python 3.14 {_ENVIRONMENT}
 source {_ENVIRONMENT}/bin/activate
 """
 SETUP = f'{_VENV}uv pip install torch==2.16.0 ".[titan]"\n'

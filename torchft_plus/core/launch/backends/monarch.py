@@ -18,7 +18,8 @@ def make(context: BackendContext) -> Backend:
     """Create the backend for a fixed mesh, by default this machine's, or for a function's jobs. Raises ConfigError."""
     if importlib.util.find_spec("monarch") is None:
         raise ConfigError(
-            'launch.backend is "monarch", which is not installed: pip install "torchft-plus[monarch]".'
+            'launch.backend is "monarch", which is not installed: pip install "torchft-plus[monarch]". '
+            "Monarch 0.7 needs Python 3.13."
         )
     monarch: Any = importlib.import_module("monarch.actor")
     run = context.run
