@@ -19,9 +19,9 @@ import re
 import shutil
 import uuid
 from pathlib import Path, PurePath
-from typing import Any, TypeAlias
+from typing import Any
 
-Place: TypeAlias = str | os.PathLike[str]
+type Place = str | os.PathLike[str]
 
 OWN_FOLDER = ".torchft_plus"
 """The name of our folder within one of the user's."""

@@ -77,7 +77,7 @@ def _reply(
     timeout_s: float,
     context: ssl.SSLContext | None,
     headers: Mapping[str, str] | None,
-) -> Generator[http.client.HTTPResponse, None, None]:
+) -> Generator[http.client.HTTPResponse]:
     """Open a response. A failure to read or decode it within the block raises ApiError too."""
     data = None if body is None else json.dumps(body).encode()
     request = urllib.request.Request(

@@ -10,7 +10,6 @@ import re
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 from google.protobuf.message import DecodeError as DecodeError
 from google.protobuf.message import Message
@@ -59,7 +58,6 @@ MAX_GROUP_WORLD_SIZE = 1_000_000
 MAX_EVENT_BYTES = 256 * 1024
 MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 
-M = TypeVar("M", bound=Message)
 
 _NAME = re.compile(r"[^\x00-\x1f\x7f]+")
 
@@ -399,7 +397,7 @@ def shorten(text: str) -> str:
 # --- parts --------------------------------------------------------------------------------------------------
 
 
-def _parse(kind: Callable[[], M], data: bytes) -> M:
+def _parse[M: Message](kind: Callable[[], M], data: bytes) -> M:
     message = kind()
     try:
         message.ParseFromString(data)

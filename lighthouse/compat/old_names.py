@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import hmac
-from typing import Any, TypeVar
+from typing import Any
 
 from lighthouse.compat.deprecation import MovedModules, add_member, add_method, forward
-
-T = TypeVar("T", bound=type)
 
 MOVED = MovedModules(
     homes={
@@ -32,7 +30,7 @@ def server_attribute(name: str) -> Any:
     return forward("lighthouse.server", "lighthouse.server.threaded")(name)
 
 
-def with_old_security_names(cls: T) -> T:
+def with_old_security_names[T: type](cls: T) -> T:
     """Give ``Security`` its deprecated members. They only compare strings: no server of ours calls them."""
     add_member(
         cls,

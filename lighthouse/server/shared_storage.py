@@ -16,7 +16,6 @@ import threading
 import time
 import uuid
 from collections.abc import Callable
-from typing import TypeVar
 
 from lighthouse.common import wire
 from lighthouse.common.deadlines import service
@@ -31,7 +30,6 @@ from lighthouse.server.storage import StorageError, finished_in, finished_out
 
 logger = logging.getLogger("lighthouse.server.shared_storage")
 
-T = TypeVar("T")
 _WARN_EVERY_S = 30.0
 RECORD_FORMAT = 1
 
@@ -154,7 +152,7 @@ class SharedStorage:
                 "this Lighthouse %s in the store %s, and keeps trying: %s", problem, self._name, error
             )
 
-    def _retrying(self, call: Callable[[], T]) -> T:
+    def _retrying[T](self, call: Callable[[], T]) -> T:
         deadline_s = time.monotonic() + service.STORE.s
         while True:
             try:

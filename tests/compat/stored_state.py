@@ -277,8 +277,7 @@ def pack(archive, write, *arguments):
 def unpack(archive, folder):
     """Extract an archive, and return what its release observed when it continued from it."""
     with tarfile.open(archive) as tar:
-        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4 and later
-        tar.extractall(folder)
+        tar.extractall(folder, filter="data")
     return json.loads((folder / "expected.json").read_text())
 
 

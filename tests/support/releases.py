@@ -64,8 +64,7 @@ def checkout(commit: str) -> Path:
     CACHE.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(dir=CACHE) as scratch:
         with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
-            tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4 and later
-            tar.extractall(Path(scratch, commit))
+            tar.extractall(Path(scratch, commit), filter="data")
         try:
             Path(scratch, commit).rename(folder)
         except OSError:

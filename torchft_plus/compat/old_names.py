@@ -8,7 +8,7 @@ from __future__ import annotations
 import importlib
 import sys
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from lighthouse.common.messages import Head
 from lighthouse.compat.deprecation import (
@@ -20,8 +20,6 @@ from lighthouse.compat.deprecation import (
     warn,
 )
 from torchft_plus.compat.regrouped import home_of
-
-T = TypeVar("T", bound=type)
 
 _HOMES = {
     "batch_options": "config.batch",
@@ -100,7 +98,7 @@ MOVED = MovedModules(
 )
 
 
-def with_old_names(cls: T) -> T:
+def with_old_names[T: type](cls: T) -> T:
     """Class decorator: add the deprecated members and arguments that belong to a class of this name."""
     _ADDERS[cls.__name__](cls)
     return cls

@@ -9,12 +9,12 @@ from __future__ import annotations
 import functools
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
-Positions: TypeAlias = Mapping[str, int]
+type Positions = Mapping[str, int]
 """Those of a Manager, of a checkpoint, or of a step that is yet to be committed."""
-ReaderStates: TypeAlias = Mapping[str, Sequence[Any]]
-RunValues: TypeAlias = Mapping[str, int]
+type ReaderStates = Mapping[str, Sequence[Any]]
+type RunValues = Mapping[str, int]
 """The values of the run's fields, by the name of the field."""
 
 _NOT_DATA = "#"

@@ -7,9 +7,7 @@ import random
 import statistics
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +60,7 @@ def summarize(values: Sequence[float]) -> Summary:
     )
 
 
-def alternate(turns: Sequence[T], run: Callable[[T], Any], rounds: int, seed: int) -> dict[T, list[Any]]:
+def alternate[T](turns: Sequence[T], run: Callable[[T], Any], rounds: int, seed: int) -> dict[T, list[Any]]:
     """Run all turns in each round, shuffled, so that noise affects all equally. The first round is a warm-up."""
     order, chance = list(turns), random.Random(seed)
     series: dict[T, list[Any]] = {turn: [] for turn in turns}

@@ -7,12 +7,10 @@ import sys
 import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from benchmarks.harness.bench import Result, Table
 from lighthouse.history.units import duration
-
-T = TypeVar("T")
 
 
 def progress(*cells: object) -> None:
@@ -20,7 +18,7 @@ def progress(*cells: object) -> None:
     print(*cells, sep="  ", file=sys.stderr, flush=True)
 
 
-def counted(items: Iterable[T], what: str) -> Iterator[T]:
+def counted[T](items: Iterable[T], what: str) -> Iterator[T]:
     """Yield the items, printing the progress and estimated time left before each."""
     todo, began_s = list(items), time.monotonic()
     for done, item in enumerate(todo):

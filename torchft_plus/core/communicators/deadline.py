@@ -10,14 +10,12 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from lighthouse.common.deadlines import collectives
 from torchft_plus.core.loggers import get_logger
 
 logger = get_logger("core.communicators.deadline", former="communicators.deadline")
 
-Result = TypeVar("Result")
 
 _POLL_S = 0.01
 _DESTRUCTORS_S = round(collectives.DESTRUCTORS.s)
@@ -33,7 +31,7 @@ class Cancelled(RuntimeError):
     """The caller no longer wants the result."""
 
 
-class _Call(Generic[Result]):
+class _Call[Result]:
     """One call on a daemon thread, which ends with the call (or the process)."""
 
     def __init__(self, function: Callable[[], Result], discard: Callable[[Result], None] | None) -> None:
@@ -67,7 +65,7 @@ class _Call(Generic[Result]):
             return self._abandoned
 
 
-def call_within(
+def call_within[Result](
     timeout_ms: int,
     function: Callable[[], Result],
     name: str,

@@ -7,11 +7,9 @@ import re
 import types
 from collections.abc import Mapping, Sequence
 from dataclasses import Field, field, fields, is_dataclass
-from typing import Any, Literal, TypeVar, Union, cast, get_args, get_origin
+from typing import Any, Literal, Union, cast, get_args, get_origin
 
 from torchft_plus.core.config import toml_file
-
-T = TypeVar("T")
 
 Override = tuple[str, str, str | None]
 """(section, key, value as text; None for a bare flag)"""
@@ -54,7 +52,7 @@ def documented_key(spec: Field[Any]) -> str:
     return spec.metadata.get("key") or spec.name
 
 
-def load_table(cls: type[T], table: Mapping[str, Any], where: str) -> T:
+def load_table[T](cls: type[T], table: Mapping[str, Any], where: str) -> T:
     """Create the dataclass ``cls`` from a TOML table.
 
     Args:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
@@ -34,11 +34,8 @@ from torchft_plus.pb import peer_pb2 as pb
 
 logger = get_logger("core.data.constant_batch", former="data.constant_batch")
 
-B = TypeVar("B")
-T = TypeVar("T")
 
-
-class ConstantBatch(Generic[B]):
+class ConstantBatch[B]:
     """Compute the micro-batches that the quorum assigns to this group, and average the gradients weighted by tokens.
 
     Use it instead of ``DistributedDataParallel``. Create it before the first step, with the same settings in all
@@ -156,7 +153,7 @@ class ConstantBatch(Generic[B]):
         return self._runner.compute_and_vote(plan, scalars)
 
 
-class _FunctionReader(BatchReader[B]):
+class _FunctionReader[B](BatchReader[B]):
     """Reads with the ``load`` and ``open_shard`` of a ``ConstantBatch``."""
 
     def __init__(
@@ -176,7 +173,7 @@ class _FunctionReader(BatchReader[B]):
 
 
 @dataclass(frozen=True, slots=True)
-class MicroBatch(Generic[B]):
+class MicroBatch[B]:
     """A micro-batch whose forward and backward are due."""
 
     data: B
@@ -189,7 +186,7 @@ class MicroBatch(Generic[B]):
     """Whether another micro-batch will add to the gradients before anything reads them."""
 
 
-class ConstantBatchRunner(Generic[B]):
+class ConstantBatchRunner[B]:
     """Computes the micro-batches that the quorum assigns to this group, and votes. Create it before the first step.
 
     Args:
@@ -284,7 +281,7 @@ class ConstantBatchRunner(Generic[B]):
         self._feed.await_opener(virtual_group)
         return self._read(virtual_group)[0]
 
-    def open_in_step(self, read: Callable[[], T]) -> T:
+    def open_in_step[T](self, read: Callable[[], T]) -> T:
         """See ``BatchFeed.open_in_step``."""
         return self._feed.open_in_step(read)
 
@@ -325,7 +322,7 @@ class ConstantBatchRunner(Generic[B]):
             self.counted.append(batch)
 
 
-class _ConstantStep(StepRunner, Generic[B]):
+class _ConstantStep[B](StepRunner):
     """One step of a ``ConstantBatchRunner``. It counts the tokens of a round's micro-batches at once, in one collective."""
 
     def __init__(

@@ -10,14 +10,12 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
 from torchft_plus.core.device.runtime import Priority, runtime
 
-_T = TypeVar("_T")
-_R = TypeVar("_R")
 _training: list[torch.cuda.Stream] = []
 """The training thread's stream, if this process uses a GPU. Each process is one rank."""
 _side_streams: dict[tuple[torch.device, str], torch.cuda.Stream] = {}
@@ -41,12 +39,12 @@ def become_helper(purpose: str) -> None:
         torch.cuda.set_stream(side_stream(stream.device, purpose))
 
 
-def map_on_helpers(call: Callable[[_T], _R], items: Sequence[_T], threads: int, purpose: str) -> list[_R]:
+def map_on_helpers[T, R](call: Callable[[T], R], items: Sequence[T], threads: int, purpose: str) -> list[R]:
     """Return ``call`` of each item, computed on up to ``threads`` threads, of which the caller is one.
 
     All threads have ended when this returns or raises.
     """
-    left, results, errors = deque(enumerate(items)), dict[int, _R](), list[BaseException]()
+    left, results, errors = deque(enumerate(items)), dict[int, R](), list[BaseException]()
 
     def work(is_helper: bool) -> None:
         try:

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Generic, TypeVar
 
 from lighthouse.common.io_queue import IoQueue
 
-_T = TypeVar("_T")
 
-
-def submit_io(io_queue: IoQueue, work: Callable[[], _T]) -> Future[_T]:
+def submit_io[T](io_queue: IoQueue, work: Callable[[], T]) -> Future[T]:
     """Queue ``work``. The future gets its result or its exception."""
-    future = Future[_T]()
+    future = Future[T]()
 
     def run() -> None:
         try:
@@ -25,17 +22,17 @@ def submit_io(io_queue: IoQueue, work: Callable[[], _T]) -> Future[_T]:
     return future
 
 
-class BackgroundPoller(Generic[_T]):
+class BackgroundPoller[T]:
     """Calls ``look`` on a thread named ``name``, at most every ``every_s``, and never while the last call hangs."""
 
-    def __init__(self, name: str, look: Callable[[], _T | None], every_s: float) -> None:
+    def __init__(self, name: str, look: Callable[[], T | None], every_s: float) -> None:
         self._io_queue = IoQueue(name)
         self._look = look
         self._every_s = every_s
-        self._looking: Future[_T | None] | None = None
+        self._looking: Future[T | None] | None = None
         self._due_s = 0.0
 
-    def poll(self, now_s: float) -> _T | None:
+    def poll(self, now_s: float) -> T | None:
         """Return each call's result once, and otherwise None. Never blocks."""
         if self._looking is None and now_s >= self._due_s:
             self._looking = submit_io(self._io_queue, self._look)

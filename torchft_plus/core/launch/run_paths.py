@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import TypeVar
 
 from lighthouse.common.addresses import IN_FILE
 from torchft_plus.core.config import Launch, RunFile
@@ -13,8 +12,6 @@ from torchft_plus.core.config.paths import Expander
 from torchft_plus.core.config.unused_keys import SET_BY_LAUNCHER
 from torchft_plus.core.config.workers import WorkerPool
 from torchft_plus.core.launch.updates.program import entry_point, takes_code
-
-_Table = TypeVar("_Table", Launch, WorkerPool)
 
 
 def for_host(run: RunFile, environment: Mapping[str, str]) -> RunFile:
@@ -35,7 +32,7 @@ def for_host(run: RunFile, environment: Mapping[str, str]) -> RunFile:
     return replace(run, launch=launch, warnings=(*run.warnings, *paths.warnings))
 
 
-def _expand(table: _Table, paths: Expander, where: str) -> _Table:
+def _expand[Table: (Launch, WorkerPool)](table: Table, paths: Expander, where: str) -> Table:
     """Expand a table's ``env`` and ``command``, and add that ``env`` to the variables of ``paths``."""
     env = {
         name: (paths.search_path if name.endswith("PATH") else paths.if_path)(value, f"{where}.env.{name}")

@@ -26,7 +26,6 @@ import time
 import traceback
 import weakref
 from collections.abc import Callable
-from typing import TypeVar
 
 import torch
 import torch.distributed as dist
@@ -43,8 +42,6 @@ from torchft_plus.core.state.joiner import kept
 from torchft_plus.core.state.model.registry import StateRegistry
 
 logger = get_logger("core.manager.survivor", former="manager.survivor")
-
-T = TypeVar("T")
 
 
 class _Incarnation:
@@ -71,7 +68,7 @@ _old_optimizers: weakref.WeakSet[torch.optim.Optimizer] = weakref.WeakSet()
 _COLLECT_EVERY_S = 0.1
 
 
-def run(program: Callable[[], T]) -> T:
+def run[T](program: Callable[[], T]) -> T:
     """Call ``program``, and call it again whenever another rank of the group has been replaced. Main thread only.
 
     Without ``launch.restart = "rank"`` it is called once.

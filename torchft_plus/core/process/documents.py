@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 import tomllib
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 MAX_NESTING = 32
 MAX_DIGITS = 3_500
@@ -20,7 +20,6 @@ TOML_STRINGS_AND_COMMENTS = re.compile(
     re.DOTALL,
 )
 _LONG_NUMBER = re.compile(rf"(?<!\w)\d\w{{{MAX_DIGITS}}}")
-_Value = TypeVar("_Value")
 
 
 class OverLimit(Exception):
@@ -71,7 +70,9 @@ def check_length(text: str, limits: Limits) -> None:
         raise OverLimit(f"has more than {limits.characters >> 10} KiB of text, which is the limit")
 
 
-def with_bounded_keys(entries: Iterable[tuple[str, _Value]], characters: int) -> Iterator[tuple[str, _Value]]:
+def with_bounded_keys[Value](
+    entries: Iterable[tuple[str, Value]], characters: int
+) -> Iterator[tuple[str, Value]]:
     """Yield the ``entries`` of a flattened document, in which each key repeats the names of all tables around it.
 
     Raises:

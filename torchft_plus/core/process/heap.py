@@ -7,11 +7,9 @@ add most of a second to each restart. Nothing here imports torch.
 from __future__ import annotations
 
 import gc
-from typing import TypeVar, cast
+from typing import cast
 
 from torchft_plus.core.process.object_graph import walk
-
-T = TypeVar("T")
 
 _frozen_classes: set[int] = set()
 """The ids of the classes, including base classes, that had instances when ``freeze`` ran."""
@@ -29,7 +27,7 @@ def freeze() -> None:
     _markers[:] = [[_MARK]]
 
 
-def instances_of(kind: type[T]) -> list[T]:
+def instances_of[T](kind: type[T]) -> list[T]:
     """Return all instances of the Python class ``kind`` in no particular order, including those that ``gc.freeze`` hides."""
     classes: list[type] = list(walk([kind], type.__subclasses__))
     # An instance refers to its class. ``gc.get_objects`` would also return tuples that other threads are still building,

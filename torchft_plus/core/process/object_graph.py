@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-def walk(
+def walk[T](
     roots: Iterable[T],
     children: Callable[[T], Iterable[T]],
     *,

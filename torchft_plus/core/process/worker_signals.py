@@ -24,13 +24,13 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from multiprocessing import popen_fork, resource_tracker
 from multiprocessing.process import BaseProcess
-from typing import Any, TypeAlias
+from typing import Any
 
 from torch.utils.data._utils import signal_handling
 
 _PROTECTED = ("_worker_loop", "_AsyncCheckpointProcess._checkpointing_subprocess")
 """The functions that the workers of torch and torchdata run, and that of ``torch.distributed.checkpoint``'s process."""
-_Flag: TypeAlias = "mmap.mmap | ctypes.Array[ctypes.c_ubyte]"
+type _Flag = mmap.mmap | ctypes.Array[ctypes.c_ubyte]
 """One byte that a rank shares with a child. It is 1 once the rank has terminated that child."""
 _FLAG = "_torchft_plus_terminated"
 """The attribute that holds it: of the ``Popen`` in the rank, and of the ``Process`` in a forked child."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 from collections.abc import Callable, Collection
-from typing import Any, TypeVar
+from typing import Any
 
 from lighthouse.common.messages import Head
 from torchft_plus.core.loggers import get_logger
@@ -15,11 +15,10 @@ from torchft_plus.scripting.checkpoints.folder import RankFolder, outdated
 
 logger = get_logger("scripting.checkpoints.folder_save", former="manager.job.saves.folder_save")
 
-T = TypeVar("T")
 Exchange = Callable[[object], list[Any]]
 
 
-def on_all_ranks(exchange: Exchange, action: Callable[[], T]) -> list[T]:
+def on_all_ranks[T](exchange: Exchange, action: Callable[[], T]) -> list[T]:
     """Run ``action``, and return the JSON results of all ranks. If one gets an ``OSError``, all raise it."""
     result = None
     failure = None

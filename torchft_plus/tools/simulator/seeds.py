@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.manager.protocol.topology import DEFAULT_SHAPE, TreeShape
@@ -14,7 +14,6 @@ from torchft_plus.tools.simulator.faults import PROFILES
 from torchft_plus.tools.simulator.simulation import Report, Simulation
 from torchft_plus.tools.simulator.world import Settings
 
-T = TypeVar("T")
 TRACE_TAIL = 120
 SMALL_DRIFT = 0.0048
 """Two clocks then differ by less than the 1 % that rule L5 adds to the outage limit."""
@@ -33,7 +32,7 @@ def settings_of(seed: int, profile: str | None = None, **changes: Any) -> Settin
     """Return the settings for a seed. ``changes`` override them."""
     random = Random(f"settings {seed}")
 
-    def pick(choices: Sequence[T]) -> T:
+    def pick[T](choices: Sequence[T]) -> T:
         return choices[int(random.random() * len(choices))]
 
     groups = pick((2, 2, 3, 3, 3, 4, 4, 5))

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import IntEnum
-from typing import TypeAlias
 
 from lighthouse.common.reservations import Code, Reservation, warning_fields
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
@@ -21,7 +20,7 @@ from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.manager.training.outcome import StepOutcome, StepPlan
 
-Terms: TypeAlias = dict[str, int]
+type Terms = dict[str, int]
 """Numbers by their description. Only those that two groups both have are compared."""
 _ADVICE = "Give all groups the same data and arguments. Prepare files before the launch, and do not change them during the run"
 

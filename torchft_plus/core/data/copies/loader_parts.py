@@ -7,16 +7,16 @@ import pickle
 import random
 from collections.abc import Container
 from types import FunctionType, MethodType, ModuleType
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
 
 from torchft_plus.core.process.object_graph import instance_dict, walk
 
-Path: TypeAlias = tuple[Any, ...]
+type Path = tuple[Any, ...]
 """Names of attributes, keys and indices."""
-_Place: TypeAlias = tuple[Path, Any]
+type _Place = tuple[Path, Any]
 MISSING: Any = object()
 SCALARS = frozenset({bool, int, float, str, bytes, type(None)})
 OF_SCRIPT = ("dataset", "sampler", "batch_sampler", "collate_fn")

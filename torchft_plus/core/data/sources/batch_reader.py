@@ -5,7 +5,6 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Generator, Mapping
 from contextlib import contextmanager
-from typing import Generic, TypeVar
 
 from torchft_plus.core.data.randomness.seeding import generators_kept, host_states, seed_all, seed_of
 from torchft_plus.core.data.sources.background_opener import BackgroundOpener
@@ -14,11 +13,8 @@ from torchft_plus.core.manager.job.run_record import CONSTANT_BATCH_SEED
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
 
-B = TypeVar("B")
-T = TypeVar("T")
 
-
-class BatchReader(ABC, Generic[B]):
+class BatchReader[B](ABC):
     """Reads this rank's micro-batches of any virtual group. A front end implements this for its kind of data.
 
     A virtual group and a position in its data must give the same micro-batches in every group. All methods but
@@ -59,7 +55,7 @@ class BatchReader(ABC, Generic[B]):
         return True
 
 
-class BatchFeed(Generic[B]):
+class BatchFeed[B]:
     """Calls a ``BatchReader`` for the steps of one rank. It opens data ahead, retries, and seeds the global generators.
 
     Args:
@@ -123,7 +119,7 @@ class BatchFeed(Generic[B]):
         elif self._draws_on_host or self._calls.exact is not None or self._calls.proof is not None:
             self.opener.join()
 
-    def open_in_step(self, read: Callable[[], T]) -> T:
+    def open_in_step[T](self, read: Callable[[], T]) -> T:
         """Call ``read``, which opens further data, until it succeeds. The other groups wait. Call on all ranks."""
         self.opener.join()
         with self._others_waiting():
@@ -184,7 +180,7 @@ class BatchFeed(Generic[B]):
         of_run = job_of(self._manager).record.get(CONSTANT_BATCH_SEED)
         seed_all(seed_of(*parts) if of_run is None else seed_of(*parts, of_run))
 
-    def watch_forward(self, forward: Callable[[], T]) -> T:
+    def watch_forward[T](self, forward: Callable[[], T]) -> T:
         """Call ``forward``, and record for ``await_opener`` whether it draws from the host's generators."""
         self._forwards += 1
         # Comparing the generators takes time, so only forwards 1, 2, 4, 8 and so on are watched.

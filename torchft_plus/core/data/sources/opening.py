@@ -9,7 +9,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from typing import TypeVar
 
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.services import job_of
@@ -19,7 +18,6 @@ from torchft_plus.core.manager.training.outcome import ManagerError
 
 logger = get_logger("core.data.sources.opening", former="data.sources.opening")
 
-T = TypeVar("T")
 _FIRST_PAUSE_S = 0.25
 _MAX_DOUBLINGS = 7
 _MISTAKES = (ManagerError, SettingsError, AssertionError, AttributeError, NotImplementedError, TypeError)
@@ -42,7 +40,7 @@ class Openings:
         manager = self._manager
         return manager.phase("opening the data") if manager is not None and manager.started else nullcontext()
 
-    def retried(self, attempt: Callable[[], T]) -> T:
+    def retried[T](self, attempt: Callable[[], T]) -> T:
         """Call ``attempt`` until it succeeds. It must leave nothing half open when it fails.
 
         Raises:

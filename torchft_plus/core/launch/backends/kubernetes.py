@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import ParamSpec
 
 from lighthouse.common.kubernetes import RUN_VARIABLE
 from lighthouse.common.web_api import ApiError
@@ -43,7 +42,6 @@ from torchft_plus.core.loggers import get_logger
 
 logger = get_logger("core.launch.backends.kubernetes", former="launch.backends.kubernetes")
 
-_Arguments = ParamSpec("_Arguments")
 _TURN_EVERY_S = 1.0
 _TURN_PAUSE_S = 0.05
 """The least time between two turns, in which a burst of changes adds up."""
@@ -171,8 +169,8 @@ class KubernetesBackend(Backend):
         self._wake.set()
         self._thread.join()
 
-    def _locked(self, take: Callable[_Arguments, None]) -> Callable[_Arguments, None]:
-        def call(*arguments: _Arguments.args, **keywords: _Arguments.kwargs) -> None:
+    def _locked[**Arguments](self, take: Callable[Arguments, None]) -> Callable[Arguments, None]:
+        def call(*arguments: Arguments.args, **keywords: Arguments.kwargs) -> None:
             with self._lock:
                 take(*arguments, **keywords)
             self._wake.set()

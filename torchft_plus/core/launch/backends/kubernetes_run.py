@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
-from typing import TypeVar
 
 from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.kubernetes import DIGEST_VARIABLE, KubernetesApi
@@ -30,7 +29,6 @@ from torchft_plus.core.loggers import get_logger
 
 logger = get_logger("core.launch.backends.kubernetes_run")
 
-_Result = TypeVar("_Result")
 _RETRY_PAUSE_S = 2.0
 _LAUNCHER_RETRIES = 100
 _MOST_PASSES = 5
@@ -177,7 +175,7 @@ class KubernetesRun:
         return status.get("failed", 0) + len(status.get("uncountedTerminatedPods", {}).get("failed", ()))
 
 
-def attempt(action: str, call: Callable[[], _Result]) -> _Result | None:
+def attempt[Result](action: str, call: Callable[[], Result]) -> Result | None:
     """Like ``persist``, but log the error and return None."""
     try:
         return persist(call)
@@ -186,7 +184,7 @@ def attempt(action: str, call: Callable[[], _Result]) -> _Result | None:
         return None
 
 
-def persist(call: Callable[[], _Result]) -> _Result:
+def persist[Result](call: Callable[[], Result]) -> Result:
     """Return the result of ``call``, which is repeated for some time while the API server fails. Raises ApiError."""
     deadline_s: float | None = None
     while True:

@@ -6,7 +6,6 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 from urllib.parse import quote
 
 from lighthouse.common.deadlines import launcher as deadlines
@@ -17,7 +16,6 @@ from torchft_plus.core.loggers import get_logger
 
 logger = get_logger("core.launch.backends.kubernetes_watch")
 
-_Item = TypeVar("_Item")
 _PAGE_ITEMS = 500
 _FIRST_BACKOFF_S = 0.5
 _LONGEST_BACKOFF_S = 30.0
@@ -28,18 +26,18 @@ _TRY_WATCH_EVERY_S = 300.0
 
 
 @dataclass(frozen=True, slots=True)
-class Receiver(Generic[_Item]):
+class Receiver[Item]:
     """How a watch passes its objects on. It calls these from its own thread."""
 
-    read: Callable[[Json], _Item]
-    take_all: Callable[[list[_Item]], None]
-    take: Callable[[_Item, bool], None]
+    read: Callable[[Json], Item]
+    take_all: Callable[[list[Item]], None]
+    take: Callable[[Item, bool], None]
     """Takes an object that has changed, and whether it no longer exists."""
 
 
-def list_all(api: KubernetesApi, path: str, read: Callable[[Json], _Item]) -> tuple[list[_Item], str]:
+def list_all[Item](api: KubernetesApi, path: str, read: Callable[[Json], Item]) -> tuple[list[Item], str]:
     """Return the objects at ``path``, which has a query, and the listing's resource version. Raises ApiError."""
-    items: list[_Item] = []
+    items: list[Item] = []
     position = ""
     while True:
         page = api.call("GET", f"{path}&limit={_PAGE_ITEMS}{position}")[1]
@@ -49,7 +47,7 @@ def list_all(api: KubernetesApi, path: str, read: Callable[[Json], _Item]) -> tu
         position = f"&continue={quote(token)}"
 
 
-class Watch(Generic[_Item]):
+class Watch[Item]:
     """Keeps a receiver up to date. If the Role allows no watch, as that of release 0.6.0, it lists at intervals.
 
     Args:
@@ -60,7 +58,7 @@ class Watch(Generic[_Item]):
     """
 
     def __init__(
-        self, api: KubernetesApi, paths: Sequence[str], receiver: Receiver[_Item], closing: threading.Event
+        self, api: KubernetesApi, paths: Sequence[str], receiver: Receiver[Item], closing: threading.Event
     ) -> None:
         self._api = api
         self._paths = paths

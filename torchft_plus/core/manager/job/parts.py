@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 from torchft_plus.core.manager.job.observers import StepObserver
-
-T = TypeVar("T")
 
 
 class RankParts:
@@ -24,10 +22,10 @@ class RankParts:
                 self.observers.append(part)
         self.observers.sort(key=lambda observer: observer.stage)
 
-    def find(self, kind: type[T]) -> T | None:
+    def find[T](self, kind: type[T]) -> T | None:
         """Return the first part of exactly this class, or None."""
         return self._by_class.get(kind)
 
-    def get(self, kind: type[T]) -> T:
+    def get[T](self, kind: type[T]) -> T:
         """Like ``find``, for a part that every such Manager has."""
         return self._by_class[kind]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 from lighthouse.common.messages import Head
 from torchft_plus.compat.record_encoding import NOTE_PREFIX, is_offer
@@ -17,8 +16,6 @@ LOSS_WEIGHT = NOTE_PREFIX + "loss weight"
 """The quotient of these two scalars is the job's mean loss, whichever groups have computed the batches."""
 MAX_BASES = 2
 """The most snapshots kept for joiners at once. Each costs memory once the donor has moved past it."""
-
-_Value = TypeVar("_Value")
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +75,7 @@ def from_head(head: Head) -> pb.PeerHead:
     return pb.PeerHead(step=head.step, quorum_id=head.quorum_id, digest=head.digest)
 
 
-def to_dict(entries: Mapping[str, _Value]) -> dict[str, _Value]:
+def to_dict[Value](entries: Mapping[str, Value]) -> dict[str, Value]:
     """Copy a protobuf map. ``dict(entries)`` is slower, because it iterates over the keys in Python."""
     return {name: entries[name] for name in entries}
 

@@ -497,9 +497,8 @@ class RankCore:
 
 def done(attempt: pb.Attempt, failure: str | None, peer_rank: int | None = None) -> pb.RankFrame:
     """Build the report that an attempt's operations have ended. A ``failure`` may blame ``peer_rank``."""
-    if failure is None:
-        text = ""
-    else:
+    text = ""
+    if failure is not None:
         # On the wire an empty text means success, so a failure without a message needs one.
         text = failure or "failed"
     return pb.RankFrame(

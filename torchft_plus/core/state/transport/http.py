@@ -21,7 +21,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
 from lighthouse.common.deadlines import state as deadlines
@@ -38,7 +38,6 @@ _TICK_S = 0.1
 _LOW_WATER_BYTES = 1 << 20
 _TLS_BATCH_BYTES = 128 << 10
 _LINGER_READS = 16
-_T = TypeVar("_T")
 _REASONS = {
     200: "OK",
     206: "Partial Content",
@@ -469,7 +468,7 @@ class Stream:
         self.socket.close()
 
 
-def _patiently(call: Callable[[], _T], pace: _Pace) -> _T:
+def _patiently[T](call: Callable[[], T], pace: _Pace) -> T:
     """Return the result of ``call``, retrying after each tick until ``pace`` times out. Raises OSError."""
     while True:
         try:

@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 from torch import nn
@@ -57,7 +57,6 @@ from torchft_plus.scripting.watch.stock_size import stock_groups
 
 logger = get_logger("scripting.integrations.common.job", former="integrations.common.job")
 
-T = TypeVar("T")
 _STOP = "stop"
 _DECISIONS = "decisions"
 INTERRUPTED = "interrupted_evaluation"
@@ -449,7 +448,7 @@ class Job:
         assert isinstance(self.loader, FrameworkLoader)
         return self._drawn(cast("Iterator[FrameworkStep]", self.loader.steps(stop)))
 
-    def _drawn(self, source: Iterator[T]) -> Iterator[T]:
+    def _drawn[T](self, source: Iterator[T]) -> Iterator[T]:
         while True:
             self._prepare_step()
             try:

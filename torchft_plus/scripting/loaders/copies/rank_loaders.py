@@ -6,7 +6,7 @@ import copy
 import sys
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
@@ -26,7 +26,6 @@ from torchft_plus.scripting.watch.loader_variables import watch_variables
 
 logger = get_logger("scripting.loaders.copies.rank_loaders", former="data.copies.rank_loaders")
 
-T = TypeVar("T")
 LoaderFunction = Callable[[int, int], Any]
 """Returns the loader that rank ``rank`` of a DDP job of ``world_size`` ranks would build."""
 EPOCH = 1 << 32
@@ -95,7 +94,7 @@ class Builder:
         """Return whether the loader of any virtual rank has asked for its rank."""
         return any(identity.rank_is_read for identity in self._identities.values())
 
-    def with_files(self, rank: int, ranks: int, build: Callable[[], T]) -> T:
+    def with_files[T](self, rank: int, ranks: int, build: Callable[[], T]) -> T:
         """Return this process's first ``build()``, which runs as virtual rank ``rank``.
 
         A script may rely on each group's rank 0 to prepare the group's own disk. So if a file is missing, ``build`` runs

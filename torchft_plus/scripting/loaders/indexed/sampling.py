@@ -6,13 +6,11 @@ import itertools
 from array import array
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
 from torchft_plus.core.data.randomness.seeding import generator_states, generators_kept, restore_generators
-
-T = TypeVar("T")
 
 _CHUNK = 4096
 _WRAPPERS = ("torch.BatchSampler", "accelerate.BatchSamplerShard")
@@ -26,7 +24,7 @@ _BY_GENERATOR = (
 )
 
 
-def lazily(drawn: Iterator[T], generator: object = None) -> Iterator[T]:
+def lazily[T](drawn: Iterator[T], generator: object = None) -> Iterator[T]:
     """Return the items of ``drawn`` as they would be if all were drawn now. Only the first ones are.
 
     Drawing the later ones leaves the global generators alone, and also ``generator``, if that is one of torch's.
@@ -36,12 +34,12 @@ def lazily(drawn: Iterator[T], generator: object = None) -> Iterator[T]:
     return itertools.chain(first, _later(drawn, own, generator_states(*own), _CHUNK))
 
 
-def one_by_one(drawn: Iterator[T]) -> Iterator[T]:
+def one_by_one[T](drawn: Iterator[T]) -> Iterator[T]:
     """Like ``lazily``, but nothing is drawn before it is needed, so that the script can change the sampler meanwhile."""
     return _later(drawn, [], generator_states(), 1)
 
 
-def _later(
+def _later[T](
     drawn: Iterator[T], own: list[torch.Generator], states: tuple[Any, ...], count: int
 ) -> Iterator[T]:
     while True:

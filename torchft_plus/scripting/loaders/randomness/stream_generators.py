@@ -10,14 +10,14 @@ import random
 from array import array
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
 
 from torchft_plus.core.data.randomness.seeding import host_states
 
-States: TypeAlias = dict[str, Any]
+type States = dict[str, Any]
 """States by the name of their generator, in a form that ``==`` compares."""
 
 

@@ -10,7 +10,7 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 
 
-class CheckpointTransport(ABC, Generic[T]):
+class CheckpointTransport(ABC, Generic[T]):  # noqa: UP046 - This module offers T.
     """Send and receive a state dict. For scripts that transfer state themselves; a Manager does not use it."""
 
     @abstractmethod

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -23,7 +23,6 @@ from torchft_plus.scripting.torchft_api.process_group.wrappers import ProcessGro
 
 logger = get_logger("scripting.torchft_api.process_group.choice", former="torchft_api.process_group.choice")
 
-T = TypeVar("T")
 _NATIVE = {"gloo": "torch_gloo", "nccl2": "torch_nccl"}
 """Our backend for each prefix of torch's reconfigure handles."""
 
@@ -141,7 +140,7 @@ def _needs_gpu(name: str) -> bool:
     return name in BACKENDS and BACKENDS[name].needs_gpu
 
 
-def _checked(call: Callable[[], T]) -> T:
+def _checked[T](call: Callable[[], T]) -> T:
     try:
         return call()
     except ValueError as error:

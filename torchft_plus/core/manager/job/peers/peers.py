@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import TypeVar
 
 from lighthouse.core.barrier_service import BarrierAction
 from lighthouse.core.shared_work import Work
@@ -16,8 +15,6 @@ from torchft_plus.core.manager.job.peers.shared_work import Parts
 from torchft_plus.core.manager.job.peers.writer_role import WriterRole
 from torchft_plus.core.manager.job.status import RankStatus
 from torchft_plus.core.manager.settings import Settings
-
-R = TypeVar("R", float, str)
 
 
 class Peers:
@@ -79,7 +76,7 @@ class Peers:
         outcome = status.last_outcome
         return outcome.contributors if outcome is not None and is_between_steps else 1
 
-    def share_work(
+    def share_work[R: (float, str)](
         self,
         name: str,
         parts: int,

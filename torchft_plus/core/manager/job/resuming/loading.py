@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_status
 from lighthouse.common.formats import FormatError
@@ -17,8 +17,6 @@ from torchft_plus.core.manager.start import identity
 from torchft_plus.core.state.errors import StateError
 
 logger = get_logger("core.manager.job.resuming.loading", former="manager.job.resuming.loading")
-
-T = TypeVar("T")
 
 
 class CheckpointMismatch(StateError):
@@ -62,7 +60,7 @@ def recognizing_mismatch(checkpoint: object) -> Generator[None]:
         ) from error
 
 
-def newest_usable(
+def newest_usable[T](
     candidates: Iterable[T],
     load: Callable[[T], object],
     warn: Callable[[str], None],

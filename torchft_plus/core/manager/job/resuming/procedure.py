@@ -6,7 +6,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
@@ -18,12 +18,11 @@ from torchft_plus.core.manager.training.outcome import ManagerError
 
 logger = get_logger("core.manager.job.resuming.procedure", former="manager.job.autosaves.autosave")
 
-T = TypeVar("T")
 _STORAGE = "the storage of the checkpoints"
 
 
 @dataclass(frozen=True, slots=True)
-class Format(Generic[T]):
+class Format[T]:
     """The checkpoints of one load, in a front end's format.
 
     Attributes:
@@ -55,7 +54,7 @@ class FromPeers(Enum):
     """The load has failed."""
 
 
-def resume(run_checkpoints: RunCheckpoints, checkpoints: Format[T]) -> T | FromPeers:
+def resume[T](run_checkpoints: RunCheckpoints, checkpoints: Format[T]) -> T | FromPeers:
     """Return the result of ``checkpoints.load``, or raise its error unless peers hold the state. Call on all ranks."""
     group = run_checkpoints.group
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import contextmanager
-from typing import TypeVar
 
 from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.loggers import get_logger
@@ -19,8 +18,6 @@ from torchft_plus.core.manager.job.status import RankStatus
 from torchft_plus.core.manager.settings import Settings
 
 logger = get_logger("core.manager.job.services", former="manager.job.services")
-
-T = TypeVar("T")
 
 
 class Resuming:
@@ -69,7 +66,7 @@ class Resuming:
         self.expected_positions: Mapping[str, int] = {}
         """The data positions of an autosave that is loaded only when the first step begins."""
 
-    def newest_usable(
+    def newest_usable[T](
         self, candidates: Iterable[T], load: Callable[[T], object], describe: Callable[[T], str] = str
     ) -> T | None:
         """Load the first usable candidate, and wait for the groups that are still loading. Call on all ranks.

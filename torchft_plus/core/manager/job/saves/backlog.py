@@ -13,16 +13,15 @@ from collections.abc import Callable
 from concurrent import futures
 from concurrent.futures import Future
 from statistics import median_low
-from typing import Any, TypeVar
+from typing import Any
 
 from lighthouse.common.deadlines import storage as deadlines
 
-T = TypeVar("T")
 _SLICE_S = 0.1
 _KEPT_DURATIONS = 5
 
 
-def start_reading(read: Callable[[], T]) -> Future[T]:
+def start_reading[T](read: Callable[[], T]) -> Future[T]:
     """Run ``read`` on a thread that the process does not wait for when it exits."""
     future = Future[T]()
 
