@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from cluster import Cluster, MakeCluster, finish, started
-from test_constant_batch import SHARDS, assert_as_without_failures, bring_in
+from test_constant_batch import MICROBATCHES, assert_as_without_failures, bring_in
 from test_diloco import assert_no_inner_step_lost
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
@@ -64,7 +64,7 @@ def test_a_replay_that_cannot_be_digested_is_dropped(make_cluster: MakeCluster) 
 
 
 def test_a_constant_batch_with_a_wrong_replay_matches_plain_torch(make_cluster: MakeCluster) -> None:
-    options = {"shards": SHARDS, "noisy": 0, "options": '{"audit_every": 1}', "replay": "wrong"}
+    options = {"shards": MICROBATCHES, "noisy": 0, "options": '{"audit_every": 1}', "replay": "wrong"}
     cluster = make_cluster(expected=2, **around("constant_trainer.py"), **options)
     bring_in(cluster, "ab")
     bring_back(cluster, "b", must_replay=1)

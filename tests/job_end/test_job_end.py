@@ -221,7 +221,7 @@ NO_GRACE = "all get the grace period"
 BUGS = {
     "waits for a restarted writer that is behind": Bug(
         barrier_service,
-        "_training",
+        "_training_steps",
         " and peer.position.progress.step >= head.step",
         "",
         IN_VAIN,
@@ -230,7 +230,7 @@ BUGS = {
     ),
     "waits for a restarted writer that has joined after the last step": Bug(
         barrier_service,
-        "_training",
+        "_training_steps",
         "and peer.process not in joiners",
         "",
         IN_VAIN,

@@ -270,7 +270,7 @@ class _Module:
                 yield name.value if isinstance(name, ast.Constant) else self.function_around(call)
             elif function in ("replaced", "_replace_methods"):
                 yield from (keyword.arg or self.function_around(call) for keyword in call.keywords)
-            elif function in ("setattr", "Answer") and len(call.args) == 3:
+            elif function in ("setattr", "Override") and len(call.args) == 3:
                 owner, name, value = call.args
                 if not isinstance(name, ast.Constant):
                     yield self.function_around(call)

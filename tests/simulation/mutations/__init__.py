@@ -1,7 +1,6 @@
 """Planted bugs, each of which removes one rule from the code. The simulator must detect all of them."""
 
 from mutations import (
-    in_carriers,
     in_hangs,
     in_lighthouse,
     in_link_tests,
@@ -9,13 +8,13 @@ from mutations import (
     in_shards,
     in_shell,
     in_step_core,
+    in_transport_choice,
 )
 from mutations.registry import MUTATIONS, Mutation
 
 __all__ = [
     "MUTATIONS",
     "Mutation",
-    "in_carriers",
     "in_hangs",
     "in_lighthouse",
     "in_link_tests",
@@ -23,4 +22,5 @@ __all__ = [
     "in_shards",
     "in_shell",
     "in_step_core",
+    "in_transport_choice",
 ]

@@ -452,7 +452,7 @@ SCOPED_PATCHES = (
             ),
         ),
         checked_by=(Feature.TRAINER, Feature.ACCELERATE),
-        marks="_answers()",
+        marks="_overrides()",
     ),
     Entry(
         "In the same blocks, Trainer's arguments have the virtual rank.",

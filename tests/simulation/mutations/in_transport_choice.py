@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-import test_carriers
+import test_transport_choice
 
 from mutations.registry import mutation
 from torchft_plus.core.manager.protocol.membership import Membership
@@ -12,11 +12,11 @@ from torchft_plus.core.manager.training.communicator_transport import Communicat
 
 
 def _a_join(m: pytest.MonkeyPatch) -> None:
-    test_carriers.test_the_setting_forces_the_communicator({})
+    test_transport_choice.test_the_setting_forces_the_communicator({})
 
 
 def _a_donor_dies(m: pytest.MonkeyPatch) -> None:
-    test_carriers.test_a_fault_within_the_transfer_costs_the_others_one_quorum(1, "death")
+    test_transport_choice.test_a_fault_within_the_transfer_costs_the_others_one_quorum(1, "death")
 
 
 @mutation("M32: no reduction before the transfer has ended", schedule=_a_join)
@@ -36,7 +36,7 @@ def receiver_continues_in_a_new_quorum(m: pytest.MonkeyPatch) -> None:
 
 @mutation(
     "M32: the same members do not try the communicator twice",
-    schedule=test_carriers.test_a_failure_that_no_death_explains_is_followed_by_a_download,
+    schedule=test_transport_choice.test_a_failure_that_no_death_explains_is_followed_by_a_download,
 )
 def failed_transfer_is_repeated(m: pytest.MonkeyPatch) -> None:
     m.setattr(Membership, "_may_try_communicator", lambda self: True)
