@@ -142,10 +142,8 @@ class Session:
         """
         self._trains = trains
         self._place = GroupPlace(dist.get_rank(), dist.get_world_size(), pipeline_degree)
-        reduces_over_gloo = (
-            self.virtual_group.size > 1 and self.plugin.fault_tolerance.process_group == "gloo"
-        )
-        if device.type != "cpu" and reduces_over_gloo:
+        reduces_between_gpus = device.type != "cpu" and self.virtual_group.size > 1
+        if reduces_between_gpus and self.plugin.fault_tolerance.process_group == "gloo":
             logger.warning("%s", GLOO_BETWEEN_GPUS)
         standby.wait_before_building()
         self.relies_on_peers = standby.was_one() or (
