@@ -143,7 +143,7 @@ def members(cls):
     """Return the call form of each public member that our code gives ``cls``; "" for an attribute."""
     names = set()
     for base in filter(is_ours, cls.__mro__):
-        names |= {*vars(base), *vars(base).get("__annotations__", ())}
+        names |= {*vars(base), *inspect.get_annotations(base)}
         with contextlib.suppress(KeyError, OSError, TypeError):
             names |= set(
                 re.findall(r"\bself\.(\w+)(?::[^=\n]+)? = ", inspect.getsource(vars(base)["__init__"]))

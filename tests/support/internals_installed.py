@@ -53,7 +53,7 @@ def renamed(owner, name):
                 value = vars(base)[name]
                 delattr(base, name)
                 undo.callback(setattr, base, name, value)
-            if isinstance(fields := vars(base).get("__annotations__"), dict) and name in fields:
+            if isinstance(fields := getattr(base, "__annotations__", None), dict) and name in fields:
                 undo.enter_context(mock.patch.dict(fields))
                 del fields[name]
             for function in lookup._methods(base) if path else ():

@@ -63,7 +63,16 @@ def _attribute(owner: Any, name: str) -> Any:
 
 
 def _fields(owner: Any) -> set[str]:
-    return {name for base in getattr(owner, "__mro__", ()) for name in inspect.get_annotations(base)}
+    return {name for base in getattr(owner, "__mro__", ()) for name in _annotations(base)}
+
+
+def _annotations(kind: type) -> dict[str, Any]:
+    if sys.version_info < (3, 14):
+        return inspect.get_annotations(kind)
+    import annotationlib
+
+    # An annotation is evaluated when it is read, and may name a type that was imported only for type checkers.
+    return annotationlib.get_annotations(kind, format=annotationlib.Format.FORWARDREF)
 
 
 def _lacking_parameters(function: Any, wanted: list[str]) -> list[str]:
