@@ -56,7 +56,10 @@ def status_of(process):
 
 def test_only_its_rank_ends_a_worker():
     worker_signals.leave_to_parent((signal.SIGTERM, signal.SIGUSR1))
-    batches = iter(DataLoader(Signalled(), None, num_workers=1, persistent_workers=True))
+    loader = DataLoader(
+        Signalled(), None, num_workers=1, persistent_workers=True, multiprocessing_context="fork"
+    )
+    batches = iter(loader)
     assert list(batches) == [-signal.SIGTERM]
     (worker,) = batches._workers
     worker.terminate()
@@ -68,7 +71,10 @@ def test_a_worker_ends_although_its_ranks_signal_is_merged_with_another(is_wrapp
     worker_signals.leave_to_parent((signal.SIGTERM, signal.SIGUSR1))
     if is_wrapped:
         monkeypatch.setattr(torchs_worker, "_worker_loop", functools.partial(torchs_worker._worker_loop))
-    batches = iter(DataLoader(range(4), None, num_workers=2, persistent_workers=True))
+    loader = DataLoader(
+        range(4), None, num_workers=2, persistent_workers=True, multiprocessing_context="fork"
+    )
+    batches = iter(loader)
     assert list(batches) == [0, 1, 2, 3]
     ended, spared = batches._workers
     with pending_sigterm(ended), pending_sigterm(spared):
@@ -110,7 +116,7 @@ def signal_the_whole_job(method):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", ["spawn", pytest.param("forkserver", marks=pytest.mark.long)])
+@pytest.mark.parametrize("method", ["spawn", "forkserver"])
 def test_workers_that_are_not_forked_outlive_a_signal_to_all_processes(method):
     subprocess.run([sys.executable, __file__, method], start_new_session=True, check=True, timeout=200)
 

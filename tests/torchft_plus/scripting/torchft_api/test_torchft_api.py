@@ -184,7 +184,7 @@ if __name__ == "__main__":
     ("words", "methods"),
     [
         (["script.py"], ["fork", "spawn"]),
-        pytest.param(["-m", "folder.script"], ["forkserver"], marks=pytest.mark.long),
+        (["-m", "folder.script"], ["forkserver"]),
     ],
 )
 def test_processes_that_a_script_starts_have_the_alias(
