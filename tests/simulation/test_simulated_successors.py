@@ -12,6 +12,7 @@ from torchft_plus.core.manager.protocol.rank_core import RankCore
 from torchft_plus.core.manager.protocol.succession import Succession
 from torchft_plus.core.manager.protocol.topology import TreeShape
 from torchft_plus.pb import peer_pb2 as pb
+from torchft_plus.tools.simulator.script import Script
 from torchft_plus.tools.simulator.world import Violation
 
 MODES: dict[str, dict[str, Any]] = {
@@ -40,7 +41,10 @@ def play(run: Scripted, steps: int = 25) -> None:
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_every_step_has_all_groups(mode: str) -> None:
+def test_every_step_has_all_groups(mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    # A script that gives up a wait reads an unfinished result, which skips the step with or without a successor.
+    wait = Script._wait
+    monkeypatch.setattr(Script, "_wait", lambda script, index, limit_ms: wait(script, index, 0))
     run = migrating(**MODES[mode])
     play(run)
     assert run.world.hits["a successor takes over"] == 1 and len(run.events("left")) == 1
