@@ -7,7 +7,7 @@ Start with these modules:
 
     rank_core       one rank's half of a step, on the training thread
     step_core       the leader's half: it takes events, and returns ``effects`` for the control thread to carry out
-    voting          control block, vote and commit. ``Voting._commit`` explains why a step cannot commit twice
+    voting          control block, vote and commit. Its docstring explains why a step cannot commit twice
     membership      adopting and fencing quorums
     replica         the head and the open vote, which outlast a quorum
     control_blocks  what all members conclude from a step's blocks

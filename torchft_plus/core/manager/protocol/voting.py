@@ -4,10 +4,26 @@
 
 1. ``_send_block``: all ranks have posted their gradients, so the group sends its control block.
 2. ``_vote``: all blocks have arrived and all ranks' reductions have succeeded, so the group sends its yes.
-3. ``_finish``: every member has voted yes, so the group commits. ``_commit`` explains why that happens only once.
+3. ``_finish``: every member has voted yes, so the group commits.
 
 Instead of voting, ``_vote`` may repeat the step in a new *round* of the same quorum. If the quorum ends first,
 ``move_to`` resolves the step by the base of the next one.
+
+A step cannot commit twice (P2):
+
+- In one group. Every commit happens in ``_commit``, and needs the open vote, which is always for the step after the head.
+  ``Replica.advance`` moves the head and clears that vote. ``receive`` files messages by step and round, and
+  ``StepCore.peer_frame`` drops those of other quorums, so a late yes counts for no later attempt.
+- In one quorum. ``Voting.advance`` commits only with the yes of every member in the same round. It calls ``_vote``, which
+  alone begins further rounds, only until the group has voted. So all members commit the same sums.
+- Across quorums. ``_send_yes`` records the vote before the yes leaves, and ``Membership.position`` reports it with the
+  head. The Lighthouse counts a member's request only after ``Membership.fence``, from which on ``StepCore._advance``
+  lets it neither vote nor commit under that quorum (rules M4, L3). If any member has committed, all have voted, so each
+  request shows the commit or the vote. The Lighthouse's ``choose_base`` then makes the step the base (rule L4), and
+  ``move_to`` commits the open vote instead of reducing the step again. The step is repeated only if a request shows
+  neither, which proves that no member has committed it.
+
+The one exception is a total loss, after which the run returns to an older head and says so (rule L5).
 
 A result that all survivors of a dead quorum hold is not used without a vote. The dead group's control block is missing,
 so its samples would count twice (P10).
@@ -454,20 +470,8 @@ class Voting:
     def _commit(self, open_vote: OpenVote) -> None:
         """Advance the head, tell the ranks to apply the step, and begin the next one (rule M3).
 
-        Every commit happens here. ``_finish`` calls this when all members have voted yes, and ``move_to`` when the
-        next quorum's base is the step that this group has voted for. A step cannot commit twice (P2):
-
-        - In this group, a commit uses up the open vote, which is always for the step after the head. Messages are
-          filed by step and round, so a late yes counts for no later attempt.
-        - In this quorum, a commit needs the yes of every member in the same round. A member that has voted begins
-          no further round of that step, so all commit the same sums.
-        - In the next quorum, the step is not reduced again if any member may have committed it. The Lighthouse takes
-          the base from the requests of members that have fenced, and so vote no more (rules M4, L3). Each request has
-          the member's head and open vote, which ``_send_yes`` records before the yes leaves. If a member has
-          committed, all have voted, so every request shows the step, and it becomes the base (rule L4). If one
-          request shows neither the commit nor the vote, a yes is missing for good, and only then is the step repeated.
-
-        The one exception is a total loss, after which the run returns to an older head and says so (rule L5).
+        ``_finish`` calls this when all members have voted yes, and ``move_to`` when the next quorum's base is the step
+        that this group has voted for. The module's docstring explains why a step cannot commit twice.
         """
         vote = open_vote.vote
         summary = open_vote.summary
