@@ -182,7 +182,8 @@ class BarrierService:
         self._released: dict[Process, int] = {}
         # The earliest time for ``_release_late_groups``. It visits all groups, so it does not follow every report.
         self._next_release_ms = 0
-        # Whether a process of the group of index 0 has reported before its first step, or has exited.
+        # Whether a process of the group of index 0 has reported before its first step, or has exited. A report with
+        # ``WRITER_SEEN`` restores it after a restart of the Lighthouse.
         self._writer_has_started = False
         # The processes that were connected when the launcher last said that it does not start that group again.
         self._without_writer: set[Process] = set()

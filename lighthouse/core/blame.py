@@ -51,7 +51,7 @@ class Blame:
         self._fruitless: deque[frozenset[tuple[Process, bool]]] = deque(maxlen=2)
         # The members of the last failed quorums that had a fault and no joiner. These need not be consecutive.
         self._holders_failed: deque[frozenset[Process]] = deque(maxlen=2)
-        # The failed links of the groups that were evicted since the last commit.
+        # The failed links of the evicted groups. A commit clears it, and ``readmit`` removes one group's links.
         self._evicted_links: set[frozenset[str]] = set()
         # The last delay of each group that has been evicted and has not committed since. The next one is twice as
         # long.

@@ -1,6 +1,6 @@
 """The step core: every decision of a replica group's leader, without I/O, clock or threads.
 
-It follows rules M1-M32 of docs/protocol.md. Its methods are events, and each returns the effects to carry out, in order.
+It follows rules M1-M32 of docs/protocol.md. Most of its methods are events, which return the effects to carry out, in order.
 ``now_ms`` is monotonic time. The state has five parts, each of which uses only those listed below it:
 
     StallWatch     the learned limit, and whether the group is overdue
@@ -12,7 +12,7 @@ It follows rules M1-M32 of docs/protocol.md. Its methods are events, and each re
 This module dispatches events to them, and holds the rules that span several: deadlines, M8 to M10, M16, M18, M21.
 
 ``form`` adopts a quorum, and ``mesh_ready`` and ``rank_configured`` make it ready. An ordinary step then consists of the
-events ``rank_posted``, ``rank_done`` and ``peer_frame``, each of which ends in ``Voting.advance``.
+events ``rank_posted``, ``rank_done`` and ``peer_frame``, which call ``Voting.advance`` while the quorum is in force.
 """
 
 from __future__ import annotations
