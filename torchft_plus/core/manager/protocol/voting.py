@@ -291,8 +291,10 @@ class Voting:
         member = self._member
         policy = self._group.batch
         successors = member.succession.successors
+        if not (policy.balance and policy.opens_ahead):
+            return []
         # A canary begins with an audit, and a successor with its predecessor's micro-batches.
-        if not (policy.balance and policy.opens_ahead) or self._is_canary or member.rank in successors:
+        if self._is_canary or member.rank in successors:
             return []
         work = self._next_work or {
             rank: pb.ShardWork(replica_rank=rank, shards=hello.shards, opens_ahead=True)
@@ -585,13 +587,16 @@ class Voting:
         """
         # Only members that have committed a step since they joined show where the run's loop is.
         settled = [block.loop_phase for block in blocks if not block.arriving]
+        if not settled:
+            return True
         run_is_within = any(settled)
-        late = {
-            rank
-            for at, block in enumerate(blocks)
-            if settled and block.arriving and not block.fetch_failed and (run_is_within or block.loop_phase)
-            for rank in ranks_of(blocks, at)
-        }
+        late = set[int]()
+        for place, block in enumerate(blocks):
+            # A member whose fetch has failed starts over anyway.
+            is_entering = block.arriving and not block.fetch_failed
+            is_within_batch = run_is_within or block.loop_phase
+            if is_entering and is_within_batch:
+                late.update(ranks_of(blocks, place))
         is_late = self._member.rank in late
         if is_late:
             self._replica.sync = Sync.NEEDS_BASE
