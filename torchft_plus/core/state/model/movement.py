@@ -252,13 +252,12 @@ class _Mark:
             return []  # an optimizer was added; the next step starts with new marks
         ours = self.fingerprints
         theirs = other.fingerprints
+        compares_fingerprints = ours is not None and theirs is not None
+        if self.versions == other.versions and (not compares_fingerprints or ours == theirs):
+            return []
         indices = range(len(self.versions)) if among is None else among
         if ours is None or theirs is None:
-            if self.versions == other.versions:
-                return []
             return [index for index in indices if self.versions[index] != other.versions[index]]
-        if self.versions == other.versions and ours == theirs:
-            return []
         return [
             index
             for index in indices
