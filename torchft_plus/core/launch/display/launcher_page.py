@@ -21,7 +21,7 @@ _PAUSE = 20
 
 
 class LauncherPage:
-    """A dashboard ``Source``. Its own thread serves the reports that the supervisor's thread builds.
+    """A ``DashboardSource``. Its own thread serves the reports that the supervisor's thread builds.
 
     Raises:
         ConfigError: ``bind`` cannot be listened on, or would be publicly accessible.

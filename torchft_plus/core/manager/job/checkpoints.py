@@ -119,7 +119,7 @@ class Request:
     """A trainer's loop or the Manager asks for it, so no script expects an exception. An error of any type is then
     treated like a failure of the storage."""
     has_strict_option: bool = False
-    """The script could have asked for that, which the report of a failure then says."""
+    """The script could have asked for ``strict``, which the report of a failure then says."""
     periodic: bool = False
     """A write in the background that a later one replaces. It is skipped if the storage is behind. Equal on all ranks."""
     probe: Callable[[], object] | None = None

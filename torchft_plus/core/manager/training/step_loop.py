@@ -553,7 +553,8 @@ class StepLoop:
             was_woken = self._mailbox.wait(mark, wait_ms)
             if not was_woken and not self._control_thread.alive:
                 raise ManagerError(f"the agent thread has ended: {self._control_thread.failure}")
-            # The meter leaves out waits for other groups. A poll, which sets ``only``, waits for this group's ranks.
+            # The meter leaves out waits for other groups. ``only`` is set by a poll, which waits for this
+            # group's ranks, and before the first step, which is not measured.
             if not only:
                 self.meter.waited_s += self._now_s() - since_s
 

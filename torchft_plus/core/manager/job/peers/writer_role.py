@@ -45,7 +45,10 @@ class WriterRole:
         self.holds_state = True
         """Whether this group could write. If False, it is not the writer, whatever ``writer`` says."""
         self.is_leaving = False
-        """The group has left the run, and no other stays. Those that have left then take over each other's saves."""
+        """The group has left the run with the state. Such groups take over each other's saves.
+
+        It stays set if another group trains on. ``holds_state`` is then False.
+        """
         self.is_self_appointed = False
         """The barrier service has not answered this leaving group, so others may act as the writer too. Only rank 0 knows."""
         self.was_outbid = False
