@@ -192,7 +192,8 @@ def bytes_between(plan: LoadPlan, start: int, end: int) -> torch.Tensor:
 
 def unshared_digest(plan: LoadPlan) -> bytes:
     """Return the digest of the segments that ``LoadPlan.state_digest`` leaves out. Call after ``finish``."""
-    segments, arrived = plan._segments, plan._arrived  # pyright: ignore[reportPrivateUsage]
+    segments = plan._segments  # pyright: ignore[reportPrivateUsage]
+    arrived = plan._arrived  # pyright: ignore[reportPrivateUsage]
     return bytes.fromhex(state_digest(checksums_of(segments, unshared_indices(segments), arrived)))
 
 

@@ -584,9 +584,8 @@ class StateRegistry:
                 raise StateError(f"the donor has a tensor {spec.name!r} that is not registered here")
             entry = own.get(spec.name)
             if source.has_tree and spec.name not in reusable:
-                entry = (
-                    None  # The donor's tree determines the layout, so a tensor with another one is of no use.
-                )
+                # The donor's tree determines the layout, so a tensor with another one is of no use.
+                entry = None
             target = source.target(spec, entry)
             is_in_place = entry is not None and target is entry.tensor
             if is_in_place and spec.name in self._received_separately:

@@ -199,7 +199,8 @@ class GroupRanks(StepObserver):
                 continue
             if (gradient := local_gradient(name, parameter)) is None:
                 dtype = gradient_entry(name, parameter).dtype
-                gradient = parameter.grad = torch.zeros_like(parameter, dtype=dtype)
+                gradient = torch.zeros_like(parameter, dtype=dtype)
+                parameter.grad = gradient
             tensors.append(gradient)
         buffers = {
             tensor.data_ptr(): tensor

@@ -474,11 +474,16 @@ class Barriers:
         self._follow_head()
         role = self._role
         marks = self._marks
+        head = role.head
+        if head and role.is_leaving:
+            head = replace(head, digest=LEAVING)
+        # Before the first step, only the writer itself names the writer.
+        names_writer = head is not None or role.is_writer_group
         return {
-            "head": replace(role.head, digest=LEAVING) if role.head and role.is_leaving else role.head,
+            "head": head,
             "committed": role.committed,
             "work": None,
-            "writer": role.writer if role.head is not None or role.is_writer_group else "",
+            "writer": role.writer if names_writer else "",
             "term": role.term,
             "members": role.members if waits_for else (),
             "barriers": self._barrier_count,

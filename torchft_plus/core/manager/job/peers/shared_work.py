@@ -50,7 +50,8 @@ class Parts:
         """Return the part to compute now, or wait for the other groups and return None."""
         # A group that has never had a part does not know how long one takes, so it soon computes one.
         patience_s = (SLOWEST_GROUP - 1) * (self.longest_s or 0.0) + deadlines.OTHER_PARTS.s
-        began_s = last_result_s = time.monotonic()
+        began_s = time.monotonic()
+        last_result_s = began_s
         while (answer := self._ask(dict(self._own))) is not None:
             now_s = time.monotonic()
             if answer.results.keys() - self._others.keys():

@@ -127,11 +127,11 @@ def peers_hold_state(address: str, job_id: str, replica_id: str, security: Secur
         return False
     if any(identity.is_among(job.late, replica_id) for job in reply.jobs):
         return True
-    return any(
-        peer.connected
-        and peer.process.replica_id != replica_id
-        and any(member.contributor and member.process == peer.process for member in job.quorum.members)
-        and max(job.quorum.base.step, peer.position.progress.step) > 0
-        for job in reply.jobs
-        for peer in job.peers
-    )
+    for job in reply.jobs:
+        contributors = [member.process for member in job.quorum.members if member.contributor]
+        for peer in job.peers:
+            is_other_group = peer.process.replica_id != replica_id
+            has_committed = max(job.quorum.base.step, peer.position.progress.step) > 0
+            if peer.connected and is_other_group and has_committed and peer.process in contributors:
+                return True
+    return False
