@@ -17,6 +17,7 @@ import transformers
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
+from lighthouse.common.reservations import Code
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import DataLoopError, Manager, SettingsError, UnsupportedLoopError
 from torchft_plus.integrations.accelerate import Accelerator
@@ -241,7 +242,8 @@ def test_under_the_patch_each_rank_reads_an_unsplit_loader_and_sees_its_own_numb
             return super().compute_loss(model, inputs, *args, **kwargs)
 
     make_trainer(manager, tmp_path, Model(divides=False), Unsplit).train()
-    assert (seen, as_patched) == ([(0, 0, 1), (0, 0, 2), (1, 1, 1), (1, 1, 2)], [])
+    assert seen == [(0, 0, 1), (0, 0, 2), (1, 1, 1), (1, 1, 2)]
+    assert as_patched == [Code.SAME_DATA]  # The script may have split the data before it built the loader.
 
 
 class SplitByOwnSampler(Trainer):
