@@ -319,11 +319,7 @@ class Sentinel:
         evidence = pb.RankEvidence(option_values=option_values(self._optimizers()))
         self._hasher.drain(DRAIN_S)
         self._collect()
-        kept: dict[str, list[Tensor]] = {}
-        for labelled, pending in reversed(self._recent):
-            if label_of(labelled) == label_of(label):
-                kept = pending.kept
-                break
+        kept = self._kept_for(label)
         self._recent.clear()
         evidence.options = options_digest(dict(evidence.option_values))
         if label.slices == 0:  # Only the options differ.
@@ -339,6 +335,13 @@ class Sentinel:
         evidence.names.extend(parts)
         evidence.parts.extend(parts.values())
         return evidence
+
+    def _kept_for(self, label: pb.SliceDigest) -> dict[str, list[Tensor]]:
+        """Return the copies that the newest digest with ``label`` has kept. Empty if there is no such digest."""
+        for labelled, pending in reversed(self._recent):
+            if label_of(labelled) == label_of(label):
+                return pending.kept
+        return {}
 
     def _digests_of(self, unit: tuple[Part, ...], kept: dict[str, list[Tensor]]) -> dict[str, int]:
         """Digest each part of a unit. Parts that a forward pass may change are read from ``kept``."""
