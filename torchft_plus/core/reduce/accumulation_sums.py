@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import nn
@@ -20,13 +20,6 @@ _CLEARED = (
     "the gradients were cleared inside `for batch in step`, which drops the step's earlier batches: remove "
     "model.zero_grad() there, since each step begins without gradients"
 )
-
-
-class _KeptBuffers(NamedTuple):
-    """Copies of the buffers after the accumulation of one virtual group."""
-
-    virtual_group: int
-    tensors: list[torch.Tensor]
 
 
 class AccumulationSums(ABC):
@@ -53,15 +46,18 @@ class AccumulationSums(ABC):
         """Whether the running batch has had a backward. Only ``ScriptSums`` sets it."""
         self._buffers_changed = False
         """Whether an accumulation has begun in this step."""
-        self._kept: _KeptBuffers | None = None
-        """The lowest virtual group that was computed in this step, and the buffers after its accumulation."""
+        self._kept_group: int | None = None
+        """The lowest virtual group that was computed in this step, or None before the first."""
+        self._kept: list[torch.Tensor] = []
+        """Copies of the buffers after that group's accumulation."""
         self._further_buffers = [reducer._further_buffers for reducer in reducers]  # pyright: ignore[reportPrivateUsage]
         self._kept_written: list[dict[str, torch.Tensor]] = []
         """Each reducer's ``FrontEndBuffers`` at that time."""
 
     def step_begins(self) -> None:
         """Forget the last step."""
-        self._kept = None
+        self._kept_group = None
+        self._kept = []
         self._buffers_changed = False
 
     def accumulation_begins(self, counts: bool) -> None:
@@ -111,20 +107,21 @@ class AccumulationSums(ABC):
 
     def accumulation_ended(self, virtual_group: int) -> None:
         """Keep the buffers if they are the ones that this group sends. Call only for an accumulation that counts."""
-        if self._kept is None or virtual_group < self._kept.virtual_group:
-            self._kept = _KeptBuffers(virtual_group, [buffer.clone() for buffer in self._buffers()])
+        if self._kept_group is None or virtual_group < self._kept_group:
+            self._kept = [buffer.clone() for buffer in self._buffers()]
+            self._kept_group = virtual_group
             self._kept_written = [written.copies() for written in self._further_buffers]
 
     @torch.no_grad()
     def vote_begins(self) -> None:
         """Put the buffers that this group sends in place."""
-        if self._kept is not None:
-            for tensor, kept in zip(self._buffers(), self._kept.tensors, strict=True):
+        if self._kept_group is not None:
+            for tensor, kept in zip(self._buffers(), self._kept, strict=True):
                 tensor.copy_(kept)
             for written, copies in zip(self._further_buffers, self._kept_written, strict=True):
                 written.put_back(copies)
         if self._first_buffers:
-            has_first_group = self._kept is not None and self._kept.virtual_group == 0
+            has_first_group = self._kept_group == 0
             for reducer in self._reducers:
                 reducer.contribution.take_buffers_of_one_group(has_first_group)
 

@@ -495,7 +495,8 @@ class GradientReducer:
             self._launch(len(self._order.buckets))
             if self._buffer_operations is None:
                 self._buffer_operations = self._post_buffers(communicator)
-            operations = tuple(staged.operation for staged in self._round_buckets()) + self._buffer_operations
+            bucket_operations = [staged.operation for staged in self._round_buckets()]
+            operations = (*bucket_operations, *self._buffer_operations)
             stale = self._is_stale()
             finite, norm = self._examine()
             return Posted(operations, stale, finite, norm)
@@ -545,7 +546,7 @@ class GradientReducer:
         if self._round is PostingState.STALE:
             return True
         # A parameter was unfrozen, and the next round must include its bucket.
-        if any(self._has_gradient_in(bucket) for bucket in self._order.inactive()):
+        if any(map(self._has_gradient_in, self._order.inactive())):
             return True
         if self._shards is not None and self._shards.stale:
             return True

@@ -219,12 +219,10 @@ def read_absent(buckets: Sequence[StagedBucket]) -> list[set[int]]:
     counts: Iterator[float] = iter(())
     if unknown:
         counts = iter(torch.cat([flags.to(unknown[0].device) for flags in unknown]).tolist())
-    absent: list[set[int]] = []
-    for staged in buckets:
-        if staged.had_all:
-            absent.append(set())
-        else:
-            absent.append({place for place in range(len(staged.bucket.slots)) if not next(counts) > 0})
+    absent: list[set[int]] = [set() for _ in buckets]
+    for number, staged in enumerate(buckets):
+        if not staged.had_all:
+            absent[number] = {place for place in range(len(staged.bucket.slots)) if not next(counts) > 0}
     return absent
 
 

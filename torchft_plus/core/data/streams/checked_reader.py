@@ -214,17 +214,16 @@ class CheckedReader:
         check = self._settle(position)
         if check is None:
             return self._states
-        now = _SharedPositions(self._reference.position, self._epoch_start.position)
+        reference = self._reference.position
+        epoch_start = self._epoch_start.position
         every = 1 if newest or self._state_every is None else self._state_every
         last = self._shared
         is_recent = (
-            last is not None
-            and last.epoch_start == now.epoch_start
-            and 0 <= now.reference - last.reference < every
+            last is not None and last.epoch_start == epoch_start and 0 <= reference - last.reference < every
         )
         if not is_recent:
-            self._shared = now
-            self._share(self._name, now.reference, self.state_dict(position))
+            self._shared = _SharedPositions(reference, epoch_start)
+            self._share(self._name, reference, self.state_dict(position))
             if self._state_every is None:
                 self._note_every = self._interval_for(self._states.get(self._name))
         shared = self._states.get(self._name + _CHECK)
@@ -279,7 +278,7 @@ class CheckedReader:
     def _settle(self, position: int) -> _Check | None:
         """Advance the reference as far as ``position`` allows, and return the last check that is not after it."""
         checks = dict(self._checks)  # A script may save while another thread seeks.
-        last = max((at for at in checks if at <= position), default=None)
+        last = max([at for at in checks if at <= position], default=None)
         if last is None:
             return None
         for place in tuple(self._places):
