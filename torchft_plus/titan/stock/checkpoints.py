@@ -54,9 +54,12 @@ class StockCheckpoints:
         self.excluded: Sequence[str] = tuple(getattr(checkpointer, "exclude_from_loading", ()))
         if (queue := getattr(checkpointer, "purge_queue", None)) is not None:
             put = queue.put
-            queue.put = lambda item: (
-                put(item) if not isinstance(item, str) or self._may_delete(item) else None
-            )
+
+            def put_unless_needed(item: Any) -> Any:
+                is_needed = isinstance(item, str) and not self._may_delete(item)
+                return None if is_needed else put(item)
+
+            queue.put = put_unless_needed
 
     def _may_delete(self, path: str) -> bool:
         """Return False for a checkpoint that is still needed, or an unfinished one that another group may be writing.
@@ -178,7 +181,8 @@ class StockCheckpoints:
 
     def save(self, step: int, last_step: bool) -> bool:
         self._saving = step
-        url_to_fs(self.folder)[0].invalidate_cache()  # Other groups may have written since.
+        files, _ = url_to_fs(self.folder)
+        files.invalidate_cache()  # Other groups may have written since.
         is_first_rank = not dist.is_initialized() or dist.get_rank() == 0
         self._files_before = self._files_in(self.path_of(step, last_step)) if is_first_rank else []
         try:
@@ -188,9 +192,8 @@ class StockCheckpoints:
 
     def is_asynchronous(self) -> bool:
         # Not every checkpoint manager of 0.4 has a mode.
-        return (
-            getattr(self._checkpointer, "async_mode", "disabled") != "disabled" or self.upload() is not None
-        )
+        mode = getattr(self._checkpointer, "async_mode", "disabled")
+        return mode != "disabled" or self.upload() is not None
 
     def wait_for_staging(self) -> None:
         self._checkpointer.maybe_wait_for_staging()

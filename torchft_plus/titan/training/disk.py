@@ -308,7 +308,8 @@ class Disk(StepObserver):
             probe=port.list_folder,  # torchtitan looks for old checkpoints on the training thread.
             discard=step_write.discard,
         )
-        if save.written and save.background is not None and not self._has_staged:
+        writes_in_background = save.written and save.background is not None
+        if writes_in_background and not self._has_staged:
             # The first copy also pins its memory, which may take longer than a step is allowed to. The other groups wait: if
             # they went on, the role would move to a group that has not pinned its memory either.
             with self._context.manager.phase("pinning a checkpoint's memory"):
@@ -406,7 +407,8 @@ class Disk(StepObserver):
             is_missing = not port.is_due(step, False) or job.saves.checkpoints.must_repeat("", step)
             keeper = self._keeper()
             try:
-                if is_missing and job.group.from_leader(lambda: self._may_write_as_leaver(keeper, step)):
+                writes = is_missing and job.group.from_leader(lambda: self._may_write_as_leaver(keeper, step))
+                if writes:
                     with port.made_due():
                         self.save(step, False, every_group=not job.writer.role.is_leaving)
                 self._await_upload(port)

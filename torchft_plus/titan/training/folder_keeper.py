@@ -215,9 +215,8 @@ class StepWrite:
             return
         self._keeper.prepare_save()
         path = self._port.path_of(self._step, self._last_step)
-        is_usual_place = path == self._port.path_of(
-            self._step
-        )  # A final export may have a folder of its own.
+        # A final export may have a folder of its own.
+        is_usual_place = path == self._port.path_of(self._step)
         self._replaces = is_usual_place and self._keeper.folder.has_torch_checkpoint(self._step)
         self._has_begun = True
         if self._replaces:

@@ -86,7 +86,7 @@ class FaultToleranceMetrics:
             return {}
         return {
             "folder": self._folder,
-            "ledger": asdict(self._run_stats),
+            "ledger": asdict(self._run_stats),  # The stored format's name for the statistics.
             "batches_lost": self._batches_read() - self._run_stats.batches,
         }
 
@@ -141,10 +141,11 @@ class FaultToleranceMetrics:
         tokens = outcome.scalars.get("tokens", 0.0) / self._copies
         self._run_stats.commit(outcome, quorum_id, tokens, time.time())
         slow = self._throughput.commit(outcome.head.step, outcome.speeds, time.monotonic())
+        is_idle = not self._own_tokens and not outcome.catching_up
         # The scalars of a group without weight are not summed, so it sends them again.
         if outcome.contributed:
             self._unsent = {}
-        elif tokens and not (self._own_tokens or outcome.catching_up):
+        elif tokens and is_idle:
             # A hot spare may be the writer, so it shows the throughput of the groups that compute.
             readers = outcome.contributors * self._ranks / (layout.cp * layout.tp * layout.pp)
             context.port.count_throughput(round(tokens / readers))
@@ -162,9 +163,8 @@ class FaultToleranceMetrics:
         if not (writes and run_stats.start_id):
             self._term = None
         elif self._term is None or self._term.start_id != run_stats.start_id:
-            self._term = Term(
-                run_stats.run_id, run_stats.start_id, run_stats.start_step * self._window, step - self._window
-            )
+            start_step = run_stats.start_step * self._window
+            self._term = Term(run_stats.run_id, run_stats.start_id, start_step, from_step=step - self._window)
         for shared_logger in self._context.shared_loggers:
             shared_logger.committed(step, self._term, done=step >= self._context.port.total_steps)
 

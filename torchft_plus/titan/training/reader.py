@@ -94,7 +94,8 @@ class VirtualGroupReader:
         self.batches = CommittedBatches(self._load, self._context.port.timed)
         self._adopt(manager.reader_states, position)
         # Steps are committed meanwhile, and a position before the adopted state would be read from the start.
-        self._read_to(self._in_loader(max(position, manager.positions.get(self.name, 0))))
+        committed = manager.positions.get(self.name, 0)
+        self._read_to(self._in_loader(max(position, committed)))
         self._is_prepared = True
 
     def _adopt(self, states: Mapping[str, Sequence[Any]], position: int) -> None:
@@ -104,8 +105,10 @@ class VirtualGroupReader:
         """
         near = 2 * self._context.plugin.fault_tolerance.reader_state_every
         self._lag = lag_of(self.name, states)
-        if self._is_prepared and 0 <= self._in_loader(position) - self._checked.position <= near:
-            states = {name: state for name, state in states.items() if name != self.name}
+        if self._is_prepared:
+            batches_to_read = self._in_loader(position) - self._checked.position
+            if 0 <= batches_to_read <= near:
+                states = {name: state for name, state in states.items() if name != self.name}
         self._checked.adopt(states, bare=True)
 
     def _in_loader(self, position: int) -> int:

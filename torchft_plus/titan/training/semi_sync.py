@@ -221,12 +221,13 @@ class Windows:
             self.metrics.started(False, time.monotonic())
             self._resume_from_head()
             return
+        may_not_count = self._partial or was_successor(outcome)
         if self.loop.dropped_progress:
             # The window was not finite, so the inner optimizers' moments are not either, and we clear them.
             # We do not read its batches again, because they would give the same result.
             for optimizer in self._port.optimizers:
                 optimizer.state.clear()
-        elif (self._partial or was_successor(outcome)) and not outcome.contributed:
+        elif may_not_count and not outcome.contributed:
             # The window did not count, so its batches are read again.
             self._resume_from_head()
         self._partial = False
@@ -254,7 +255,8 @@ class Windows:
         if outcome.contributed:
             self._own_tokens = 0
         self._synced = not outcome.catching_up
-        if outcome.head.step * self.steps_per_commit >= self._port.total_steps:
+        is_last_sync = outcome.head.step * self.steps_per_commit >= self._port.total_steps
+        if is_last_sync:
             self.loop.reset()  # All groups must end with the same parameters.
 
     def end(self) -> None:

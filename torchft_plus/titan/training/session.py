@@ -279,7 +279,8 @@ class Session:
                 f'the data is read from its beginning after step {step}, because exclude_from_loading has "dataloader".'
                 " Remove that before you launch this run again"
             )
-        if (text := state_dict.get(KEY)) is None:
+        text = state_dict.get(KEY)
+        if text is None:  # The stock trainer has written this checkpoint.
             self._load_stock_head(step, restarts_data)
             return
         saved = SavedHead.from_text(text)
@@ -289,7 +290,8 @@ class Session:
             saved = saved.without_data(self._virtual_ranks)
         self._follow_checkpoint(saved.virtual_ranks)
         layout = self._data_layout
-        saved, entry = saved_ranks.converted(saved.for_virtual_ranks(self._virtual_ranks), layout)
+        saved = saved.for_virtual_ranks(self._virtual_ranks)
+        saved, entry = saved_ranks.converted(saved, layout)
         # The ranks of one group share the count of the whole job's tokens.
         self.port.tokens = self.port.tokens * saved_ranks.data_ranks(layout) // layout.data_ranks
         self._saved = saved.for_steps_per_commit(self._mode.steps_per_commit)
@@ -332,7 +334,8 @@ class Session:
         self._saved_attributes = None
         self._data_doubt = ""  # ``_stock_readers`` may set it.
         self._saved_readers = self._stock_readers(positions) if ranks == self._virtual_ranks else {}
-        if step and not (is_same_split or restarts_data):
+        may_repeat_samples = not is_same_split and not restarts_data
+        if step and may_repeat_samples:
             effect = (
                 "skips as many batches as it would have read" if positions else "is read from the beginning"
             )
@@ -652,7 +655,8 @@ class Session:
             profiler.interrupt()
         is_wanted = left.save or self.plugin.fault_tolerance.checkpoint_on_sigterm
         head = self._mode.head()
-        if is_wanted and head.step and self.manager.is_participating():
+        has_commit = head.step != 0
+        if is_wanted and has_commit and self.manager.is_participating():
             step = head.step * self._mode.steps_per_commit
             self.port.completed_steps = step
             self._disk.save_before_leaving(step)

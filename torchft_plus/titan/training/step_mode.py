@@ -303,7 +303,8 @@ class GradientSteps:
         """Give the verdict a reservation at the first step whose loss needs the whole batch. Any rank may see that."""
         if self._loss_differs or self._full_micro_batches == 1:
             return
-        if difference := next(filter(None, map(self._port.loss_difference, batches)), ""):
+        differences = filter(None, map(self._port.loss_difference, batches))
+        if difference := next(differences, ""):
             self._loss_differs = True
             text = f"{difference}, so the model differs from the stock job's even without a failure"
             logger.warning("%s", text)
@@ -318,7 +319,8 @@ class GradientSteps:
             # A group whose replay was rejected in this step has nothing to validate or save.
             self._catching_up = outcome.catching_up
         # All ranks of all groups advance by the same amount, which includes the tokens of every group.
-        self._add_tokens(round(outcome.scalars.get("tokens", 0.0) / dist.get_world_size()), outcome.head.step)
+        tokens_per_rank = round(outcome.scalars.get("tokens", 0.0) / dist.get_world_size())
+        self._add_tokens(tokens_per_rank, outcome.head.step)
         if outcome.contributed:
             self._report_short_step(outcome)
         self.metrics.finished(outcome, self._context.manager.quorum_id())
@@ -364,8 +366,7 @@ class GradientSteps:
             present = self._outcome.micro_batches or self._outcome.contributors
             fraction = present / self._full_micro_batches
             with scaled_rates(optimizers, self._options.lr_factor(fraction)):
-                # Replay the container's stock step with its hooks, because its ``step`` attribute would call this
-                # method.
+                # Replay the container's stock step with its hooks, because its ``step`` attribute would call this method.
                 self._context.manager.record_or_step(optimizers, step, cast(Any, CheckedContainer(step)))
 
     def step_schedulers(self, step: Callable[[], object]) -> None:
