@@ -138,8 +138,7 @@ class GlooCommunicator(Communicator):
         self._last_progress = 0
         # When ``progress`` was last seen to change, or no operation was pending.
         self._moved_s = time.monotonic()
-        # Whether the watcher times operations out. It does under a Manager, because gloo's own timeout cannot be
-        # renewed.
+        # Whether the watcher times operations out. It does under a Manager, because gloo's own timeout cannot be renewed.
         self._keeps_deadline = group.spec.rendezvous is not None and len(group.sockets) > 0
         # Also retires the group if the communicator is garbage collected. At exit, ``_retire_all`` does that.
         self._retire_once = weakref.finalize(self, group.retire)
@@ -379,8 +378,7 @@ class _GlooResources:
         self.dispatch: Any = None
         self.sockets = sockets
         self.spec = spec
-        # The collectives that gloo has not ended. The communicator changes it under its lock. The watcher reads a
-        # copy.
+        # The collectives that gloo has not ended. The communicator changes it under its lock. The watcher reads a copy.
         self.pending: set[PostedOperation] = set()
         # One operation for each thread that waits for the messages of an ``_exchange``.
         self.exchanges: set[PostedOperation] = set()

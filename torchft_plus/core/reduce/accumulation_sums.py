@@ -126,7 +126,7 @@ class AccumulationSums(ABC):
                 reducer.contribution.take_buffers_of_one_group(has_first_group)
 
     def step_was_short(self) -> None:
-        """Undo the changes to the buffers after a step that lacked a virtual group.
+        """With ``first_buffers``, undo the changes to the buffers after a step that lacked a virtual group.
 
         That may be virtual group 0, in which case no group has sent buffers.
         """

@@ -209,6 +209,7 @@ class GradientReducer:
         # Set by ``begin`` and ``reweigh``, which both make everything be posted again.
         # With 0, this rank contributes zeros.
         self._weight = 1.0
+        # Only ``set_scale`` changes it.
         self._scale_exponent = 0
         # More micro-batches follow, so neither hooks nor ``flush`` post. ``post`` still does. Only ``hold`` changes it.
         self._held = False

@@ -138,21 +138,17 @@ class OuterLoop:
         self._synced_s = 0.0
         # Set in a timed window if this group was slow in the last one. Equal on all ranks of the group.
         self._forecast: Forecast | None = None
-        # Whether this window's pseudo-gradient is saved and its reduction launched. That happens once, before
-        # ``_sync``.
+        # Whether this window's pseudo-gradient is saved and its reduction launched. That happens once, before ``_sync``.
         self._launched = False
         # The weight of the last launch.
         self._launched_weight = 0.0
         # Whether the last ``_sync`` dropped this group's progress, as not finite or as a spike.
         self._not_finite = False
-        # Whether this window began between two syncs of the other groups. It then ends when they reach their next
-        # sync.
+        # Whether this window began between two syncs of the other groups. It then ends when they reach their next sync.
         self._joined = False
-        # The sync that this run resumed from (its checkpoint's), if this group was present from the start. Otherwise
-        # 0.
+        # The sync that this run resumed from (its checkpoint's), if this group was present from the start. Otherwise 0.
         self._origin = 0
-        # By fragment, the inner steps and the tokens since it was last updated from the global copy. They decide its
-        # weight.
+        # By fragment, the inner steps and the tokens since it was last updated from the global copy. They decide its weight.
         self._since_set = [0] * len(fragments)
         self._tokens_since_set = [0.0] * len(fragments)
         reducers = [

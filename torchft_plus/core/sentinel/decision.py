@@ -1,7 +1,7 @@
 """Decides from the control blocks whether replicas differ, and what to do about it. Pure.
 
-All members have the same blocks, so they reach the same verdict before they vote. If digests or options differ, the round
-is repeated with one digest per part of the slice, and with the values of all options. The verdict can thus name tensors
+All members have the same blocks, so they reach the same decision before they vote. If digests or options differ, the round
+is repeated with one digest per part of the slice, and with the values of all options. The decision can thus name tensors
 and options, and a digest of weights that a script was modifying blames no group.
 
 The majority is right. Without one, the *seniors* are: the members that have missed the fewest steps. They also decide about
@@ -274,7 +274,7 @@ def items_of(finding: Finding, rank: int | None = None) -> list[str]:
 
 
 def describe(finding: Finding, names: Sequence[str], step: int, equal_step: int | None) -> str:
-    """Return the verdict as a message for the user.
+    """Return the decision as a message for the user.
 
     Args:
         finding: A finding with differences.

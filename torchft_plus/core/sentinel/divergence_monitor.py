@@ -54,7 +54,7 @@ class DivergenceMonitor:
         """The digests of the last round, by group rank, if all blocks had the same evidence."""
 
     def new_quorum(self) -> None:
-        """Clear the previous quorum's verdict."""
+        """Clear the previous quorum's decision."""
         self.ends = ""
         self.condemned = ()
 
@@ -103,7 +103,7 @@ class DivergenceMonitor:
             missed_steps: See ``judge``.
 
         Returns:
-            The verdict, and the events to log.
+            The decision, and the events to log.
         """
         # Blocks repeat their digests until the next one is due, so most rounds have nothing new.
         digests = _common_digests(blocks)
@@ -133,7 +133,7 @@ class DivergenceMonitor:
         return finding, events
 
     def _record_divergence(self, finding: Finding, names: Sequence[str], step: int) -> dict[str, Any]:
-        """Remember the verdict on replicas that differ, and return the fields of its event."""
+        """Remember the decision on replicas that differ, and return the fields of its event."""
         self._warned = self._warned or finding.action is Action.WARN
         equal_step = self._equal_step(finding, step)
         text = describe(finding, names, step, equal_step)

@@ -91,8 +91,7 @@ class Sentinel:
         self._whole: Head | None = None
         # The optimizer is applying a step, or an exception has left it half applied. No digest starts meanwhile.
         self._torn = False
-        # The digests by part, which replace the usual evidence from ``retry`` until the next one or
-        # ``before_update``.
+        # The digests by part, which replace the usual evidence from ``retry`` until the next one or ``before_update``.
         self._inspected: pb.RankEvidence | None = None
         self._options = OptionsDigest()
         # The result of ``digest_moves`` for the running step's head, if any. ``before_update`` clears it.

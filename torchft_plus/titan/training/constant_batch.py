@@ -67,9 +67,9 @@ class ConstantSteps(GradientSteps):
         self.virtual_groups = virtual_groups_of_new_run(self._options, self._full_micro_batches, groups)
         self._readers = VirtualGroupReaders(context, lambda: self.virtual_groups, reader)
         self._runner: ConstantBatchRunner[list[Batch]]
-        """Built by ``join``."""
+        """Built by ``_join_data``."""
         self._plan: StepPlan
-        """The plan of the running attempt, set by ``start``."""
+        """The plan of the running attempt, set by ``_start_step``."""
         self._counts: dict[int, torch.Tensor] = {}
         """The token counts of the micro-batches that are computed next, by their ``id``."""
         self._placeholder: Batch | None = None

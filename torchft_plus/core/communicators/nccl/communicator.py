@@ -88,8 +88,7 @@ class NcclCommunicator(Communicator):
         self._queued: deque[_Task] = deque()
         # The task that the launcher is posting. Only the launcher changes it.
         self._posting: _Task | None = None
-        # The posted tasks, oldest first. The launcher appends, and the waiter removes one once its events have
-        # completed.
+        # The posted tasks, oldest first. The launcher appends, and the waiter removes one once its events have completed.
         self._running: deque[_Task] = deque()
         # The ``Call.route`` of each call that was posted without an error. Only the launcher uses it.
         self._connected: set[tuple[object, ...]] = set()

@@ -122,7 +122,7 @@ class ScriptChanges:
         self.initial = self._watched.summaries()
         self._copy: _WatchedCopy | None = None
         self.variables: VariableWatch | None = None
-        """If set, ``date`` also names its changes."""
+        """If set, ``assign_positions`` also names its changes."""
 
     def __enter__(self) -> None:
         if not self._busy:
