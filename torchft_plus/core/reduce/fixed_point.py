@@ -48,9 +48,8 @@ def blocks_of(elements: int) -> int:
 
 def add(rows: torch.Tensor, values: torch.Tensor, factor: float = 1.0) -> None:
     """Add ``factor`` times the flat tensor ``values`` to ``rows``, in place. Nothing here waits for the device."""
-    piece = (
-        512 if values.is_cpu else 1 << 16
-    )  # Temporaries fit into the cache of a CPU, and stay small on a GPU.
+    # Temporaries fit into the cache of a CPU, and stay small on a GPU.
+    piece = 512 if values.is_cpu else 1 << 16
     for some, part in zip(rows.split(piece), values.split(piece * BLOCK), strict=True):
         wide = some.new_empty(len(some), BLOCK)
         wide.view(-1)[: len(part)].copy_(part)

@@ -253,9 +253,8 @@ class ScriptChanges:
         if starts_epoch:
             return 0  # The script has prepared this epoch itself, and the shared changes were made before it.
         if self._set_up is None:
-            return next(
-                self._numbers
-            )  # So far it has only set the epoch up, which the shared changes have followed.
+            # So far it has only set the epoch up, which the shared changes have followed.
+            return next(self._numbers)
         return self._set_up  # Its steps have continued from the place of the shared changes.
 
     def call(self, part: object, method: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
