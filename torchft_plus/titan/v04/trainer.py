@@ -88,7 +88,7 @@ class FaultTolerantTrainer(Trainer):
             )
         refuse_qk_clip(self.plugin, (module for part in self.engine.model_parts for module in part.modules()))
         refuse_unknown_hooks(self.plugin, self.engine.optim.optimizers)
-        session.built(TITAN.port_class(session, self))
+        session.built(TITAN.make_port(session, self))
         config.profiler = outputs.with_job_profiler(config.profiler, session)
         outputs.copy_saved_config(self.plugin, config.dump_folder, config.debug.save_config_file)
 

@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from operator import attrgetter
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from torchtitan.models.common.attention import VarlenInnerAttention
 
 from torchft_plus.titan.stock.loggers import building_shared_loggers
-from torchft_plus.titan.training.session import Session
-from torchft_plus.titan.v04.port import Port
+
+if TYPE_CHECKING:
+    from torchft_plus.titan.training.session import Session
+    from torchft_plus.titan.v04.port import Port
 
 
 class Titan04:
@@ -26,7 +28,6 @@ class Titan04:
     """The extras of torchft-plus that install an older torchtitan with recipes."""
     moved_keys: ClassVar[Mapping[str, str]] = {}
     """Maps a dotted config key of 0.4 to this version's, if they differ."""
-    port_class: ClassVar[type[Port]] = Port
 
     # --- config keys -------------------------------------------------------------------------------------------------
 
@@ -83,6 +84,13 @@ class Titan04:
         return attention.window_size
 
     # --- the trainer -------------------------------------------------------------------------------------------------
+
+    def make_port(self, session: Session, trainer: Any) -> Port:
+        """Return the object through which the session reaches the built ``trainer``."""
+        # A stock job on CPUs uses this class for its attention, and need not import the Manager.
+        from torchft_plus.titan.v04.port import Port
+
+        return Port(session, trainer)
 
     def patch_loggers(self, session: Session) -> AbstractContextManager[object]:
         """Return the context in which the trainer is built, so that it gets the loggers that all groups share."""

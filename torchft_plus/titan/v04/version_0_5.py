@@ -116,7 +116,6 @@ class Titan05(Titan04):
         "optim.enable_cuda_graph": "optim.enable_accelerator_graph",
         "model.local_compile_regions": "model.local_compile.regions",
     }
-    port_class = Port05
 
     def translate(self, made: Any, values: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
         """Convert 0.4's keys. It has a switch for each logger and profiler, where 0.5 has a config object or none."""
@@ -162,6 +161,9 @@ class Titan05(Titan04):
 
     def attention_window(self, attention: Any, metadata: Any) -> tuple[int, int]:
         return metadata.window_size
+
+    def make_port(self, session: Session, trainer: Any) -> Port:
+        return Port05(session, trainer)
 
     def patch_loggers(self, session: Session) -> AbstractContextManager[object]:
         """Nothing needs a patch, because ``configure_loggers`` can choose the loggers."""
