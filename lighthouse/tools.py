@@ -14,6 +14,7 @@ from pathlib import Path
 from google.protobuf.json_format import MessageToDict
 
 from lighthouse.calls import fetch_stacks, fetch_status, give_order, report_exit, scale
+from lighthouse.common import strict_paths
 from lighthouse.common.addresses import IN_FILE, candidates, join_address, parse_address
 from lighthouse.common.command_line import GOOD, STATUSES, Parser, UsageError, identifier, seconds, whole
 from lighthouse.common.messages import Process
@@ -48,15 +49,15 @@ def locate(where: str) -> tuple[str, Security]:
     """Return the Lighthouse's address and credentials for an address or run folder. Defaults to the environment."""
     where = where or os.environ.get(ADDRESS_VARIABLE) or f"localhost:{DEFAULT_PORT}"
     folder = Path(where)
-    if not folder.is_dir():
+    if not strict_paths.is_dir(folder):
         if ":" not in where:
             raise UsageError(f"{where!r} is neither a run folder nor an address: give a folder, or host:port")
         return where, Security.resolve()
-    if not (folder / ADDRESS_FILE).exists():
+    if not strict_paths.exists(folder / ADDRESS_FILE):
         raise UsageError(
             f"the run in {folder} has no Lighthouse any more: torchft-plus report {folder} shows what happened"
         )
-    has_own = (folder / TOKEN_FILE).exists()
+    has_own = strict_paths.exists(folder / TOKEN_FILE)
     environment = {k: v for k, v in os.environ.items() if not (has_own and k == TOKEN_VARIABLE)}
     environment |= {VARIABLES["token_file"]: str(folder / TOKEN_FILE)} if has_own else {}
     return f"{IN_FILE}{folder / ADDRESS_FILE}", Security.resolve(environment)

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from lighthouse.common import ownership
+from lighthouse.common import ownership, strict_paths
 from lighthouse.common.io_queue import IoQueue
 
 LIMIT_VARIABLE = "TORCHFT_PLUS_LOG_FILE_BYTES"
@@ -161,7 +161,7 @@ class QueuedLog:
 def _ends_within_line(path: Path) -> bool:
     """SIGKILL can cut even a single ``write`` short, at a page boundary."""
     try:
-        if not path.is_file():  # Opening a named pipe would block.
+        if not strict_paths.is_file(path):  # Opening a named pipe would block.
             return False
         with path.open("rb") as file:
             file.seek(-1, os.SEEK_END)  # Fails if the file is empty.

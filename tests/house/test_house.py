@@ -136,6 +136,54 @@ def test_only_one_module_removes_or_replaces_files():
     }
 
 
+def _lenient_queries(source):
+    """Yield the lines that use a method of ``Path`` that hides storage errors. Those of storage classes take a path."""
+    for node in ast.walk(ast.parse(source)):
+        match node:
+            case ast.Call(func=ast.Attribute(attr="exists" | "is_dir" | "is_file" | "is_symlink"), args=[]):
+                yield node.lineno
+            case ast.Attribute(
+                value=ast.Name(id="Path"), attr="exists" | "is_dir" | "is_file" | "is_symlink"
+            ):
+                yield node.lineno
+            case ast.Attribute(value=owner, attr="glob" | "rglob") if ast.unparse(owner) != "strict_paths":
+                yield node.lineno
+
+
+def test_no_decision_takes_a_storage_error_for_a_missing_file():
+    planted = "a.exists()\nfilter(Path.is_dir, a)\na.rglob(b)\nstorage.is_file(a)\nstrict_paths.glob(a, b)"
+    assert sorted(_lenient_queries(planted)) == [1, 2, 3]
+    counts = {
+        str(path.relative_to(ROOT)).removeprefix("torchft_plus/"): len(lines)
+        for path in PRODUCT
+        if (lines := set(_lenient_queries(path.read_text())))
+    }
+    assert counts == {
+        # These look at /proc, /sys or /dev.
+        "core/device/environment.py": 1,
+        "core/device/interfaces.py": 6,
+        "core/launch/backends/slurm_commands.py": 1,
+        "core/launch/host/oom_kills.py": 2,
+        "core/process/gloo_workers.py": 1,
+        "tools/verify/isolation.py": 3,  # One of its lines cleans up.
+        # These look at installed programs.
+        "compat/spawned.py": 1,
+        "core/process/loaded_program.py": 1,
+        "lighthouse/manual.py": 2,
+        "titan/v04/contract.py": 1,
+        "tools/commands/rendering.py": 1,
+        "tools/runs/check.py": 1,
+        # These clean up as far as they can, or try again.
+        "core/launch/backends/slurm_nodes.py": 1,
+        "core/launch/host/agent.py": 1,
+        "tools/verify/session.py": 1,
+        # These ask an os.DirEntry, which raises.
+        "core/launch/updates/project_files.py": 1,
+        "lighthouse/common/strict_paths.py": 1,
+        "scripting/integrations/common/staging.py": 1,
+    }
+
+
 def test_every_cited_promise_rule_and_schedule_is_defined_in_the_protocol() -> None:
     protocol = (ROOT / "docs/protocol.md").read_text()
     rules = set(re.findall(r"^- \*\*([PMLRE]\d+)", protocol, re.MULTILINE))

@@ -16,6 +16,7 @@ import runpy
 import sys
 from pathlib import Path
 
+from lighthouse.common import strict_paths
 from torchft_plus.compat.alias import install
 from torchft_plus.compat.spawned import follow
 
@@ -38,7 +39,7 @@ def main() -> int:
         runpy.run_module(arguments[1], run_name="__main__", alter_sys=True)
         return 0
     script = Path(arguments[0])
-    if not script.exists():
+    if not strict_paths.exists(script):
         print(f"there is no script {arguments[0]!r}", file=sys.stderr)
         return 2
     sys.argv = arguments

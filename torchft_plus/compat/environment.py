@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from lighthouse import cli
-from lighthouse.common import ownership
+from lighthouse.common import ownership, strict_paths
 from lighthouse.common.security import Security
 from lighthouse.rpc import DEFAULT_PORT
 
@@ -36,7 +36,7 @@ def _files() -> dict[Path, str]:
 
 
 def _is_ours(path: Path) -> bool:
-    return path.is_file() and _MARK.encode() in path.read_bytes()
+    return strict_paths.is_file(path) and _MARK.encode() in path.read_bytes()
 
 
 def install() -> list[Path]:
@@ -48,7 +48,7 @@ def install() -> list[Path]:
     files = _files()
     spec = importlib.machinery.PathFinder.find_spec("torchft")
     for path in [*files, *([Path(spec.origin)] if spec and spec.origin else [])]:
-        if path.exists() and not _is_ours(path):
+        if strict_paths.exists(path) and not _is_ours(path):
             raise FileExistsError(
                 f"{path} belongs to the real torchft: uninstall torchft first, or run single scripts with "
                 "`python -m torchft_plus.compat SCRIPT`"

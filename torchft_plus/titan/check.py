@@ -11,6 +11,7 @@ from importlib.metadata import version as installed
 from pathlib import Path
 from typing import Any
 
+from lighthouse.common import strict_paths
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.strict_table import override_value, parse_overrides, respell
 from torchft_plus.core.config.urls import protocol_problem
@@ -211,7 +212,7 @@ def _check_files(config: TitanConfig) -> None:
     if training.get("dataset", "c4_test") == "c4_test":  # The paths of other data sets may be names on a hub.
         paths["training.dataset_path"] = training.get("dataset_path") or "tests/assets/c4_test"
     for key, path in paths.items():
-        if not Path(path).exists():
+        if not strict_paths.exists(Path(path)):
             if config.function:
                 key = key.removeprefix("model.").replace("training.", "dataloader.")
             raise ConfigError(

@@ -19,7 +19,7 @@ from torch.distributed.checkpoint import FileSystemReader, FileSystemWriter
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.state_dict_saver import save
 
-from lighthouse.common import exit_status
+from lighthouse.common import exit_status, strict_paths
 from lighthouse.common.formats import FormatError
 from lighthouse.common.ownership import write_own
 from torchft_plus.core.config.strict_table import ConfigError
@@ -67,7 +67,7 @@ def _export(checkpoint: Path, out: Path, arguments: Sequence[str]) -> int:
             f"{checkpoint} holds no data positions of torchft-plus: name a local step-N folder of a run, which has more"
             " than the weights."
         )
-    if out.exists() or out.resolve().is_relative_to(checkpoint.resolve()):
+    if strict_paths.exists(out) or out.resolve().is_relative_to(checkpoint.resolve()):
         raise ConfigError(
             f"{out} exists or is inside the checkpoint: name a new folder, such as stock/checkpoint/{checkpoint.name}."
         )

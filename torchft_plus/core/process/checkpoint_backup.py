@@ -23,7 +23,7 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
-from lighthouse.common import ownership
+from lighthouse.common import ownership, strict_paths
 from lighthouse.common.formats import check_format
 from lighthouse.common.reservations import Code, Reservation, warning_fields
 
@@ -120,7 +120,7 @@ class CheckpointBackup:
     def close(self, incarnation: str) -> RemovedCheckpoints:
         """Restore, and remove the incarnation's links. If restoring fails, they remain."""
         start = self._starting / incarnation
-        if not start.exists():
+        if not strict_paths.exists(start):
             return RemovedCheckpoints()
         damage = self.restore()
         ownership.move(start, self.folder / f"{_CLOSED}{incarnation}")
@@ -129,16 +129,17 @@ class CheckpointBackup:
 
     def incarnations(self) -> set[str]:
         """Return the incarnations that may have links."""
-        closed = {path.name.removeprefix(_CLOSED) for path in self.folder.glob(f"{_CLOSED}*")}
+        closed = {path.name.removeprefix(_CLOSED) for path in strict_paths.glob(self.folder, f"{_CLOSED}*")}
         return closed.union(start.name for start in _children(self._starting))
 
     def sweep(self, incarnation: str) -> RemovedCheckpoints:
         """Like ``close``, for an incarnation whose host may have died within ``open`` or ``close``."""
         self._remove_closed(incarnation)
         damage = self.close(incarnation)
+        pattern = f"{ownership.OWN_FOLDER}-{glob.escape(incarnation)}-{'[0-9a-f]' * 16}"
         # Links are recorded only when they are complete.
         for folder in {folder for entry in _entries(self._known) for folder in _above(Path(entry.path))}:
-            for links in folder.glob(f"{ownership.OWN_FOLDER}-{glob.escape(incarnation)}-{'[0-9a-f]' * 16}"):
+            for links in strict_paths.glob(folder, pattern):
                 ownership.remove_own(links)
         return damage
 
@@ -168,7 +169,7 @@ class CheckpointBackup:
 
     def _remove_closed(self, incarnation: str) -> None:
         closed = self.folder / f"{_CLOSED}{incarnation}"
-        for file in closed.glob("*.json"):
+        for file in strict_paths.glob(closed, "*.json"):
             self._drop(file)
         ownership.remove_own(closed, self.folder)
 
@@ -189,7 +190,7 @@ def _link(source: Path, target: Path, makes_parent: bool = True) -> None:
     """Give each file of ``source`` a further name below ``target``, unless that name exists."""
     if makes_parent:
         target.parent.mkdir(parents=True, exist_ok=True)
-    if source.is_dir() and not source.is_symlink():
+    if strict_paths.is_dir(source) and not strict_paths.is_symlink(source):
         target.mkdir(exist_ok=True)
         for child in source.iterdir():
             _link(child, target / child.name, makes_parent=False)

@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any, cast
 
+from lighthouse.common import strict_paths
 from lighthouse.common.text_files import read_bounded
 from torchft_plus.core.process.command import Command, digest
 from torchft_plus.core.process.documents import Limits, OverLimit, parse_toml, with_bounded_keys
@@ -28,7 +29,7 @@ def named_files(command: Command) -> dict[str, bytes]:
     for word in command.arguments:
         path = Path(word.path.removeprefix("@"))  # argparse reads further arguments from @FILE.
         with contextlib.suppress(OSError, ValueError):
-            if path.is_file() and path.stat().st_size <= _MOST_BYTES:
+            if strict_paths.is_file(path) and path.stat().st_size <= _MOST_BYTES:
                 found[word.path] = read_bounded(path, _MOST_BYTES)
     return found
 
@@ -38,7 +39,11 @@ def settings_in_files(command: Command) -> Iterator[tuple[str, str]]:
     for word in command.arguments:
         path = Path(word.path)
         with contextlib.suppress(OSError, ValueError):
-            if path.suffix in SETTINGS and path.is_file() and path.stat().st_size <= _MOST_BYTES_OF_SETTINGS:
+            if (
+                path.suffix in SETTINGS
+                and strict_paths.is_file(path)
+                and path.stat().st_size <= _MOST_BYTES_OF_SETTINGS
+            ):
                 yield from _settings(path)
 
 

@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from lighthouse.common import ownership
+from lighthouse.common import ownership, strict_paths
 
 VARIABLE = "TORCHFT_PLUS_VERIFY"
 """Names the folder of the ``Marks``. Only ``verify`` sets it."""
@@ -86,7 +86,7 @@ class Marks:
 
     def has(self, name: str) -> bool:
         """Return whether ``name`` has a value."""
-        return (self.folder / name).exists()
+        return strict_paths.exists(self.folder / name)
 
     def names(self, prefix: str) -> list[str]:
         """Return the names with a value that begin with ``prefix``."""

@@ -17,6 +17,7 @@ from accelerate.utils import DistributedType, send_to_device, set_seed
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import RandomSampler
 
+from lighthouse.common import strict_paths
 from torchft_plus.core.config.batch import BatchMode, resolve_batch
 from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.loggers import get_logger
@@ -685,7 +686,7 @@ class Accelerator(_Accelerator):
         def load(folder: str) -> None:
             with unchanged(Path(folder), PROGRESS_FILE):
                 with self._job.storage.together(is_failure):  # With FSDP2, loading is a collective.
-                    if named and not Path(folder, PROGRESS_FILE).exists():
+                    if named and not strict_paths.exists(Path(folder, PROGRESS_FILE)):
                         raise SettingsError(
                             f"{folder} is not a complete checkpoint of torchft_plus's Accelerator, because it has no "
                             f"{PROGRESS_FILE}: load an earlier one, or load only the weights"
@@ -706,8 +707,8 @@ class Accelerator(_Accelerator):
             self._guard.counted = manager.current_step()
         named_start_of(manager).script_has_loaded(self._job.storage.is_replaced)
         self._has_loaded = folder is not None or self._job.storage.from_peers
-        has_own_random_state = (
-            folder and Path(folder, f"random_states_{self.state.process_index}.pkl").exists()
+        has_own_random_state = folder and strict_paths.exists(
+            Path(folder, f"random_states_{self.state.process_index}.pkl")
         )
         if torch.initial_seed() != seed or (folder and not has_own_random_state):
             # The checkpoint has the generators of one group. Groups that were seeded differently must stay different.

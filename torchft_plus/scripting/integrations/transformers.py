@@ -18,6 +18,7 @@ import transformers.trainer
 from torch.utils.data import IterableDataset
 from transformers.trainer_callback import EarlyStoppingCallback, ExportableState
 
+from lighthouse.common import strict_paths
 from lighthouse.common.ownership import OWN_FOLDER
 from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.config.batch import BatchMode, resolve_batch
@@ -620,7 +621,7 @@ class FaultTolerantMixin(HubUploads):
         if not step:
             return None
         folders = checkpoint_folder.numbered(Path(self.args.output_dir), _PREFIX)
-        is_saved = step in folders and (folders[step] / _STATE_FILE).exists()
+        is_saved = step in folders and strict_paths.exists(folders[step] / _STATE_FILE)
         if is_saved and not checkpoint_folder.is_unrequested(folders[step]):
             return str(folders[step])
         folders = {number: path for number, path in folders.items() if number <= self.state.global_step}
@@ -689,7 +690,8 @@ class FaultTolerantMixin(HubUploads):
             save.resumable = False
             write_files()
             if save.is_writer and self._is_over:  # The folder may also hold checkpoints.
-                save.paths = [os.path.abspath(path) for path in folder.glob("*") if path.is_file()]
+                files = filter(strict_paths.is_file, strict_paths.glob(folder, "*"))
+                save.paths = [os.path.abspath(file) for file in files]
 
         folder = local_path(output_dir or self.args.output_dir, "the folder of save_model()")
         self._save_output(os.path.relpath(folder, self.args.output_dir), write)
@@ -708,7 +710,7 @@ class FaultTolerantMixin(HubUploads):
         target = Path(self.args.output_dir, f"{_PREFIX}{step}")
         progress = self.manager.progress()
         exists, is_own = job.services.group.from_leader(
-            lambda: [target.exists(), checkpoint_folder.holds_progress(target, progress)]
+            lambda: [strict_paths.exists(target), checkpoint_folder.holds_progress(target, progress)]
         )
         every = self.state.save_steps if self.args.save_strategy == "steps" else 0
         is_due = every > 0 and step % every == 0
@@ -838,7 +840,7 @@ class FaultTolerantMixin(HubUploads):
         def check(name: str) -> None:
             folder = Path(name)
             complete_update(folder)
-            if parent is None and not (folder / _STATE_FILE).exists():
+            if parent is None and not strict_paths.exists(folder / _STATE_FILE):
                 raise SettingsError(
                     f"resume_from_checkpoint is {name!r}, which is not a folder with a {_STATE_FILE}"
                 )
@@ -849,24 +851,25 @@ class FaultTolerantMixin(HubUploads):
     def _read_progress(self, folder: Path) -> dict[str, Any]:
         """Return the progress in an intact checkpoint. The stock Trainer's has none."""
         progress: dict[str, Any] = {}
-        if (folder / PROGRESS_FILE).exists():
+        if strict_paths.exists(folder / PROGRESS_FILE):
             progress = checkpoint_folder.read_progress(folder)
         else:
             checkpoint_folder.check_unlisted(folder)
         # Without the optimizer's state, Trainer would resume and not say so. It writes its own state last.
         parts = ["global_step*"] if self.is_deepspeed_enabled else ["optimizer*", "scheduler.pt"]
         needed = [_STATE_FILE] if self.args.save_only_model else [_STATE_FILE, *parts]
-        if missing := [pattern for pattern in needed if not any(folder.glob(pattern))]:
+        if missing := [pattern for pattern in needed if not any(strict_paths.glob(folder, pattern))]:
             has_other_optimizer = any(
-                folder.glob("optimizer*" if self.is_deepspeed_enabled else "global_step*")
+                strict_paths.glob(folder, "optimizer*" if self.is_deepspeed_enabled else "global_step*")
             )
-            if _STATE_FILE not in missing and (has_other_optimizer or not any(folder.glob("rng_state*"))):
+            has_random_state = any(strict_paths.glob(folder, "rng_state*"))
+            if _STATE_FILE not in missing and (has_other_optimizer or not has_random_state):
                 raise CheckpointMismatch(
                     f"{folder} has no {missing[0]}, because it was saved with another save_only_model or deepspeed: "
                     "resume with those settings, or load its weights with from_pretrained, and train with another output_dir"
                 )
             raise StateError(f"{missing[0]} is missing")
-        if not any(folder.rglob("*model*")):
+        if not any(strict_paths.rglob(folder, "*model*")):
             raise StateError("the weights are missing")
         if self._own_split and not progress:
             raise SettingsError(

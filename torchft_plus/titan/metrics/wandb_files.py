@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from lighthouse.common import strict_paths
 from lighthouse.common.ownership import move, shorten_own
 
 # wandb uses LevelDB's log format: a record is cut into chunks, and no chunk crosses the border of a block.
@@ -84,7 +85,7 @@ class WriterFiles:
 
     def _set_unnamed_files_aside(self) -> None:
         """Set aside the files of writers that died while wandb started."""
-        files = set(self._folder.glob(f"offline-run-*/run-{glob.escape(self._run_id)}.wandb"))
+        files = set(strict_paths.glob(self._folder, f"offline-run-*/run-{glob.escape(self._run_id)}.wandb"))
         # A successor's file may have no name yet either, but its entry is older than that file.
         if self.is_replaced:
             return
@@ -95,7 +96,7 @@ class WriterFiles:
     @property
     def is_replaced(self) -> bool:
         """Whether another writer has followed this one."""
-        return self._entry(self._number + 1).exists()
+        return strict_paths.exists(self._entry(self._number + 1))
 
     def drop_late_rows(self) -> None:
         """Cut off what has reached the earlier files since they were read, because this writer has those rows too.

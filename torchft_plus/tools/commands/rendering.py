@@ -17,6 +17,7 @@ from typing import Any
 
 import yaml
 
+from lighthouse.common import strict_paths
 from lighthouse.common.command_line import GOOD, PROGRAM, Parser, whole
 from lighthouse.common.text_files import decode, read_bounded
 from lighthouse.tools import Command
@@ -481,7 +482,7 @@ def _examples(options: argparse.Namespace) -> int:
         shipped / name.name if shipped.is_dir() else package.parent / name: options.folder / name
         for name in (Path("configs"), Path("docs/examples"))
     }
-    if taken := [str(target) for target in places.values() if target.exists()]:
+    if taken := [str(target) for target in places.values() if strict_paths.exists(target)]:
         raise ConfigError(f"{taken[0]} already exists: choose another folder.")
     needs_checkout = shutil.ignore_patterns(
         "__pycache__", "Dockerfile", "*.def", "mkdocs.yml", "pyright-*.json"

@@ -10,7 +10,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from lighthouse.common import ownership
+from lighthouse.common import ownership, strict_paths
 from lighthouse.common.command_line import FAILED, GOOD, Parser, UsageError, seconds
 from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.tools import ADDRESS_FILE, Command
@@ -44,7 +44,7 @@ def _parser() -> Parser:
 
 def _update(options: argparse.Namespace) -> int:
     folder = options.folder.resolve() / versions.FOLDER
-    if not (folder.parent / ADDRESS_FILE).exists():
+    if not strict_paths.exists(folder.parent / ADDRESS_FILE):
         raise UsageError(f"{options.folder} is not the folder of a run that is in progress")
     if (state := versions.read(folder / versions.STATE)) is None:
         raise UsageError("the run was started without launch.copy_code, so there is no old code to revert to")
@@ -102,7 +102,7 @@ def _follow(folder: Path, number: int, timeout_s: float) -> int:
     shown: list[str] = []
     until_s = time.monotonic() + _ANSWER_S
     while time.monotonic() < until_s:
-        is_running = (folder.parent / ADDRESS_FILE).exists()
+        is_running = strict_paths.exists(folder.parent / ADDRESS_FILE)
         status = versions.read(folder / str(number) / versions.STATUS) or {"state": "", "lines": shown}
         if status["state"] == "refused":
             raise UsageError(status["lines"][0])

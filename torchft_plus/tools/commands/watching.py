@@ -15,6 +15,7 @@ from rich.table import Table
 from rich.text import Text
 
 from lighthouse.calls import LighthouseUnreachable, fetch_report
+from lighthouse.common import strict_paths
 from lighthouse.common.command_line import GOOD, STATUSES, Parser, UsageError, seconds
 from lighthouse.common.formats import FormatError, check_format
 from lighthouse.common.reservations import Concern
@@ -79,7 +80,7 @@ def _fetch(address: str, job_id: str, security: Security) -> Report:
 
 def _report(options: argparse.Namespace) -> int:
     folder = Path(options.where)
-    if is_folder := bool(options.where) and folder.is_dir():
+    if is_folder := bool(options.where) and strict_paths.is_dir(folder):
         report = _read(folder)
     else:
         address, security = locate(options.where)
@@ -143,7 +144,7 @@ def _top(options: argparse.Namespace) -> int:
                 report = _fetch(address, options.job_id, security)
             except (LighthouseUnreachable, ValueError):
                 report = None
-                if options.where and (Path(options.where) / "summary.json").exists():
+                if options.where and strict_paths.exists(Path(options.where) / "summary.json"):
                     report = _read(Path(options.where))
 
 

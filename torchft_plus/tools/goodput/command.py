@@ -13,6 +13,7 @@ from typing import Any
 from rich.console import Console
 from rich.progress import track
 
+from lighthouse.common import strict_paths
 from lighthouse.common.command_line import GOOD, PROGRAM, STATUSES, Parser
 from lighthouse.tools import Command
 from torchft_plus.core.config import ConfigError, RunFile
@@ -40,7 +41,7 @@ def _simulate(options: argparse.Namespace) -> int:
         if getattr(options, name) < least:
             raise ConfigError(f"{name} is {getattr(options, name)}: give at least {least}")
     scenario = _scenario(options)
-    if options.out is not None and options.out.exists() and not options.out.is_dir():
+    if options.out is not None and strict_paths.exists(options.out) and not strict_paths.is_dir(options.out):
         raise ConfigError(f"--out: {options.out} is not a folder: name one, or leave it out")
     console = Console(stderr=True)
     follow = partial(

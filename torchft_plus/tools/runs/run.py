@@ -19,7 +19,7 @@ from rich.console import Console
 from rich.text import Text
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_status
-from lighthouse.common import ownership
+from lighthouse.common import ownership, strict_paths
 from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.log_file import LIMIT_VARIABLE
 from lighthouse.common.security import TOKEN_VARIABLE, Security, without_security
@@ -125,7 +125,7 @@ def make_security(run: RunFile, folder: Path, environment: Mapping[str, str]) ->
             )
         return replace(security, token=secrets.token_hex(32))
     path = folder / TOKEN_FILE
-    if run.launch.cluster.adopt and path.exists():
+    if run.launch.cluster.adopt and strict_paths.exists(path):
         return replace(run.security, token_file=escape(str(path))).resolve(environment)
     security = replace(security, token=secrets.token_hex(32))
     try:

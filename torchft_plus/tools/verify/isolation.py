@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from lighthouse.common import ownership
+from lighthouse.common import ownership, strict_paths
 
 _NEW_MOUNTS = 0x20000
 _NEW_USERS = 0x10000000
@@ -67,14 +67,14 @@ def enter(layers: Path, shared: Path, hidden: Sequence[Path], wanted: Sequence[P
         OSError: this machine does not allow it.
     """
     folder = os.getcwd()
-    folders = [path for path in hidden if path.is_dir()]
-    view = _View(layers, hidden, [path for path in wanted if path.is_dir()], _unshare())
+    folders = [path for path in hidden if strict_paths.is_dir(path)]
+    view = _View(layers, hidden, [path for path in wanted if strict_paths.is_dir(path)], _unshare())
     view.mirror(Path("/"))
     for path in (*folders, shared):
         view.inside(path).mkdir(parents=True, exist_ok=True)
     for path in hidden:
         inside = view.inside(path)
-        if inside.is_file() or (inside.is_dir() and any(entry.is_file() for entry in inside.rglob("*"))):
+        if strict_paths.is_file(inside) or any(map(strict_paths.is_file, strict_paths.rglob(inside, "*"))):
             raise OSError(f"{path} is on a file system on which it cannot be hidden")
     _mount(shared, view.inside(shared), flags=_BIND)
     os.chroot(view.root)
@@ -83,12 +83,12 @@ def enter(layers: Path, shared: Path, hidden: Sequence[Path], wanted: Sequence[P
 
 def written(layers: Path) -> Iterator[tuple[Path, Path]]:
     """Yield each file or link that was written in the view: its path there, and where it is stored."""
-    for layer in sorted(layers.glob("*/source")):
+    for layer in sorted(strict_paths.glob(layers, "*/source")):
         source = Path(os.fsdecode(layer.read_bytes()))
         upper = layer.with_name("upper")
         for parent, folders, names in os.walk(upper):
             for path in (Path(parent, name) for name in (*folders, *names)):
-                if path.is_symlink() or path.is_file():
+                if strict_paths.is_symlink(path) or strict_paths.is_file(path):
                     yield source / path.relative_to(upper), path
 
 
@@ -130,7 +130,7 @@ class _View:
             return
         below = [mount for mount in {*self._mounts, *_KERNEL, _SOCKETS} if source in mount.parents]
         # A socket cannot be reached through an overlay.
-        is_closed = source == _SOCKETS or not (source.is_dir() and os.access(source, os.X_OK))
+        is_closed = source == _SOCKETS or not (strict_paths.is_dir(source) and os.access(source, os.X_OK))
         if is_closed or (not below and os.statvfs(source).f_flag & os.ST_RDONLY):
             self._read_only(source)
             return

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import torch
 
+from lighthouse.common import strict_paths
 from torchft_plus.tools.verify import names
 from torchft_plus.tools.verify.compare import Contents, Difference, compare_contents
 from torchft_plus.tools.verify.readers import Unreadable, holds_tensors, read
@@ -152,7 +153,7 @@ def _select(contents: Contents, mask: names.Mask, ignored: Collection[str]) -> C
 
 
 def _have_same_bytes(first: Path, other: Path) -> bool:
-    return other.is_file() and filecmp.cmp(first, other, shallow=False)
+    return strict_paths.is_file(other) and filecmp.cmp(first, other, shallow=False)
 
 
 def _modified_s(path: Path) -> float:

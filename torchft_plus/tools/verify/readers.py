@@ -19,6 +19,7 @@ from typing import Any, cast
 import numpy as np
 import torch
 
+from lighthouse.common import strict_paths
 from torchft_plus.core.process.documents import Limits, OverLimit, with_bounded_keys
 from torchft_plus.core.process.yaml_documents import parse_yaml
 from torchft_plus.core.state.model.composite import leaves
@@ -61,7 +62,7 @@ class Unreadable(Exception):
 
 def read(path: Path) -> Contents:
     """Return the contents of a file. Raises Unreadable."""
-    if path.is_symlink():
+    if strict_paths.is_symlink(path):
         return Contents({"link": str(path.readlink())})
     if (reader := _reader_of(path)) is None:
         raise Unreadable("unknown format")
@@ -80,7 +81,9 @@ def read(path: Path) -> Contents:
 
 def holds_tensors(path: Path) -> bool:
     """Return whether the file is in a format for tensors."""
-    return not path.is_symlink() and _reader_of(path) in (_safetensors, _torch, _distributed, _numpy)
+    if strict_paths.is_symlink(path):
+        return False
+    return _reader_of(path) in (_safetensors, _torch, _distributed, _numpy)
 
 
 def _reader_of(path: Path) -> Callable[[Path], Contents] | None:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from rich.console import Console
 
-from lighthouse.common import ownership
+from lighthouse.common import ownership, strict_paths
 from lighthouse.history.event import parse_event, source_of
 from lighthouse.history.summary import ExitCode
 from torchft_plus.core.config import ConfigError, RunFile
@@ -164,8 +164,8 @@ class Trials:
             kept = target / output.relative_to("/")
             kept.parent.mkdir(parents=True, exist_ok=True)
             ownership.move(output, kept)
-            for path in (kept, *kept.rglob("*")):
-                if path.is_symlink() or path.is_file():
+            for path in (kept, *strict_paths.rglob(kept, "*")):
+                if strict_paths.is_symlink(path) or strict_paths.is_file(path):
                     yield Path("/") / path.relative_to(target), path
 
 
@@ -208,7 +208,7 @@ def _in_child(action: Callable[[], None]) -> str:
 def _record(folder: Path, marks: Marks, orders: Orders) -> Record:
     events = [
         event
-        for log in (folder / "events").glob("*.jsonl*")
+        for log in strict_paths.glob(folder / "events", "*.jsonl*")
         for line in log.read_bytes().splitlines()
         if (event := parse_event(*source_of(log.name.partition(".jsonl")[0]), line)) is not None
     ]
@@ -225,7 +225,7 @@ def _record(folder: Path, marks: Marks, orders: Orders) -> Record:
             record.landed.append(
                 InjectedKill(kill, mark["group"], mark["step"], mark["time"], returned, resumed_step)
             )
-    record.stopped = any(marks.folder.glob("stopped-*"))
+    record.stopped = any(strict_paths.glob(marks.folder, "stopped-*"))
     record.cut_off = 0 < (orders.last_step or marks.get("last-step") or 0) <= record.last_step
     settings = marks.get("settings") or {}
     record.exact, record.windowed = settings.get("exact", False), settings.get("windowed", False)
@@ -237,7 +237,7 @@ def _record(folder: Path, marks: Marks, orders: Orders) -> Record:
 
 
 def _failure(folder: Path) -> str:
-    if not (folder / "summary.json").exists():
+    if not strict_paths.exists(folder / "summary.json"):
         return "the Lighthouse did not start"
     summary = json.loads((folder / "summary.json").read_text())
     status = summary["exit_code"]

@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
+from lighthouse.common import strict_paths
 from lighthouse.common.addresses import route_to
 from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.core.config import ConfigError
@@ -160,7 +161,7 @@ def _output_option(log: Path) -> str:
 
 def _hosts_with_logs(folder: Path) -> set[str]:
     """Return the hosts on which an agent of this run has begun to run."""
-    logs = agent_log(folder, "").parent.glob("agent-*.0.log")
+    logs = strict_paths.glob(agent_log(folder, "").parent, "agent-*.0.log")
     return {log.name.removeprefix("agent-").removesuffix(".0.log") for log in logs}
 
 

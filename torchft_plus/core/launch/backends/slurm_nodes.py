@@ -28,7 +28,7 @@ from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
-from lighthouse.common import ownership
+from lighthouse.common import ownership, strict_paths
 from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.io_queue import IoQueue
 from torchft_plus.core.launch.backends.base import AgentCommand, Backend
@@ -134,7 +134,7 @@ class SlurmNodesBackend(Backend):
         """The hosts whose agents were ordered and have not connected. Only their exits are of interest."""
         self._named_ends: dict[str, int] = {}
         """How many steps each host had started when the end of one was last reported."""
-        self._exits = {path.stem: _read(path) for path in folder.glob("*.exits")}
+        self._exits = {path.stem: _read(path) for path in strict_paths.glob(folder, "*.exits")}
         self._read_lost_nodes()
 
     def observe(self) -> Mapping[str, HostStatus]:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, cast
 
+from lighthouse.common import strict_paths
 from lighthouse.common.event_schema import FORMAT
 from lighthouse.common.formats import FormatError, check_format
 from lighthouse.compat.run_folder import complete
@@ -48,7 +49,7 @@ def read_history(folder: Path, with_hosts: bool = False, skim: bool = False) -> 
 
 def events_so_far(folder: Path) -> Iterator[Event]:
     """Return the events that the logs of a run folder hold now, in order of time. They are read later, as they are needed."""
-    paths = sorted((folder / "events").glob("*.jsonl"))
+    paths = sorted(strict_paths.glob(folder / "events", "*.jsonl"))
     sizes: dict[Path, os.stat_result] = {}
     for part in (part for path in paths for part in _parts(path)):
         with contextlib.suppress(OSError):
@@ -65,11 +66,11 @@ def events_so_far(folder: Path) -> Iterator[Event]:
 
 
 def _fold(folder: Path, with_hosts: bool, lines: _Lines) -> RunHistory:
-    events = folder / "events" if (folder / "events").is_dir() else folder
+    events = folder / "events" if strict_paths.is_dir(folder / "events") else folder
     logs: defaultdict[str, list[Path]] = defaultdict(list)
     for path in [
-        *events.glob("*.jsonl"),
-        *(sorted(folder.glob("hosts/*/events/*.jsonl")) if with_hosts else ()),
+        *strict_paths.glob(events, "*.jsonl"),
+        *(sorted(strict_paths.glob(folder, "hosts/*/events/*.jsonl")) if with_hosts else ()),
     ]:
         logs[path.name].append(path)
     history = RunHistory()
@@ -83,7 +84,7 @@ def _fold(folder: Path, with_hosts: bool, lines: _Lines) -> RunHistory:
 
 def _read_summary(events: Path) -> dict[str, Any]:
     """Return the summary.json of the run whose logs are in ``events``, or nothing if it is missing or damaged."""
-    if not (events / "launcher.jsonl").exists():
+    if not strict_paths.exists(events / "launcher.jsonl"):
         return {}
     path = events.absolute().parent / "summary.json"
     try:
@@ -149,7 +150,9 @@ def _blocks(path: Path, then: os.stat_result | None = None) -> Iterator[bytes]:
     buffer = LineBuffer()
     with contextlib.suppress(OSError):
         while True:
-            is_rotated = then is not None and not (path.exists() and os.path.samestat(path.stat(), then))
+            is_rotated = then is not None and not (
+                strict_paths.exists(path) and os.path.samestat(path.stat(), then)
+            )
             with (_parts(path)[0] if is_rotated else path).open("rb") as file:
                 if then is not None and not os.path.samestat(os.fstat(file.fileno()), then):
                     return

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
+from lighthouse.common import strict_paths
 from torchft_plus.core.launch.events.line_buffer import LineBuffer
 
 _BLOCK_BYTES = 1 << 16
@@ -63,7 +64,7 @@ class ForeignLogs:
         sizes: dict[str, int] = {}
         with contextlib.suppress(OSError):
             for path in self._folder.iterdir():
-                if path.suffix == ".jsonl" and path.stem not in skipped and path.is_file():
+                if path.suffix == ".jsonl" and path.stem not in skipped and strict_paths.is_file(path):
                     sizes[path.stem] = path.stat().st_size
         return sizes
 

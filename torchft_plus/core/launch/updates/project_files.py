@@ -13,6 +13,7 @@ from itertools import islice
 from pathlib import Path
 
 import lighthouse
+from lighthouse.common import strict_paths
 from torchft_plus.core.launch.updates.version_site import CONFIGURATION, SUFFIXES, located
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.process.code_origin import INSTALL_FOLDERS
@@ -109,6 +110,6 @@ def _is_visible_folder(entry: os.DirEntry[str]) -> bool:
 def _is_kept(file: Path) -> bool:
     try:
         is_large = file.name.endswith(CONFIGURATION) and file.stat().st_size > MOST_BYTES
-        return file.is_file() and not is_large and os.access(file, os.R_OK)
+        return strict_paths.is_file(file) and not is_large and os.access(file, os.R_OK)
     except OSError:
         return False

@@ -15,7 +15,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from lighthouse.common import ownership
+from lighthouse.common import ownership, strict_paths
 from lighthouse.common.formats import FormatError, check_format
 from lighthouse.common.text_files import read_bounded
 from torchft_plus.core.config import ConfigError, RunFile
@@ -126,7 +126,7 @@ def _copy(files: Iterable[Path], folder: Path) -> None:
 def _mirror(source: Path, copies: Path) -> Path:
     """Create and return the counterpart of the folder ``source``. Who cannot read the original cannot read the copy."""
     target = copies / source.relative_to(source.anchor)
-    if not target.exists():
+    if not strict_paths.exists(target):
         if source != source.parent:
             _mirror(source.parent, copies)
         target.mkdir(stat.S_IMODE(source.stat().st_mode) | stat.S_IRWXU)

@@ -22,7 +22,7 @@ import torch
 from torch.optim import Optimizer, lr_scheduler
 from torch.optim.lr_scheduler import LRScheduler
 
-from lighthouse.common import ownership
+from lighthouse.common import ownership, strict_paths
 from lighthouse.common.formats import check_format
 from lighthouse.common.versions import PROTOCOL
 from torchft_plus.core.loggers import get_logger
@@ -153,7 +153,7 @@ def differences(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
 
 def _record(path: Path, own: Mapping[str, str]) -> None:
     try:
-        if not path.exists():
+        if not strict_paths.exists(path):
             ownership.write_own(path, json.dumps({"format": FORMAT, **own}, indent=1))
     except OSError as error:
         logger.warning("this run cannot be updated, because %s cannot be written: %s", path, error.strerror)

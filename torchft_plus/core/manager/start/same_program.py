@@ -9,7 +9,7 @@ import uuid
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from lighthouse.common import ownership
+from lighthouse.common import ownership, strict_paths
 from lighthouse.common.events import ENVIRONMENT_VARIABLE, EventLog
 from lighthouse.history.programs import changed_parts, some
 from torchft_plus.core.manager.settings import Settings, SettingsError
@@ -54,7 +54,7 @@ def report(settings: Settings, events: EventLog) -> None:
 
 def _first_fingerprint(path: Path, own: Mapping[str, str]) -> dict[str, str]:
     """Return the fingerprint in ``path``. The first rank that finds none writes its ``own``."""
-    if not path.exists():
+    if not strict_paths.exists(path):
         partial = path.with_suffix(f".{uuid.uuid4().hex}.tmp")
         path.parent.mkdir(parents=True, exist_ok=True)
         partial.write_text(json.dumps(own, indent=1), encoding="utf-8")

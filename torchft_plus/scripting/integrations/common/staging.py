@@ -17,7 +17,7 @@ from pathlib import Path
 
 import xxhash
 
-from lighthouse.common import ownership
+from lighthouse.common import ownership, strict_paths
 from torchft_plus.core.manager.job.saves.storage import sync
 from torchft_plus.core.manager.settings import SettingsError
 
@@ -52,7 +52,8 @@ class Staging:
         self.target = Path(os.path.abspath(target))
         self._owner, self._version = (xxhash.xxh32_hexdigest(text.encode()) for text in (owner, version))
         # An existing folder may be a mount point, into which nothing can be renamed from its parent.
-        self.path = self._hidden(self.target, inside=self.target.is_dir() and not is_preview(self.target))
+        is_folder = strict_paths.is_dir(self.target) and not is_preview(self.target)
+        self.path = self._hidden(self.target, inside=is_folder)
 
     @contextlib.contextmanager
     def previewed(self, source: Path) -> Generator[None]:
@@ -67,20 +68,20 @@ class Staging:
 
     def commit(self, source: Path) -> None:
         """Move ``source``, which is ``path`` or lies in it, to the target."""
-        for path in (source, *source.rglob("*")):
+        for path in (source, *strict_paths.rglob(source, "*")):
             sync(path)
         _remove_preview(self.target)  # A writer has died before it could.
-        if source.is_dir() and self.target.is_dir():
+        if strict_paths.is_dir(source) and strict_paths.is_dir(self.target):
             complete_update(self.target)
             remove(self.target / UPDATE)  # It has no files any more.
             ownership.put_in_place(source, self.target / UPDATE)
             complete_update(self.target)
         else:
-            if self.target.is_dir():  # The format has changed from a folder to a file.
+            if strict_paths.is_dir(self.target):  # The format has changed from a folder to a file.
                 ownership.put_in_place(source, self._hidden(self.target))
                 source = self._hidden(self.target)
                 ownership.remove_superseded(self.target, source, self._hidden(self.target, suffix=".0"))
-            elif source.is_dir():
+            elif strict_paths.is_dir(source):
                 ownership.remove_superseded(self.target, source)
             ownership.put_in_place(source, self.target)
         sync(self.target.parent)
@@ -108,7 +109,7 @@ class Staging:
                 if found[1] == self._owner:
                     is_stale = found[2] != self._version
                 else:
-                    changed_s = max(entry.stat().st_mtime for entry in (path, *path.rglob("*")))
+                    changed_s = max(entry.stat().st_mtime for entry in (path, *strict_paths.rglob(path, "*")))
                     is_stale = time.time() - changed_s > abandoned_after_s
                 if is_stale:
                     remove(path)
@@ -136,16 +137,16 @@ def standing_in(stand_in: Path, folder: Path, staged: str) -> Generator[None]:
     stand_in.mkdir(parents=True, exist_ok=True)
     shown: dict[str, tuple[int, int, int]] = {}
     for file in folder.iterdir():
-        if file.name != staged and file.is_file() and _link_or_copy(file, stand_in / file.name):
+        if file.name != staged and strict_paths.is_file(file) and _link_or_copy(file, stand_in / file.name):
             shown[file.name] = version(stand_in / file.name)
     yield
     for name in shown.keys() - set(os.listdir(stand_in)):
-        if (stand_in / staged / name).exists():  # It was moved there.
+        if strict_paths.exists(stand_in / staged / name):  # It was moved there.
             with contextlib.suppress(OSError):
                 ownership.remove_superseded(folder / name, stand_in / staged / name)
     for entry in stand_in.iterdir():
         if entry.name != staged and shown.get(entry.name) != version(entry):
-            is_folder = entry.is_dir() and not entry.is_symlink()
+            is_folder = strict_paths.is_dir(entry) and not strict_paths.is_symlink(entry)
             names = (
                 [entry.name / relative for relative in files_in(entry)] if is_folder else [Path(entry.name)]
             )
@@ -202,7 +203,8 @@ def move_files(source: Path, target: Path, names: list[Path]) -> None:
 
 def files_in(folder: Path) -> list[Path]:
     """Return the relative paths of the files in ``folder``."""
-    return sorted(path.relative_to(folder) for path in folder.rglob("*") if path.is_file())
+    files = filter(strict_paths.is_file, strict_paths.rglob(folder, "*"))
+    return sorted(file.relative_to(folder) for file in files)
 
 
 def remove(path: Path) -> None:

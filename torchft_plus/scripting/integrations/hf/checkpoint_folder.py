@@ -10,6 +10,7 @@ from typing import Any
 
 import safetensors
 
+from lighthouse.common import strict_paths
 from lighthouse.common.messages import Head
 from torchft_plus.core.manager.job.resuming.named_start import head_of
 from torchft_plus.core.state.errors import StateError
@@ -56,7 +57,7 @@ def head_in(folder: str) -> Head:
 def check_unlisted(folder: Path) -> None:
     """Raise StateError if a file is cut in a checkpoint that does not list its files."""
     for path in folder.iterdir():
-        if path.is_file():
+        if strict_paths.is_file(path):
             _check(folder, path.name, None)
 
 
@@ -90,7 +91,8 @@ def is_unrequested(folder: Path) -> bool:
 
 def numbered(parent: Path, prefix: str) -> dict[int, Path]:
     """Return the folders that are named ``prefix`` and a step, newest first."""
-    folders = (path for path in parent.glob(f"{prefix}*") if path.is_dir() and not is_preview(path))
+    entries = strict_paths.glob(parent, f"{prefix}*")
+    folders = (path for path in entries if strict_paths.is_dir(path) and not is_preview(path))
     names = (re.fullmatch(rf"{prefix}(\d+)", path.name) for path in folders)
     return dict(sorted(((int(name[1]), parent / name[0]) for name in names if name), reverse=True))
 
@@ -115,7 +117,7 @@ def surplus(newest: Path, prefix: str, limit: int | None, best: Path | None = No
 
 def _check(folder: Path, name: str, size: int | None) -> None:
     path = folder / name
-    if not path.is_file():
+    if not strict_paths.is_file(path):
         raise StateError(f"{name} is missing")
     if size not in (None, found := path.stat().st_size):
         raise StateError(f"{name} has {found} bytes instead of {size}")

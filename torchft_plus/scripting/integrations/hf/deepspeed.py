@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from lighthouse.common import strict_paths
 from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.manager.job.checkpoints import RunningSave
 from torchft_plus.core.manager.job.observers import StepObserver
@@ -83,7 +84,7 @@ def refuse_other_ranks(accelerator: Any, folder: Path) -> None:
     ranks = accelerator.state.num_processes
     if plugin is None or plugin.deepspeed_config.get("checkpoint", {}).get("load_universal"):
         return
-    saved = len({path.name for path in folder.glob("*/*zero_pp_rank_*_optim_states.pt")})
+    saved = len({path.name for path in strict_paths.glob(folder, "*/*zero_pp_rank_*_optim_states.pt")})
     if saved and saved != ranks:
         raise CheckpointMismatch(
             f"{folder} has DeepSpeed's partitions for {saved} ranks, but a group has {ranks}: resume with {saved} ranks in "

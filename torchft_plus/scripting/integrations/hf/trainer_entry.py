@@ -10,6 +10,7 @@ from accelerate.data_loader import prepare_data_loader, skip_first_batches
 from torch.utils.data import DataLoader, DistributedSampler
 from transformers.trainer_utils import has_length
 
+from lighthouse.common import strict_paths
 from torchft_plus.core.manager.job.resuming.loading import CheckpointMismatch
 from torchft_plus.scripting.integrations.common.job import SAME_LAYOUT
 from torchft_plus.scripting.loaders.positions.entry import Entry
@@ -35,7 +36,7 @@ def stock_entry(trainer: Any, loader: StepLoader, folder: Path, steps_per_epoch:
                 f"{loader.world_size} ranks would have trained {reached:.4g}: {SAME_LAYOUT}"
             )
     else:
-        ranks = len(list(folder.glob("rng_state*.pth")))
+        ranks = len(list(strict_paths.glob(folder, "rng_state*.pth")))
         if ranks and ranks * state.train_batch_size != loader.world_size * args.train_batch_size:
             raise CheckpointMismatch(
                 f"{folder} was saved by {ranks} ranks with batches of {state.train_batch_size}, but this run has "

@@ -16,6 +16,7 @@ from typing import Any
 from fsspec.core import url_to_fs
 from fsspec.implementations.local import LocalFileSystem
 
+from lighthouse.common import strict_paths
 from lighthouse.common.messages import Head
 from torchft_plus.core.manager.job.checkpoints import RunningSave
 from torchft_plus.core.manager.job.resuming.loading import recognizing_mismatch
@@ -202,7 +203,7 @@ class Checkpointing(_Base):
         upload = self._upload
         if upload is not None:
             _after_uploads(self.checkpoint_io, lambda: upload.exception() or remove())
-        elif (path := self._path_to_stage(filepath)) is not None and path.is_dir():
+        elif (path := self._path_to_stage(filepath)) is not None and strict_paths.is_dir(path):
             self._job.storage.staging(self._newest_path or path).delete(path)
         else:
             try:

@@ -17,7 +17,7 @@ from typing import Any
 
 import torch
 
-from lighthouse.common import ownership
+from lighthouse.common import ownership, strict_paths
 from torchft_plus.scripting.integrations.common.framework_steps import FrameworkStep
 from torchft_plus.scripting.integrations.pl.package import package_of
 
@@ -191,7 +191,7 @@ def continue_csv(logger: Any, keep: bool) -> None:
     """Open the logger's file. With ``keep``, continue the previous writer's rows, which ``CSVLogger`` would delete."""
     logger._flush_logs_every_n_steps = 1  # Buffered rows would be lost with the process.
     file = Path(logger.log_dir, "metrics.csv")
-    if not (keep and file.exists()):
+    if not (keep and strict_paths.exists(file)):
         return
     aside = file.with_name(f"{file.name}.{uuid.uuid4().hex}.tmp")
     ownership.move(file, aside)

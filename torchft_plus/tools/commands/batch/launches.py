@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from lighthouse.common import strict_paths
 from lighthouse.common.command_line import PROGRAM
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.paths import Expander, escape
@@ -194,4 +195,4 @@ class Launches:
         with contextlib.suppress(OSError), record.open("a") as file:  # A full disk must not end the job.
             file.write(f"{name}\n")
         earlier = (self.folder / one / "autosave" for one in record.read_text().split() if one != name)
-        return next(filter(Path.is_dir, earlier), None)
+        return next(filter(strict_paths.is_dir, earlier), None)

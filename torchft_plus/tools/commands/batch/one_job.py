@@ -17,7 +17,7 @@ import sys
 import time
 from pathlib import Path
 
-from lighthouse.common import ownership
+from lighthouse.common import ownership, strict_paths
 from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.exit_status import TRY_AGAIN
 from torchft_plus.core.launch.backends.slurm_nodes import FOLDER_VARIABLE
@@ -86,7 +86,7 @@ def _launch(launches: Launches, nodes: Path, name: str) -> int:
 
     if (status := launches.verdict(name, (nodes / "nodes").stat().st_mtime)) is not None:
         return status
-    has_begun = (launches.folder / name / "events").exists()
+    has_begun = strict_paths.exists(launches.folder / name / "events")
     if not has_begun and (status := launches.check([sys.executable], _HERE)):
         return status
     return launches.train(name, watch, _HERE)

@@ -12,6 +12,7 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from lighthouse.common import strict_paths
 from lighthouse.common.command_line import BAD_USE, FAILED, GOOD
 from lighthouse.common.exit_status import TRY_AGAIN
 from torchft_plus.core.config import ConfigError, RunFile
@@ -159,7 +160,7 @@ class _BatchJob:
 
     def _check_on_host(self, job: Job) -> int:
         """Check the run where its trainer is installed, unless the groups are training already."""
-        if not self._options.check or (self._launches.folder / job.id).exists():
+        if not self._options.check or strict_paths.exists(self._launches.folder / job.id):
             return GOOD
         run = RunFile.load(Path(self._run[0]), [*self._run[1:], "--launch.backend=slurm"])
         cluster = for_launcher(run, os.environ).launch.cluster

@@ -14,6 +14,7 @@ from typing import Any
 from rich.console import Console
 from torch.distributed import TCPStore
 
+from lighthouse.common import strict_paths
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.paths import escape
 from torchft_plus.core.launch.compared.results import Results
@@ -78,7 +79,7 @@ def _blocker_to_stock(run: RunFile, folder: Path) -> str:
         return f"the hosts of the backend {run.launch.cluster.backend} serve only one run"
     if not has_stock_job(run):
         return NO_STOCK_JOB
-    return "an earlier launcher has used this run folder" if (folder / "events").exists() else ""
+    return "an earlier launcher has used this run folder" if strict_paths.exists(folder / "events") else ""
 
 
 class _StockJob:

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from lighthouse.common import strict_paths
 from lighthouse.common.formats import check_format
 from lighthouse.common.messages import Head
 from lighthouse.common.ownership import write_own
@@ -143,7 +144,8 @@ class OwnSaves:
         self._saves: list[_ListedSave] = []
         """Newest first."""
         if self._folder:
-            found = {save for file in Path(self._folder).glob("*.json") for save in self._read(file)}
+            files = strict_paths.glob(Path(self._folder), "*.json")
+            found = {save for file in files for save in self._read(file)}
             self._saves = sorted(found, key=lambda save: (save.head.order, save.path), reverse=True)
 
     @property

@@ -15,7 +15,7 @@ from typing import Any, BinaryIO, Protocol
 
 import torch
 
-from lighthouse.common import ownership
+from lighthouse.common import ownership, strict_paths
 from torchft_plus.core.config.urls import PACKAGES, local_path, protocol_problem, without_password
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.process.verify_orders import is_verifying, remote_refusal
@@ -323,7 +323,7 @@ class RemoteStorage:
 
 def sync(path: Path) -> None:
     """Write ``path`` to the disk, or a power failure could leave a renamed file without its content."""
-    if not path.exists():
+    if not strict_paths.exists(path):
         return
     descriptor = os.open(path, os.O_RDONLY)
     try:
