@@ -6,11 +6,13 @@ fine-tuning tool in site-packages counts as part of the script.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 import os
 import sys
 import sysconfig
+import types
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from types import FunctionType, MethodType
@@ -84,7 +86,13 @@ def is_library_code(code: object) -> bool:
 
 
 def script_functions(value: Any, is_excluded: Callable[[str], bool] = is_library) -> list[FunctionType]:
-    """Return ``value`` without its decorators if it is a function outside the excluded modules, and otherwise nothing."""
+    """Return ``value`` without its decorators if it is a function outside the excluded modules, and otherwise nothing.
+
+    If ``value`` stands for a lazy import, this runs that import.
+    """
+    if sys.version_info >= (3, 15) and type(value) is types.LazyImportType:
+        with contextlib.suppress(Exception):  # The script may never use this name.
+            value = value.resolve()
     if type(value) not in (FunctionType, staticmethod, classmethod):
         return []
     function = inspect.unwrap(value)
