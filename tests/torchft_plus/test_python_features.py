@@ -1,10 +1,11 @@
 """The searches of a script's code and objects find the same on every version of Python, also with its newest features."""
 
+import dis
 import sys
 
 import pytest
 
-from torchft_plus.scripting.integrations.common import one_turn_code
+from torchft_plus.scripting.integrations.common import one_turn_code, public_sizes
 from torchft_plus.scripting.watch.skipped_collectives import guarded_gather
 
 LAZY = "lazy " if sys.version_info >= (3, 15) else ""
@@ -48,3 +49,36 @@ def test_an_import_that_fails_is_left_to_the_script(model_that_calls, tmp_path, 
     (tmp_path / "raising_helpers.py").write_text("raise RuntimeError")
     imports = f"lazy from {module} import optional" if LAZY else "optional = None"
     assert one_turn_code.in_trainer(model_that_calls("optional", imports)) == ""
+
+
+def read_of_rank(body):
+    """Return the code of a function with this body, and the offset at which it reads ``job.rank``."""
+    script = {}
+    exec(f"def step(job):\n {body}", script)
+    code = script["step"].__code__
+    reads = (one for one in dis.get_instructions(code) if (one.opname, one.argval) == ("LOAD_ATTR", "rank"))
+    return code, next(reads).offset
+
+
+@pytest.mark.parametrize("constant", ["-1", "0", "1", "1000", "True", "False", "None", "''"])
+def test_a_comparison_with_any_constant_is_no_computation(constant):
+    assert public_sizes._is_only_tested(*read_of_rank(f"return job.rank == {constant}"))
+    assert not public_sizes._is_only_tested(*read_of_rank(f"return job.rank * {constant}"))
+
+
+@pytest.mark.parametrize(
+    ("body", "expected"),
+    [
+        ("return job.rank in (-1, 0)", True),
+        ("return job.rank == False", True),
+        ("return job.rank == -1", False),
+        ("rank = job.rank\n return rank == 0", True),
+        ("rank = job.rank; return rank == 0", True),
+        ("rank = job.rank; return rank + 1", False),
+        ("rank = job.rank; job.log()\n return rank == 0", True),
+        ("size, rank = job.size, job.rank\n return rank == 0", True),
+        ("size, rank = job.size, job.rank\n return size == 0, rank + 1", False),
+    ],
+)
+def test_a_test_for_rank_zero_is_recognized(body, expected):
+    assert public_sizes._is_compared_with_zero(*read_of_rank(body)) is expected

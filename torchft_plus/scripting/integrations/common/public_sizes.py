@@ -37,7 +37,7 @@ _WRAPPERS = (
 )
 """So do all functions of these modules."""
 _TRUTH_TESTS = ("POP_JUMP", "TO_BOOL", "UNARY_NOT")
-_CONSTANTS = ("LOAD_CONST", "LOAD_SMALL_INT")
+_CONSTANTS = ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT")
 _COMPARISONS = ("COMPARE_OP", "CONTAINS_OP")
 OWN_COLLECTIVES = (
     "Under --patch-trainers, a framework's world size counts the whole job, but a collective covers one group. Size, "
@@ -317,19 +317,24 @@ def _is_compared_with_zero(code: CodeType, offset: int) -> bool:
         return first.opname.startswith(_TRUTH_TESTS)
 
     later = _instructions_after(code, offset)
-    if later[0].opname != "STORE_FAST":
+    if not later[0].opname.startswith("STORE_FAST"):
         return is_test(*later)
-    # Newer Pythons load two variables with one instruction.
-    loads = [
-        (index, one.argval if isinstance(one.argval, tuple) else (one.argval,))
-        for index, one in enumerate(later)
-        if "LOAD_FAST" in one.opname
-    ]
-    variable = later[0].argval
+    loads = [(index, _loaded(one)) for index, one in enumerate(later) if "LOAD_FAST" in one.opname]
+    variable = _variables(later[0])[0]
     uses = [
         names[-1] == variable and is_test(*later[index + 1 :]) for index, names in loads if variable in names
     ]
     return bool(uses) and all(uses)
+
+
+def _variables(instruction: dis.Instruction) -> tuple[str, ...]:
+    """Return the local variables that ``instruction`` stores or loads, in that order. There may be two."""
+    return instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
+
+
+def _loaded(instruction: dis.Instruction) -> tuple[str, ...]:
+    names = _variables(instruction)
+    return names[1:] if instruction.opname == "STORE_FAST_LOAD_FAST" else names
 
 
 def _instructions_after(code: CodeType, offset: int) -> list[dis.Instruction]:
