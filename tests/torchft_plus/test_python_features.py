@@ -1,14 +1,25 @@
 """The searches of a script's code and objects find the same on every version of Python, also with its newest features."""
 
+import builtins
 import dis
+import random
 import sys
+from types import SimpleNamespace
 
 import pytest
+import torch
 
+from torchft_plus.core.data.copies.loader_parts import find, parts_near, summary
+from torchft_plus.core.data.copies.shallow_snapshot import ChangeKind, ShallowSnapshot
+from torchft_plus.core.data.sources.held import held
+from torchft_plus.core.data.streams import hugging_face
 from torchft_plus.scripting.integrations.common import one_turn_code, public_sizes
+from torchft_plus.scripting.loaders.randomness.private_generators import private_generators_of
+from torchft_plus.scripting.watch import marks
 from torchft_plus.scripting.watch.skipped_collectives import guarded_gather
 
 LAZY = "lazy " if sys.version_info >= (3, 15) else ""
+MAPPING = getattr(builtins, "frozendict", dict)
 HELPERS = """
 def clip(trainer):
     trainer.weight.grad.clamp_(-1, 1)
@@ -82,3 +93,34 @@ def test_a_comparison_with_any_constant_is_no_computation(constant):
 )
 def test_a_test_for_rank_zero_is_recognized(body, expected):
     assert public_sizes._is_compared_with_zero(*read_of_rank(body)) is expected
+
+
+def test_the_summary_of_a_frozendict_shows_its_values():
+    assert summary(MAPPING(rank=0)) == summary(MAPPING(rank=0))
+    assert summary(MAPPING(rank=0)) != summary(MAPPING(rank=1))
+    assert summary(MAPPING()) is None
+
+
+def test_a_change_behind_a_frozendict_is_noticed():
+    source = SimpleNamespace(length=1)
+    loader = SimpleNamespace(sources=MAPPING(text=source))
+    snapshot = ShallowSnapshot(parts_near(loader, ()))
+    assert find(loader, ("sources", "text")) is source
+    source.length = 2
+    assert snapshot.differences() == [(ChangeKind.ASSIGNMENT, ("sources", "text", "length"), 2)]
+
+
+def test_the_other_searches_look_into_a_frozendict():
+    generator = random.Random(0)
+    parts = MAPPING(noise=generator)
+    assert private_generators_of(dataset=parts) == [generator]
+    assert hugging_face._find(parts, random.Random) == [generator]
+    assert list(marks._items(parts)) == [("noise", generator)]
+
+
+def test_a_held_frozendict_keeps_its_values_when_the_loader_reuses_their_memory():
+    batch = MAPPING(tokens=torch.zeros(1))
+    kept = held(batch)
+    batch["tokens"].add_(1)
+    assert type(kept) is MAPPING
+    assert kept["tokens"].item() == 0

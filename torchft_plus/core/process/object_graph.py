@@ -3,8 +3,16 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from typing import Any
+
+if sys.version_info >= (3, 15):
+    from builtins import frozendict as FrozenDict
+else:
+
+    class FrozenDict(dict[Any, Any]):
+        """Stands for the builtin ``frozendict``, which is no subclass of ``dict``, in tests of a type. It has no instances."""
 
 
 def walk[T](

@@ -13,6 +13,7 @@ import torch
 from torch import nn
 
 from torchft_plus.core.process.code_origin import is_library
+from torchft_plus.core.process.object_graph import FrozenDict
 from torchft_plus.core.state.model.composite import version_of
 from torchft_plus.core.state.model.watched_modules import (
     MAX_ITEMS,
@@ -89,7 +90,7 @@ def _is_activation(tensor: torch.Tensor) -> bool:
 
 def _items(value: Any) -> Iterable[tuple[object, Any]]:
     """Return the entries of a container, or the public attributes of one of the script's objects."""
-    if isinstance(value, dict):
+    if isinstance(value, dict | FrozenDict):
         return cast("dict[object, Any]", value).items()
     if isinstance(value, list | tuple | deque):
         return enumerate(cast("Iterable[Any]", value))

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from torchft_plus.core.process.object_graph import instance_dict, walk
+from torchft_plus.core.process.object_graph import FrozenDict, instance_dict, walk
 
 type Path = tuple[Any, ...]
 """Names of attributes, keys and indices."""
@@ -57,12 +57,14 @@ def _below(path: Path, part: Any) -> list[_Place]:
 
 
 def contents(part: Any) -> dict[Any, Any]:
-    """Return the attributes or items of ``part``. Except for a sequence, changing the result changes ``part``."""
+    """Return the attributes or items of ``part``. Except for a sequence or a frozendict, changing the result changes ``part``."""
     kind: Any = type(part)
     if kind is dict:
         return part
     if kind in (list, tuple):
         return dict(enumerate(part))
+    if kind is FrozenDict:
+        return dict(part)
     return instance_dict(part)
 
 
@@ -93,7 +95,7 @@ def summary(value: Any, depth: int = 2) -> object:
         corner = value[(0,) * (value.ndim - 1)][:8] if value.ndim and all(value.shape) else value
         return tuple(value.shape), repr(corner.tolist())
     is_sequence = kind in (list, tuple)
-    if (is_sequence or kind is dict) and not value:
+    if (is_sequence or kind in (dict, FrozenDict)) and not value:
         return None
     items: Any = value if is_sequence else contents(value).values()
     return kind, [summary(item, depth - 1) for item in list(itertools.islice(items, 16 if depth else 0))]
@@ -108,7 +110,7 @@ def is_long(value: Any) -> bool:
 def is_part(value: Any) -> bool:
     """Return whether ``parts_near`` lists ``value``."""
     kind: Any = type(value)
-    if kind in (list, tuple, dict):
+    if kind in (list, tuple, dict, FrozenDict):
         return kind is list or len(value) <= _MAX_ITEMS
     if kind is np.ndarray:
         return value.nbytes <= _MAX_ARRAY_BYTES

@@ -13,6 +13,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from torchft_plus.core.data.copies.loader_parts import MISSING, Path, contents, is_long, summary
+from torchft_plus.core.process.object_graph import FrozenDict
 
 _MAX_WATCHED_ITEMS = 512
 """A container that grows beyond this holds samples."""
@@ -48,7 +49,7 @@ class ShallowSnapshot:
         self._dicts = {
             path: contents(part)
             for path, part in parts.items()
-            if type(part) not in (list, tuple, np.ndarray, torch.Tensor)
+            if type(part) not in (list, tuple, FrozenDict, np.ndarray, torch.Tensor)
         }
         self._views = [*map(dict[Any, Any].values, self._dicts.values()), *self._lists.values()]
         self.remember()

@@ -11,6 +11,8 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, default_collate
 
+from torchft_plus.core.process.object_graph import FrozenDict
+
 _MAX_DEPTH = 8
 _ARRAYS = (torch.Tensor, np.ndarray)
 _SCALARS = {bool, int, float, str, bytes, type(None)}
@@ -42,6 +44,8 @@ def held(batch: Any, depth: int = 0) -> Any:
         return kind([item if type(item) in _SCALARS else held(item, depth + 1) for item in batch])
     if issubclass(kind, tuple) and hasattr(kind, "_make"):
         return batch._make(held(item, depth + 1) for item in batch)
+    if kind is FrozenDict:
+        return kind({key: held(item, depth + 1) for key, item in batch.items()})
     if issubclass(kind, dict | UserDict):
         result = copy.copy(batch)
         for key, item in batch.items():

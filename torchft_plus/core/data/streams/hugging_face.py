@@ -14,7 +14,7 @@ from typing import Any, cast
 from torch.utils.data import DataLoader, Dataset
 
 from torchft_plus.core.internals.check import Feature, require
-from torchft_plus.core.process.object_graph import walk
+from torchft_plus.core.process.object_graph import FrozenDict, walk
 
 _MAX_DEPTH = 6
 _MAX_ITEMS = 1024
@@ -100,7 +100,7 @@ def _find(loader: object, kind: type) -> list[Any]:
 
 
 def _parts(value: object) -> Iterable[object]:
-    if isinstance(value, dict):
+    if isinstance(value, dict | FrozenDict):
         value = list(cast("dict[object, object]", value).values())
     if isinstance(value, list | tuple):
         return cast("list[object]", value)[:_MAX_ITEMS]

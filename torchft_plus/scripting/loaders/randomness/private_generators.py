@@ -23,7 +23,7 @@ import torch
 
 from torchft_plus.core.data.checks.batch_digest import digest_of
 from torchft_plus.core.data.randomness.seeding import seed_of
-from torchft_plus.core.process.object_graph import instance_dict, walk
+from torchft_plus.core.process.object_graph import FrozenDict, instance_dict, walk
 
 _KINDS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 _LEAVES = (str, bytes, int, float, type, ModuleType, torch.Tensor, np.ndarray, np.generic)
@@ -163,9 +163,10 @@ def _parts(path: str, value: Any) -> Iterator[_Place]:
     elif kind in (list, tuple):
         if len(value) <= _MAX_ITEMS or issubclass(type(value[0]), torch.utils.data.Dataset):
             yield from _entries(path, dict(enumerate(itertools.islice(value, _MAX_OBJECTS))))
-    elif issubclass(kind, dict):
-        if dict.__len__(value) <= _MAX_ITEMS:
-            yield from _entries(path, dict(dict.items(value)))
+    elif issubclass(kind, dict | FrozenDict):
+        base: Any = FrozenDict if issubclass(kind, FrozenDict) else dict
+        if base.__len__(value) <= _MAX_ITEMS:
+            yield from _entries(path, dict(base.items(value)))
     elif issubclass(kind, torch.nn.Module):
         attributes = instance_dict(value)
         names = [name for name in attributes if name == "_modules" or name not in _MODULE_INTERNALS]
