@@ -20,8 +20,12 @@ from lighthouse.common.messages import Head
 from lighthouse.history.event import Event
 from lighthouse.history.programs import Programs
 from torchft_plus.core.launch.compared.results import Finding, Results
-from torchft_plus.core.process.checkpoint_backup import CheckpointBackup
 from torchft_plus.tools.runs.run import load_for_launch
+
+try:
+    from torchft_plus.core.process.checkpoint_backup import CheckpointBackup
+except ImportError:  # 0.6.0 has the former name.
+    from torchft_plus.core.process.shelter import Shelter as CheckpointBackup
 
 CHAIN = {"TORCHFT_PLUS_CHAIN": "7", "TORCHFT_PLUS_OWN_SAVES": "own-saves-7"}
 NAMED = "/data/step-2"
