@@ -37,7 +37,7 @@ _FLAG = "_torchft_plus_terminated"
 
 
 @dataclass(frozen=True)
-class _CallInChild:
+class CallInChild:
     """As an attribute of a ``Process``, this calls a function when the child unpickles that object."""
 
     function: Callable[..., object]
@@ -71,7 +71,7 @@ def _protect_forked(numbers: Collection[int]) -> None:
 def _wrap_start(numbers: Collection[int]) -> None:
     start = BaseProcess.start
 
-    def start_blocked(process: BaseProcess, call: _CallInChild) -> None:
+    def start_blocked(process: BaseProcess, call: CallInChild) -> None:
         vars(process)["_torchft_plus_signals"] = call
         with _masked(signal.SIG_BLOCK, numbers):
             resource_tracker.ensure_running()  # Its start would unblock SIGTERM in the next block.
@@ -90,9 +90,9 @@ def _wrap_start(numbers: Collection[int]) -> None:
             start(self)
         elif is_torchs and getattr(target, "__qualname__", "") in _PROTECTED:
             terminated = multiprocessing.RawArray(ctypes.c_ubyte, 1)
-            start_blocked(self, _CallInChild(_obey_only, (os.getpid(), numbers, terminated)))
+            start_blocked(self, CallInChild(_obey_only, (os.getpid(), numbers, terminated)))
         elif method == "forkserver":  # The script's other processes must not keep the server's mask.
-            start_blocked(self, _CallInChild(signal.pthread_sigmask, (signal.SIG_UNBLOCK, numbers)))
+            start_blocked(self, CallInChild(signal.pthread_sigmask, (signal.SIG_UNBLOCK, numbers)))
         else:
             start(self)
         if isinstance(popen := getattr(self, "_popen", None), popen_fork.Popen):

@@ -8,7 +8,6 @@ from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 from typing import Any
 
-from torchft_plus.core.data.copies.identity import passed_to_workers
 from torchft_plus.core.process.patching import replaced
 from torchft_plus.titan.metrics.combining import Part
 from torchft_plus.titan.training.data import Batch, VirtualGroup
@@ -65,7 +64,7 @@ class _PartLoader:
         return self
 
     def __iter__(self) -> Iterator[Batch]:
-        with self._identity, passed_to_workers(self._loader):
+        with self._identity:
             batches = iter(self._loader)
         while True:
             with self._identity:

@@ -8,7 +8,6 @@ from typing import Any, cast
 
 from torchft_plus.core.data.checks.reservations import DataReservations
 from torchft_plus.core.data.copies.changes import ChangeReplayer
-from torchft_plus.core.data.copies.identity import passed_to_workers
 from torchft_plus.core.data.sources.closing import one_pass, stop_workers
 from torchft_plus.core.data.sources.held import held
 from torchft_plus.core.data.streams.checked_reader import CheckedReader, Match
@@ -151,7 +150,7 @@ class VirtualGroupReader:
             yield held(read[0]) if copies else read[0]
 
     def _read_to(self, position: int) -> None:
-        with self._unrecorded, self._identity, passed_to_workers(self._loader):
+        with self._unrecorded, self._identity:
             if self.reservations is None:
                 self._checked.seek(position)
             elif self._checked.compared_seek(position) is not Match.ALL:

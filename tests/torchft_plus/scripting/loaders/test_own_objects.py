@@ -4,6 +4,7 @@ The oracle is a loop over torch's own loaders. The processes take turns in this 
 """
 
 import itertools
+import multiprocessing
 import os
 import random
 import threading
@@ -22,7 +23,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sa
 from torchft_plus import prepare
 from torchft_plus.core.data.checks.reservations import DataReservations
 from torchft_plus.core.data.copies.changes import ScriptChanges
-from torchft_plus.core.data.copies.identity import Identity
+from torchft_plus.core.data.copies.identity import Identity, attribute
 from torchft_plus.core.data.randomness.seeding import (
     generator_states,
     generators_kept,
@@ -30,7 +31,9 @@ from torchft_plus.core.data.randomness.seeding import (
     seed_all,
     seed_of,
 )
-from torchft_plus.scripting.loaders.copies.rank_loaders import EPOCH, Builder
+from torchft_plus.core.data.sources.closing import one_pass
+from torchft_plus.core.manager.settings import SettingsError
+from torchft_plus.scripting.loaders.copies.rank_loaders import EPOCH, Builder, RankLoaders
 from torchft_plus.scripting.loaders.sources.epoch_source import Reading
 from torchft_plus.scripting.loaders.sources.function_source import FunctionSource
 from torchft_plus.scripting.loaders.sources.source import Cursors
@@ -565,9 +568,18 @@ def test_another_number_for_set_epoch_chooses_the_order_and_skips_no_epoch(manag
     assert manager.current_step() == 3
 
 
+class FrameworkState:
+    def __init__(self):
+        self.process_index = 0
+
+
 class Asking(IterableDataset):
+    def __init__(self):
+        self.state = FrameworkState()
+
     def __iter__(self):
         yield int(os.environ["RANK"]), int(os.getenv("WORLD_SIZE"))
+        yield self.state.process_index, 5
         yield (dist.get_rank(), dist.get_world_size(dist.group.WORLD)) if dist.is_initialized() else (3, 5)
 
 
@@ -577,9 +589,52 @@ def test_a_loader_and_its_workers_see_the_virtual_rank(start, monkeypatch):
         return DataLoader(Asking(), None, num_workers=int(bool(start)), multiprocessing_context=start)
 
     monkeypatch.setenv("RANK", "0")
-    source = FunctionSource(FakeManager(0, {}, knows=True), build, 5, "data", 0, lambda: 0, Reading())
-    assert [read.batch for read in source.read(3, 0)] == [[3, 5], [3, 5]]
+    builder = Builder(build, [attribute(FrameworkState, "process_index", Identity.rank)])
+    source = FunctionSource(FakeManager(0, {}, knows=True), builder, 5, "data", 0, lambda: 0, Reading())
+    assert [read.batch for read in source.read(3, 0)] == [[3, 5]] * 3
+    assert builder.identity(3, 5).rank_is_read
     assert os.environ["RANK"] == "0"
+
+
+class Wrapper:
+    """Starts the workers at the first batch, as the loaders of Accelerate, litdata and WebDataset do."""
+
+    def __init__(self, *args, **kwargs):
+        self.inner = DataLoader(*args, **kwargs)
+
+    def __iter__(self):
+        yield from self.inner
+
+
+def stateful(*args, **kwargs):
+    """Return a loader whose workers ``state_dict`` has started."""
+    loader = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader(*args, **kwargs)
+    loader.state_dict()
+    return loader
+
+
+@pytest.mark.parametrize("make", [DataLoader, Wrapper, stateful])
+def test_workers_with_pythons_default_start_see_the_virtual_rank_in_each_epoch(make):
+    with Identity(3, 5, [attribute(FrameworkState, "process_index", Identity.rank)]) as identity:
+        loader = make(Asking(), batch_size=None, num_workers=1)
+        for _ in range(2):
+            assert list(loader) == [[3, 5]] * 3
+        assert getattr(loader, "inner", loader).multiprocessing_context is None
+    assert identity.rank_is_read
+    assert not identity.has_spawned_workers
+
+
+def test_only_a_forked_worker_that_never_asks_for_its_rank_is_refused():
+    builder = Builder(lambda *_: DataLoader(range(2), num_workers=1))
+    builder.if_rank_is_unread = "not split"
+    loaders = RankLoaders(builder, Reading(), 2, 0, lambda: False, FakeManager(0, {}, knows=True))
+    with loaders.using(0), one_pass(loaders.own) as batches:
+        next(batches)
+    with pytest.raises(SettingsError, match="not split"):
+        loaders.check_split(0)
+    builder.identity(0, 2).spawned_worker(multiprocessing.get_context("spawn").Process)
+    loaders.check_split(0)
+    assert not builder.has_read_any_rank(), "an unsplit loader must keep its reservation"
 
 
 def test_code_that_restores_the_environment_leaves_the_rank_of_the_group(monkeypatch):

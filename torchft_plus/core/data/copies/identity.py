@@ -2,10 +2,15 @@
 
 The default process group and the variables of torchrun cover one replica group, so a dataset that splits itself by them
 would give all groups the same samples. Other threads keep the group's answers.
+
+A forked worker inherits the identity, so a loader forks where Python's default would be a fork server. A worker that the
+script wants spawned is sent the variables and the framework's answers. As in the stock job, it has no process group.
 """
 
 from __future__ import annotations
 
+import copy
+import ctypes
 import functools
 import inspect
 import mmap
@@ -14,17 +19,20 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
+from multiprocessing.process import BaseProcess
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
 from torch.utils.data import DataLoader
+from torch.utils.data.dataloader import _BaseDataLoaderIter  # pyright: ignore[reportPrivateUsage]
 
 from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.manager.job.peers.startup_barriers import STARTUP_BARRIERS
-from torchft_plus.core.process.patching import replaced
+from torchft_plus.core.process.worker_signals import CallInChild
 
 _INHERITED = object()
+type _SharedBytes = ctypes.Array[ctypes.c_ubyte]
 
 
 class Override(NamedTuple):
@@ -33,6 +41,17 @@ class Override(NamedTuple):
     owner: object
     name: str
     replacement: object
+    answer: Callable[[Identity], object] | None = None
+    """The function behind a replacement that ``attribute`` has made. Unlike that, it can be sent to a spawned worker."""
+
+
+class _SentAttribute(NamedTuple):
+    """The arguments of ``attribute``. The class is only named, so that a worker need not import it."""
+
+    module: str
+    class_name: str
+    name: str
+    answer: Callable[[Identity], object]
 
 
 class Identity:
@@ -46,12 +65,15 @@ class Identity:
 
     def __init__(self, rank: int, world_size: int, overrides: Sequence[Override] = ()) -> None:
         require(Feature.LOADERS)
+        _wrap_worker_context()
         self._rank = rank
         self._world_size = world_size
         self._overrides = (*_COMMON_ANSWERS, *overrides)
         _Process.known |= {override[:2]: override for override in self._overrides}
-        self._asked = mmap.mmap(-1, 2)
+        self._asked: mmap.mmap | _SharedBytes = mmap.mmap(-1, 2)
         """One byte for the rank and one for the size, which forked workers can set too."""
+        self._asked_by_spawned: _SharedBytes | None = None
+        """The same for the workers that are not forked, once there is one."""
         self.of_group = {name: _of_group(name) for name in _VARIABLES}
         """The real variables, or None for one that is not set."""
         self.variables = {"RANK": str(rank), "WORLD_SIZE": str(world_size)}
@@ -69,12 +91,48 @@ class Identity:
     @property
     def rank_is_read(self) -> bool:
         """Whether anything has asked for the rank."""
-        return bool(self._asked[0])
+        spawned = self._asked_by_spawned
+        return bool(self._asked[0] or (spawned is not None and spawned[0]))
 
     @property
     def is_read(self) -> bool:
         """Whether anything has asked for the rank or the world size."""
-        return bool(self._asked[0] or self._asked[1])
+        return bool(self._asked[0] or self._asked[1]) or any(self._asked_by_spawned or ())
+
+    @property
+    def has_spawned_workers(self) -> bool:
+        """Whether a worker was not forked. It may have learned its rank unseen, for example while it was unpickled."""
+        return self._asked_by_spawned is not None
+
+    def spawned_worker(self, kind: Callable[..., BaseProcess], /, *args: Any, **kwargs: Any) -> BaseProcess:
+        """Return the process ``kind(*args, **kwargs)``, which takes this identity once it has unpickled its dataset."""
+        if self._asked_by_spawned is None:
+            self._asked_by_spawned = multiprocessing.RawArray(ctypes.c_ubyte, 2)
+        attributes = [
+            _SentAttribute(owner.__module__, owner.__qualname__, name, answer)
+            for owner, name, _, answer in self._overrides
+            if answer is not None and isinstance(owner, type)
+        ]
+        arguments = (self._rank, self._world_size, attributes, self._asked_by_spawned)
+        process = kind(*args, **kwargs)
+        vars(process)["_torchft_plus_identity"] = CallInChild(Identity._begin_in_spawned, arguments)
+        return process
+
+    @staticmethod
+    def _begin_in_spawned(
+        rank: int, world_size: int, attributes: list[_SentAttribute], asked: _SharedBytes
+    ) -> None:
+        identity = Identity(rank, world_size)
+        identity._asked = asked
+        overrides = list(_OF_ENVIRONMENT)
+        for sent in attributes:
+            owner: object = sys.modules.get(sent.module)
+            for part in sent.class_name.split("."):
+                owner = getattr(owner, part, None)
+            if isinstance(owner, type):  # Otherwise the worker has received no instance of it.
+                overrides.append(attribute(owner, sent.name, sent.answer))
+        _install(overrides)
+        _keep_for_process(identity)
 
     def __enter__(self) -> Identity:
         _install(self._overrides)
@@ -88,7 +146,7 @@ class Identity:
 
 class _Thread(threading.local):
     entered: tuple[Identity, ...] = ()
-    """The open blocks of a thread, innermost last. In a forked worker, all threads begin with the worker's."""
+    """The open blocks of a thread, innermost last. In a worker, all threads begin with the worker's."""
 
 
 class _Process:
@@ -121,7 +179,7 @@ def overrides_in_place() -> Generator[None]:
 def _install(overrides: Sequence[Override]) -> None:
     with _Process.lock:
         _Process.blocks += 1
-        for owner, name, replacement in overrides:
+        for owner, name, replacement, _ in overrides:
             if (owner, name) not in _Process.replaced:
                 own = owner.__dict__
                 _Process.replaced[owner, name] = own[name] if name in own else _INHERITED  # noqa: SIM401
@@ -142,7 +200,10 @@ def _uninstall() -> None:
 
 
 def attribute(owner: type, name: str, override: Callable[[Identity], object]) -> Override:
-    """Return the ``Override`` for a property of ``owner``, or for an attribute of its instances."""
+    """Return the ``Override`` for a property of ``owner``, or for an attribute of its instances.
+
+    ``override`` is pickled for a spawned worker.
+    """
     stock: Any = inspect.getattr_static(owner, name, None)
 
     def get(instance: object) -> object:
@@ -154,43 +215,65 @@ def attribute(owner: type, name: str, override: Callable[[Identity], object]) ->
             raise AttributeError(name)
         return vars(instance)[name]
 
-    return Override(owner, name, property(get, lambda instance, value: vars(instance).update({name: value})))
+    replacement = property(get, lambda instance, value: vars(instance).update({name: value}))
+    return Override(owner, name, replacement, answer=override)
 
 
-@contextmanager
-def passed_to_workers(loader: Any) -> Generator[None]:
-    """Give this thread's identity to the workers that ``loader`` starts in the block. Forked ones inherit it anyway."""
-    with ExitStack() as stack:
+@functools.cache
+def _wrap_worker_context() -> None:
+    """Give the identity of a thread to the workers that it starts.
+
+    A loader may be hidden in a wrapper, and may start its workers in ``__iter__``, at the first batch or in ``state_dict``.
+    But its iterator always asks it for the context. Other code gets the script's value, which copies therefore keep.
+    """
+    stock: Any = vars(DataLoader)["multiprocessing_context"]
+
+    def get(loader: Any) -> Any:
+        chosen = stock.fget(loader)
         identity = current()
-        if identity and _spawns_workers(loader):
-            identity.rank()  # It cannot be seen whether such a worker asks.
-            start = functools.partial(_start_worker, identity.variables, loader.worker_init_fn)
-            stack.enter_context(replaced(loader, worker_init_fn=start))
-        yield
+        if identity is None or not loader.num_workers:
+            return chosen
+        caller = sys._getframe(1).f_locals.get("self")  # pyright: ignore[reportPrivateUsage]
+        if not issubclass(type(caller), _BaseDataLoaderIter):
+            return chosen
+        return _context_with(identity, chosen or _default_context(loader))
+
+    setattr(DataLoader, "multiprocessing_context", property(get, stock.fset))  # noqa: B010 - For pyright.
 
 
-def _spawns_workers(loader: Any) -> bool:
-    if (
-        not issubclass(type(loader), DataLoader)
-        or "worker_init_fn" not in vars(loader)
-        or not loader.num_workers
-    ):
-        return False
-    return (loader.multiprocessing_context or multiprocessing).get_start_method() != "fork"
+def _default_context(loader: Any) -> Any:
+    """Return the context for a loader that names none. Python does not tell whether a script has chosen its default."""
+    of_python = multiprocessing.get_all_start_methods()[0]
+    method = multiprocessing.get_start_method(allow_none=True) or of_python
+    if method == of_python == "forkserver" and not _hangs_in_fork(loader):
+        method = "fork"
+    return multiprocessing.get_context(method)
 
 
-def _start_worker(variables: dict[str, str], start: Callable[[int], object] | None, worker: int) -> None:
-    os.environ.update(variables)
-    if start is not None:
-        start(worker)
+def _hangs_in_fork(loader: Any) -> bool:
+    """litdata reads Parquet files with Polars, whose threads a fork lacks."""
+    reads_parquet = getattr(sys.modules.get("litdata.streaming.dataloader"), "_has_parquet_loader", None)
+    return reads_parquet is not None and bool(reads_parquet(loader.dataset))
+
+
+def _context_with(identity: Identity, context: Any) -> Any:
+    if context.get_start_method() == "fork":
+        return context
+    passing = copy.copy(context)
+    passing.Process = functools.partial(identity.spawned_worker, context.Process)
+    return passing
 
 
 def _keep_in_child() -> None:
     _Process.lock = threading.Lock()
     if identity := current():
-        _Thread.entered = (identity,)
-        for name, value in identity.variables.items():
-            _stock_set_variable(os.environ, name, value)
+        _keep_for_process(identity)
+
+
+def _keep_for_process(identity: Identity) -> None:
+    _Thread.entered = (identity,)
+    for name, value in identity.variables.items():
+        _stock_set_variable(os.environ, name, value)
 
 
 def _of_default_group(name: str, variable: str) -> Override:
@@ -263,13 +346,16 @@ _LISTED = {name: name.encode().decode() for name in _VARIABLES}
 """Equal strings that only an iteration yields. Code that reads every variable does not show that the rank matters."""
 _stock_is_initialized = dist.is_initialized
 _stock_barrier: Callable[..., Any] = vars(dist)["barrier"]
+_OF_ENVIRONMENT = (
+    Override(type(os.environ), "__getitem__", _variable),
+    Override(type(os.environ), "__iter__", _names),
+    Override(type(os.environ), "__setitem__", _set_variable),
+)
 _COMMON_ANSWERS = (
     _of_default_group("get_rank", "RANK"),
     _of_default_group("get_world_size", "WORLD_SIZE"),
     Override(dist, "is_initialized", _is_initialized),
     Override(dist, "barrier", _barrier),
-    Override(type(os.environ), "__getitem__", _variable),
-    Override(type(os.environ), "__iter__", _names),
-    Override(type(os.environ), "__setitem__", _set_variable),
+    *_OF_ENVIRONMENT,
 )
 os.register_at_fork(after_in_child=_keep_in_child)

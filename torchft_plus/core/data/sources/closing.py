@@ -13,7 +13,6 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from torchft_plus.core.data.copies.identity import passed_to_workers
 from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.services import RunsJob, job_of
@@ -28,8 +27,7 @@ def close_reader(reader: Iterator[Any] | None) -> None:
 @contextmanager
 def one_pass(loader: Any) -> Generator[Iterator[Any]]:
     """Begin a pass over ``loader``, and end its workers afterwards, unless the loader keeps them for itself."""
-    with passed_to_workers(loader):
-        iterator = iter(loader)
+    iterator = iter(loader)
     try:
         yield iterator
     finally:

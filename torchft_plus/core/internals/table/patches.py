@@ -42,6 +42,24 @@ LASTING_PATCHES = (
         falls_back=True,
     ),
     Entry(
+        "A loader's iterator gets a `multiprocessing_context` whose workers see the virtual rank. They are forked where"
+        " Python's default is a fork server, unless litdata reads Parquet files. The calling frame tells the iterator from"
+        " other code.",
+        if_wrong="A dataset that splits itself in its workers gives all groups the same samples. The comparison of"
+        " batches looks for that.",
+        files="core/data/copies/identity.py",
+        names=(
+            Names("torch.utils.data.dataloader", has="_BaseDataLoaderIter"),
+            Names("torch.utils.data.dataloader:DataLoader", has="multiprocessing_context"),
+            Names(
+                "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter",
+                uses="multiprocessing_context Process",
+            ),
+        ),
+        checked_by=(Feature.LOADERS,),
+        marks="_has_parquet_loader _begin_in_spawned() frames",
+    ),
+    Entry(
         "`Thread.start` is wrapped, to notice a loader that reads on a thread of its own.",
         if_wrong="That thread's changes to the loader are taken for the script's, and are repeated on the copies for"
         " other ranks.",
@@ -440,7 +458,7 @@ SCOPED_PATCHES = (
             Names("os:_Environ", has="__getitem__ __setitem__ __iter__"),
         ),
         checked_by=(Feature.LOADERS,),
-        marks="worker_init_fn _install() _uninstall() _of_default_group() attribute() frames",
+        marks="_install() _uninstall() _of_default_group() attribute() frames",
     ),
     Entry(
         "In the same blocks, Accelerate has the virtual rank, and prepares the loader for it.",

@@ -261,11 +261,10 @@ class RankLoaders:
             SettingsError: nothing shows that the data is split by rank.
         """
         builder = self.builder
-        if (
-            builder.if_rank_is_unread
-            and self._ranks > 1
-            and not builder.identity(virtual_rank, self._ranks).rank_is_read
-        ):
+        if not builder.if_rank_is_unread or self._ranks == 1:
+            return
+        identity = builder.identity(virtual_rank, self._ranks)
+        if not (identity.rank_is_read or identity.has_spawned_workers):
             raise SettingsError(builder.if_rank_is_unread)
 
     def takers(self, loader: Any) -> list[Any]:
