@@ -36,8 +36,9 @@ def follow(*, module: str = "", path: str = "") -> None:
         # Objects that the child pickles name their classes by its main module.
         sys.modules[_CHILD] = sys.modules["__main__"]
         data: dict[str, Any] = plain(name)
-        data.pop("init_main_from_path", None)
-        return {**data, "init_main_from_name": __name__}
+        data.pop("init_main_from_name", None)
+        # A fork server imports the main module once for all its children, but only if that is given as a path.
+        return {**data, "init_main_from_path": __file__}
 
     _spawn.get_preparation_data = prepared
 
@@ -56,4 +57,5 @@ def _main() -> dict[str, Any]:
 if __name__ == _CHILD:
     install()
     follow(module=os.environ[_MODULE], path=os.environ[_PATH])
-    globals().update(_main())
+    # By __file__, a child of a fork server sees that it has its main module already.
+    globals().update(_main(), __file__=__file__)

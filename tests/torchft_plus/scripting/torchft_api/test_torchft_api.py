@@ -159,6 +159,8 @@ def test_the_alias_is_refused_after_torchft_was_imported() -> None:
 SPAWNING = """
 import multiprocessing, sys, torchft
 
+print("imported", flush=True)
+
 class Answer:
     def __init__(self): self.name = torchft.ProcessGroupGloo.__module__
 
@@ -174,7 +176,7 @@ if __name__ == "__main__":
         answer = queue.get()
         child.join()
         assert isinstance(answer, Answer)
-        print(method, answer.name.partition(".")[0], child.exitcode)
+        print(method, answer.name.partition(".")[0], child.exitcode, flush=True)
     sys.exit(7)
 """
 
@@ -184,7 +186,7 @@ if __name__ == "__main__":
     ("words", "methods"),
     [
         (["script.py"], ["fork", "spawn"]),
-        (["-m", "folder.script"], ["forkserver"]),
+        (["-m", "folder.script"], ["forkserver", "forkserver"]),
     ],
 )
 def test_processes_that_a_script_starts_have_the_alias(
@@ -202,6 +204,7 @@ def test_processes_that_a_script_starts_have_the_alias(
         cwd=tmp_path,
         env={**os.environ, "PYTHONPATH": str(ROOT)},
     )
-    said = done.stdout.splitlines()
+    said = [line for line in done.stdout.splitlines() if line != "imported"]
     assert said == [f"{method} torchft_plus 0" for method in methods], done.stderr
+    assert done.stdout.count("imported") == 2, "a fork server imports the script once for all its children"
     assert done.returncode == 7, "the script's own status"
