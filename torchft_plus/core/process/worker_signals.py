@@ -4,6 +4,7 @@ torch raises an error in the rank as soon as one of them dies, which would cut i
 
 Such a process blocks the signals, and a thread ends it if one of them comes from its rank. A spawned process inherits the
 mask, so it is also safe while it imports its modules. A fork server inherits it too, because its workers exit when it dies.
+A worker that is not forked also ends when its rank does.
 
 The kernel merges a signal with an equal one that is still pending, and keeps only the first sender. So ``terminate`` also
 sets a flag in shared memory before it signals, and the thread reads that flag after every signal.
@@ -19,17 +20,21 @@ import os
 import signal
 import subprocess
 import threading
+import time
 from collections.abc import Callable, Collection, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from multiprocessing import popen_fork, resource_tracker
+from multiprocessing import forkserver, popen_fork, resource_tracker
 from multiprocessing.process import BaseProcess
 from typing import Any
 
 from torch.utils.data._utils import signal_handling
 
-_PROTECTED = ("_worker_loop", "_AsyncCheckpointProcess._checkpointing_subprocess")
-"""The functions that the workers of torch and torchdata run, and that of ``torch.distributed.checkpoint``'s process."""
+_WORKER = "_worker_loop"
+"""The function that the workers of torch and torchdata run."""
+_CHECKPOINTER = "_AsyncCheckpointProcess._checkpointing_subprocess"
+"""That of ``torch.distributed.checkpoint``'s process. It finishes a save even if its rank has died."""
+_BOOTSTRAP_POLL_S = 0.1
 type _Flag = mmap.mmap | ctypes.Array[ctypes.c_ubyte]
 """One byte that a rank shares with a child. It is 1 once the rank has terminated that child."""
 _FLAG = "_torchft_plus_terminated"
@@ -53,6 +58,22 @@ def leave_to_parent(numbers: Collection[int]) -> None:
     _protect_forked(numbers)
     _wrap_start(numbers)
     _wrap_terminate()
+    _retire_fork_server()
+
+
+def _retire_fork_server() -> None:
+    """Make the next process start a new fork server, because one that is running already lacks the mask.
+
+    The old one exits after its last child. ``multiprocessing`` removes its socket at exit.
+    """
+    server: Any = getattr(forkserver, "_forkserver", None)
+    if getattr(server, "_forkserver_pid", None) is None:
+        return
+    with server._lock:
+        os.close(server._forkserver_alive_fd)
+        server._forkserver_alive_fd = None
+        server._forkserver_address = None
+        server._forkserver_pid = None
 
 
 def _protect_forked(numbers: Collection[int]) -> None:
@@ -83,14 +104,16 @@ def _wrap_start(numbers: Collection[int]) -> None:
         method = getattr(self, "_start_method", None) or multiprocessing.get_start_method()
         target = getattr(self, "_target", None)
         is_torchs = str(getattr(target, "__module__", "")).startswith(("torch.", "torchdata."))
+        function = getattr(target, "__qualname__", "")
         terminated: _Flag | None = None
         if method == "fork":  # Any fork may turn out to be a worker, because libraries wrap torch's function.
             terminated = mmap.mmap(-1, 1)
             vars(self)[_FLAG] = terminated
             start(self)
-        elif is_torchs and getattr(target, "__qualname__", "") in _PROTECTED:
+        elif is_torchs and function in (_WORKER, _CHECKPOINTER):
             terminated = multiprocessing.RawArray(ctypes.c_ubyte, 1)
-            start_blocked(self, CallInChild(_obey_only, (os.getpid(), numbers, terminated)))
+            protect = _protect_spawned_worker if function == _WORKER else _obey_only
+            start_blocked(self, CallInChild(protect, (os.getpid(), numbers, terminated)))
         elif method == "forkserver":  # The script's other processes must not keep the server's mask.
             start_blocked(self, CallInChild(signal.pthread_sigmask, (signal.SIG_UNBLOCK, numbers)))
         else:
@@ -129,6 +152,19 @@ def _obey_only(rank_pid: int, numbers: Collection[int], terminated: _Flag | None
     _unblock_in_subprocesses(numbers)
     arguments = (rank_pid, numbers, terminated)
     threading.Thread(target=_await_rank, args=arguments, name="signals", daemon=True).start()
+
+
+def _protect_spawned_worker(rank_pid: int, numbers: Collection[int], terminated: _Flag | None) -> None:
+    _obey_only(rank_pid, numbers, terminated)
+    threading.Thread(target=_end_with_rank, name="rank's end", daemon=True).start()
+
+
+def _end_with_rank() -> None:
+    """torch's watchdog only sees a change of the parent, which may be a fork server that lives as long as its workers."""
+    while (rank := multiprocessing.parent_process()) is None:  # It is set after the unpickling.
+        time.sleep(_BOOTSTRAP_POLL_S)
+    rank.join()
+    os._exit(0)
 
 
 def _unblock_in_subprocesses(numbers: Collection[int]) -> None:

@@ -87,7 +87,10 @@ def test_a_worker_ends_although_its_ranks_signal_is_merged_with_another(is_wrapp
 
 
 def signal_the_whole_job(method):
-    """The signals come while the worker starts, and again when it runs. They also reach a fork server."""
+    """The signals come while the worker starts, and again when it runs. They also reach a fork server.
+
+    In the end this process is killed, and leaves a worker behind.
+    """
 
     def signal_all():
         subprocess.run(["sh", "-c", "trap '' TERM USR1; kill -TERM 0; kill -USR1 0"], check=True)
@@ -96,6 +99,10 @@ def signal_the_whole_job(method):
     numbers = (signal.SIGTERM, signal.SIGUSR1)
     for number in numbers:
         signal.signal(number, lambda *_: None)
+    if method == "forkserver":
+        early = multiprocessing.get_context(method).Process(target=int)
+        early.start()
+        early.join()
     worker_signals.leave_to_parent(numbers)
     loader = DataLoader(
         range(9), None, num_workers=1, persistent_workers=True, multiprocessing_context=method
@@ -113,12 +120,24 @@ def signal_the_whole_job(method):
     assert status_of(worker) == 0
     other.terminate()
     assert status_of(other) == -signal.SIGTERM
+    if method == "forkserver":
+        batches = iter(DataLoader(range(9), None, num_workers=1, multiprocessing_context=method))
+        assert next(batches) == 0
+    os.kill(os.getpid(), signal.SIGKILL)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["spawn", "forkserver"])
 def test_workers_that_are_not_forked_outlive_a_signal_to_all_processes(method):
-    subprocess.run([sys.executable, __file__, method], start_new_session=True, check=True, timeout=200)
+    command = [sys.executable, __file__, method]
+    with subprocess.Popen(command, start_new_session=True, stderr=subprocess.PIPE, text=True) as rank:
+        try:
+            # The pipe stays open if a worker outlives its rank.
+            errors = rank.communicate(timeout=100)[1]
+            assert rank.returncode == -signal.SIGKILL, errors
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(rank.pid, signal.SIGKILL)
 
 
 if __name__ == "__main__":

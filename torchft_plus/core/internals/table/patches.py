@@ -23,7 +23,7 @@ LASTING_PATCHES = (
     Entry(
         "The start of loader workers and of torch's checkpoint process is wrapped, so that they outlive a signal"
         " to all processes. `terminate` tells them that the signal is their rank's. In a worker, `Popen` unblocks the"
-        " signals again.",
+        " signals again. A fork server that has started earlier is replaced.",
         if_wrong="A signal to all processes can end the group before it has saved.",
         files="core/process/worker_signals.py",
         names=(
@@ -36,6 +36,11 @@ LASTING_PATCHES = (
             Names("multiprocessing.process:BaseProcess", has="start", uses="_target _popen"),
             Names("multiprocessing.popen_fork:Popen", has="terminate"),
             Names("multiprocessing.context:SpawnProcess", has="_start_method"),
+            Names("multiprocessing.forkserver", has="_forkserver"),
+            Names(
+                "multiprocessing.forkserver:ForkServer",
+                uses="_lock _forkserver_pid _forkserver_address _forkserver_alive_fd",
+            ),
             Names("subprocess:Popen", has="__init__"),
         ),
         checked_by=(Feature.MANAGER,),
