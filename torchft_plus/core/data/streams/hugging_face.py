@@ -1,7 +1,7 @@
 """Makes a state that was loaded into a Hugging Face ``IterableDataset`` apply to one pass only.
 
-Such a dataset starts *every* pass at the loaded state until its own epoch changes. Calling its ``set_epoch`` does not
-help, because that reorders the shards of a dataset that the script reads in a fixed order.
+Before datasets 5.3, such a dataset starts *every* pass at the loaded state until its own epoch changes.
+Calling its ``set_epoch`` does not help, because that reorders the shards of a dataset that the script reads in a fixed order.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class HuggingFaceStreams:
         """Put the streams back to their first epoch, before any state is loaded."""
         for stream, epoch in zip(self._streams, self._first_epochs, strict=True):
             stream.set_epoch(epoch)
-            stream.load_state_dict({})
+            _clear_loaded_state(stream)
         self._unread = []
 
     def state_loaded(self) -> None:
@@ -63,14 +63,14 @@ class HuggingFaceStreams:
             if stream.state_dict() == before:
                 self._unread.append((stream, before))
             else:
-                stream.load_state_dict({})
+                _clear_loaded_state(stream)
 
     def epoch_ended(self) -> None:
         """Clear the loaded state of the remaining streams."""
         unread = self._unread
         self._unread = []
         for stream, _ in unread:
-            stream.load_state_dict({})
+            _clear_loaded_state(stream)
 
 
 class _InWorker:
@@ -86,12 +86,17 @@ class _InWorker:
         def iterate_and_clear(stream: Any) -> Iterator[Any]:
             rows = iterate(stream)
             first = list(itertools.islice(rows, 1))
-            stream.load_state_dict({})
+            _clear_loaded_state(stream)
             yield from itertools.chain(first, rows)
 
         kind.__iter__ = iterate_and_clear
         if self._stock is not None:
             self._stock(worker)
+
+
+def _clear_loaded_state(stream: Any) -> None:
+    # ``load_state_dict`` takes no empty state from datasets 5.3 on.
+    stream._starting_state_dict = None
 
 
 def _find(loader: object, kind: type) -> list[Any]:

@@ -91,7 +91,13 @@ LASTING_PATCHES = (
         "In loader workers, a Hugging Face stream's `__iter__` forgets a loaded state after one pass.",
         if_wrong="Each later epoch would begin in the middle of the data.",
         files="core/data/streams/hugging_face.py",
-        names=(Names("datasets.iterable_dataset:IterableDataset", has="__iter__ load_state_dict set_epoch"),),
+        names=(
+            Names(
+                "datasets.iterable_dataset:IterableDataset",
+                has="__iter__ load_state_dict set_epoch",
+                uses="_starting_state_dict",
+            ),
+        ),
         checked_by=(Feature.HF_STREAMS,),
         marks="worker_init_fn",
     ),
