@@ -36,6 +36,7 @@ _HOMES = {
     "toml_file": "config.toml_file",
     "unused_keys": "config.unused_keys",
     "window_options": "config.windows",
+    "launch.successors": "launch.watch.exit_watch",
     "manager.job.files": "manager.job.saves.files",
     "manager.optim": "torchft_api.optim",
     "manager.outcome": "manager.training.outcome",
@@ -66,7 +67,7 @@ _HOMES = {
 }
 """For each earlier module, where release 0.5.0 had its names."""
 _GROUPED = {
-    "launch.cluster": "agent_server fleet remote_fleet host_checks host_watch reachability incarnations successors exit_cause",
+    "launch.cluster": "agent_server fleet remote_fleet host_checks host_watch reachability incarnations exit_cause",
     "launch.events": "backlog event_folder event_follower foreign_logs",
     "launch.display": "echo view launcher_page start_watch",
     "launch.own_lighthouse": "lighthouse_keeper lighthouse_probe lighthouse_reporter",
