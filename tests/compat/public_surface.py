@@ -10,6 +10,7 @@ It sees names and signatures, not behaviour. docs/api.md says what counts as pub
 import argparse
 import contextlib
 import dataclasses
+import enum
 import importlib
 import importlib.util
 import inspect
@@ -94,6 +95,10 @@ def call_form(function):
     if inspect.isclass(function) and function.__module__.startswith(NEED_FRAMEWORKS):
         # The signature of the class may be the framework's, or that of a __new__ which takes anything.
         return call_form(function.__init__).partition(" ")[2] if is_ours(function.__init__) else ""
+    if isinstance(function, enum.EnumType):
+        function = type(function).__call__.__get__(
+            function
+        )  # The signature of the class itself hides the names.
     try:
         parameters = inspect.signature(function).parameters.values()
     except (TypeError, ValueError):
