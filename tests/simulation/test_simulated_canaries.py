@@ -27,8 +27,8 @@ def play(seeds: range) -> Counter[str]:
 @pytest.mark.parametrize(
     "seeds",
     [
-        pytest.param(range(6), id="ci", marks=pytest.mark.slow),
-        pytest.param(range(6, 30), id="long", marks=[pytest.mark.long, pytest.mark.timeout(600)]),
+        pytest.param(range(23, 30), id="ci", marks=pytest.mark.slow),
+        pytest.param(range(23), id="long", marks=[pytest.mark.long, pytest.mark.timeout(600)]),
     ],
 )
 def test_only_the_gradients_of_unchanged_canaries_count(seeds: range) -> None:

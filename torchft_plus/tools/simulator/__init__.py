@@ -33,6 +33,7 @@ Assumptions and gaps:
 - Promise P14 is checked in the profile "waits", whose only faults are pauses. A held GIL stops a rank's communicator too.
 - Two mechanisms save time but protect no promise, so the simulator does not notice their removal: the Lighthouse's
   running clock, and stored exits.
+- A seed's schedule depends on the version of Python, whose ``asyncio`` runs here. Replay it on the same version.
 - Seeds rarely reach some schedules. ``tests/simulation/schedules.py`` scripts those that a planted bug needs.
 
 The cores, the Manager's threads and the Lighthouse's daemon are production code. TCP, gRPC, collectives, state
