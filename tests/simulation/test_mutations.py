@@ -9,6 +9,7 @@ from mutations import MUTATIONS, Mutation
 from mutations.registry import SEEDS_FILE
 
 KNOWN_SEEDS = json.loads(SEEDS_FILE.read_text())
+RECORD_SEED = "PYTHONPATH=tests:tests/simulation:tests/lighthouse python -m mutations"
 
 
 @pytest.mark.long
@@ -17,7 +18,7 @@ def test_planted_bug_is_found_by_its_seed(mutation: Mutation, monkeypatch: pytes
     seed = KNOWN_SEEDS[mutation.name]
     assert not mutation.fails(seed), f"seed {seed} fails without the planted bug"
     mutation.patch(monkeypatch)
-    assert mutation.fails(seed), f"run: PYTHONPATH=tests/simulation python -m mutations {mutation.name}"
+    assert mutation.fails(seed), f"run: {RECORD_SEED} {mutation.name}"
 
 
 @pytest.mark.slow

@@ -1,4 +1,7 @@
-"""``PYTHONPATH=tests/simulation python -m mutations NAME...``: records the first seed that finds each planted bug."""
+"""Records the first seed that finds each planted bug.
+
+PYTHONPATH=tests:tests/simulation:tests/lighthouse python -m mutations NAME...
+"""
 
 import json
 import sys

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 import schedules
+import test_scenarios
 
 from lighthouse.common.messages import Head, Position, Quorum
 from lighthouse.core import base_choice as base
@@ -211,7 +212,12 @@ def nobody_is_left_out(m: pytest.MonkeyPatch) -> None:
     m.setattr(QuorumCore, "_apply_blame", lambda self, plan: plan)
 
 
-@mutation("L8: roles count, and joiners are evicted first", "slow_joiners")
+def _holder_waits_for_slow_joiners(m: pytest.MonkeyPatch) -> None:
+    [path] = (one for one in test_scenarios.SCENARIOS if one.stem == "holder_waits_for_slow_joiners")
+    test_scenarios.play(path)
+
+
+@mutation("L8: roles count, and joiners are evicted first", schedule=_holder_waits_for_slow_joiners)
 def eviction_ignores_roles(m: pytest.MonkeyPatch) -> None:
     def candidates(self: Blame, members, holders):
         failures = sum({process for process, _ in seats} == set(members) for seats in self._fruitless)

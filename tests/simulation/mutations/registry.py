@@ -12,7 +12,7 @@ from torchft_plus.tools.simulator.seeds import settings_of
 from torchft_plus.tools.simulator.simulation import Simulation
 
 SEEDS_FILE = Path(__file__).with_name("seeds.json")
-"""The seed that finds each bug without a schedule. A change of the simulator may shift them."""
+"""The seed that finds each bug without a schedule. A change of the simulator or of Python may shift them."""
 Patch = Callable[[pytest.MonkeyPatch], None]
 
 
