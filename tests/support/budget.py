@@ -48,7 +48,7 @@ def _exists(function):
     file, _, name = function.partition("::")
     path = TESTS / file
     return path.exists() and re.search(
-        rf"^(def )?{name.partition('::')[0]}\b", path.read_text(), re.MULTILINE
+        rf"^( *def )?{name.partition('::')[0]}\b", path.read_text(), re.MULTILINE
     )
 
 
