@@ -227,7 +227,7 @@ class FailureDetector:
             timeout_ms = self._config.timeouts.for_trainer(peer.timeout_ms).timeout_ms
             learned_ms = peer.position.progress.limit_ms
             awaited_since_ms = min(oldest_wait_ms, peer.awaited_since_ms)
-            # Only the time counts in which the peer has both stood still and been waited for.
+            # Count only the time in which the peer made no progress while others were waiting for it.
             if self._timer.poll(max(peer.moved_ms, awaited_since_ms) + timeout_ms):
                 self._mark_stalled(peer, timeout_ms)
             elif learned_ms and self._timer.poll(max(peer.moved_ms, oldest_wait_with_limit_ms) + learned_ms):

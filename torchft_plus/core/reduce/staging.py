@@ -119,7 +119,7 @@ class StagedBucket:
         return self._flat
 
     def _writable(self) -> torch.Tensor:
-        """Return the memory to pack into. Allocate it anew if an operation may still write to the old one."""
+        """Return the buffer to pack into. Allocate a new one if an operation may still write to the old one."""
         if self._flat is None or not self._user.poll() or self._user.error is not None:
             # Drop the references first, so that the allocator can reuse the old memory once the communicator releases it.
             self._flat = None

@@ -245,7 +245,7 @@ class Sentinel:
             self._cadence.began(time.thread_time() - started - pending.seconds)
 
     def _lay_out(self) -> Layout:
-        """Compute the layout of the state anew, and record how long that took."""
+        """Recompute the layout of the state, and record how long that took."""
         started = time.thread_time()
         layout = self._shared.lay_out()
         self._cadence.laid_out(time.thread_time() - started)

@@ -30,8 +30,8 @@ class CommonWork:
         self._own_ms: dict[str, int] = {}
         # By name, the longest duration that another group has reported.
         self._others_ms: dict[str, int] = {}
-        # The quorum that was last told of each entry of ``_own_ms``. The next quorum is told again, because a frame
-        # may be lost when its quorum ends.
+        # The quorum in which each entry of ``_own_ms`` was last reported. It is reported again in the next quorum,
+        # because a frame may be lost when its quorum ends.
         self._reported_in: dict[str, int] = {}
 
     @property

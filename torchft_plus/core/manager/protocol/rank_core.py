@@ -483,7 +483,7 @@ class RankCore:
         return [frame]
 
     def _end_wait(self) -> list[RankEffect]:
-        """Tell the leader that the script's wait is over, if it was told of one."""
+        """Report the end of the script's wait to the leader, if its start was reported."""
         waiting = self._step.reported_wait
         self._step.reported_wait = None
         if waiting is None:
