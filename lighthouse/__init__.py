@@ -4,7 +4,7 @@ import os
 
 from lighthouse.compat.old_names import MOVED
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 """The version of both distributions. The Helm chart repeats it, which a test checks."""
 
 # Read when grpc is imported. Processes forked by a trainer (data loaders) never use its channels; without this grpc
