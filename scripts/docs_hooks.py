@@ -1,4 +1,4 @@
-"""For mkdocs (configs/mkdocs.yml): the README is the site's first page, and links out of docs/ do not break."""
+"""For mkdocs (scripts/mkdocs.yml): the README is the site's first page, and links out of docs/ do not break."""
 
 from __future__ import annotations
 

@@ -484,9 +484,7 @@ def _examples(options: argparse.Namespace) -> int:
     }
     if taken := [str(target) for target in places.values() if strict_paths.exists(target)]:
         raise ConfigError(f"{taken[0]} already exists: choose another folder.")
-    needs_checkout = shutil.ignore_patterns(
-        "__pycache__", "Dockerfile", "*.def", "mkdocs.yml", "pyright-*.json"
-    )
+    needs_checkout = shutil.ignore_patterns("__pycache__", "Dockerfile", "*.def")
     for source, target in places.items():
         shutil.copytree(source, target, ignore=needs_checkout)
     print(

@@ -115,7 +115,7 @@ def test_docs_lists_the_pages_with_their_titles(capsys: pytest.CaptureFixture[st
     listed = [f"{words[0]}.md" for words in lines]
     assert {ROOT / "docs" / page for page in listed} == set(ROOT.glob("docs/**/*.md"))
     assert listed == re.findall(
-        r"^      - (\S+\.md)$", (ROOT / "configs/mkdocs.yml").read_text(), re.MULTILINE
+        r"^      - (\S+\.md)$", (ROOT / "scripts/mkdocs.yml").read_text(), re.MULTILINE
     )
     assert listed == re.findall(
         r"\(docs/(\S+\.md)\)", (ROOT / "README.md").read_text().split("## Documentation")[1]
