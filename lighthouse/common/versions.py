@@ -5,7 +5,7 @@ A Lighthouse serves its own protocol and all earlier ones. The trainers of one j
 
 from __future__ import annotations
 
-PROTOCOL = 6
+PROTOCOL = 7
 """Raise it with every release that cannot train with the previous one, and add the release to ``_RELEASES``."""
 UNVERSIONED = 0
 """Protocols 1 and 2 send no version. ``lighthouse.server.legacy`` tells them apart."""
@@ -17,6 +17,7 @@ _RELEASES = {
     4: "0.3.0",
     5: "0.4.0 or 0.5.0",
     6: "0.6.0",
+    7: "0.7.0",
 }
 
 
