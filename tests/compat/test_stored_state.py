@@ -108,7 +108,7 @@ if has_titan("0.2"):
 
 if has_titan("0.4") or has_titan("0.5"):
     # One release shows that torchtitan 0.5 continues from the checkpoints of 0.4.
-    RELEASES_ON_0_4 = stored_since("0.3.0") if has_titan("0.4") else ["0.4.0"]
+    RELEASES_ON_0_4 = stored_since("0.3.0") if has_titan("0.4") else IN_CI[:1]
 
     @pytest.mark.titan
     @pytest.mark.timeout(300)

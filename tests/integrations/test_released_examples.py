@@ -12,14 +12,14 @@ ACCELERATE = {"8_000": "160", "% 200": "% 10"}
 @pytest.mark.parametrize(
     ("release", "name", "edits", "steps", "saved"),
     [
-        ("0.5.0", "hf_trainer", {"4_000": "64"}, 8, "model.safetensors"),
-        ("0.5.0", "lightning_module", {"4_000": "64"}, 16, "last.ckpt"),
+        ("0.6.0", "hf_trainer", {"4_000": "64"}, 8, "model.safetensors"),
+        ("0.6.0", "lightning_module", {"4_000": "64"}, 16, "last.ckpt"),
         ("0.2.0", "accelerate_loop", ACCELERATE, 20, "model.safetensors"),
-        ("0.5.0", "accelerate_loop", ACCELERATE, 20, "model.safetensors"),
+        ("0.6.0", "accelerate_loop", ACCELERATE, 20, "model.safetensors"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_the_example_of_a_release_runs(release, name, edits, steps, saved, tmp_path):
-    """The examples of 0.5.0 are those of 0.4.0 and 0.3.0. In 0.2.0, only Accelerate's was different."""
+    """The examples of 0.6.0 are those of 0.3.0 to 0.5.0. In 0.2.0, only Accelerate's was different."""
     summary = run_example(release, name, "frameworks.toml", tmp_path, edits, forks.FRAMEWORKS)
     assert summary["steps"] == steps and list((tmp_path / "saved").rglob(saved))

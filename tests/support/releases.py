@@ -21,12 +21,13 @@ ALL_COMMITS = {
     "0.3.0": "52921f28",
     "0.4.0": "93b950a5",
     "0.5.0": "f2d836dc",
+    "0.6.0": "d6112fb8",
 }
 """The commit of every release."""
 STORED_RELEASES = (*RELEASES, "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0")
 """The releases with a snapshot and fixtures in tests/compat. Those are written before the release has a commit."""
-IN_CI = ("0.4.0", "0.5.0")
-"""The releases for which CI also runs the costly tests."""
+IN_CI = ("0.5.0", "0.6.0")
+"""The two newest releases with a commit, for which CI also runs the costly tests."""
 
 
 def stored_since(release: str) -> tuple[str, ...]:
