@@ -30,7 +30,7 @@ def test_hold(cluster):
 
 
 def test_the_tests_play_each_row_of_the_manuals_table_of_failures() -> None:
-    section = (ROOT / "docs/clusters/kubernetes.md").read_text().partition("\n## Failures\n")[2]
+    section = (ROOT / "docs/reference/kubernetes-objects.md").read_text().partition("\n## Failures\n")[2]
     table = section[section.index("|") :].partition("\n\n")[0]
     events = {row.split("|")[1].strip() for row in table.splitlines()[2:]}
     played = {
