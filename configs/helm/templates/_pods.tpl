@@ -188,11 +188,12 @@ app.kubernetes.io/component: {{ last . }}
 {{- $index := include "field" (list "GROUP" "metadata.annotations['jobset.sigs.k8s.io/job-index']") | fromJson }}
 {{- $host := include "field" (list "HOST" "metadata.annotations['batch.kubernetes.io/job-completion-index']") | fromJson }}
 {{- $uid := include "field" (list "TORCHFT_PLUS_POD_UID" "metadata.uid") | fromJson }}
+{{- $isAdmitted := "import os; raise SystemExit(not os.path.exists('/var/lib/torchft-plus/admitted'))" }}
 {{- $container := dict
   "name" "agent"
   "args" (concat (list "agent") (include "runArguments" $root | fromYamlArray) $own)
   "env" (list (ternary $index (dict "name" "GROUP" "value" $group) (empty $group)) $host $uid)
-  "startupProbe" (dict "exec" (dict "command" (list "test" "-e" "/var/lib/torchft-plus/admitted"))
+  "startupProbe" (dict "exec" (dict "command" (list "python" "-S" "-c" $isAdmitted))
     "periodSeconds" 2 "timeoutSeconds" 10 "failureThreshold" 2147483647)
   "resources" (dict "requests" (dict "cpu" (toString $size.cpus) "memory" $size.memory)) }}
 {{- if $size.gpus }}

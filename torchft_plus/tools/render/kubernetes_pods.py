@@ -27,6 +27,13 @@ _RUN_FILE = "/etc/torchft-plus/run/run.toml"
 _FOLDER = "/var/lib/torchft-plus"
 _TLS = "/etc/torchft-plus/tls"
 _NODE = "kubernetes.io/hostname"
+_IS_ADMITTED = [
+    "python",
+    "-S",
+    "-c",
+    f"import os; raise SystemExit(not os.path.exists('{_FOLDER}/{ADMITTED_FILE}'))",
+]
+"""The probe of an agent's pod. An image need not have any program but Python."""
 
 
 def lighthouse_pod(values: Values) -> Object:
@@ -122,7 +129,7 @@ def _agent_pod(
         ],
         # The pod is ready once a launcher has accepted its agent. That wait has no limit, so the probe never gives up.
         "startupProbe": {
-            "exec": {"command": ["test", "-e", f"{_FOLDER}/{ADMITTED_FILE}"]},
+            "exec": {"command": _IS_ADMITTED},
             "periodSeconds": 2,
             "timeoutSeconds": 10,
             "failureThreshold": MAX_INT32,
