@@ -1,5 +1,7 @@
-"""The two reference experiments, as shipped and with the command in each file's header."""
+"""The two reference experiments, as recipes and as tables, with the command in each file's header."""
 
+import dataclasses
+import functools
 import importlib.util
 import re
 import shlex
@@ -22,6 +24,8 @@ from torchft_plus.titan.config import read
 
 pytestmark = pytest.mark.titan
 SLURM, KUBERNETES = "configs/reference_mi300_slurm.toml", "configs/reference_mi355_kubernetes.toml"
+RECIPES = {file: file.replace("configs/", "configs/recipes/") for file in (SLURM, KUBERNETES)}
+HAS_RECIPES = versions.check_installed() >= (0, 4)
 
 
 @pytest.fixture(autouse=True)
@@ -30,11 +34,16 @@ def checkout(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+def both_forms(file):
+    """Return a file with tables and, if the installed torchtitan has its recipe, the file that names that."""
+    return [file, RECIPES[file]] if HAS_RECIPES else [file]
+
+
 def render(file, capsys):
     text = (ROOT / file).read_text().replace("\\\n#", "")
     words = shlex.split(re.search(r"^# +torchft-plus (.*) \|", text, re.MULTILINE)[1])
     page = (ROOT / "docs/fault-injection.md").read_text().replace("\\\n", "")
-    assert " ".join(words) in " ".join(page.split())
+    assert " ".join(RECIPES.get(word, word) for word in words) in " ".join(page.split())
     assert main([word.lower() if word.isupper() else word for word in words]) == 0, capsys.readouterr().err
     return capsys.readouterr().out
 
@@ -67,9 +76,10 @@ def test_check_only_warns_about_the_tokenizer_unless_files_are_required(file, ca
 
 
 def test_the_slurm_file_renders(capsys):
-    script = render(SLURM, capsys)
-    subprocess.run(["bash", "-n"], input=script, text=True, check=True, timeout=60)
-    assert "--nodes=16\n" in script and "--gpus-per-node=8" in script
+    for file in both_forms(SLURM):
+        script = render(file, capsys)
+        subprocess.run(["bash", "-n"], input=script, text=True, check=True, timeout=60)
+        assert "--nodes=16\n" in script and "--gpus-per-node=8" in script
 
 
 @pytest.mark.parametrize("name", ["h100", "mi300", "mi300_diloco"])
@@ -107,8 +117,56 @@ def test_a_shipped_recipe_has_the_settings_of_the_file_with_tables(name, capsys)
     assert made[0] == made[1]
 
 
-def test_the_kubernetes_file_renders(capsys):
-    job_sets = [one for one in yaml.safe_load_all(render(KUBERNETES, capsys)) if one["kind"] == "JobSet"]
+def leaves(config, path=""):
+    """Yield the dotted name and the value of each field of one of torchtitan's configs, and each nested class."""
+    if dataclasses.is_dataclass(config) and not isinstance(config, type):
+        yield path, type(config)
+        parts = {field.name: getattr(config, field.name, None) for field in dataclasses.fields(config)}
+    elif isinstance(config, functools.partial):
+        parts = {"func": config.func, "args": config.args, "keywords": config.keywords}
+    elif config and isinstance(config, dict | list | tuple):
+        parts = config if isinstance(config, dict) else dict(enumerate(config))
+    else:
+        yield path, config
+        return
+    for name, part in parts.items():
+        yield from leaves(part, f"{path}.{name}".lstrip("."))
+
+
+def titan_fields(file, *flags):
+    version = versions.check_installed()
+    arguments = ["--job.config_file", file, *flags]
+    config = complete(read(arguments, {"TORCHFT_LIGHTHOUSE": "127.0.0.1:1"}), version)
+    return dict(leaves(load_adapter(version).settings(config)))
+
+
+@pytest.mark.parametrize("file", [SLURM, KUBERNETES])
+def test_a_reference_recipe_describes_the_job_of_the_file_with_tables(file, monkeypatch):
+    tables, recipe = (RunFile.load(ROOT / name) for name in (file, RECIPES[file]))
+    for table in ("fault_tolerance", "launch", "lighthouse", "security", "chaos", "warnings"):
+        assert getattr(recipe, table) == getattr(tables, table)
+    if not HAS_RECIPES:
+        assert main(["check", RECIPES[file]]) == 2
+        return
+    load_adapter(versions.check_installed())
+    # Without a GPU, the plugin would replace the attention and the compiled regions.
+    monkeypatch.setattr("torch.accelerator.is_available", lambda: True)
+    reference = (ROOT / "docs/reference/chaos.md").read_text()
+    local_data = re.search(r"`(--dataloader\S+) (assets/c4)`", reference).groups()
+    for old_flags, new_flags in (((), ()), (("--training.dataset_path", "assets/c4"), local_data)):
+        old = titan_fields(file, *old_flags)
+        new = titan_fields(RECIPES[file], *new_flags)
+        assert old.keys() == new.keys()
+        assert {name: (old[name], new[name]) for name in old if old[name] != new[name]} == {
+            "dataloader.max_num_documents": (None, 128),  # TOML cannot remove the recipe's limit.
+            "optim.optimizer.optimizers.0.foreach": (False, None),  # Both are fused.
+            "profiler.profile_freq": (10, 100),  # Neither profiles.
+        }
+
+
+@pytest.mark.parametrize("file", both_forms(KUBERNETES))
+def test_the_kubernetes_file_renders(file, capsys):
+    job_sets = [one for one in yaml.safe_load_all(render(file, capsys)) if one["kind"] == "JobSet"]
     gpus = 0
     for jobs in (jobs for one in job_sets for jobs in one["spec"]["replicatedJobs"]):
         job = jobs["template"]["spec"]
