@@ -1,4 +1,4 @@
-"""The table of events in docs/clusters/slurm.md, in both forms of a run."""
+"""The table of events in docs/reference/slurm-jobs.md, in both forms of a run."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ exec "$@"
 REMEDY = (
     "Pass run_job a function that returns one job for each group, or give the SlurmJob"
     ' slurm_args=["--no-kill"] and submit it with SLURM_NO_KILL=set and SLURM_KILL_BAD_EXIT=0'
-    " (docs/clusters/hosts.md)."
+    " (docs/reference/launcher.md)."
 )
 
 

@@ -109,7 +109,7 @@ def test_only_a_node_that_the_script_names_is_gone(tmp_path: Path, monkeypatch: 
 def test_the_opens_of_the_folder_are_few_at_256_nodes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """docs/clusters/slurm.md states this count."""
+    """docs/reference/slurm-jobs.md states this count."""
     rig = Rig(tmp_path, monkeypatch, 256)
     rig.steps = [node._Node(tmp_path, host) for host in rig.backend.hosts]
     for host in rig.backend.hosts:

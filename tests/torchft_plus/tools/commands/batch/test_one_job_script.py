@@ -178,7 +178,7 @@ def submit(
 
 
 def test_the_calls_to_the_controller_are_few_at_256_nodes(submit: Submit) -> None:
-    """docs/clusters/slurm.md states these counts."""
+    """docs/reference/slurm-jobs.md states these counts."""
     job = submit(256)
     job.until(lambda: len(job.calls("srun")) >= 260)
     job.await_looks(10)
