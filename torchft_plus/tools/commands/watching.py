@@ -54,7 +54,9 @@ def _report_parser() -> Parser:
         "--out", type=Path, help="the HTML file (default: report.html, in the run folder if there is one)"
     )
     parser.add_argument(
-        "--json", action="store_true", help="print the report as JSON (docs/monitoring.md), and write nothing"
+        "--json",
+        action="store_true",
+        help="print the report as JSON (docs/reference/reports.md), and write nothing",
     )
     return parser
 
