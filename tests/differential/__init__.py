@@ -28,7 +28,7 @@ name that rank, and no other group may be left out or download the state.
 TorchTitan's groups use DDP, FSDP2, or tensor, pipeline, expert or context parallelism, as the stock job does.
 
 With the trait ``windows``, a DiLoCo or LocalSGD job is stopped and resumed twice, and then loses all groups. Each saved model
-must be within 1e-6 of ``jobs/outer_loop.py``, which follows the rules of docs/diloco.md in plain torch.
+must be within 1e-6 of ``jobs/outer_loop.py``, which follows DiLoCo's documented rules in plain torch.
 
 ``cases.py`` lists what CI and ``--long`` play. At least a third of each tier's cases are TorchTitan's. ``--long`` adds three
 seeded cases, one hang and one pause of 150 s. ``tests/simulation/test_simulated_pauses.py`` plays every cause, scope and moment

@@ -88,7 +88,6 @@ if versions.numbers(versions.installed("torchtitan") or "0.0") >= (0, 4):
     @pytest.mark.titan
     @pytest.mark.slow
     def test_the_run_file_for_gpus_keeps_the_speed_that_is_shown(capsys):
-        Path("llama3_8b.toml").write_text(blocks(TITAN, "toml")[1])
         Path("assets/hf/Llama-3.1-8B").mkdir(parents=True)
         command, *shown = blocks(TITAN, "console")[0].splitlines()
         assert main(command.split()[2:]) == 0

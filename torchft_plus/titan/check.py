@@ -218,5 +218,5 @@ def _check_files(config: TitanConfig) -> None:
             raise ConfigError(
                 f"{key} is {path!r}, which does not exist: correct the path. For a debug model,"
                 " `python -m torchft_plus.titan.assets --out outputs/assets` creates a small tokenizer and dataset;"
-                " for a real one, see docs/fault-injection.md#get-the-tokenizer-and-the-data."
+                " for a real one, see docs/torchtitan.md#get-the-tokenizer-and-the-data."
             )

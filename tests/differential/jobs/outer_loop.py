@@ -1,4 +1,7 @@
-"""The oracle of the trait ``windows``: the rules of docs/diloco.md in plain torch. Its processes exchange files."""
+"""The oracle of the trait ``windows``: DiLoCo in plain torch. Its processes exchange files.
+
+It follows the rules in docs/reference/torchtitan-plugin.md.
+"""
 
 import contextlib
 import os
