@@ -1,4 +1,4 @@
-"""A store that several Lighthouses share, with an election of the active one (docs/lighthouse.md).
+"""A store that several Lighthouses share, with an election of the active one (docs/reference/lighthouse-service.md).
 
 Safety does not depend on the election: each write is conditional on the stored epoch (rule L1).
 

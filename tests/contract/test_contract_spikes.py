@@ -1,4 +1,4 @@
-"""What every front end does with a gradient spike (docs/hangs.md)."""
+"""What every front end does with a gradient spike (docs/reference/fault-detection.md)."""
 
 import contract_recipe as recipe
 import pytest

@@ -170,7 +170,7 @@ def test_the_manual_gives_the_most_rounds_of_five_random_placements():
             return play(count, lambda test: len({group in hit for group in test}) == 1)[1]
         return play(count, lambda test: hit.isdisjoint(test))[1]
 
-    page = (Path(__file__).parents[2] / "docs/restarts.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/reference/fault-detection.md").read_text()
     faults = ["One dead NIC", "Two dead NICs", "Half of the NICs", "Two halves that cannot reach each other"]
     for fault in [*faults, "One broken link"]:
         most = [max(rounds(count, fault, seed) for seed in range(5)) for count in (16, 128, 1024)]

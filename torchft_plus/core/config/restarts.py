@@ -1,4 +1,4 @@
-"""The keys of ``[launch]`` that the restart policy reads. docs/restarts.md explains them."""
+"""The keys of ``[launch]`` that the restart policy reads. docs/reference/restart-rules.md explains them."""
 
 # No `from __future__ import annotations` here: strict_table reads the types of the fields.
 

@@ -1,4 +1,4 @@
-"""A rank's side of collecting stacks (docs/hangs.md). Nothing here imports torch.
+"""A rank's side of collecting stacks (docs/reference/fault-detection.md). Nothing here imports torch.
 
 A thread waits on a socket to the host's agent, and answers each request with a line of JSON. That needs the GIL. If there is
 no answer, the agent sends ``SIGNAL`` to this thread alone, and faulthandler writes the stacks to the same socket. The signal

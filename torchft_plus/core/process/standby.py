@@ -1,4 +1,4 @@
-"""A standby rank, which is started in advance and takes over when its group dies (docs/restarts.md).
+"""A standby rank, which is started in advance and takes over when its group dies (docs/reference/restart-rules.md).
 
 The launcher sets ``TORCHFT_PLUS_STANDBY`` and passes a socket as standard input. The rank sends ``READY`` on it, and waits for
 ``TAKE_OVER``. Nothing here imports torch.
