@@ -186,7 +186,7 @@ def _plan_first(view: View, roster: Roster, staying: list[Peer]) -> Plan | Wait:
         return Wait("for a replica that has a model state", start_over=not roster.pending)
     if not (plan.base.step or view.highest_step):
         return plan
-    text = f"resuming from step {plan.base.step}, the newest checkpoint or state that any group has"
+    text = f"resuming from step {plan.base.step}, the newest state that any group holds"
     lost = _lost_steps(view, plan)
     if lost:
         text += f"; total loss: at least {lost} steps are lost"
