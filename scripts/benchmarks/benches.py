@@ -49,6 +49,7 @@ class Listing:
 
 _LISTINGS = (
     Listing("kills", 45, "--groups 2 --kills 1 --kill-every 15 --step-seconds 1 --restart-seconds 2"),
+    Listing("dead-nic", 30, "--groups 3 --seconds 150 --step-seconds 1", by_default=False),
     Listing("recovery", 45, "--kills 1"),
     Listing(
         "goodput",

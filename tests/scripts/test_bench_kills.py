@@ -8,6 +8,7 @@ from pathlib import Path
 from statistics import median
 
 import pytest
+from benchmarks.dead_nic import figures as dead_nic
 from benchmarks.kills.figures import measured, modelled
 
 ROOT = Path(__file__).parents[2]
@@ -23,6 +24,18 @@ def test_goodput_counts_the_spare_and_takes_no_disturbed_step_as_normal() -> Non
 @pytest.mark.parametrize("name", ["elastic", "constant-1", "constant-4", "spare"])
 def test_the_model_matches_the_real_runs(name: str) -> None:
     assert modelled(PUBLISHED, name) == pytest.approx(measured(PUBLISHED, name), abs=0.03)
+
+
+def test_the_goodput_after_a_dead_nic_counts_the_pause() -> None:
+    steps = [(-5, 4), (-3, 4), (-1, 4), (10, 3), (12, 3), (14, 3)]
+    jobs = {
+        "continues": {"steps": [{"end_s": end_s, "batches": batches} for end_s, batches in steps]},
+        "stops": {"steps": [{"end_s": end_s, "batches": batches} for end_s, batches in steps[:3]]},
+    }
+    result = {"settings": {"groups": 4, "seconds": 15}, "jobs": jobs}
+    figures = (dead_nic.pause_s, dead_nic.later_goodput, dead_nic.goodput)
+    assert [figure(result, "continues") for figure in figures] == [10, 0.75, 9 / 30]
+    assert [figure(result, "stops") for figure in figures] == [None, 0, 0]
 
 
 def _in_readme(row: str) -> list[str]:

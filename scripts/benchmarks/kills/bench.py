@@ -12,22 +12,10 @@ from typing import Any
 
 from benchmarks.goodput.jobs import CHECKPOINT_EVERY
 from benchmarks.harness.bench import Result, Table, option, table_of
-from benchmarks.harness.report import counted
-from benchmarks.harness.stage import Stage
 from benchmarks.kills.figures import measured, modelled, normal_step_s
-from benchmarks.kills.job import Job, Row
+from benchmarks.kills.job import ROWS, Job, start_jobs
 from torchft_plus.tools.goodput import rounds
 
-ROWS = {
-    "constant-4": Row("torchft_plus, constant batch, 4 micro-batches a group", "torchft_plus", "constant", 4),
-    "constant-1": Row("torchft_plus, constant batch, 1 micro-batch a group", "torchft_plus", "constant"),
-    "spare": Row(
-        "torchft_plus, constant batch, 1 micro-batch, a hot spare", "torchft_plus", "constant", spares=1
-    ),
-    "elastic": Row("torchft_plus, elastic batch", "torchft_plus", "elastic"),
-    "torchft": Row("torchft, tuned", "torchft", "elastic"),
-    "torchrun": Row("torchrun with checkpoints", "torchrun", "constant"),
-}
 CALM_STEPS = 3
 """Each kill comes at a random time within this many steps, after as many without a failure."""
 
@@ -49,17 +37,11 @@ def measure(options: Namespace) -> Result:
         (number * options.kill_every + chance.uniform(calm_s, 2 * calm_s), victims[number % options.groups])
         for number in range(options.kills)
     ]
-    names = [name for name in options.rows if ROWS[name].system in (*options.systems, "torchrun")]
     with ThreadPoolExecutor(len(ROWS)) as threads, ExitStack() as stages:
-        jobs: list[Job] = []
-        for name in counted(names, "starting job"):
-            stage = stages.enter_context(
-                Stage(options, name, "torchft" if name == "torchft" else "torchft_plus")
-            )
-            jobs.append(Job(stage, ROWS[name], options))
-        for job in jobs:
-            job.next_full_step()
-        rows = list(threads.map(lambda job: _play(job, kills, options.kills * options.kill_every), jobs))
+        jobs = start_jobs(options, stages)
+        rows = list(
+            threads.map(lambda job: _play(job, kills, options.kills * options.kill_every), jobs.values())
+        )
     settings = {
         "groups": options.groups,
         "kill_every_s": options.kill_every,
@@ -72,7 +54,7 @@ def measure(options: Namespace) -> Result:
         "settings": settings,
         "kills": kills,
         "recovery": recovery,
-        "jobs": dict(zip(names, rows, strict=True)),
+        "jobs": dict(zip(jobs, rows, strict=True)),
     }
 
 

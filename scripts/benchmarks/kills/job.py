@@ -1,4 +1,4 @@
-"""The processes of one row of ``bench kills``."""
+"""The processes of one row of ``bench kills`` or ``bench dead-nic``."""
 
 from __future__ import annotations
 
@@ -8,12 +8,14 @@ import signal
 import sys
 import time
 from argparse import Namespace
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from benchmarks.goodput.jobs import CHECKPOINT_EVERY
 from benchmarks.harness.children import ROOT, Child, ChildFailed, environment
+from benchmarks.harness.report import counted
 from benchmarks.harness.stage import Stage
 from benchmarks.systems.groups import TUNED
 
@@ -32,10 +34,37 @@ class Row:
     spares: int = 0
 
 
+ROWS = {
+    "constant-4": Row("torchft_plus, constant batch, 4 micro-batches a group", "torchft_plus", "constant", 4),
+    "constant-1": Row("torchft_plus, constant batch, 1 micro-batch a group", "torchft_plus", "constant"),
+    "spare": Row(
+        "torchft_plus, constant batch, 1 micro-batch, a hot spare", "torchft_plus", "constant", spares=1
+    ),
+    "elastic": Row("torchft_plus, elastic batch", "torchft_plus", "elastic"),
+    "torchft": Row("torchft, tuned", "torchft", "elastic"),
+    "torchrun": Row("torchrun with checkpoints", "torchrun", "constant"),
+}
+
+
+def start_jobs(options: Namespace, stages: ExitStack, interface: str = "") -> dict[str, Job]:
+    """Start the jobs of ``options.rows``, and wait until each trains with all its groups. ``stages`` stops them.
+
+    If ``interface`` is given, each group's gloo uses the interface with this name followed by the group's number.
+    """
+    names = [name for name in options.rows if ROWS[name].system in (*options.systems, "torchrun")]
+    jobs: dict[str, Job] = {}
+    for name in counted(names, "starting job"):
+        stage = stages.enter_context(Stage(options, name, "torchft" if name == "torchft" else "torchft_plus"))
+        jobs[name] = Job(stage, ROWS[name], options, interface)
+    for job in jobs.values():
+        job.next_full_step()
+    return jobs
+
+
 class Job:
     """Starts the row's groups, which ``stage`` stops."""
 
-    def __init__(self, stage: Stage, row: Row, options: Namespace) -> None:
+    def __init__(self, stage: Stage, row: Row, options: Namespace, interface: str) -> None:
         self.row = row
         self._options = options
         self._folder = stage.folder
@@ -64,6 +93,7 @@ class Job:
             "checkpoint_every": CHECKPOINT_EVERY,
             "lighthouse": address,
             "tuning": TUNED["tuning"],
+            "interface": interface,
         }
         # By default, torchrun's store keeps the dead ranks' addresses across a restart, and gloo hangs.
         env = environment(

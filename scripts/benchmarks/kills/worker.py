@@ -39,6 +39,8 @@ class Setup:
     checkpoint_every: int
     lighthouse: str
     tuning: dict[str, float]
+    interface: str
+    """The name of gloo's interface without the group's number, or empty for loopback."""
 
     @staticmethod
     def read() -> Setup:
@@ -59,6 +61,8 @@ class Group:
         """Wait out the restart delay, and train until killed."""
         if self._setup.system != "torchft_plus":
             os.setsid()  # As under our launcher. A busy Linux shares its CPUs out by session.
+        if self._setup.interface:
+            os.environ["GLOO_SOCKET_IFNAME"] = f"{self._setup.interface}{self._index}"
         back = self._folder / f"back.{self._index}"
         if back.exists():
             time.sleep(max(0.0, float(back.read_text()) - time.monotonic()))
@@ -67,11 +71,14 @@ class Group:
 
     def _ours(self) -> None:
         import torchft_plus as ft
+        from torchft_plus.core.device.interfaces import address_of_interface
 
         setup = self._setup
         is_constant = setup.batch == "constant"
         samples = torch.randn(SAMPLES, WIDTH, generator=torch.Generator().manual_seed(0))
-        manager = ft.Manager()
+        # Our gloo binds to the address that the Manager advertises, and does not read the variable.
+        hostname = address_of_interface(os.environ["GLOO_SOCKET_IFNAME"]) if setup.interface else None
+        manager = ft.Manager(hostname=hostname)
         model, optimizer, loader = ft.prepare(
             manager,
             self._module,
