@@ -50,6 +50,21 @@ nav:
       - large-models.md
       - reinforcement-learning.md
       - from-torchft.md
+  - Rules behind the guides:
+      - reference/verification.md
+      - reference/torchtitan-plugin.md
+      - reference/batches.md
+      - reference/checkpoint-folders.md
+      - reference/communicators.md
+      - reference/launcher.md
+      - reference/slurm-jobs.md
+      - reference/kubernetes-objects.md
+      - reference/lighthouse-service.md
+      - reference/reports.md
+      - reference/scaling-and-updates.md
+      - reference/restart-rules.md
+      - reference/fault-detection.md
+      - reference/chaos.md
   - Reference:
       - configuration.md
       - api.md
