@@ -21,7 +21,7 @@ CALM_STEPS = 5
 def add_options(parser: ArgumentParser) -> None:
     option(parser, "--rows", ROWS, "jobs to run")
     option(parser, "--groups", 8, "replica groups")
-    option(parser, "--seconds", 480.0, "how long the jobs are measured after the fault")
+    option(parser, "--seconds", 300.0, "how long the jobs are measured after the fault")
     option(parser, "--step-seconds", 4.0, "the sleep in a step without failures")
 
 
