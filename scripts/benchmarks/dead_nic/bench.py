@@ -9,7 +9,7 @@ from dataclasses import asdict
 from typing import Any
 
 from benchmarks.dead_nic.figures import goodput, later_goodput, normal_step_s, pause_s
-from benchmarks.dead_nic.network import INTERFACE, DataNetwork
+from benchmarks.dead_nic.network import DataNetwork
 from benchmarks.harness.bench import Result, Table, option, table_of
 from benchmarks.kills.job import Job, start_jobs
 
@@ -28,7 +28,7 @@ def add_options(parser: ArgumentParser) -> None:
 def measure(options: Namespace) -> Result:
     network = DataNetwork(options.groups)
     with ExitStack() as stages:
-        jobs = start_jobs(options, stages, INTERFACE)
+        jobs = start_jobs(options, stages, has_data_network=True)
         calm_since = time.monotonic()
         time.sleep(CALM_STEPS * options.step_seconds)
         network.fail_last_interface()

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import subprocess
 
-INTERFACE = "data"
-"""A group's interface has this name, followed by the group's number."""
+_SUBNET = "10.98.0.0/24"
+_FIRST_GID = 60_000
 
 
 class DataNetwork:
@@ -24,21 +24,37 @@ class DataNetwork:
             raise RuntimeError(f"a network namespace needs root: {error}") from None
         _run("ip", "link", "set", "lo", "up")
         for group in range(groups):
-            name = f"{INTERFACE}{group}"
+            name = _interface(group)
             _run("ip", "link", "add", name, "type", "veth", "peer", "name", f"peer{group}")
-            _run("ip", "address", "add", f"{self._address(group)}/32", "dev", name)
+            _run("ip", "address", "add", f"{_address(group)}/32", "dev", name)
             _run("ip", "link", "set", f"peer{group}", "up")
             _run("ip", "link", "set", name, "up")
 
     def fail_last_interface(self) -> None:
-        """Silently drop all packets of the last group's interface, from now on."""
-        address = self._address(self._groups - 1)
-        _run("iptables", "-w", "10", "-A", "INPUT", "-d", address, "-j", "DROP")
+        """Silently drop the packets between the last group and the others, from now on."""
+        last = self._groups - 1
+        address = _address(last)
+        # All addresses are local, so a packet's source does not show which group has sent it. Its socket's owner does.
+        owner = ["--gid-owner", str(_FIRST_GID + last)]
+        drop = ["iptables", "-w", "10", "-A", "OUTPUT", "-j", "DROP"]
+        _run("iptables", "-w", "10", "-A", "OUTPUT", "-d", address, "-m", "owner", *owner, "-j", "ACCEPT")
+        _run(*drop, "-d", address)
+        _run(*drop, "-d", _SUBNET, "-m", "owner", *owner)
 
-    def _address(self, group: int) -> str:
-        # Of two gloo ranks, the one with the lower address accepts the connection. All addresses are local, so both
-        # ends of a connection have that address. The last group gets the lowest, which all its connections then have.
-        return f"10.98.0.{self._groups - group}"
+
+def join(group: int) -> str:
+    """Make this process a part of ``group``, before it opens a socket. Return the address of the group's interface."""
+    os.setgid(_FIRST_GID + group)
+    os.environ["GLOO_SOCKET_IFNAME"] = _interface(group)
+    return _address(group)
+
+
+def _interface(group: int) -> str:
+    return f"data{group}"
+
+
+def _address(group: int) -> str:
+    return f"10.98.0.{group + 1}"
 
 
 def _run(*command: str) -> None:

@@ -46,16 +46,16 @@ ROWS = {
 }
 
 
-def start_jobs(options: Namespace, stages: ExitStack, interface: str = "") -> dict[str, Job]:
+def start_jobs(options: Namespace, stages: ExitStack, has_data_network: bool = False) -> dict[str, Job]:
     """Start the jobs of ``options.rows``, and wait until each trains with all its groups. ``stages`` stops them.
 
-    If ``interface`` is given, each group's gloo uses the interface with this name followed by the group's number.
+    With ``has_data_network``, the groups reach each other over the caller's ``dead_nic.network.DataNetwork``.
     """
     names = [name for name in options.rows if ROWS[name].system in (*options.systems, "torchrun")]
     jobs: dict[str, Job] = {}
     for name in counted(names, "starting job"):
         stage = stages.enter_context(Stage(options, name, "torchft" if name == "torchft" else "torchft_plus"))
-        jobs[name] = Job(stage, ROWS[name], options, interface)
+        jobs[name] = Job(stage, ROWS[name], options, has_data_network)
     for job in jobs.values():
         job.next_full_step()
     return jobs
@@ -64,7 +64,7 @@ def start_jobs(options: Namespace, stages: ExitStack, interface: str = "") -> di
 class Job:
     """Starts the row's groups, which ``stage`` stops."""
 
-    def __init__(self, stage: Stage, row: Row, options: Namespace, interface: str) -> None:
+    def __init__(self, stage: Stage, row: Row, options: Namespace, has_data_network: bool) -> None:
         self.row = row
         self._options = options
         self._folder = stage.folder
@@ -93,7 +93,7 @@ class Job:
             "checkpoint_every": CHECKPOINT_EVERY,
             "lighthouse": address,
             "tuning": TUNED["tuning"],
-            "interface": interface,
+            "has_data_network": has_data_network,
         }
         # By default, torchrun's store keeps the dead ranks' addresses across a restart, and gloo hangs.
         env = environment(

@@ -17,6 +17,7 @@ import torch
 from torch import distributed, nn
 from torch.utils.data import DataLoader, TensorDataset
 
+from benchmarks.dead_nic import network
 from benchmarks.goodput.checkpoint_worker import Checkpoint
 from benchmarks.systems.managers import Membership, TorchftTuning, mlp, sgd, torchft_system
 from benchmarks.systems.trainer import allreduce_gradients
@@ -39,8 +40,7 @@ class Setup:
     checkpoint_every: int
     lighthouse: str
     tuning: dict[str, float]
-    interface: str
-    """The name of gloo's interface without the group's number, or empty for loopback."""
+    has_data_network: bool
 
     @staticmethod
     def read() -> Setup:
@@ -53,6 +53,7 @@ class Group:
     def __init__(self, setup: Setup, index: int) -> None:
         self._setup = setup
         self._index = index
+        self._address: str | None = None
         self._folder = Path(setup.folder)
         self._module = mlp([WIDTH, WIDTH])
         self._optimizer = sgd(self._module)
@@ -61,8 +62,8 @@ class Group:
         """Wait out the restart delay, and train until killed."""
         if self._setup.system != "torchft_plus":
             os.setsid()  # As under our launcher. A busy Linux shares its CPUs out by session.
-        if self._setup.interface:
-            os.environ["GLOO_SOCKET_IFNAME"] = f"{self._setup.interface}{self._index}"
+        if self._setup.has_data_network:
+            self._address = network.join(self._index)
         back = self._folder / f"back.{self._index}"
         if back.exists():
             time.sleep(max(0.0, float(back.read_text()) - time.monotonic()))
@@ -71,14 +72,11 @@ class Group:
 
     def _ours(self) -> None:
         import torchft_plus as ft
-        from torchft_plus.core.device.interfaces import address_of_interface
 
         setup = self._setup
         is_constant = setup.batch == "constant"
         samples = torch.randn(SAMPLES, WIDTH, generator=torch.Generator().manual_seed(0))
-        # Our gloo binds to the address that the Manager advertises, and does not read the variable.
-        hostname = address_of_interface(os.environ["GLOO_SOCKET_IFNAME"]) if setup.interface else None
-        manager = ft.Manager(hostname=hostname)
+        manager = ft.Manager(hostname=self._address)
         model, optimizer, loader = ft.prepare(
             manager,
             self._module,
