@@ -88,8 +88,9 @@ def failures(result: Result) -> list[str]:
 
 
 NOTES = [
-    "The jobs are those of `scripts/bench kills`, and each row is a single run. Each group's gloo has an interface of its own, "
-    "and the Lighthouse stays reachable on loopback. The kernel drops the packets of one interface without an error. "
-    "This needs root.",
-    "The fault outlasts every restart, and there is no spare host. torchft_plus has its default timeouts, and torchft short ones.",
+    "The jobs are those of `scripts/bench kills`, and each row is a single run. Each group reaches the others over an "
+    "interface of its own, and the Lighthouse over loopback. The kernel drops the packets between one group and the others, "
+    "without an error. This needs root.",
+    "The fault outlasts every restart, and there is no spare host. torchft_plus has its default timeouts, and torchft short "
+    "ones. torchrun's ranks wait in their all-reduce, and a restart would give them the same NIC.",
 ]
