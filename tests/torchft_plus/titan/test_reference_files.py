@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 import importlib.util
+import inspect
 import re
 import shlex
 import subprocess
@@ -120,10 +121,12 @@ def test_a_shipped_recipe_has_the_settings_of_the_file_with_tables(name, capsys)
 def leaves(config, path=""):
     """Yield the dotted name and the value of each field of one of torchtitan's configs, and each nested class."""
     if dataclasses.is_dataclass(config) and not isinstance(config, type):
-        yield path, type(config)
+        yield path, repr(type(config))
         parts = {field.name: getattr(config, field.name, None) for field in dataclasses.fields(config)}
     elif isinstance(config, functools.partial):
         parts = {"func": config.func, "args": config.args, "keywords": config.keywords}
+    elif inspect.isfunction(config):  # Each config has its own closures.
+        parts = {"code": config.__code__, **inspect.getclosurevars(config).nonlocals}
     elif config and isinstance(config, dict | list | tuple):
         parts = config if isinstance(config, dict) else dict(enumerate(config))
     else:
@@ -151,8 +154,8 @@ def test_a_reference_recipe_describes_the_job_of_the_file_with_tables(file, monk
     load_adapter(versions.check_installed())
     # Without a GPU, the plugin would replace the attention and the compiled regions.
     monkeypatch.setattr("torch.accelerator.is_available", lambda: True)
-    reference = (ROOT / "docs/reference/chaos.md").read_text()
-    local_data = re.search(r"`(--dataloader\S+) (assets/c4)`", reference).groups()
+    guide = (ROOT / "docs/torchtitan.md").read_text()
+    local_data = re.search(r"`(--dataloader\S+) (assets/c4)`", guide).groups()
     for old_flags, new_flags in (((), ()), (("--training.dataset_path", "assets/c4"), local_data)):
         old = titan_fields(file, *old_flags)
         new = titan_fields(RECIPES[file], *new_flags)
