@@ -23,8 +23,8 @@ from cluster_run import ROOT, Event, read_events
 
 from torchft_plus.titan import assets
 
-SLURM = ROOT / "configs/reference_mi300_slurm.toml"
-KUBERNETES = ROOT / "configs/reference_mi355_kubernetes.toml"
+SLURM = ROOT / "configs/recipes/reference_mi300_slurm.toml"
+KUBERNETES = ROOT / "configs/recipes/reference_mi355_kubernetes.toml"
 GROUPS = ("replica_0", "replica_1")
 WINDOW = 5
 SYNCS = 12
@@ -213,21 +213,20 @@ class Experiment:
 def _small(root: str) -> dict[str, Any]:
     """Return all that differs from a shipped file: sizes, paths, and the settings for GPUs and their memory."""
     return {
-        "job": {"dump_folder": f"{root}/output"},
-        "model": {"flavor": "debugmodel", "hf_assets_path": f"{root}/assets/tokenizer"},
+        "run": "torchtitan_recipes.tests.models.llama3:llama3_debugmodel",
+        "dump_folder": f"{root}/output",
+        "hf_assets_path": f"{root}/assets/tokenizer",
+        "dataloader": {"dataset_path": f"{root}/assets/text"},
         "metrics": {"log_freq": WINDOW},
-        "optimizer": {"lr": 3e-3},
-        "lr_scheduler": {"warmup_steps": WINDOW},
+        "optim": {"optimizer": {"optimizers": {"0": {"lr": 3e-3}}}, "lr_scheduler": {"warmup_steps": WINDOW}},
         "training": {
-            "dataset": "c4_test",
-            "dataset_path": f"{root}/assets/text",
-            "seq_len": 32,
+            "max_context_length": 32,
+            "num_tokens_per_microbatch_per_dp_rank": 32,
             "steps": SYNCS * WINDOW,
         },
         "parallelism": {"data_parallel_shard_degree": 1},
-        "activation_checkpoint": {"mode": "none"},
-        "compile": {"enable": False},
-        "checkpoint": {"interval": _SAVE_EVERY, "async_mode": "async"},
+        "activation_remat": False,
+        "checkpointer": {"interval": _SAVE_EVERY, "async_mode": "async"},
         "fault_tolerance": {
             "process_group": "gloo",
             "min_replica_size": 1,

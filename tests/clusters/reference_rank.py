@@ -15,8 +15,8 @@ from safetensors.torch import save_file
 from tiny_llama import narrow_layers, narrow_rest
 from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_state_dict
 from torch.optim.optimizer import register_optimizer_step_post_hook
-from torchtitan.models import llama3
 from torchtitan.training_engine import TrainingEngine
+from torchtitan_recipes.tests.models import llama3
 
 FOLDER = Path(__file__).parent
 WINDOW = 5
