@@ -11,6 +11,7 @@ sys.path.append(str(Path(__file__).parents[1] / "e2e"))  # For the network names
 from forked_run import ForkedRun
 from kube.add_ons import HAS_KUEUE
 from kube.cluster import cluster, server  # noqa: F401 - They are fixtures.
+from kube.terminal import terminal  # noqa: F401
 
 # No package registry has Kueue, so its absence is not a failed installation, which is what a skip means in CI.
 collect_ignore = [] if HAS_KUEUE else ["test_kubernetes_kueue.py"]

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import json
+import shutil
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 import constant_titan
+import yaml
 from cluster_run import ROOT
 from forked_run import ForkedRun
-from kube.cluster import Cluster
+from guide_commands import blocks, commands, split
+from kube.cluster import PLACEMENT, Cluster
+from kube.terminal import GUIDE, Terminal
 from support import forks
 
 PATCHES = ROOT / "configs/kubernetes"
@@ -39,19 +43,39 @@ class PodRun(ForkedRun):
         super().__init__(kubernetes.data, 2, keys, fault_tolerance)
         self.file = self.directory / "run.toml"
         self._cluster = kubernetes
-        self._options = [f"--launch.command={json.dumps(command)}", f"--pod-patch={PATCHES}/outputs.yaml"]
+        self.edit(json.dumps(["python", str(LOOP_FILE.with_name("stand_in.py"))]), json.dumps(command))
         (self.directory / "outputs").mkdir(exist_ok=True)
         (self.directory / "outputs").chmod(0o777)  # The kubelet leaves the owner of a host's folder as it is.
 
     def use_torchtitan(self, keys: str = "") -> None:
         """Train the job of ``constant_titan`` instead."""
         constant_titan.prepare(self, keys)
-        paths = {"name": "PYTHONPATH", "value": self.environment["PYTHONPATH"]}
-        pod = {"container": {"workingDir": "/data", "env": [paths]}}
-        self._options = [self._cluster.patch_option({"host": pod, "launcher": pod}), "--no-check"]
+        paths = 'dump_folder = "/data/ours"\nhf_assets_path = "/data/assets/tokenizer"\n'
+        self.edit("[fault_tolerance]\n", f"{paths}[fault_tolerance]\n")
+
+    def start_as_printed(self, terminal: Terminal) -> Path:
+        """Follow the guide's first run. Return the file in which ``kubectl logs`` follows the launcher."""
+        _needs_docker, start = blocks(GUIDE, "Start a run")
+        *first_commands, follow = split(start)
+        shutil.copy(self.file, terminal.folder / "my_run.toml")
+        terminal.run(*first_commands)
+        self.folder = self._cluster.run_folder()
+        return terminal.leave_running(follow)
+
+    def install_as_printed(self, terminal: Terminal, *patches: str, **own_values: object) -> None:
+        """Follow the guide for Helm. Between its two commands, add these shipped patches and values to the file."""
+        print_values, install = commands(GUIDE, "With Helm")
+        shutil.copy(self.file, terminal.folder / "my_run.toml")
+        terminal.run(print_values)
+        shipped = [yaml.safe_load((PATCHES / name).read_text()) for name in ("outputs.yaml", *patches)]
+        file = terminal.folder / "values.yaml"
+        values = yaml.safe_load(file.read_text()) | own_values | {"podPatches": [PLACEMENT, *shipped]}
+        file.write_text(json.dumps(values))
+        terminal.run(install)
+        self.folder = self._cluster.run_folder()
 
     def render(self, *options: str) -> str:
-        return self._cluster.render(self.file, *self._options, *options)
+        return self._cluster.render(self.file, f"--pod-patch={PATCHES}/outputs.yaml", *options)
 
     def apply(self, *options: str) -> None:
         self.apply_text(self.render(*options))
@@ -59,10 +83,6 @@ class PodRun(ForkedRun):
     def apply_text(self, manifests: str) -> None:
         self._cluster.manifests = manifests
         self._cluster.apply_again()
-        self.folder = self._cluster.run_folder()
-
-    def install(self, *options: str) -> None:
-        self._cluster.install(self.file, *self._options, *options)
         self.folder = self._cluster.run_folder()
 
     def until(self, condition: Callable[[], object], what: str, timeout_s: float = 400) -> None:

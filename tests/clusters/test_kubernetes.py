@@ -14,8 +14,10 @@ import pytest
 import yaml
 from cluster_run import ROOT
 from daemons import eventually
+from guide_commands import blocks
 from kube.control_plane import PODS, ControlPlane
 from kube.job_sets import JOB_SETS, reconcile
+from kube.terminal import GUIDE
 
 from lighthouse.cli import COMMANDS
 from torchft_plus.cli import main
@@ -193,6 +195,22 @@ def test_each_group_of_a_shared_job_set_is_a_slice_of_the_topology(render: Rende
         "kueue.x-k8s.io/podset-slice-required-topology": "example.org/rack",
         "kueue.x-k8s.io/podset-slice-size": "2",
     }
+
+
+def test_the_guides_patch_raises_the_hosts_requests(render: Render, tmp_path: Path) -> None:
+    (patch,) = blocks(GUIDE, "Fit the pods to your cluster", "yaml")
+    (tmp_path / "patch.yaml").write_text(patch)
+    pods = pod_templates(render(f"{PLAIN} --pod-patch {tmp_path}/patch.yaml"))
+    assert pods["demo-g0"]["spec"]["containers"][0]["resources"]["requests"] == {"cpu": "96", "memory": "1Ti"}
+    assert all(pod["spec"]["imagePullSecrets"] for pod in pods.values())
+
+
+def test_the_pods_need_no_program_but_python(render: Render) -> None:
+    for pod in pod_templates(render(VARIANTS["workers"])).values():
+        (container,) = pod["spec"]["containers"]
+        probes = [probe for key, probe in container.items() if key.endswith("Probe") and "exec" in probe]
+        commands = [container["command"], *(probe["exec"]["command"] for probe in probes)]
+        assert {command[0] for command in commands} == {"python"}
 
 
 def test_pods_opt_out_of_meshes_unless_a_patch_opts_in(render: Render) -> None:

@@ -12,9 +12,11 @@ from typing import Any
 import pytest
 import yaml
 from cluster_run import ROOT
+from guide_commands import blocks, commands
 from kube.cluster import running_control_plane
 from kube.control_plane import CORE, JOBS, ControlPlane
 from kube.job_sets import JOB_SETS
+from kube.terminal import GUIDE, Terminal
 from test_kubernetes import needs_helm
 
 from torchft_plus.cli import main
@@ -112,6 +114,13 @@ def test_applying_the_same_manifests_keeps_what_the_launcher_wrote(run: Run, fla
     assert run.state() == before
 
 
+def test_the_guides_commands_for_a_queue_submit_only_the_hosts(run: Run, terminal: Terminal) -> None:
+    shutil.copy(run.file, terminal.folder / "my_run.toml")
+    terminal.run(*commands(GUIDE, "Run in a queue"))
+    queued = {path for path, made in run.state().items() if "kueue.x-k8s.io/queue-name" in made["metadata"]}
+    assert queued == {f"{JOB_SETS}/demo-g{group}" for group in range(4)}
+
+
 def test_the_api_server_refuses_other_manifests_and_no_object_changes(run: Run, tmp_path: Path) -> None:
     (tmp_path / "patch.yaml").write_text("host: {spec: {hostNetwork: true}}")
     patch = f"--pod-patch={tmp_path}/patch.yaml"
@@ -163,7 +172,9 @@ def test_helm_refuses_other_values_before_it_touches_anything(run: Run) -> None:
 
 
 @needs_helm
-def test_helm_refuses_to_upgrade_a_release_of_0_6_0(run: Run, tmp_path: Path) -> None:
+def test_a_release_of_0_6_0_is_not_upgraded_in_place_but_removed_and_installed_again(
+    run: Run, terminal: Terminal, tmp_path: Path
+) -> None:
     chart = tmp_path / "chart"
     (chart / "templates").mkdir(parents=True)
     (chart / "Chart.yaml").write_text(
@@ -173,6 +184,11 @@ def test_helm_refuses_to_upgrade_a_release_of_0_6_0(run: Run, tmp_path: Path) ->
     values = (RELEASED / "kubernetes_values.yaml").read_text()
     run.helm("install", values, chart=str(chart))
     assert "another version of the chart has installed it" in run.refusal(values)
+    run.helm("upgrade", values, chart=str(chart))
+
+    _, uninstall, clean_up = blocks(GUIDE, "Remove it")
+    terminal.run(uninstall, clean_up)
+    run.helm("install", values)
 
 
 def test_the_digests_cover_every_value_but_the_token_and_the_standbys(run: Run) -> None:

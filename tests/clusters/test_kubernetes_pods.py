@@ -1,6 +1,6 @@
 """Runs from the rendered manifests and the Helm chart, on real kubelets. ``kube/__init__.py`` describes the cluster.
 
-Each ``stage`` plays a row of the manual's table of failures.
+Each ``stage`` plays a row of the manual's table of failures. The runs with a ``terminal`` take their commands from the guide.
 """
 
 from __future__ import annotations
@@ -17,11 +17,13 @@ import pytest
 import trustme
 import yaml
 from cluster_run import ROOT
+from guide_commands import blocks, commands
 from kube.cluster import Cluster
 from kube.control_plane import PODS
 from kube.images import IMAGE
 from kube.job_sets import JOB_SETS
 from kube.pods import Pod
+from kube.terminal import GUIDE, Terminal
 from pod_run import LOOP_FILE, MOST_WRITES_PER_MINUTE, PATCHES, PodRun, stage
 from reference_experiment import KUBERNETES, Experiment
 
@@ -72,7 +74,36 @@ def check_that_roles_sufficed(cluster: Cluster) -> None:
     assert not {(one["verb"], one["requestURI"]) for one in refused}
 
 
-def test_torchtitan_ends_with_the_stock_jobs_weights_after_a_drain_and_a_dead_node(cluster: Cluster) -> None:
+def watch_as_printed(cluster: Cluster, terminal: Terminal) -> None:
+    status, logs, dashboard, forward = commands(GUIDE, "Watch the run")
+    assert "replica_1" in terminal.run(status)
+    assert "[replica_0.0]" in terminal.run(logs)
+    address, _, token = terminal.run(dashboard).strip().partition("#token=")
+    output = terminal.leave_running(forward)
+    cluster.until(lambda: "Forwarding from" in output.read_text(), "the forwarded port")
+    assert "replica_1" in terminal.run(f"curl -fsS -H 'Authorization: Bearer {token}' {address}api/report")
+
+
+def remove_as_printed(cluster: Cluster, terminal: Terminal, *, is_release: bool) -> None:
+    delete, uninstall, clean_up = blocks(GUIDE, "Remove it")
+    terminal.run(uninstall if is_release else delete, clean_up)
+    assert not cluster.kubectl("get", "pods,leases,jobsets", "-o", "name").replace("pod/urgent\n", "")
+
+
+def stop_as_printed(cluster: Cluster, terminal: Terminal) -> int:
+    """Return the step that the launcher's log names as saved."""
+    terminal.run(*commands(GUIDE, "End a run"))
+    assert cluster.await_end() == 1
+    (printed,) = blocks(GUIDE, "End a run", "text")
+    log = cluster.kubectl("logs", "job/demo-launcher")
+    found = re.search(re.escape(printed).replace("57", r"(\d+)"), log)
+    assert found, log
+    return int(found[1])
+
+
+def test_torchtitan_ends_with_the_stock_jobs_weights_after_a_drain_and_a_dead_node(
+    cluster: Cluster, terminal: Terminal
+) -> None:
     def check_survivor_is_protected() -> None:
         assert not cluster.evict(survivor, dry_run=True), (
             "a drain must wait until the other group trains again"
@@ -80,13 +111,14 @@ def test_torchtitan_ends_with_the_stock_jobs_weights_after_a_drain_and_a_dead_no
 
     run = PodRun(cluster)
     run.use_torchtitan("evicted_timeout_s = 20")
-    run.apply()
+    followed_log = run.start_as_printed(terminal)
     run.await_step("replica_1", 0, groups=2)
+    watch_as_printed(cluster, terminal)
 
     since = stage("A group's node is drained")
     drained = cluster.ready("g0")
     survivor = cluster.ready("g1")
-    cluster.drain(drained)
+    terminal.run(*commands(GUIDE, "Drain a node"))
     await_titans_return(run, 0, since, meanwhile=check_survivor_is_protected)
     assert drained.exit_status == 143, "it has left within its grace period"
 
@@ -98,6 +130,7 @@ def test_torchtitan_ends_with_the_stock_jobs_weights_after_a_drain_and_a_dead_no
     constant_titan.hurry(run)
     assert cluster.await_end(900) == 0
     assert constant_titan.check_against_stock(run)["total_losses"] == []
+    assert followed_log.read_text().splitlines()[-1].startswith("Exit status 0: ")
     assert f"step: {constant_titan.STEPS}" in cluster.pods("g0")[-1].log, (
         "kubectl logs shows the trainer's output"
     )
@@ -106,10 +139,12 @@ def test_torchtitan_ends_with_the_stock_jobs_weights_after_a_drain_and_a_dead_no
 
 
 @pytest.mark.long
-def test_torchtitan_loses_no_step_to_a_preemption_and_the_deletion_of_its_job(cluster: Cluster) -> None:
+def test_torchtitan_loses_no_step_to_a_preemption_and_the_deletion_of_its_job(
+    cluster: Cluster, terminal: Terminal
+) -> None:
     run = PodRun(cluster)
     run.use_torchtitan()
-    run.apply()
+    run.start_as_printed(terminal)
     run.await_step("replica_1", 0, groups=2)
 
     since = stage("A group's pod is preempted")
@@ -119,14 +154,14 @@ def test_torchtitan_loses_no_step_to_a_preemption_and_the_deletion_of_its_job(cl
     assert preempted.exit_status == 143, "it has left within its grace period"
     assert len(run.events("launcher", "spawn")) == 3, "the survivor was not restarted"
 
-    cluster.remove()
+    remove_as_printed(cluster, terminal, is_release=False)
     # The launcher has ended first, so only the hosts' own logs have the last steps.
     last_step = max(int(step) for pod in cluster.pods("g") for step in re.findall(r"step: +(\d+)", pod.log))
     assert last_step < constant_titan.STEPS
     assert (run.directory / f"ours/checkpoints/step-{last_step}/.metadata").exists()
 
     constant_titan.hurry(run)
-    run.apply_text(cluster.manifests)
+    run.start_as_printed(terminal)
     assert cluster.await_end(900) == 0
     assert constant_titan.check_against_stock(run)["first_step"] == last_step
 
@@ -143,8 +178,11 @@ def test_the_reference_experiment_survives_a_dead_node(cluster: Cluster) -> None
 
 @pytest.mark.long
 def test_a_restricted_helm_release_loses_no_step_when_each_pod_and_then_all_are_deleted(
-    cluster: Cluster,
+    cluster: Cluster, terminal: Terminal
 ) -> None:
+    def install() -> None:
+        run.install_as_printed(terminal, "restricted.yaml", tlsSecret="tls", lighthouseReplicas=2)
+
     def epoch(lighthouse: Pod) -> int:
         status = ("python", "-m", "torchft_plus", "status", "--json")
         (job,) = cluster.until(lambda: json.loads(lighthouse.execute(*status))["jobs"], "the job")
@@ -158,11 +196,7 @@ def test_a_restricted_helm_release_loses_no_step_when_each_pod_and_then_all_are_
     cluster.server.patch("/api/v1/namespaces/default", {"metadata": {"labels": level}})
     create_tls_secret(cluster)
     run = PodRun(cluster)
-    run.install(
-        f"--pod-patch={PATCHES}/restricted.yaml",
-        "--tls-secret=tls",
-        "--lighthouse-replicas=2",
-    )
+    install()
     run.await_all()
 
     since = time.time()
@@ -211,7 +245,15 @@ def test_a_restricted_helm_release_loses_no_step_when_each_pod_and_then_all_are_
     assert "Traceback" not in launcher.log
     cluster.server.patch(deployment, {"spec": {"replicas": 1}})
     run.await_launcher(since)
+
+    saved_step = stop_as_printed(cluster, terminal)
+    stopped = json.loads((run.folder / "summary.json").read_text())
+    assert (stopped["total_losses"], stopped["lost_steps"], stopped["digests"]["unequal"]) == ([], [], 0)
+    remove_as_printed(cluster, terminal, is_release=True)
+    install()
+    run.await_all()
     summary = run.finish_as_stock()
+    assert summary["first_step"] == saved_step
     assert (summary["exit_code"], summary["total_losses"], summary["lost_steps"]) == (0, [], [])
 
 

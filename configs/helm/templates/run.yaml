@@ -6,7 +6,7 @@
   {{- $before := dig "data" "digests" "{}" . | fromJson }}
   {{- $now := fromJson $digests }}
   {{- if ne (get $before "appVersion") $now.appVersion }}
-    {{- include "refuseChange" (list $ "another version of the chart has installed it") }}
+    {{- include "refuseChange" (list $ "another version of the chart has installed it, and only that version can upgrade it") }}
   {{- end }}
   {{- $changed := list }}
   {{- range $key, $digest := $now }}

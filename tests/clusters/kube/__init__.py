@@ -4,6 +4,7 @@
 - ``nodes``: each node's kubelet, containerd, runc and kube-proxy, and CoreDNS. ``images`` has their images.
 - ``job_sets`` and ``add_ons``: the controllers of JobSet and Kueue where they are present, or else a stand-in for JobSet's.
 - ``cluster`` connects them, and has the user's commands and the faults. ``pods`` remembers the pods and their logs.
+- ``terminal`` runs the commands of the guide.
 - ``programs``, ``network`` and ``cgroups`` isolate it. Each program has its own namespaces, with no route out and with the
   machine's kernel settings read-only, and dies with the test's process.
 

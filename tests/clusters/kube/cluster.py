@@ -22,7 +22,7 @@ from kube.pods import Pod, Pods
 from kube.programs import missing, tail
 
 _ON_FIRST_NODE = {"spec": {"nodeSelector": {"kubernetes.io/hostname": NAMES[0]}}}
-_PLACEMENT = {
+PLACEMENT = {
     # All nodes share this machine's cores, of which there may be only two.
     "all": {"container": {"resources": {"requests": {"cpu": "400m", "memory": "100Mi"}}}},
     "host": {"container": {"resources": {"limits": {DEVICE: 1}}}},
@@ -70,7 +70,7 @@ class Cluster:
 
     def render(self, file: Path, *options: str) -> str:
         """Return the output of ``torchft-plus kubernetes``."""
-        ours = ["--name=demo", f"--image={IMAGE}", "--data-claim=data", self.patch_option(_PLACEMENT)]
+        ours = ["--name=demo", f"--image={IMAGE}", "--data-claim=data", self.patch_option(PLACEMENT)]
         command = [*PROGRAM, "kubernetes", str(file), *ours, *options]
         return subprocess.check_output(command, cwd=ROOT, text=True, timeout=400)
 
@@ -81,17 +81,6 @@ class Cluster:
 
     def apply_again(self, *flags: str) -> str:
         return self.kubectl("apply", *flags, "-f", "-", text=self.manifests)
-
-    def install(self, file: Path, *options: str) -> None:
-        """Like ``apply``, through the Helm chart."""
-        values = self.render(file, *options, "--values")
-        self.server.client("helm", "install", "demo", f"{ROOT}/configs/helm", "-f", "-", text=values)
-
-    def remove(self) -> None:
-        """Remove an applied run as the manual says, so that its name can be used again."""
-        self.kubectl("delete", "--ignore-not-found", "-f", "-", text=self.manifests)
-        self.until(lambda: not any(pod.exists for pod in self.pods()), "all pods to be gone")
-        self.kubectl("delete", "leases", "-l", "torchft-plus/store=demo")
 
     def run_folder(self) -> Path:
         uid = self.server.call("GET", f"{CORE}/configmaps/demo-run")["metadata"]["uid"]
@@ -122,14 +111,9 @@ class Cluster:
         path = f"{PODS}/{pod.name}/eviction{'?dryRun=All' if dry_run else ''}"
         return self.server.call("POST", path, eviction, (429,)) is not None
 
-    def drain(self, pod: Pod) -> None:
-        """Drain the pod's node, and return it to service."""
-        self.kubectl("drain", pod.node, "--delete-emptydir-data")
-        self.kubectl("uncordon", pod.node)
-
     def preempt(self, pod: Pod) -> None:
-        """Let the scheduler take the pod's node for a short pod of a higher priority."""
-        main = {"name": "main", "image": IMAGE, "command": ["true"], "resources": {"limits": {DEVICE: 1}}}
+        """Let the scheduler take a host's default request for a short pod of a higher priority."""
+        main = {"name": "main", "image": IMAGE, "command": ["true"], "resources": {"requests": {"cpu": 1}}}
         spec = {
             "priorityClassName": "system-cluster-critical",
             "nodeSelector": {"kubernetes.io/hostname": pod.node},

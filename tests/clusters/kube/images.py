@@ -26,6 +26,8 @@ from kube.programs import PATH
 
 IMAGE = "example.org/train:1"
 PAUSE_IMAGE = "example.org/pause:1"
+RECIPE_FILES = (ROOT / "tests/clusters/unchanged_recipe.py", ROOT / "tests/tiny_llama.py")
+"""The user's modules, which the guide has the Dockerfile copy to /workspace."""
 _PAUSE = """
 #include <signal.h>
 #include <unistd.h>
@@ -63,6 +65,10 @@ def _fill(root: Path) -> None:
         (root / name).symlink_to(f"usr/{name}")
     for name in ("configs", "docs/examples"):
         shutil.copytree(ROOT / name, root / "workspace" / name)
+    for file in RECIPE_FILES:
+        shutil.copy(file, root / "workspace")
+    for name in ("assets", "slow", "crawl"):  # The recipe looks for these in its working directory.
+        (root / "workspace" / name).symlink_to(f"/data/{name}")
     shutil.copy("/etc/ld.so.cache", root / "etc")
     (root / "etc/nsswitch.conf").write_text("hosts: files dns\n")
     (root / "etc/passwd").write_text("root:x:0:0::/root:/bin/sh\n")

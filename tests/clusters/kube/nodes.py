@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import shutil
 import subprocess
 from pathlib import Path
@@ -16,6 +17,8 @@ from kube.programs import ISOLATE, PATH, TOOLS
 NAMES = ("node0", "node1", "node2", "node3")
 DEVICE = "rdma/rdma_shared_device_a"
 """A resource that all nodes but the first offer. It stands for their GPUs, and no device plugin is behind it."""
+_MILLICORES = 1900
+"""What a node offers on any machine. With the default requests, a host fits beside neither another host nor the launcher."""
 _JOIN_CGROUPS = 'while [ "$1" != -- ]; do echo $$ >"$1/cgroup.procs"; shift; done; shift; exec "$@"'
 _CONTAINERD = """\
 version = 2
@@ -43,6 +46,7 @@ _KUBELET = {
     "volumePluginDir": "/var/lib/kubelet/flex",
     "oomScoreAdj": 0,
     "failSwapOn": False,
+    "systemReserved": {"cpu": f"{max(0, 1000 * os.sysconf('SC_NPROCESSORS_ONLN') - _MILLICORES)}m"},
     # A machine whose disk is nearly full must lose neither images nor pods.
     "imageGCHighThresholdPercent": 100,
     "evictionHard": {"memory.available": "100Mi"},
