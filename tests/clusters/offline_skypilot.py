@@ -12,7 +12,8 @@ import subprocess
 import time
 from pathlib import Path
 
-from cluster_run import ROOT, TOKEN
+from cluster_run import ROOT, ClusterRun
+from guide_shell import Shell
 from slurm_cluster import CONTROLLER, NODES, SlurmCluster
 from ssh_server import Ssh
 from support import offline
@@ -92,16 +93,11 @@ class SkyPilotOnSlurm(SlurmCluster):
         script = "".join(f"{shlex.join(map(str, step))} && " for step in steps) + 'exec "$@"'
         return [*super().enter(host), "unshare", "--mount", "sh", "-c", script, "sh"]
 
-    def sky(self, *words: str, directory: Path) -> None:
-        """Run a ``sky`` command on the login host. It must succeed."""
-        subprocess.run(
-            [*self.enter(CONTROLLER), "sky", *words],
-            cwd=directory,
-            env=self._variables | {"TORCHFT_PLUS_TOKEN": TOKEN},
-            stdin=subprocess.DEVNULL,
-            check=True,
-            timeout=1200,
-        )
+    def shell(self, run: ClusterRun) -> Shell:
+        """Return a shell on the login host."""
+        shell = Shell(run, self.enter(CONTROLLER), self._variables)
+        shell.define(f"PATH={ENVIRONMENT}/bin:$PATH")
+        return shell
 
     def _install_runtime(self) -> None:
         (self._nodes_home / ".local/bin").mkdir(parents=True)

@@ -13,6 +13,8 @@ import constant_titan
 import pytest
 from cluster_run import ROOT, kill
 from forked_run import ForkedRun
+from guide_commands import blocks, commands
+from guide_shell import HOSTS, Shell
 from monarch_cluster import PYTHON, MonarchCluster
 from slurm_cluster import CONTROLLER, SlurmCluster, running_cluster, why_no_slurm
 
@@ -310,8 +312,13 @@ def test_a_new_job_may_have_the_old_node_and_the_last_cancelled_job_saves(
     slurm: SlurmCluster, make_run: MakeRun
 ) -> None:
     slurm.ask("scontrol", "update", "NodeName=n[3-4]", "State=DRAIN", "Reason=repair")
-    run = make_run(2, ENVIRONMENT)
-    start_script(slurm, run)
+    run = make_run(2, f'address = "{CONTROLLER}"\n{ENVIRONMENT}')
+    [script] = blocks(HOSTS, "Monarch", "python")
+    (run.directory / "launch.py").write_text(script.replace("gpus_per_node=8", "gpus_per_node=2"))
+    shell = Shell(run, slurm.as_user())
+    shell.define(f"PATH={Path(PYTHON).parent}:$PATH")
+    [command] = commands(HOSTS, "Monarch")
+    run.launcher = shell.start("launcher", command)
     run.await_all()
     node = node_of(run, "replica_1")
     since = time.time()

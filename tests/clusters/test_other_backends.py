@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shlex
 import signal
 import subprocess
 import time
@@ -15,8 +16,11 @@ from typing import Any
 import pytest
 from cluster_run import PROGRAM, ROOT, TOKEN, kill
 from forked_run import ForkedRun
+from guide_commands import commands
+from guide_shell import HOSTS, Shell
 from ssh_server import Ssh
 
+from lighthouse import __version__
 from lighthouse.common.security import Security
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.backends.base import AgentCommand
@@ -66,18 +70,22 @@ def test_the_launcher_dies_or_is_cut_off_and_the_groups_keep_training(make_run: 
 @pytest.mark.long
 def test_a_successor_keeps_a_drain_and_the_ranks_find_its_lighthouse(make_run: MakeRun) -> None:
     run = make_run(3, 'adopt = true\n[lighthouse]\nbind = "127.0.0.1:0"')
-    run.use_own_agents()
+    shell = Shell(run)
+    make_token, start_agents, start_launcher = commands(HOSTS, "Start the agents yourself")
+    shell.do(make_token)
+    run.environment["TORCHFT_PLUS_TOKEN"] = shell.value("TORCHFT_PLUS_TOKEN")
     run.environment["TORCHFT_PLUS_BIND"] = "lo"
-    for host in ("host-0-0", "host-1-0", "host-2-0"):
-        run.start_agent(host)
-    run.launch()
+    for number, agent in enumerate(shell.arguments_of(start_agents)):
+        run.fork(f"agent-{number}", *agent)
+    [launch] = shell.arguments_of(start_launcher)
+    run.launcher = run.fork("launcher", *launch)
     run.await_all()
     run.tool("drain", "replica_2", "--yes", "--address", str(run.folder))
     saved = run.folder / "launcher.json"
     run.until(lambda: '"STOPPED"' in saved.read_text(), "the drain")
     since = kill([run.launcher.pid])
-    assert "was started with 3" in run.tool("run", "run.toml", "--launch.replicas=2", status=2)
-    run.launch()
+    assert "was started with 3" in run.tool(*launch, "--launch.replicas=2", status=2)
+    run.launcher = run.fork("launcher", *launch)
     run.until(
         lambda: len(run.events("lighthouse", "connected", since)) == 2, "the ranks to find the Lighthouse"
     )
@@ -146,16 +154,20 @@ def test_the_ssh_backend_restarts_agents_and_scales_only_to_the_hosts_that_answe
         server = ssh.server(f"{host}:{port}", {"PYTHONPATH": str(ROOT), "HOME": str(tmp_path)})
         run.start(host, server, TORCHFT_PLUS_MARK="")
         run.until(lambda host=host: "listening" in (tmp_path / f"{host}.out").read_text(), "sshd")
-    run.launch()
+    shell = Shell(run)
+    as_node1 = shlex.join([*ssh.client, f"-p{port}", f"-oHostName={hosts[0]}"])
+    shell.define(f'ssh() {{ command {as_node1} "$@"; }}')
+    try_host, start_launcher = commands(HOSTS, "ssh")
+    assert __version__ in shell.do(try_host)
+    [launch] = shell.arguments_of(start_launcher)
+    run.launcher = run.fork("launcher", *launch)
     run.await_all()
-    commands = {pid: command_of(pid) for pid in run.left()}
+    running = {pid: command_of(pid) for pid in run.left()}
     token = (run.folder / "token").read_text().strip()
-    assert not [words for words in commands.values() if token in " ".join(words)]
+    assert not [words for words in running.values() if token in " ".join(words)]
 
     first = run.life("replica_0")
-    [connection] = (
-        pid for pid, words in commands.items() if words[0] == "ssh" and first["hosts"][0] in words
-    )
+    [connection] = (pid for pid, words in running.items() if words[0] == "ssh" and first["hosts"][0] in words)
     kill([connection])
     run.await_life("replica_1", kill([run.agent_of(run.host_of("replica_1"))]))
     assert run.life("replica_0") == first, "its agent has outlived the connection"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -14,6 +15,8 @@ from pathlib import Path
 import pytest
 import yaml
 from cluster_run import TOKEN, ClusterRun, kill
+from guide_commands import commands
+from guide_shell import HOSTS
 from netns import Network
 from offline_skypilot import CLUSTER, SkyPilotOnSlurm, make_home
 from reference_experiment import SLURM
@@ -68,25 +71,26 @@ def skypilot(tmp_path):
             print(f"== {log}\n{log.read_text(errors='replace')[-3000:]}")
 
 
-def test_sky_launch_trains_on_slurm_and_restarts_a_killed_agent(skypilot, make_run, tmp_path):
+def test_sky_launch_trains_on_slurm_and_restarts_a_killed_agent(skypilot, make_run):
     run = make_run(2)
     activate = f"export PATH={Path(sys.executable).parent}:$PATH PYTHONPATH={run.environment['PYTHONPATH']}"
-    render(
-        run,
-        f"--setup=mkdir -p ~/.torchft-plus-venv/bin; echo '{activate}' > ~/.torchft-plus-venv/bin/activate",
-    )
-    launch = ["launch", "-c", CLUSTER, "task.yaml", "--secret", "TORCHFT_PLUS_TOKEN", "--yes", "--detach-run"]
-    skypilot.sky(*launch, directory=tmp_path)
+    setup = f"mkdir -p ~/.torchft-plus-venv/bin; echo '{activate}' > ~/.torchft-plus-venv/bin/activate"
+    shell = skypilot.shell(run)
+    print_task, make_token, launch, down = commands(HOSTS, "SkyPilot")
+    shell.do(f"{print_task} --setup={shlex.quote(setup)}")  # The default one needs the internet.
+    shell.do(make_token)
+    sky = shell.start("sky", launch, answer="y\n")
     run.directory = skypilot.workdir
-    run.until(lambda: list(run.directory.glob("run/*/events/replica_1.0.jsonl")), "the ranks", 600)
+    run.until(lambda: list(run.directory.glob("run/*/events/replica_1.0.jsonl")), "the ranks", 1200)
     [run.folder] = run.directory.glob("run/*")
     run.await_all()
     assert len({run.events(f"{name}.0", "start")[0]["hosts"][0] for name in run.names}) == 2
     [agent] = run.events("launcher", "host", host="host-1-0", state="up")
     run.await_life("replica_1", kill([agent["pid"]]))
     assert [failure["healed"] for failure in run.finish()["failures"]] == [True]
-    skypilot.sky("logs", CLUSTER, "1", directory=tmp_path)  # It waits for the job, and fails with it.
-    skypilot.sky("down", CLUSTER, "--yes", directory=tmp_path)
+    assert sky.wait(600) == 0
+    shell.do(f"sky logs {CLUSTER} 1")  # It fails if the job has failed.
+    shell.do(down, answer="y\n")
     run.until(lambda: not skypilot.ask("squeue", "--noheader"), "the nodes to be released")
 
 

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-import constant_titan
 import pytest
 from cluster_run import PROGRAM, ClusterRun, kill, read_events
 from forked_run import ForkedRun
+from guide_commands import blocks, commands
+from guide_shell import CLUSTERS, SLURM, Shell
 from reference_experiment import Experiment
 from slurm_cluster import CONTROLLER, SlurmCluster, running_cluster, why_no_slurm
 
@@ -127,17 +129,75 @@ def test_two_jobs_are_refused_if_the_partition_can_never_grant_them(
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1200)
-def test_the_rehearsal_of_torchtitan_passes(slurm: SlurmCluster, make_run: MakeRun) -> None:
-    run = make_run(2)
-    constant_titan.prepare(run, ENVIRONMENT)
-    constant_titan.hurry(run)
-    run.edit("[fault_tolerance]", "training.steps = 100_000\n[fault_tolerance]")
-    submit(slurm, run, "--no-check", "--rehearse", form=(), starts=False)
-    run.until(lambda: not slurm.ask("squeue", "-h"), "no job to be left", 1000)
-    (report,) = (path.read_text() for path in run.directory.glob("run/*/rehearsal.txt"))
-    assert "Passed:" in report and report.count("  passed") == 4
+@pytest.mark.timeout(2400)
+def test_the_guides_commands_rehearse_stop_and_resume_torchtitan(
+    slurm: SlurmCluster, make_run: MakeRun
+) -> None:
+    def await_end(job: str) -> str:
+        """Return the job's exit status and signal."""
+        run.until(lambda: job not in shell.do("squeue --me --all -ho%A").split(), f"job {job} to end", 600)
+        return slurm.ask("scontrol", "show", "job", job).partition("ExitCode=")[2].split()[0]
+
+    def await_training(job: str) -> None:
+        run.folder = run.directory / "outputs/my-run" / job
+        run.await_all()
+
+    def saved_step(job: str) -> str:
+        output = (run.directory / f"slurm-{job}.out").read_text()
+        return re.findall(r"The checkpoint of step (\d+) is on disk, so no step is lost", output)[-1]
+
+    run = make_run(3)
+    [run_file] = blocks(CLUSTERS, "Describe the job", "toml")
+    (run.directory / "run.toml").write_text(run_file)
+    shell = Shell(run, slurm.as_user())
+    make_assets, check = commands(CLUSTERS, "Describe the job")
+    shell.do(make_assets)
+    assert "my_run.toml is good" in shell.do(check)
+
+    rehearse, queue_run = commands("README.md", "Train with TorchTitan")
+    in_readme = [shlex.split(command, comments=True) for command in (rehearse, queue_run)]
+    assert [shlex.split(command) for command in commands(SLURM, "Submit a run")] == in_readme
+    shell.do(rehearse)
+    job = shell.do(queue_run).removeprefix("Submitted batch job ")
+    shell.define(f"job={job}")
+    assert slurm.ask("squeue", "-ho%T", "-j", job) == "PENDING"
+
+    trial = shell.value("trial")
+    follow_rehearsal, read_report = commands(SLURM, "Follow the rehearsal")
+    shell.watch(follow_rehearsal, "first quorum")
+    assert await_end(trial) == "0:0"
+    report = shell.do(read_report)
+    assert report.splitlines()[-1].startswith("Passed") and report.count("  passed") == 6, report
     assert re.search(r"usual step .* \([\d.]+ x\)", report), "the stock job has run on these hosts"
+
+    follow_run, top = commands(SLURM, "Monitor the run")
+    rehearsed = re.search(r"(\d+) of \d+ steps committed", (run.directory / f"slurm-{trial}.out").read_text())
+    assert shell.watch(follow_run, r"resuming from step (\d+)\D")[1] == rehearsed[1]
+    await_training(job)
+    shell.watch(top, r"running, step \d+")
+    assert list(run.folder.glob("hosts/*/logs/replica_0.0.log"))
+
+    stop, resume, follow_resumed, terminate = commands(SLURM, "Stop and resume")
+    shell.do(stop)
+    assert await_end(job) == "1:0"
+    shell.do(resume)
+    assert shell.watch(follow_resumed, r"resuming from step (\d+)\D")[1] == saved_step(job)
+    job = shell.value("job")
+    await_training(job)
+    shell.do(terminate)
+    assert await_end(job) == "143:0"
+    assert int(saved_step(job)) == run.events("replica_0.0", "commit")[-1]["step"]
+
+
+@pytest.mark.long
+def test_the_launcher_runs_in_an_allocation(slurm: SlurmCluster, make_run: MakeRun) -> None:
+    run = make_run(2, f"zygote = false\n{ENVIRONMENT}")
+    [command] = commands(SLURM, "Use an existing allocation")
+    run.launcher = Shell(run, slurm.as_user()).start("launcher", command)
+    run.await_all()
+    run.until(lambda: len(run.events("launcher", "host", state="up")) == 4, "the two spares")
+    run.finish()
+    run.until(lambda: not slurm.ask("squeue", "-h"), "the allocation to end")
 
 
 @pytest.mark.long

@@ -15,6 +15,8 @@ import pytest
 import test_slurm
 from cluster_run import ROOT, kill
 from forked_run import ForkedRun
+from guide_commands import commands
+from guide_shell import SLURM, Shell
 from slurm_cluster import SlurmCluster
 from test_slurm import ENVIRONMENT, TWO_JOBS, MakeRun, follow, sbatch, submit
 
@@ -50,7 +52,7 @@ class Events:
         self.run.until(holds, what, PATIENCE_S)
 
     def job(self) -> str:
-        return self.slurm.ask("squeue", "-ho%A", "--name=run", "--states=RUNNING")
+        return self.slurm.ask("squeue", "-ho%A", "--name=run,my-run", "--states=RUNNING")
 
     def steps(self, after: float = 0.0) -> list[int]:
         return [
@@ -140,7 +142,11 @@ def test_one_job_survives_a_lost_agents_step_and_its_live_first_node_set_down(
     slurm = request.getfixturevalue(version)
     run = make_run(2, f"stop_grace_s = 100\n{ENVIRONMENT}")
     events = Events(slurm, run)
-    job = submit(slurm, run, "--no-check", form=(), starts=False)
+    shell = Shell(run, slurm.as_user())
+    [submit_chain] = commands(SLURM, "The time limit")
+    shell.do(submit_chain)
+    job = shell.value("job")
+    assert slurm.ask("squeue", "-ho%l", "-j", job) == "12:00:00"
     slurm.ask_as_user("sbatch", "-pbatch", f"--dependency=afterok:{job}", "--wrap=touch followed")
     events.next_launch()
     run.await_all()
@@ -188,8 +194,12 @@ def test_two_jobs_save_and_end_although_the_launchers_job_is_gone(
 ) -> None:
     run = make_run(1, ENVIRONMENT)
     events = Events(slurm, run)
-    job = submit(slurm, run, "--no-check", starts=False)
+    for partition, nodes in {"gpu": "n1", "cpu": "b1"}.items():
+        slurm.ask("scontrol", "create", f"PartitionName={partition}", f"Nodes={nodes}", "Hidden=YES")
+    [submit_both] = commands(SLURM, "Two jobs")
+    job = Shell(run, slurm.as_user()).do(submit_both).removeprefix("Submitted batch job ")
     events.next_launch()
+    assert sorted(slurm.ask("squeue", "-ho%P %a").splitlines()) == ["cpu mine", "gpu mine"]
     slurm.ask("scontrol", "update", f"JobId={job}", "Requeue=0")
     slurm.fail_node(slurm.ask("squeue", "-ho%B", "-j", job))
     events.await_empty_queue()

@@ -1,0 +1,78 @@
+"""Each shell block of the cluster guides is run by a test, or cannot be run here."""
+
+from __future__ import annotations
+
+import ast
+from pathlib import Path
+
+import guide_commands
+import pytest
+from guide_shell import CLUSTERS, HOSTS, SLURM
+
+README = "README.md"
+_GUIDE = "test_slurm.py::test_the_guides_commands_rehearse_stop_and_resume_torchtitan"
+RUN_BY = {
+    (README, "Train with TorchTitan"): _GUIDE,
+    (CLUSTERS, "Describe the job"): _GUIDE,
+    (SLURM, "Submit a run"): _GUIDE,
+    (SLURM, "Follow the rehearsal"): _GUIDE,
+    (SLURM, "Monitor the run"): _GUIDE,
+    (SLURM, "Stop and resume"): _GUIDE,
+    (SLURM, "The time limit"): (
+        "test_slurm_events.py::test_one_job_survives_a_lost_agents_step_and_its_live_first_node_set_down"
+    ),
+    (
+        SLURM,
+        "Two jobs",
+    ): "test_slurm_events.py::test_two_jobs_save_and_end_although_the_launchers_job_is_gone",
+    (SLURM, "Use an existing allocation"): "test_slurm.py::test_the_launcher_runs_in_an_allocation",
+    (HOSTS, "ssh"): (
+        "test_other_backends.py::test_the_ssh_backend_restarts_agents_and_scales_only_to_the_hosts_that_answer"
+    ),
+    (
+        HOSTS,
+        "Monarch",
+    ): "test_monarch.py::test_a_new_job_may_have_the_old_node_and_the_last_cancelled_job_saves",
+    (HOSTS, "SkyPilot"): "test_skypilot.py::test_sky_launch_trains_on_slurm_and_restarts_a_killed_agent",
+    (HOSTS, "Start the agents yourself"): (
+        "test_other_backends.py::test_a_successor_keeps_a_drain_and_the_ranks_find_its_lighthouse"
+    ),
+}
+"""These tests unpack all commands under their heading, so they run a new one or fail."""
+CANNOT_RUN = {
+    (SLURM, "Containers", "docker build"): "It downloads AMD's image, and needs Docker and enroot.",
+    (SLURM, "Containers", "srun --container-image"): "It needs that image, and SLURM's plugin pyxis.",
+    (SLURM, "Containers", "apptainer build"): "It downloads AMD's image, and needs Apptainer.",
+}
+"""Each key ends with the block's first words."""
+
+
+def test_each_shell_block_is_run_or_has_a_reason() -> None:
+    found = [(page, one) for page in (CLUSTERS, SLURM, HOSTS) for one in guide_commands.shell_blocks(page)]
+    found += [(README, one) for one in guide_commands.shell_blocks(README) if "TorchTitan" in one.heading]
+    used = set()
+    for page, block in found:
+        keys = [
+            key for key in CANNOT_RUN if key[:2] == (page, block.heading) and block.text.startswith(key[2])
+        ]
+        if block.language == "bash" and (page, block.heading) in RUN_BY:
+            keys.append((page, block.heading))
+        assert len(keys) == 1, (
+            f"{page}: run this block in a test, or say why that is impossible:\n{block.text}"
+        )
+        used.update(keys)
+    assert used == RUN_BY.keys() | CANNOT_RUN.keys()
+
+
+@pytest.mark.parametrize(("page", "heading"), RUN_BY)
+def test_the_named_test_reads_its_commands(page: str, heading: str) -> None:
+    file, name = RUN_BY[page, heading].split("::")
+    module = ast.parse(Path(__file__).with_name(file).read_text())
+    [test] = (node for node in module.body if isinstance(node, ast.FunctionDef) and node.name == name)
+    constant = {README: repr(README), CLUSTERS: "CLUSTERS", SLURM: "SLURM", HOSTS: "HOSTS"}[page]
+    assert f"commands({constant}, {heading!r})" in ast.unparse(test)
+
+
+def test_a_loop_and_a_continued_line_are_one_command_each() -> None:
+    printed = ["a=1    # one", "for b in 1 2; do\n    c \\\n        $b &\ndone", "d \\\n    e"]
+    assert guide_commands.split("# A remark.\n" + "\n\n".join(printed)) == printed
