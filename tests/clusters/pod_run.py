@@ -13,7 +13,7 @@ import constant_titan
 import yaml
 from cluster_run import ROOT
 from forked_run import ForkedRun
-from guide_commands import blocks, commands, split
+from guide_commands import commands
 from kube.cluster import PLACEMENT, Cluster
 from kube.terminal import GUIDE, Terminal
 from support import forks
@@ -55,8 +55,7 @@ class PodRun(ForkedRun):
 
     def start_as_printed(self, terminal: Terminal) -> Path:
         """Follow the guide's first run. Return the file in which ``kubectl logs`` follows the launcher."""
-        _needs_docker, start = blocks(GUIDE, "Start a run")
-        *first_commands, follow = split(start)
+        *first_commands, follow = commands(GUIDE, "Start a run")
         shutil.copy(self.file, terminal.folder / "my_run.toml")
         terminal.run(*first_commands)
         self.folder = self._cluster.run_folder()

@@ -8,9 +8,14 @@ from pathlib import Path
 import guide_commands
 import pytest
 from guide_shell import CLUSTERS, HOSTS, SLURM
+from kube.terminal import GUIDE as KUBERNETES
 
 README = "README.md"
 _GUIDE = "test_slurm.py::test_the_guides_commands_rehearse_stop_and_resume_torchtitan"
+_KUBECTL = (
+    "test_kubernetes_pods.py::test_torchtitan_ends_with_the_stock_jobs_weights_after_a_drain_and_a_dead_node"
+)
+_HELM = "test_kubernetes_pods.py::test_a_restricted_helm_release_loses_no_step_when_each_pod_and_then_all_are_deleted"
 RUN_BY = {
     (README, "Train with TorchTitan"): _GUIDE,
     (CLUSTERS, "Describe the job"): _GUIDE,
@@ -37,18 +42,36 @@ RUN_BY = {
     (HOSTS, "Start the agents yourself"): (
         "test_other_backends.py::test_a_successor_keeps_a_drain_and_the_ranks_find_its_lighthouse"
     ),
+    (KUBERNETES, "Start a run"): _KUBECTL,
+    (KUBERNETES, "With Helm"): _HELM,
+    (KUBERNETES, "Watch the run"): _KUBECTL,
+    (KUBERNETES, "Drain a node"): _KUBECTL,
+    (
+        KUBERNETES,
+        "Run in a queue",
+    ): "test_kubernetes_changes.py::test_the_guides_commands_for_a_queue_submit_only_the_hosts",
+    (KUBERNETES, "End a run"): _HELM,
+    (
+        KUBERNETES,
+        "Remove it",
+    ): "test_kubernetes_pods.py::test_torchtitan_loses_no_step_to_a_preemption_and_the_deletion_of_its_job",
 }
 """These tests unpack all commands under their heading, so they run a new one or fail."""
 CANNOT_RUN = {
     (SLURM, "Containers", "docker build"): "It downloads AMD's image, and needs Docker and enroot.",
     (SLURM, "Containers", "srun --container-image"): "It needs that image, and SLURM's plugin pyxis.",
     (SLURM, "Containers", "apptainer build"): "It downloads AMD's image, and needs Apptainer.",
+    (KUBERNETES, "Prepare the data and the image", "docker build"): "It needs Docker and a registry.",
 }
 """Each key ends with the block's first words."""
 
 
 def test_each_shell_block_is_run_or_has_a_reason() -> None:
-    found = [(page, one) for page in (CLUSTERS, SLURM, HOSTS) for one in guide_commands.shell_blocks(page)]
+    found = [
+        (page, one)
+        for page in (CLUSTERS, SLURM, HOSTS, KUBERNETES)
+        for one in guide_commands.shell_blocks(page)
+    ]
     found += [(README, one) for one in guide_commands.shell_blocks(README) if "TorchTitan" in one.heading]
     used = set()
     for page, block in found:
@@ -69,6 +92,16 @@ def test_the_named_test_reads_its_commands(page: str, heading: str) -> None:
     file, name = RUN_BY[page, heading].split("::")
     module = ast.parse(Path(__file__).with_name(file).read_text())
     [test] = (node for node in module.body if isinstance(node, ast.FunctionDef) and node.name == name)
+    if page == KUBERNETES:
+        # Its runs share the steps, which are the functions named "..._as_printed".
+        source = ast.unparse(test)
+        shared = ast.parse(Path(__file__).with_name("pod_run.py").read_text())
+        for node in (*module.body, *ast.walk(shared)):
+            is_step = isinstance(node, ast.FunctionDef) and node.name.endswith("_as_printed")
+            if is_step and f"{node.name}(" in ast.unparse(test):
+                source += ast.unparse(node)
+        assert f"commands(GUIDE, {heading!r})" in source or f"blocks(GUIDE, {heading!r})" in source
+        return
     constant = {README: repr(README), CLUSTERS: "CLUSTERS", SLURM: "SLURM", HOSTS: "HOSTS"}[page]
     assert f"commands({constant}, {heading!r})" in ast.unparse(test)
 
