@@ -3,6 +3,7 @@
     PYTHONPATH=CHECKOUT:tests:tests/clusters python tests/compat/stored_adoption.py tests/compat/fixtures/RELEASE
 
 The oracle is what the release's own next launcher makes of the folder. The tests adopt it with today's code.
+A second file has the policy's part of ``launcher.json`` for a group that fails its link tests.
 """
 
 import contextlib
@@ -19,6 +20,7 @@ from unittest import mock
 from stored_runs import anonymous
 from stored_state import pack
 from support.ports import free_port
+from test_stored_launcher import NOW_MS, make_policy
 from torchft_plus.config import RunFile
 from torchft_plus.launch import supervisor
 from torchft_plus.launch.events.backlog import Backlog
@@ -28,6 +30,7 @@ from torchft_plus.manager.start import same_program
 
 from lighthouse.common.events import ENVIRONMENT_VARIABLE
 from lighthouse.common.security import Security
+from torchft_plus.core.launch.policy import interface as events
 
 HOSTS = ("host-0-0", "host-1-0")
 KEPT = ("run.toml", "train.py", "run/launcher.json", "run/events/*.jsonl", "run/versions/**/*")
@@ -132,5 +135,25 @@ def write_folder():
     Path("expected.json").write_text(json.dumps(expected))
 
 
+def write_repairs(file):
+    """The group a was restarted for its link, has failed the tests again, and waits for a spare host."""
+    suspected = events.Suspected(
+        "a", ranks=(1,), failures=2, proven=True, alone=False, others_hold_state=True
+    )
+    policy = make_policy(hosts="123")
+    for event in (
+        *map(events.HostUp, "123"),
+        *map(events.Progressed, "abc"),
+        suspected,
+        *(events.RankExited("a", rank, -9, False, False) for rank in range(2)),
+        events.GroupGone("a", False),
+        suspected,
+    ):
+        policy.handle(event, NOW_MS)
+        policy.tick(NOW_MS)
+    file.write_text(json.dumps(policy.save(0), indent=1) + "\n")
+
+
 if __name__ == "__main__":
+    write_repairs(Path(sys.argv[1]) / "launcher_repairs.json")
     pack(Path(sys.argv[1]).resolve() / "adoption.tar.xz", write_folder)

@@ -7,6 +7,7 @@ An autosave belongs to one command, so the job runs in a process of its own.
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 import threading
@@ -93,6 +94,9 @@ def write_autosave(variables):
     run_job(".", **variables)
     Path("observed.json").rename("expected.json")
     run_job(".", CRASH="1", **variables)
+    # The dead job's claim names this machine, and on another one the next launch would wait for it.
+    for claims in list(Path().rglob(".torchft_plus/owner")):
+        shutil.rmtree(claims)
 
 
 if __name__ == "__main__":

@@ -17,6 +17,7 @@ import sys
 import tempfile
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 from torchdata.stateful_dataloader import StatefulDataLoader
 from torchft_plus.data.streams.checked_reader import CheckedReader
@@ -24,6 +25,7 @@ from torchft_plus.data.streams.reader_state import to_stored
 
 from lighthouse.common.messages import Head, Member, Process, Quorum
 from lighthouse.core.interface import FinishedRun, Record
+from lighthouse.server import election, kv_store
 from lighthouse.server.shared_storage import SharedStorage
 from lighthouse.server.storage import SqliteStorage
 from torchft_plus.data import CommittedStream
@@ -66,11 +68,19 @@ DILOCO = (
     'fault_tolerance.semi_sync_method = "diloco"\nfault_tolerance.sync_steps = 2\n'
 )
 KILL = '[[chaos]]\nat_step = 4\nkill = "replica_{}"\n'
+DEAD_LINK = '[[chaos]]\nat_step = 4\ndead_link = "replica_{}"\n'
+NO_QUORUM = """
+fault_tolerance.min_replica_size = 2
+fault_tolerance.timeout_ms = 12000
+fault_tolerance.busy_timeout_ms = 12000
+"""
 RUNS = {
     "plain_kill": PLAIN + KILL.format(1),
     "plain_total_loss": PLAIN + KILL.format(1) + KILL.format(0),
     "diloco_kill": DILOCO + KILL.format(1),
     "diloco_crash": DILOCO + 'launch.env.CRASH = "1"\nlaunch.max_restarts = 0\n',
+    # Since 0.7.0. Neither group may train alone, and one of them keeps its dead link.
+    "plain_no_quorum": PLAIN + NO_QUORUM + DEAD_LINK.format(0) + DEAD_LINK.format(1),
 }
 
 
@@ -123,6 +133,35 @@ class OneRegister:
     def put(self, key, value, version):
         self.value = value
         return True
+
+
+OFFER = election.Offer("127.0.0.1:29510", http_port=29511, term_s=7.0, is_contested=True)
+"""In the claims on a Lease since 0.7.0."""
+
+
+def leases_in(objects):
+    """Return the store "demo" on a stand-in for the API server, which keeps ``objects`` by their names."""
+
+    def call(method, path, lease=None, allowed=()):
+        if method == "GET":
+            name = path.rpartition("/")[2]
+            return (200, objects[name]) if name in objects else (404, None)
+        lease["metadata"]["resourceVersion"] = "1"
+        objects[lease["metadata"]["name"]] = lease
+        return 200, lease
+
+    with mock.patch.object(
+        kv_store, "KubernetesApi", lambda **_: SimpleNamespace(namespace="default", call=call)
+    ):
+        return kv_store.Leases("demo")
+
+
+def write_leases(target):
+    objects = {}
+    leases = leases_in(objects)
+    assert leases.put(election.KEY, election.lease_text("demo-lighthouse/1", OFFER), "")
+    assert SharedStorage(leases, "kubernetes://demo").store("job", None, record_of(QUORUM_ID, FINISHED))
+    (target / "lighthouse-leases.json").write_text(anonymous(json.dumps(objects, indent=1), target) + "\n")
 
 
 def write_stores(target):
@@ -192,6 +231,7 @@ if __name__ == "__main__":
     fixtures = Path(sys.argv[1]).resolve()
     fixtures.mkdir(parents=True, exist_ok=True)
     write_stores(fixtures)
+    write_leases(fixtures)
     write_readers(fixtures)
     for name, text in RUNS.items():
         write_run(text, fixtures / "runs" / name)

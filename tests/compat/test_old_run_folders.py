@@ -5,7 +5,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from support.releases import RELEASES, STORED_RELEASES
+from support.releases import RELEASES, STORED_RELEASES, stored_since
 
 from lighthouse.common.event_schema import FORMAT
 from lighthouse.history.report import report_of
@@ -63,6 +63,24 @@ def test_the_report_has_every_key_that_the_release_printed(release, run, capsys)
     assert then.keys() <= now.keys()
     for key in ("state", "exit_code", "steps", "failure_count", "total_loss_count"):
         assert now[key] == then[key], key
+
+
+@pytest.mark.parametrize("run", [*RUNS, "plain_no_quorum"])
+@pytest.mark.parametrize("release", stored_since("0.7.0"))
+def test_the_standstills_and_the_suspects_are_those_of_the_release(release, run):
+    folder = FIXTURES / release / "runs" / run
+    history = read_history(folder)
+    then = json.loads((folder / "summary.json").read_text())
+    now = json.loads(json.dumps(history.summary().as_json()))
+    for key in ("exit_code", "reason", "lost_folder"):
+        assert now[key] == then[key], key
+    assert [(one["step"], one["cause"]) for one in now["standstills"]] == [
+        (one["step"], one["cause"]) for one in then["standstills"]
+    ]
+    suspects = json.loads((folder / "report.json").read_text())["suspects"]
+    assert json.loads(json.dumps(report_of(history)["suspects"])) == suspects
+    if run == "plain_no_quorum":
+        assert (then["exit_code"], bool(suspects)) == (75, True)
 
 
 @pytest.mark.parametrize("release", STORED_RELEASES)

@@ -7,9 +7,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from stored_runs import FINISHED, QUORUM_ID, OneRegister, record_of
+from stored_runs import FINISHED, OFFER, QUORUM_ID, OneRegister, leases_in, record_of
 from support.releases import checkout, stored_since
 
+from lighthouse.server import election
 from lighthouse.server.shared_storage import RECORD_FORMAT, SharedStorage
 from lighthouse.server.storage import SqliteStorage, StorageError
 
@@ -36,6 +37,14 @@ def test_the_etcd_record_of_a_release_loads_completely(release, quorum_id):
     assert SharedStorage(OneRegister(stored), "etcd").load("job") == record_of(
         quorum_id, FINISHED if release in stored_since("0.5.0") else None
     )
+
+
+@pytest.mark.parametrize("release", stored_since("0.7.0"))
+def test_the_leases_of_a_release_are_found_and_load_completely(release):
+    leases = leases_in(json.loads((FIXTURES / release / "lighthouse-leases.json").read_text()))
+    text, _ = leases.get(election.KEY)
+    assert election.read_claim(text) == election.Claim("demo-lighthouse/1", OFFER)
+    assert SharedStorage(leases, "kubernetes://demo").load("job") == record_of(QUORUM_ID, FINISHED)
 
 
 def test_bf1a26e_reads_the_etcd_record_that_is_written_today(tmp_path):

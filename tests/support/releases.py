@@ -24,7 +24,7 @@ ALL_COMMITS = {
     "0.6.0": "d6112fb8",
 }
 """The commit of every release."""
-STORED_RELEASES = (*RELEASES, "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0")
+STORED_RELEASES = (*RELEASES, "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0")
 """The releases with a snapshot and fixtures in tests/compat. Those are written before the release has a commit."""
 IN_CI = ("0.5.0", "0.6.0")
 """The two newest releases with a commit, for which CI also runs the costly tests."""
