@@ -25,13 +25,13 @@ _PARTS = {
 """The pages of each part, in reading order."""
 
 _FORMER_PAGES = {
-    "clusters/kubernetes-details": "clusters/kubernetes",
+    "clusters/kubernetes-details": "clusters/kubernetes reference/kubernetes-objects",
     "frameworks-details": "frameworks",
     "loops": "pytorch",
     "operations": "restarts scaling lighthouse monitoring hangs",
     "shared-lighthouse": "lighthouse reference/lighthouse-service",
     "spikes": "hangs reference/fault-detection",
-    "torchtitan-details": "torchtitan torchtitan-components toml-tables",
+    "torchtitan-details": "torchtitan torchtitan-components toml-tables reference/torchtitan-plugin",
     "transparency": "data",
     "versions": "limits",
     "workers": "reinforcement-learning",
