@@ -59,7 +59,9 @@ def test_the_readme_has_the_figures_of_the_dead_nic() -> None:
     result = json.loads((ROOT / "docs/benchmarks/dead-nic.json").read_text())
     goodputs = [dead_nic.goodput(result, name) for name in ("constant-4", "torchft", "torchrun")]
     assert _in_readme("Goodput with a dead NIC") == [f"{goodput:.2f}" for goodput in goodputs]
-    assert f"train on after {dead_nic.pause_s(result, 'constant-4'):.0f} s" in (ROOT / "README.md").read_text()
+    assert (
+        f"train on after {dead_nic.pause_s(result, 'constant-4'):.0f} s" in (ROOT / "README.md").read_text()
+    )
 
 
 def test_the_readme_has_the_other_measured_figures() -> None:

@@ -3,21 +3,16 @@
 import os
 import re
 import sys
-import threading
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 import pytest
 from support import forks
 
-from lighthouse.calls import LighthouseUnreachable
 from lighthouse.common import exit_status
 from lighthouse.common.reservations import warning_fields
-from lighthouse.common.security import Security
 from lighthouse.history.event import Event
-from lighthouse.pb.lighthouse_pb2 import StatusReply
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.config.run_file import NO_FILE
 from torchft_plus.core.launch.host.rank_environment import Place, rank_environment
@@ -25,7 +20,7 @@ from torchft_plus.core.manager.injected import faults
 from torchft_plus.core.manager.job.resuming.rehearsal_guard import RehearsalGuard
 from torchft_plus.core.manager.protocol.proof_gate import RESERVATIONS
 from torchft_plus.core.process.verify_orders import REHEARSAL_VARIABLE
-from torchft_plus.tools.verify.rehearsal import lighthouse_check, one_job
+from torchft_plus.tools.verify.rehearsal import one_job
 from torchft_plus.tools.verify.rehearsal.measurements import Span
 from torchft_plus.tools.verify.rehearsal.report import StockTiming, conclude
 from torchft_plus.tools.verify.rehearsal.stages import Stage, Stages, StockWatch
@@ -39,8 +34,8 @@ LINK_SPANS = {Span.DEAD_LINK, Span.READMIT}
 class Script:
     """Plays the launcher and the ranks. A step takes a second."""
 
-    def __init__(self, groups=GROUPS, lighthouse_blocker=""):
-        self.stages = Stages(groups, 5400, 2, lambda: lighthouse_blocker)
+    def __init__(self, groups=GROUPS):
+        self.stages = Stages(groups, 5400, 2)
         self.groups = groups
         self.members = groups
         self.now_s, self.step, self.injected = 0.0, 0, []
@@ -380,7 +375,6 @@ def test_a_dead_link_may_cost_nothing_but_the_place_of_its_group(source, kind, f
     [
         (partial(Script), 4, "with fewer than three groups"),
         (partial(Script, (A, B, C)), 0, "the others took no step without the killed group"),
-        (partial(Script, (A, B, C), "it is too old"), 4, "it is too old."),
     ],
 )
 def test_no_link_is_broken_if_the_job_could_not_train_on(script, steps_without_victim, text):
@@ -420,20 +414,6 @@ def test_a_rank_without_a_pipe_for_faults_does_not_fail_the_rehearsal(monkeypatc
     script.train(1)
     status, report = script.report()
     assert status == 0 and "not rehearsed: the fault has not reached replica_1.1" in report
-
-
-@pytest.mark.parametrize(
-    ("instance", "text"), [("", "a Lighthouse up to 0.6.0 runs no link tests"), ("1", "")]
-)
-def test_a_separate_lighthouse_is_asked_for_its_release_until_it_answers(monkeypatch, instance, text):
-    fetch = Mock(side_effect=[LighthouseUnreachable("not yet"), StatusReply(instance=instance)])
-    monkeypatch.setattr(lighthouse_check, "fetch_status", fetch)
-    monkeypatch.setattr(lighthouse_check, "_EVERY_S", 0)
-    check = lighthouse_check.LighthouseCheck("lighthouse.invalid:1", "job", Security())
-    for thread in threading.enumerate():
-        if thread.name == "lighthouse-check":
-            thread.join(60)
-    assert check.blocker() == text
 
 
 def test_the_stock_job_numbers_the_ranks_of_all_groups():

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.history.event import Event
@@ -16,14 +16,12 @@ class LinkTrial:
     Args:
         groups: the names of the groups. The second one loses its link, because the first has been killed already.
         ranks: the number of ranks per group. The last one loses the link, because only the first talks to the Lighthouse.
-        lighthouse_obstacle: returns why the Lighthouse could not find the culprit, or an empty string.
     """
 
-    def __init__(self, groups: Sequence[str], ranks: int, lighthouse_blocker: Callable[[], str]) -> None:
+    def __init__(self, groups: Sequence[str], ranks: int) -> None:
         self.victim = groups[min(1, len(groups) - 1)]
         self.rank = ranks - 1
         self._groups = groups
-        self._lighthouse_blocker = lighthouse_blocker
         self._members: dict[str, Sequence[str]] = {}
         """The members of each group's newest quorum."""
         self._trains_without_one = False
@@ -55,7 +53,7 @@ class LinkTrial:
                 'the others took no step without the killed group, as with min_replica_size or batch = "wait",'
                 " so a dead link would stop them too"
             )
-        return self._lighthouse_blocker()
+        return ""
 
     def begin(self, now_s: float) -> None:
         """Note that the fault has been ordered."""

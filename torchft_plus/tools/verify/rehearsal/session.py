@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import secrets
 from collections.abc import Mapping, Sequence
-from contextlib import closing
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
@@ -25,7 +24,6 @@ from torchft_plus.core.process.recorder_notes import COMPARED_STEPS, NOTES, VARI
 from torchft_plus.tools.runs.check import check
 from torchft_plus.tools.runs.run import folder_of, supervise
 from torchft_plus.tools.verify.rehearsal import one_job
-from torchft_plus.tools.verify.rehearsal.lighthouse_check import LighthouseCheck
 from torchft_plus.tools.verify.rehearsal.measurements import Memory, usual_step_s
 from torchft_plus.tools.verify.rehearsal.report import StockTiming, conclude
 from torchft_plus.tools.verify.rehearsal.stages import Stages, StockWatch
@@ -51,11 +49,8 @@ def rehearse(run: RunFile, environment: Mapping[str, str], console: Console) -> 
     if stock.signal_status:
         message = "A signal has ended the rehearsal."
         return Verdict(exit_code=stock.signal_status, message=message, folder=folder, summary={})
-    table = expanded.fault_tolerance
-    lighthouse = LighthouseCheck(table.lighthouse, table.job_id, expanded.security.resolve(environment))
-    stages = Stages(run.replica_ids, limit_s, run.launch.ranks_per_replica, lighthouse.blocker)
-    with closing(lighthouse):
-        summary = supervise(stock.our_run(), environment, console, stages)
+    stages = Stages(run.replica_ids, limit_s, run.launch.ranks_per_replica)
+    summary = supervise(stock.our_run(), environment, console, stages)
     if summary is not None and summary.finished:
         stages.end_with_job()
     steps = stock.compare()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from enum import Enum
 
 from lighthouse.common.event_schema import Refusal
@@ -62,16 +62,10 @@ class Stages:
     Args:
         groups: the names of the groups. The first one is killed, because it usually writes the output.
         limit_s: how long a stage may go without progress.
-        ranks, lighthouse_obstacle: see ``LinkTrial``.
+        ranks: see ``LinkTrial``.
     """
 
-    def __init__(
-        self,
-        groups: Sequence[str],
-        limit_s: float,
-        ranks: int = 1,
-        lighthouse_blocker: Callable[[], str] = str,
-    ) -> None:
+    def __init__(self, groups: Sequence[str], limit_s: float, ranks: int = 1) -> None:
         self.finished = ""
         self.planned = [stage for stage in Stage if stage is not Stage.RETURN or len(groups) > 1]
         self.passed: list[Stage] = []
@@ -84,7 +78,7 @@ class Stages:
         self.skipped = ""
         """Why the ``LINK_STAGES`` that had not passed were taken out of ``planned``, if they were."""
         self.measurements = Measurements()
-        self._link = LinkTrial(groups, ranks, lighthouse_blocker)
+        self._link = LinkTrial(groups, ranks)
         self._groups = groups
         self._limit_s = limit_s
         self._progress_s: float | None = None
