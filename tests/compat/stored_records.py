@@ -50,7 +50,11 @@ def write_records():
 def write_autosave_notes():
     """These files belong into the folder of autosave.tar.xz."""
     folder = RankFolder("autosave/torchft-plus-autosave", 0)
-    sharing = Sharing(mock.Mock(**{"role.members": ("a", "b")}), folder)
+    role = mock.Mock(members=("a", "b"))
+    job = mock.Mock(
+        role=role, writer=mock.Mock(role=role)
+    )  # 0.6.0 reads the first, and later releases the second.
+    sharing = Sharing(job, folder)
     sharing.offer()
     sharing._writing.result(60)
     reason = "the gradients were not finite"
