@@ -24,15 +24,15 @@ import hashlib, json, os, re, runpy
 
 from torchft_plus.core.data.step import StepRunner
 from torchft_plus.core.manager.manager import Manager
-from torchft_plus.titan.training.data import CommittedBatches
+from torchft_plus.titan.training.constant_batch import ConstantSteps
 
-drawn, give, finish = [], CommittedBatches._give, Manager.finish_step
+drawn, compute, finish = [], ConstantSteps._forward_backward, Manager.finish_step
 
 
-def recording_give(self):
-    for batch in give(self):
+def recording_compute(self, micro_batch):
+    for batch in micro_batch.data:
         drawn.append(hashlib.sha256("".join(re.findall(r"tensor\\(.*?\\)", repr(batch), re.S)).encode()).hexdigest())
-        yield batch
+    return compute(self, micro_batch)
 
 
 def recording_finish(self, *arguments, **named):
@@ -58,7 +58,8 @@ def unrecorded_proof(self, order, prove=StepRunner._prove):
 
 
 StepRunner._prove = unrecorded_proof
-CommittedBatches._give, Manager.finish_step, Manager.start_step = recording_give, recording_finish, clearing_start
+ConstantSteps._forward_backward = recording_compute
+Manager.finish_step, Manager.start_step = recording_finish, clearing_start
 runpy.run_module("torchft_plus.titan", run_name="__main__")
 '''
 
