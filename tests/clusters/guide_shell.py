@@ -38,8 +38,9 @@ class Shell:
         self._directory = run.directory
         self._login = login
         self._environment = dict(environment or run.environment)
-        self._environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{self._environment['PATH']}"
-        self._setup = ["set -e -o pipefail"]
+        # The login may set a PATH of its own.
+        programs = shlex.quote(str(Path(sys.executable).parent))
+        self._setup = ["set -e -o pipefail", f'export PATH={programs}:"$PATH"']
         (run.directory / "my_run.toml").symlink_to("run.toml")
 
     def define(self, line: str) -> None:
