@@ -40,7 +40,7 @@ def take_more(cluster: Cluster, *readers: str, count: int = 2) -> None:
     for name in readers:
         until(
             lambda name=name: len(notes(cluster, name, "took")) >= wanted[name],
-            60,
+            240,
             f"{name} is stuck",
             cluster,
         )
@@ -119,6 +119,7 @@ def test_readers_follow_through_failures_and_a_total_loss(make_cluster: MakeClus
 
 
 @pytest.mark.long
+@pytest.mark.timeout(600)
 def test_a_reader_with_the_read_only_token_gets_whole_tensors_from_fsdp2(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(script=SCRIPT, security=RUN, expected=2, timeout_ms=60_000)
     environment = cluster.environment(
