@@ -44,8 +44,8 @@ def test_a_total_loss_is_announced_even_if_the_same_quorum_evicts_a_member() -> 
 @pytest.mark.parametrize(
     ("saved", "reached", "ending"),
     [
-        (5, 0, "any group has"),
-        (5, 5, "any group has"),
+        (5, 0, "any group holds"),
+        (5, 5, "any group holds"),
         (5, 6, "at least 1 steps are lost"),
         (0, 2, "at least 2 steps are lost"),
     ],
