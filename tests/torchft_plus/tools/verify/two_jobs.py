@@ -53,11 +53,12 @@ if "unseeded" not in traits:
 model = nn.Sequential(nn.Linear(4, 16), nn.Dropout(0.5), nn.Linear(16, 3))
 optimizer = torch.optim.AdamW(model.parameters(), 0.01)
 scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
-workers = int("workers" in traits)
+# This script has no main guard, so its workers must be forked.
+workers = {"num_workers": 1, "multiprocessing_context": "fork"} if "workers" in traits else {}
 if job == "stock":
     dist.init_process_group("gloo")
     wrapped = nn.parallel.DistributedDataParallel(model)
-    batches = epochs(DataLoader(Points(), 2, sampler=DistributedSampler(Points()), num_workers=workers))
+    batches = epochs(DataLoader(Points(), 2, sampler=DistributedSampler(Points()), **workers))
     for number in range(STEPS):
         for _ in range(ACCUMULATE):
             backward(number + 1, *next(batches))
@@ -69,7 +70,7 @@ else:
     import torchft_plus as ft
 
     manager = ft.Manager()
-    loader = DataLoader(Points(), 2, shuffle=True, num_workers=workers)
+    loader = DataLoader(Points(), 2, shuffle=True, **workers)
     wrapped, optimizer, loader, scheduler = ft.prepare(
         manager, model, optimizer, loader, scheduler, batch="constant", accumulate=ACCUMULATE
     )
