@@ -6,12 +6,14 @@ with a learning rate of 1 adds them up. One rank of one replica group.
 Environment: what Manager reads, and TRAINER_SAMPLES, TRAINER_EPOCHS, TRAINER_BATCH, TRAINER_ACCUMULATE (0: none),
 TRAINER_KIND ("loader" or "stream"), TRAINER_WORKERS, TRAINER_TIMEOUT_MS, TRAINER_RESULTS (a folder: the counts go there at the
 end, the one checkpoint of the whole job, and a file "pace" says how long a step takes, in ms), TRAINER_CHECKPOINT_AT (0: never),
-TRAINER_SPOILED (a sample whose gradient is not finite in the first epoch; -1: none).
+TRAINER_SPOILED (a sample whose gradient is not finite in the first epoch; -1: none), TRAINER_FORKS (1: the workers are forked,
+which saves each rank a second import of torch).
 """
 
 from __future__ import annotations
 
 import logging
+import multiprocessing
 import os
 import sys
 import time
@@ -74,6 +76,8 @@ class Counts(nn.Module):
 def data_of(manager: Manager) -> Any:
     accumulate = setting("ACCUMULATE", 0) or None
     workers = setting("WORKERS", 2)
+    if setting("FORKS", 0):
+        multiprocessing.set_start_method("fork", force=True)
     if os.environ.get("TRAINER_KIND") == "stream":
         group, groups = int(manager.replica_id()[-1]), int(os.environ["NUM_REPLICA_GROUPS"])
         loader: Any = DataLoader(Stream(group, groups), BATCH, num_workers=min(workers, 1))

@@ -78,7 +78,7 @@ def test_a_restart_of_the_whole_job_resumes_from_the_checkpoint(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:
     """Samples after the checkpoint are trained again from the same state, so they count once."""
-    cluster = started(make_cluster, tmp_path, samples=603, epochs=2, checkpoint_at=7)
+    cluster = started(make_cluster, tmp_path, samples=603, epochs=2, checkpoint_at=7, forks=1)
     pace(tmp_path, SLOW_MS // 7)
     until(lambda: (tmp_path / "checkpoint.pt").exists(), 180, "no checkpoint", cluster)
     cluster.until_step("replica_0", 12)
@@ -96,7 +96,7 @@ def test_a_restart_of_the_whole_job_resumes_from_the_checkpoint(
 
 def test_samples_of_a_skipped_step_are_reported(make_cluster: MakeCluster, tmp_path: Path) -> None:
     """A retry would give the same non-finite gradient, so the batch is skipped and its range is reported."""
-    cluster = started(make_cluster, tmp_path, samples=203, epochs=2, spoiled=150)
+    cluster = started(make_cluster, tmp_path, samples=203, epochs=2, spoiled=150, forks=1)
     found = counts(cluster, tmp_path, 2)
     lost = {i for i, n in enumerate(found.tolist()) if n != 2}
     assert 150 in lost and set(found[list(lost)].tolist()) == {1}
