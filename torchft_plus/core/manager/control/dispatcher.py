@@ -59,10 +59,7 @@ class Dispatcher:
             if (communicator := self._communicators.current()) is not None:
                 communicator.renew_deadline()
         elif body == "save":
-            # No scheduler may repeat a run that an operator has stopped.
-            if not self._mailbox.save_is_wanted:
-                self._mailbox.failure = command.save.failure
-            self._mailbox.save_is_wanted = True
+            self._note_save(command.save)
         elif body == "overdue":
             self._on_overdue(command.overdue)
         elif body == "take_over":
@@ -70,8 +67,9 @@ class Dispatcher:
         elif body == "left":
             if command.left.succeeded:
                 self._on_handover(False)
-            self._mailbox.is_relieved = command.left.relieved
-            self._mailbox.was_asked_and_left = command.left.asked
+            # A leader that exits repeats this command, without the reasons.
+            if self._mailbox.left is None:
+                self._mailbox.left = command.left
             self._mailbox.put(command)
         elif body == "rank_finished":
             if self._mailbox.finished_rank is None:
@@ -91,3 +89,12 @@ class Dispatcher:
             self._mailbox.wake()  # a training thread that waits in a step may serve the pinned head at once
         else:
             self._mailbox.put(command)
+
+    def _note_save(self, save: pb.SaveCommand) -> None:
+        """Record that the run is being stopped, and why."""
+        if self._mailbox.left is not None:
+            return  # A faster rank may have acted already, and the others must do the same.
+        # No scheduler may repeat a run that an operator has stopped.
+        if not self._mailbox.save_is_wanted:
+            self._mailbox.failure = save.failure
+        self._mailbox.save_is_wanted = True

@@ -24,10 +24,9 @@ class Mailbox:
         self.save_is_wanted = False
         # Why the run is stopped, if the Lighthouse has given up on it (rule L18). Set with ``save_is_wanted``.
         self.failure = ""
-        # True if the group has left, and the run's newest state does not depend on it.
-        self.is_relieved = False
-        # True if the group has left on request. Its ranks may still be computing.
-        self.was_asked_and_left = False
+        # The first command that told of the group's leaving, or None. It and the two fields above are final from
+        # then on, so the ranks reach the same conclusions whenever each of them looks.
+        self.left: pb.LeftCommand | None = None
         # A rank of this group that takes no more steps. Set after all commands that preceded its end are queued.
         self.finished_rank: int | None = None
         # Counts the starts and the ends of ``wait``, so it is odd while the training thread waits.
@@ -40,6 +39,21 @@ class Mailbox:
         # The marks for ``wait`` and for ``wait_turn``. They only grow, and only under the lock.
         self._signals = 0
         self._turns = 0
+
+    @property
+    def is_relieved(self) -> bool:
+        """True if the group has left, and the run's newest state does not depend on it."""
+        return self.left is not None and self.left.relieved
+
+    @property
+    def was_asked_and_left(self) -> bool:
+        """True if the group has left on request. Its ranks may still be computing."""
+        return self.left is not None and self.left.asked
+
+    @property
+    def leader_has_shut_down(self) -> bool:
+        """True if the group has left because rank 0 called ``shutdown``, after which it joins no exchange."""
+        return self.left is not None and not self.left.asked
 
     def put(self, command: pb.Command) -> None:
         """Add a command (control thread)."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
+from torch.distributed import DistError
+
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.group.rendezvous import Rendezvous
 from torchft_plus.core.manager.job.services import JobServices
@@ -67,6 +69,8 @@ class Leaving:
             return False
         if runtime.mailbox.is_relieved and not runtime.mailbox.save_is_wanted:
             return False
+        if runtime.mailbox.leader_has_shut_down:
+            return False
         if runtime.mailbox.failure and not runtime.settings.has_watchdog:
             self.ranks_at_exit = Rendezvous(runtime, "exit")
             self.ranks_at_exit.connect_until_exit()  # No rank ends before the exchange below.
@@ -75,6 +79,6 @@ class Leaving:
             return job.peers.barrier_with_leavers(
                 runtime.state.holds_state and not (core.catching_up or core.unverified)
             )
-        except ManagerError as error:
+        except (ManagerError, DistError) as error:
             logger.error("this group cannot save before it leaves: %s", error)
             return False
