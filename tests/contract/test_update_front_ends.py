@@ -17,7 +17,7 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 sys.path += [str(HERE.parent / name) for name in ("clusters", "e2e")]
 
 import test_slurm
-from cluster_run import ClusterRun
+from cluster_run import PROGRAM, ClusterRun
 
 slurm = test_slurm.slurm
 
@@ -148,12 +148,17 @@ def test_an_update_leaves_the_saved_weights_unchanged(tmp_path, request, name, w
     launcher = None
     try:
         if way == "slurm":
-            test_slurm.submit(request.getfixturevalue("slurm"), run)
+            cluster = request.getfixturevalue("slurm")
+            test_slurm.submit(cluster, run)
         else:
             launcher = start(run, name, "run", "run.toml")
         run.until(lambda: commits(run) or (launcher and launcher.poll() is not None), "a step", 300)
         (run.directory / "program.py").write_text(f"{PROGRAMS[name]}# The new version.\n")
-        assert start(run, name, "update", str(run.folder)).wait(400) == 0
+        if way == "slurm":  # The launcher must be able to write in the folder that the command creates.
+            words = [*PROGRAM, "update", str(run.folder)]
+            cluster.ask_as_user(*words, cwd=run.directory, env=run.environment, timeout=400)
+        else:
+            assert start(run, name, "update", str(run.folder)).wait(400) == 0
         (run.directory / "hurry").touch()
         run.until((run.folder / "summary.json").exists, "the summary", 400)
         assert launcher is None or launcher.wait(60) == 0
