@@ -6,6 +6,7 @@ The source is parsed and not imported, so these tests need neither torch nor tor
 from __future__ import annotations
 
 import ast
+import functools
 import re
 from pathlib import Path
 
@@ -45,6 +46,7 @@ def _functions(node: ast.Module | ast.ClassDef, prefix: str = "") -> set[str]:
     return names
 
 
+@functools.cache
 def _functions_in(file: str) -> set[str]:
     return _functions(ast.parse(_path(file).read_text()))
 

@@ -49,12 +49,24 @@ FLOORS = [
 PARTS = ("core", "scripting", "tools")
 
 
-def _imports() -> dict[str, set[str]]:
-    """Return the imports of each product module, including those in functions and for type checking."""
+def _nodes(source: str) -> list[ast.AST]:
+    """Return the nodes that the checks here look at."""
+    kinds = (ast.Import, ast.ImportFrom, ast.Attribute, ast.Call)
+    return [node for node in ast.walk(ast.parse(source)) if isinstance(node, kinds)]
+
+
+@pytest.fixture(scope="module")
+def product() -> dict[Path, list[ast.AST]]:
+    return {path: _nodes(path.read_text()) for path in PRODUCT}
+
+
+@pytest.fixture(scope="module")
+def imports(product: dict[Path, list[ast.AST]]) -> dict[str, set[str]]:
+    """The imports of each product module, including those in functions and for type checking."""
     modules = {".".join(path.relative_to(ROOT).with_suffix("").parts): path for path in PRODUCT}
     found: dict[str, set[str]] = {name: set() for name in modules}
     for name, path in modules.items():
-        for node in ast.walk(ast.parse(path.read_text())):
+        for node in product[path]:
             if isinstance(node, ast.Import | ast.ImportFrom):
                 base = getattr(node, "module", None)
                 for alias in node.names:
@@ -74,18 +86,18 @@ def _room(module: str) -> str:
     return ".".join(names[: 2 if names[0] in PARTS else 1])
 
 
-def test_packages_import_only_from_lower_floors() -> None:
+def test_packages_import_only_from_lower_floors(imports: dict[str, set[str]]) -> None:
     floor = {room: number for number, rooms in enumerate(FLOORS) for room in rooms.split()}
     arrows = [
-        (one, other) for one, others in _imports().items() for other in others if _room(one) != _room(other)
+        (one, other) for one, others in imports.items() for other in others if _room(one) != _room(other)
     ]
     assert [(one, other) for one, other in arrows if floor[_room(one)] <= floor[_room(other)]] == []
 
 
-def test_the_support_for_scripts_does_not_import_torchtitans_plugin() -> None:
+def test_the_support_for_scripts_does_not_import_torchtitans_plugin(imports: dict[str, set[str]]) -> None:
     assert [
         (one, other)
-        for one, others in _imports().items()
+        for one, others in imports.items()
         for other in others
         if _room(one).startswith("scripting.") and _room(other) == "titan"
     ] == []
@@ -100,8 +112,8 @@ def test_only_its_own_package_uses_private_members_of_the_manager() -> None:
     assert [str(path.relative_to(ROOT)) for path in outside if leak.search(path.read_text())] == []
 
 
-def test_there_is_no_import_cycle() -> None:
-    graphlib.TopologicalSorter(_imports()).prepare()
+def test_there_is_no_import_cycle(imports: dict[str, set[str]]) -> None:
+    graphlib.TopologicalSorter(imports).prepare()
 
 
 _REMOVERS = {"unlink", "rmdir", "rmtree", "removedirs", "renames", "rm", "rm_file", "mv"}
@@ -109,9 +121,9 @@ _REMOVERS_OF_MODULES = {"os.remove", "os.replace", "os.rename", "os.truncate", "
 _REPLACE_HOSTS = {"self._fleet.replace", "self._backend.replace", "dataclasses.replace"}
 
 
-def _removals(source):
+def _removals(nodes):
     """Yield the lines that remove or replace a file. Unlike those of text, a path's ``replace`` has one argument."""
-    for node in ast.walk(ast.parse(source)):
+    for node in nodes:
         match node:
             case ast.Attribute(attr=name) if name in _REMOVERS:
                 yield node.lineno
@@ -126,19 +138,19 @@ def _removals(source):
                     yield node.lineno
 
 
-def test_only_one_module_removes_or_replaces_files():
+def test_only_one_module_removes_or_replaces_files(product):
     planted = "a.unlink()\nundo(shutil.rmtree)\nos.replace(a, b)\na.replace(b)\nfrom os import remove\na.replace(b, c)"
-    assert sorted(_removals(planted)) == [1, 2, 3, 4, 5]
-    assert {str(path.relative_to(ROOT)) for path in PRODUCT if any(_removals(path.read_text()))} == {
+    assert sorted(_removals(_nodes(planted))) == [1, 2, 3, 4, 5]
+    assert {str(path.relative_to(ROOT)) for path in PRODUCT if any(_removals(product[path]))} == {
         "lighthouse/common/ownership.py",
         # Any Python imports this one, also without our packages. It removes only a version's own copies.
         "torchft_plus/core/launch/updates/version_site.py",
     }
 
 
-def _lenient_queries(source):
+def _lenient_queries(nodes):
     """Yield the lines that use a method of ``Path`` that hides storage errors. Those of storage classes take a path."""
-    for node in ast.walk(ast.parse(source)):
+    for node in nodes:
         match node:
             case ast.Call(func=ast.Attribute(attr="exists" | "is_dir" | "is_file" | "is_symlink"), args=[]):
                 yield node.lineno
@@ -150,13 +162,13 @@ def _lenient_queries(source):
                 yield node.lineno
 
 
-def test_no_decision_takes_a_storage_error_for_a_missing_file():
+def test_no_decision_takes_a_storage_error_for_a_missing_file(product):
     planted = "a.exists()\nfilter(Path.is_dir, a)\na.rglob(b)\nstorage.is_file(a)\nstrict_paths.glob(a, b)"
-    assert sorted(_lenient_queries(planted)) == [1, 2, 3]
+    assert sorted(_lenient_queries(_nodes(planted))) == [1, 2, 3]
     counts = {
         str(path.relative_to(ROOT)).removeprefix("torchft_plus/"): len(lines)
         for path in PRODUCT
-        if (lines := set(_lenient_queries(path.read_text())))
+        if (lines := set(_lenient_queries(product[path])))
     }
     assert counts == {
         # These look at /proc, /sys or /dev.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import functools
 import sys
 from pathlib import Path
 
@@ -14,9 +13,9 @@ from torchft_plus.core.process.code_origin import INSTALL_FOLDERS, is_library
 PACKAGE = Path(__file__).resolve().parents[2] / "torchft_plus"
 
 
-@functools.cache
-def _findings():
-    """Return the files that list libraries, and those that have a search."""
+@pytest.fixture(scope="module")
+def findings():
+    """The files that list libraries, and those that have a search."""
     lists, searches = set(), set()
     for path in PACKAGE.rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text())):
@@ -82,8 +81,8 @@ def test_a_planted_copy_is_found(matches, planted):
     assert any(map(matches, ast.walk(ast.parse(planted))))
 
 
-def test_only_code_origin_defines_library_code():
-    lists, _ = _findings()
+def test_only_code_origin_defines_library_code(findings):
+    lists, _ = findings
     assert (
         lists
         <= {
@@ -98,8 +97,8 @@ def test_only_code_origin_defines_library_code():
     assert "core/process/code_origin.py" in lists
 
 
-def test_only_one_module_walks_objects():
-    _, searches = _findings()
+def test_only_one_module_walks_objects(findings):
+    _, searches = findings
     assert searches <= {
         "core/process/object_graph.py",
         # These go through documents and folders.

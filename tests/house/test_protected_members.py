@@ -8,6 +8,8 @@ import functools
 import re
 from pathlib import Path
 
+import pytest
+
 PACKAGE = Path(__file__).resolve().parents[2] / "torchft_plus"
 
 
@@ -85,10 +87,12 @@ def _reached(core, front_ends):
     }
 
 
+@pytest.mark.xdist_group("protected_members")
 def test_no_front_end_inherits_a_protected_member_from_core():
     assert _inherited(_parsed("core"), _parsed("titan", "scripting")) == set()
 
 
+@pytest.mark.xdist_group("protected_members")
 def test_no_front_end_reaches_into_a_step_or_a_constant_batch():
     """Names are compared without their types, so this covers only classes whose names other packages do not use too."""
     modules = (
