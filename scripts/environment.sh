@@ -85,7 +85,7 @@ stamp_of() { cat "$@" | sha256sum | cut -c1-16; }
 # An environment that is up to date and has these extras is left as it is.
 # ON_PYTHON names a version of Python other than that of .venv.
 make_environment() {
-    local folder=$1 torchtitan=$2 torch=${TORCH_FOR[$2]} python=.venv/bin/python stamp extra missing=()
+    local folder=$1 torchtitan=$2 torch=${TORCH_FOR[$2]} python=.venv/bin/python stamp extra missing=() precompiling=
     shift 2
     require_uv
     [[ -z ${ON_PYTHON:-} ]] || python=$(find_python "$ON_PYTHON")
@@ -97,7 +97,13 @@ make_environment() {
     [[ ${#missing[@]} -eq 0 ]] && return
     echo "installing torchft-plus[$(IFS=,; echo "$*")], torchtitan $torchtitan and $torch into $folder"
     install_into "$folder" -c "$CONSTRAINTS" -e ".[$(IFS=,; echo "$*")]" "torchtitan==$torchtitan" "$torch"
+    # The first import compiles on one core. The other prepares the tests, which also run if that fails.
+    if [[ $folder == .venv && " $* " == *" dev "* ]]; then
+        .venv/bin/python -W ignore scripts/precompile_tests.py &
+        precompiling=$!
+    fi
     "$folder/bin/python" -W ignore -c "import torchft_plus.scripting.preload, torchft_plus.titan.preload, torchtitan.models.llama3"
+    [[ -z $precompiling ]] || wait "$precompiling" || true
     printf "$stamp %s\n" "$@" >>"$folder/.made"
 }
 
