@@ -247,6 +247,8 @@ class Job:
             stock, "time", SimpleNamespace(perf_counter=time.perf_counter, sleep=lambda _: None)
         )
         self._record_logs(monkeypatch, stock.MetricsProcessor)
+        # torchtitan counts the auxiliary losses of every model in its process, and a stock trainer logs them all.
+        importlib.import_module("torchtitan.models.common.aux_loss").AuxLoss._group_counts.clear()
         for name, value in {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "MASTER_PORT": "0"}.items():
             monkeypatch.setenv(name, value)
         monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
