@@ -13,7 +13,6 @@ import pytest
 PACKAGE = Path(__file__).resolve().parents[2] / "torchft_plus"
 
 
-@functools.cache
 def _parsed(*folders):
     """Return the syntax tree of each module in ``folders``, by the module's name."""
     return {
@@ -21,6 +20,17 @@ def _parsed(*folders):
         for folder in folders
         for path in (PACKAGE / folder).rglob("*.py")
     }
+
+
+@pytest.fixture(scope="module")
+def core():
+    yield _parsed("core")
+    _classes.cache_clear()  # The trees have a million objects, which each later search of the heap would visit.
+
+
+@pytest.fixture(scope="module")
+def front_ends():
+    return _parsed("titan", "scripting")
 
 
 @functools.cache
@@ -87,13 +97,11 @@ def _reached(core, front_ends):
     }
 
 
-@pytest.mark.xdist_group("protected_members")
-def test_no_front_end_inherits_a_protected_member_from_core():
-    assert _inherited(_parsed("core"), _parsed("titan", "scripting")) == set()
+def test_no_front_end_inherits_a_protected_member_from_core(core, front_ends):
+    assert _inherited(core, front_ends) == set()
 
 
-@pytest.mark.xdist_group("protected_members")
-def test_no_front_end_reaches_into_a_step_or_a_constant_batch():
+def test_no_front_end_reaches_into_a_step_or_a_constant_batch(core, front_ends):
     """Names are compared without their types, so this covers only classes whose names other packages do not use too."""
     modules = (
         "step",
@@ -102,9 +110,8 @@ def test_no_front_end_reaches_into_a_step_or_a_constant_batch():
         "sources.background_opener",
         "sources.opening",
     )
-    core = _parsed("core")
     steps = {name: core[f"torchft_plus.core.data.{name}"] for name in modules}
-    assert _reached(steps, _parsed("titan", "scripting")) == set()
+    assert _reached(steps, front_ends) == set()
 
 
 def test_planted_uses_are_found():

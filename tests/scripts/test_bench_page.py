@@ -16,6 +16,8 @@ from benchmarks.harness import plots, report, summary
 from benchmarks.run_all import DOCS
 from benchmarks.state import steps as state_steps
 
+pytestmark = pytest.mark.xdist_group("bench_page")  # Only one worker imports matplotlib.
+
 ABOUT = {
     "time": "2026-01-02 03:04:05 UTC",
     "command": "scripts/bench x",
