@@ -3,7 +3,7 @@
 import pytest
 import torch
 from support import forks
-from support.released_examples import run_example
+from support.released_examples import example_of, run_example
 from support.releases import ALL_COMMITS, IN_CI, long_except, stored_since
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
@@ -31,10 +31,17 @@ def batches_by_loader():
 
 
 @pytest.mark.parametrize("release", long_except(IN_CI, ALL_COMMITS))
-def test_the_plain_example_trains_as_it_did(release, tmp_path):
+def test_the_plain_example_trains_as_it_did(release, shared):
+    """Releases with the same script and the same run file share one run."""
+    example = release, "plain_pytorch", "plain_pytorch.toml"
     save = 'torch.save(model.state_dict(), f"{manager.replica_id()}.pt")'
     edits = {"STEPS = 2500": f"STEPS = {STEPS}", "manager.shutdown()": f"{save}; manager.shutdown()"}
-    run_example(release, "plain_pytorch", "plain_pytorch.toml", tmp_path, edits, forks.PLAIN)
+
+    def train(folder):
+        run_example(*example, folder, edits, forks.PLAIN)
+        return torch.load(folder / "replica_0.pt")
+
+    trained = shared(example_of(*example), train)
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(16, 256), nn.ReLU(), nn.Linear(256, 1))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
@@ -43,4 +50,4 @@ def test_the_plain_example_trains_as_it_did(release, tmp_path):
         optimizer.zero_grad()
         (model(inputs) - inputs.sum(dim=1, keepdim=True)).square().mean().backward()
         optimizer.step()
-    torch.testing.assert_close(torch.load(tmp_path / "replica_0.pt"), model.state_dict(), rtol=0, atol=1e-4)
+    torch.testing.assert_close(trained, model.state_dict(), rtol=0, atol=1e-4)

@@ -8,15 +8,21 @@ from support import forks
 from support.releases import ALL_COMMITS, ROOT, checkout
 
 
-def run_example(release, name, run_file, folder, edits, preload):
-    """Return the run's summary. ``edits`` shorten the script. The run file's faults are left out."""
+def example_of(release, name, run_file):
+    """Return the texts of the script and of its run file, without that file's faults."""
     source = checkout(ALL_COMMITS[release])
-    text = (source / f"docs/examples/{name}.py").read_text()
+    settings = (source / "configs" / run_file).read_text().partition("[[chaos]]")[0]
+    return (source / f"docs/examples/{name}.py").read_text(), settings
+
+
+def run_example(release, name, run_file, folder, edits, preload):
+    """Return the run's summary. ``edits`` shorten the script."""
+    text, settings = example_of(release, name, run_file)
     for old, new in edits.items():
         assert old in text, old
         text = text.replace(old, new)
     (folder / "script.py").write_text(text)
-    (folder / "run.toml").write_text((source / "configs" / run_file).read_text().partition("[[chaos]]")[0])
+    (folder / "run.toml").write_text(settings)
     command = [sys.executable, forks.LAUNCHER, "run", "run.toml", "--launch.folder", str(folder / "run")]
     command += ["--launch.command", json.dumps(["python", "script.py"])]
     environment = os.environ | {"PYTHONPATH": str(ROOT), "CHECKPOINTS": str(folder / "saved")}
