@@ -37,6 +37,14 @@ class ForkedRun(ClusterRun):
         )
         return self.processes[-1]
 
+    def fork_trainer(self, name: str, **variables: str) -> subprocess.Popen[bytes]:
+        """Start a trainer that has no launcher."""
+        script = str(Path(__file__).with_name("stand_in.py"))
+        log = self.directory / f"{name}.out"
+        environment = self.environment | variables
+        self.processes.append(forks.Forked([script], environment, log, self.preload, cwd=self.directory))
+        return self.processes[-1]
+
     def launch(self, *arguments: str) -> None:
         self.launcher = self.fork("launcher", "run", "run.toml", *arguments)
 

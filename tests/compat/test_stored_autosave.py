@@ -2,14 +2,14 @@
 
 import json
 import os
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 import stored_autosave
-from stored_autosave import SAVED_STEP, STEPS, job, run_job
+from stored_autosave import SAVED_STEP, STEPS, job
 from stored_state import unpack
+from support import forks
 from support.releases import IN_CI, long_except, stored_since
 
 
@@ -21,16 +21,24 @@ def run_in_this_process(folder, monkeypatch, variant):
     job()
 
 
+def status_of(folder, *arguments, **variables):
+    """Only torch is imported beforehand, so the product registers its exit handlers as in a cold start."""
+    environment = os.environ | {"NUM_REPLICA_GROUPS": "1", **variables}
+    command = [sys.executable, *arguments]
+    return forks.run(command, preload=forks.TORCH, cwd=folder, env=environment, timeout=200).returncode
+
+
 def assert_continued(folder, expected):
     observed = json.loads((folder / "observed.json").read_text())
     assert observed["steps"] == list(range(SAVED_STEP, STEPS))
     assert observed["weights"] == pytest.approx(expected["weights"], abs=1e-10)
 
 
+@pytest.mark.usefixtures("full_shutdown")
 @pytest.mark.parametrize("release", long_except(IN_CI, stored_since("0.4.0")))
 def test_a_job_continues_from_the_autosave(tmp_path, release):
     expected = unpack(Path(__file__).with_name("fixtures") / release / "autosave.tar.xz", tmp_path)
-    run_job(tmp_path)
+    assert status_of(tmp_path, stored_autosave.__file__, "job") == 0
     assert_continued(tmp_path, expected)
     assert not list(tmp_path.rglob("job.json"))
 
@@ -63,6 +71,7 @@ def test_a_job_continues_in_a_folder_whose_name_now_means_off(tmp_path, monkeypa
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("full_shutdown")
 @pytest.mark.parametrize(
     ("ending", "status"),
     [
@@ -75,8 +84,8 @@ def test_a_job_continues_in_a_folder_whose_name_now_means_off(tmp_path, monkeypa
 def test_without_a_launcher_only_a_failed_job_can_resume(tmp_path, ending, status):
     unpack(Path(__file__).with_name("fixtures") / "0.4.0/autosave.tar.xz", tmp_path)
     code = f"import atexit, os, sys, threading, stored_autosave; stored_autosave.job(); {ending}"
-    variables = {"NUM_REPLICA_GROUPS": "1", "TORCHFT_PLUS_ON_PROGRAM_CHANGE": "warn"}
-    environment = os.environ | variables | {"PYTHONPATH": str(Path(__file__).parent)}
-    assert subprocess.call([sys.executable, "-c", code], cwd=tmp_path, env=environment, timeout=200) == status
+    (tmp_path / "script.py").write_text(code)
+    variables = {"TORCHFT_PLUS_ON_PROGRAM_CHANGE": "warn", "PYTHONPATH": str(Path(__file__).parent)}
+    assert status_of(tmp_path, "script.py", **variables) == status
     assert (tmp_path / "observed.json").exists()
     assert (tmp_path / "autosave/job.json").exists() == bool(status)

@@ -55,7 +55,10 @@ def counts(cluster: Cluster, folder: Path, epochs: int) -> torch.Tensor:
 
 @pytest.mark.parametrize(
     "options",
-    [{"kind": "stream", "workers": 1}, pytest.param({"accumulate": 3, "batch": 2}, marks=pytest.mark.long)],
+    [
+        {"kind": "stream", "workers": 1},
+        pytest.param({"accumulate": 3, "batch": 2, "forks": 1}, marks=pytest.mark.long),
+    ],
     ids=["stream", "map"],
 )
 def test_every_sample_of_an_epoch_is_committed_once_through_a_kill_and_an_eviction(

@@ -4,6 +4,7 @@ import os
 import shutil
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,14 @@ import pytest
 sys.path.append(str(Path(__file__).parents[1] / "clusters"))
 
 from cluster_run import make_run  # noqa: F401 - It is a fixture.
+from forked_run import ForkedRun
+
+
+@pytest.fixture
+def unlaunched_run(tmp_path: Path) -> Iterator[ForkedRun]:
+    """A run of two groups, whose Lighthouse and trainers the test starts."""
+    with closing(ForkedRun(tmp_path, 2)) as run:
+        yield run
 
 
 @pytest.fixture

@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 import yaml
 from cluster_run import PROGRAM, ROOT, ClusterRun, kill
+from forked_run import ForkedRun
 
 from lighthouse.common.web_api import ApiError, call_json
 from torchft_plus.core.launch.host.ports import PortPicker
@@ -108,9 +109,9 @@ def test_a_recovery_is_a_trace(make_run: MakeRun) -> None:
 
 
 def test_without_a_launcher_the_lighthouse_reports_the_run_and_accepts_operator_commands(
-    make_run: MakeRun,
+    unlaunched_run: ForkedRun,
 ) -> None:
-    run, address = make_run(2), f"127.0.0.1:{PORTS.pick()}"
+    run, address = unlaunched_run, f"127.0.0.1:{PORTS.pick()}"
     run.environment |= {"TORCHFT_LIGHTHOUSE": address, "WORLD_SIZE": "1", "TORCHFT_PLUS_DIGEST_EVERY": "1"}
     run.start(
         "lighthouse",
@@ -123,8 +124,7 @@ def test_without_a_launcher_the_lighthouse_reports_the_run_and_accepts_operator_
             "--timeout-ms=24000",
         ],
     )
-    script = [PROGRAM[0], str(ROOT / "tests/clusters/stand_in.py")]
-    groups = [run.start(name, script, REPLICA_ID=name) for name in run.names]
+    groups = [run.fork_trainer(name, REPLICA_ID=name) for name in run.names]
 
     def report() -> dict:
         with contextlib.suppress(AssertionError):
@@ -142,7 +142,7 @@ def test_without_a_launcher_the_lighthouse_reports_the_run_and_accepts_operator_
     kill([groups[0].pid], signal.SIGCONT)
     run.until(lambda: report()["steps"] > frozen_at + 5, "replica_0 to go on")
     assert "fewer than min_replicas" in run.tool("drain", "replica_0", status=2)
-    groups[1] = run.start("replica_1", script, REPLICA_ID="replica_1")
+    groups[1] = run.fork_trainer("replica_1", REPLICA_ID="replica_1")
     run.until(
         lambda: [one["healed"] for one in report()["failures"] if one["replica_id"] == "replica_1"] == [True],
         "its return",

@@ -21,6 +21,7 @@ from urllib.parse import urlsplit
 import jsonschema
 import pytest
 from cluster_run import PROGRAM, ROOT, ClusterRun, kill
+from forked_run import ForkedRun
 from made_up import BEGAN, begin, event, history_of, step, with_a_death
 from run_security import TOKEN, make_tls
 from support.terminal import terminal
@@ -191,14 +192,13 @@ def check_strangers(browser: Any, run: ClusterRun, link: str, write_link: str) -
 @pytest.mark.long
 @pytest.mark.skipif(shutil.which("tmux") is None, reason="tmux not found: install it")
 def test_the_page_shows_two_jobs_under_tls_while_one_goes_silent(
-    browser: Any, make_run: Callable[..., ClusterRun], tmp_path: Path
+    browser: Any, unlaunched_run: ForkedRun, tmp_path: Path
 ) -> None:
-    run, address, tls = make_run(1), f"127.0.0.1:{PortPicker().pick()}", make_tls(tmp_path / "tls")
+    run, address, tls = unlaunched_run, f"127.0.0.1:{PortPicker().pick()}", make_tls(tmp_path / "tls")
     run.environment |= Security(TOKEN, tls).environment() | {"TORCHFT_LIGHTHOUSE": address, "WORLD_SIZE": "1"}
     flags = [f"--bind={address}", "--store=memory", "--expected-replicas=1", "--timeout-ms=24000"]
     run.start("lighthouse", [*PROGRAM, "lighthouse", *flags])
-    script = [PROGRAM[0], str(ROOT / "tests/clusters/stand_in.py")]
-    groups = {job: run.start(job, script, REPLICA_ID=f"of_{job}", TORCHFT_PLUS_JOB_ID=job) for job in "ab"}
+    groups = {job: run.fork_trainer(job, REPLICA_ID=f"of_{job}", TORCHFT_PLUS_JOB_ID=job) for job in "ab"}
     run.until(lambda: "listening" in (tmp_path / "lighthouse.out").read_text(), "the Lighthouse")
     link = run.tool("page", "--write").strip()
     with pytest.raises(Exception, match="net::ERR_"):

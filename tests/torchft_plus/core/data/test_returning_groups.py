@@ -3,7 +3,6 @@
 import contextlib
 import json
 import os
-import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -191,7 +190,7 @@ def test_a_group_of_release_0_4_0_is_refused_beside_one_of_today(tmp_path):
     environment = os.environ | {"PYTHONPATH": str(checkout(ALL_COMMITS["0.4.0"]))}
     with running(noisy("bf16")) as (address, _):
         command = [sys.executable, returning_group.__file__, address, "2", "bf16"]
-        ended = subprocess.run(command, check=False, timeout=850, env=environment)
+        ended = forks.run(command, preload=forks.TORCH, timeout=850, env=environment)
     assert ended.returncode == exit_status.REFUSED
     assert any(mixed_job(5, PROTOCOL) in one["reason"] for one in events(tmp_path, "fatal"))
     assert not events(tmp_path, "commit")

@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 
 import pytest
+from support import forks
 from torch.utils.data import DataLoader
 from torch.utils.data._utils import worker as torchs_worker
 
@@ -130,7 +131,7 @@ def signal_the_whole_job(method):
 @pytest.mark.parametrize("method", ["spawn", "forkserver"])
 def test_workers_that_are_not_forked_outlive_a_signal_to_all_processes(method):
     command = [sys.executable, __file__, method]
-    with subprocess.Popen(command, start_new_session=True, stderr=subprocess.PIPE, text=True) as rank:
+    with forks.Popen(command, preload=forks.TORCH, stderr=subprocess.PIPE, text=True) as rank:
         try:
             # The pipe stays open if a worker outlives its rank.
             errors = rank.communicate(timeout=100)[1]

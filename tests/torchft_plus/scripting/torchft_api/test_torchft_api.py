@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 import torchft_names
+from support import forks
 
 from torchft_plus.compat.names import MODULES
 
@@ -196,8 +197,9 @@ def test_processes_that_a_script_starts_have_the_alias(
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(SPAWNING)
     command = [sys.executable, "-m", "torchft_plus.compat", *words, *methods]
-    done = subprocess.run(
+    done = forks.run(
         command,
+        preload=forks.TORCH,
         capture_output=True,
         text=True,
         timeout=90,
