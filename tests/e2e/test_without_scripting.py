@@ -3,6 +3,7 @@
 Its other commands work there too. ``test_verified_configs.py`` runs ``verify`` and the rehearsal in such a copy.
 """
 
+import functools
 import json
 import os
 import subprocess
@@ -10,6 +11,7 @@ import sys
 
 import pytest
 from cluster import ROOT
+from support import forks
 from support.event_logs import events_in
 from without_scripting import copy_without_scripting
 
@@ -25,9 +27,9 @@ def test_torchtitan_survives_a_kill_and_resumes(tmp_path):
     text = (ROOT / "configs/llama3_debug_cpu.toml").read_text().replace("at_step = 12", "at_step = 2")
     (tmp_path / "run.toml").write_text(text)
 
-    def python(*arguments):
+    def python(*arguments, start=subprocess.run):
         command = [sys.executable, *arguments]
-        done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+        done = start(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=800)
         return done.returncode, done.stdout + done.stderr
 
     def flags(name, steps):
@@ -52,10 +54,13 @@ def test_torchtitan_survives_a_kill_and_resumes(tmp_path):
         commits = [event["step"] for event in events if event["kind"] == "commit"]
         return json.loads((tmp_path / name / "summary.json").read_text()), commits
 
-    assert python("-c", "import torchft_plus.data") == (1, "scripting/ has been deleted\n")
-    status, output = python("-m", "torchft_plus", "check", "run.toml", *flags("first", 8))
+    forked = functools.partial(forks.run, preload=forks.TORCH)  # It has imported none of the product.
+    for start in (subprocess.run, forked):
+        status, output = python("-m", "torchft_plus.data", start=start)
+        assert status == 1 and output.startswith("scripting/ has been deleted\n"), output
+    status, output = python("-m", "torchft_plus", "check", "run.toml", *flags("first", 8), start=forked)
     assert status == 0, output
-    status, output = python("-m", "torchft_plus.gpu_check", "--help")
+    status, output = python("-m", "torchft_plus.gpu_check", "--help", start=forked)
     assert status == 0, output
     summary, _ = run("first", 8)
     assert [failure["healed"] for failure in summary["failures"]] == [True]
