@@ -135,7 +135,10 @@ class Model(lightning.LightningModule):
             generator = torch.Generator().manual_seed(3)
             sampler = WeightedRandomSampler(range(1, SAMPLES + 1), SAMPLES, generator=generator)
             return DataLoader(DATA, BATCH, sampler=sampler)
-        return kind(DATA, BATCH, shuffle=True, num_workers=self.job.workers)
+        start = (
+            "fork" if self.job.workers else None
+        )  # By default each rank's workers would import torch again.
+        return kind(DATA, BATCH, shuffle=True, num_workers=self.job.workers, multiprocessing_context=start)
 
     def val_dataloader(self):
         return DataLoader(DATA, SAMPLES)
