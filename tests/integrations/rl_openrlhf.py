@@ -40,8 +40,9 @@ class BaseStrategy:
 
     def prepare(self, *args):
         import deepspeed
+        from support.accelerate_on_cpus import skip_deepspeeds_native_ops
 
-        deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # It would be compiled.
+        skip_deepspeeds_native_ops()
         ((actor, _),) = args
         config = {"train_micro_batch_size_per_gpu": 4, "gradient_accumulation_steps": MICRO_BATCHES}
         config |= {

@@ -17,6 +17,13 @@ def shard_on_cpus():
     accelerate.state.AcceleratorState.__init__ = with_fsdp
 
 
+def skip_deepspeeds_native_ops():
+    """DeepSpeed would compile its shared-memory op. Merely reading this table runs gcc and three Python processes."""
+    import deepspeed
+
+    deepspeed.ops.__compatible_ops__ = {}
+
+
 def use_deepspeed_on_cpus():
     """Without a GPU, Accelerate takes each process for a job of its own. Give it the backend that it has for ``cpu=True``."""
     import deepspeed
@@ -26,7 +33,7 @@ def use_deepspeed_on_cpus():
     state._prepare_backend = lambda *_: ("gloo", accelerate.DistributedType.MULTI_CPU)
     state.set_device = lambda self: setattr(self, "device", torch.device("cpu"))
     transformers.training_args.is_torch_bf16_gpu_available = lambda: True
-    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # It would be compiled.
+    skip_deepspeeds_native_ops()
     gather = deepspeed.comm.all_gather_into_tensor
 
     def gather_in_order(*args, **kwargs):
