@@ -179,7 +179,7 @@ def absence_step_ended(step, manager, logged):
     if step == 8:
         (FOLDER / "may-return").touch()
     if outcome and groups < 3 and step >= 8:
-        time.sleep(0.5)
+        time.sleep(0.25 * (step - 6))  # On a busy machine, DeepSpeed takes many seconds to start.
 
 
 def absence_data():
