@@ -39,7 +39,9 @@ settings.load_profile("ours")
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 # A fork server imports a script's modules once, as its __main__. Here each loader worker would import them by itself.
-multiprocessing.set_forkserver_preload(["torch", "torchdata.stateful_dataloader", "datasets"])
+multiprocessing.set_forkserver_preload(
+    ["torch", "torch._dynamo", "torchdata.stateful_dataloader", "datasets"]
+)
 
 # Tests read logs right after the fact, and log far more in a second than a run does.
 io_queue.WAIT_SHARE = 100.0
