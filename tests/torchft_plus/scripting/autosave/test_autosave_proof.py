@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import gc
 import itertools
 import json
 import math
@@ -17,6 +18,7 @@ from unittest import mock
 import pytest
 import torch
 from support.checkpoint_jobs import lone_manager, weights_of
+from support.fork_server import hide_heap
 from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
@@ -44,6 +46,8 @@ def project(tmp_path, monkeypatch):
     )  # An autosave would take it for the source of the job's seed.
     with torch.random.fork_rng():
         yield
+    gc.collect()
+    hide_heap()  # Each later job would search what this test has left, several times.
 
 
 class Rows(Dataset):
