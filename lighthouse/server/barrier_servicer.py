@@ -24,7 +24,7 @@ class BarrierServicer:
         timeouts: The Lighthouse's timeouts.
         now_ms: The Lighthouse's clock.
         view: Returns the view of a job, or None if no group of it has connected.
-        may_answer: Waits until this Lighthouse may answer.
+        may_answer: Waits until this Lighthouse may answer. Raises ValueError if it stops meanwhile.
         tell_core: Passes an event to a job's quorum core, if there is one.
     """
 
@@ -56,7 +56,10 @@ class BarrierServicer:
                     report = _parse_report(request)
                 except (wire.DecodeError, ValueError) as error:
                     return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
-                await self._may_answer()
+                try:
+                    await self._may_answer()
+                except ValueError as error:
+                    return await context.abort(grpc.StatusCode.UNAVAILABLE, str(error))
                 barrier_service = self._services.setdefault(job_id, BarrierService(self._timeouts))
                 used.add(barrier_service)
                 barrier_service.report(stream, report, self._now_ms())

@@ -15,7 +15,7 @@ from lighthouse.common.events import EventLog
 from lighthouse.core.clock import RunningClock
 from lighthouse.core.interface import CoreConfig, ExitSeen, Record
 from lighthouse.pb import lighthouse_pb2 as pb
-from lighthouse.rpc import REPORT_EXIT
+from lighthouse.rpc import BOARD, REPORT_EXIT
 from lighthouse.server.daemon import LighthouseDaemon
 from lighthouse.server.job import Job, Superseded
 from lighthouse.server.storage import MemoryStorage, StorageError
@@ -84,6 +84,7 @@ def staged(scene: Callable[[Stage], Awaitable[None]]) -> Callable[..., None]:
         monkeypatch.setattr(RunningClock, "read", stage.read_clock)
         asyncio.run(asyncio.wait_for(stage.play(scene), 30))
         assert "InvalidStateError" not in caplog.text
+        assert "raised by servicer method" not in caplog.text
 
     return test
 
@@ -216,5 +217,20 @@ async def test_an_elected_daemon_without_groups_reads_its_store_only_before_it_a
     stage.storage.store("job", epoch, Record(epoch + 1, None))
     with pytest.raises(ValueError, match="shutting down"):
         await stage.daemon.act("job", "stop", "")
+    with pytest.raises(Superseded):
+        await stage.serving
+
+
+@staged
+async def test_a_daemon_that_was_taken_over_ends_a_barriers_stream_without_a_traceback(stage: Stage) -> None:
+    stage.daemon._is_elected = True
+    for now_ms in range(1_000, 31_000, 1_000):
+        await stage.tick(now_ms)
+    epoch = stage.storage.epoch("job")
+    stage.storage.store("job", epoch, Record(epoch + 1, None))
+    report = pb.BoardRequest(job_id="job", process=wire.process_out(process("b")))
+    async with grpc.aio.insecure_channel(stage.daemon.address) as channel:
+        with pytest.raises(grpc.RpcError):
+            await channel.stream_stream(BOARD)(iter([report.SerializeToString()])).read()
     with pytest.raises(Superseded):
         await stage.serving
