@@ -14,7 +14,12 @@ from kube.images import IMAGE
 from kube.nodes import DEVICE
 from pod_run import MOST_WRITES_PER_MINUTE, PodRun, stage
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(1800)]
+pytestmark = [
+    pytest.mark.e2e,
+    pytest.mark.long,
+    pytest.mark.timeout(1800),
+    pytest.mark.xdist_group("kubernetes"),
+]
 _HOST_WAIT_S = 20
 
 

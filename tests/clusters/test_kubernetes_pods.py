@@ -27,7 +27,8 @@ from kube.terminal import GUIDE, Terminal
 from pod_run import LOOP_FILE, MOST_WRITES_PER_MINUTE, PATCHES, PodRun, stage
 from reference_experiment import KUBERNETES, Experiment
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
+# An idle cluster takes a good part of a core. With several at once, pods need minutes to import torch.
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800), pytest.mark.xdist_group("kubernetes")]
 IDLE = ("sleep", "9999")
 """The command of a group that needs no torch."""
 

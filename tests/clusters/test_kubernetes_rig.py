@@ -44,6 +44,7 @@ def test_the_tests_play_each_row_of_the_manuals_table_of_failures() -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
+@pytest.mark.xdist_group("kubernetes")
 def test_a_pod_is_guarded_and_has_the_clusters_names_but_no_route_out(cluster: Cluster) -> None:
     main = {"name": "main", "image": IMAGE, "command": ["sleep", "9999"]}
     made = {
