@@ -190,7 +190,12 @@ def test_a_restricted_helm_release_loses_no_step_when_each_pod_and_then_all_are_
         return int(job["epoch"])
 
     def is_active(pod: Pod) -> bool:
-        return "job opened" in pod.log
+        """On a busy machine a standby may take over unasked. The other then restarts in its pod, as the standby."""
+        return "job opened" in pod.log.rpartition("has taken over: this one stops")[2]
+
+    def active_and_standby() -> list[Pod]:
+        lighthouses = sorted(cluster.running("lighthouse"), key=is_active, reverse=True)
+        return lighthouses if list(map(is_active, lighthouses)) == [True, False] else []
 
     cluster.nodes.offer_devices(2)  # A new pod can start while its predecessor still saves.
     level = {"pod-security.kubernetes.io/enforce": "restricted"}
@@ -214,9 +219,7 @@ def test_a_restricted_helm_release_loses_no_step_when_each_pod_and_then_all_are_
     assert not run.events("launcher", "spawn", since), "no group was restarted"
 
     since = stage("The Lighthouse's pod fails")
-    lighthouses = cluster.running("lighthouse")
-    (active,) = (pod for pod in lighthouses if is_active(pod))
-    (standby,) = set(lighthouses) - {active}
+    active, standby = cluster.until(active_and_standby, "one active Lighthouse and its standby")
     first_epoch = epoch(standby)  # It forwards the call.
     active.kill()
     cluster.kubectl("delete", "pod", active.name, "--force")
