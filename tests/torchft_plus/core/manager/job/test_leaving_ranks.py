@@ -52,7 +52,7 @@ class Rank:
         self.job.parts.get(Exits).on_signal(signal.SIGTERM)
 
     def leave(self):
-        """Start the step that the group does not take, and return whether the script is told to save."""
+        """Start the step that the group does not take, and return whether the script must save."""
         with pytest.raises(GracefulExit) as left:
             self.manager.start_step()
             self.manager.finish_step()
