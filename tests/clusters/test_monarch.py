@@ -272,7 +272,7 @@ def saved_step(run: ForkedRun) -> int:
     return torch.load(run.directory / "saved")["manager"]["step"]
 
 
-@pytest.mark.xdist_group("network")
+@pytest.mark.xdist_group("slurm")
 def test_torchtitan_loses_a_groups_job_and_ends_with_the_stock_jobs_weights(
     slurm: SlurmCluster, make_run: MakeRun
 ) -> None:
@@ -307,7 +307,7 @@ def test_torchtitan_loses_a_groups_job_and_ends_with_the_stock_jobs_weights(
 
 
 @pytest.mark.long
-@pytest.mark.xdist_group("network")
+@pytest.mark.xdist_group("slurm")
 def test_a_new_job_may_have_the_old_node_and_the_last_cancelled_job_saves(
     slurm: SlurmCluster, make_run: MakeRun
 ) -> None:
@@ -333,7 +333,7 @@ def test_a_new_job_may_have_the_old_node_and_the_last_cancelled_job_saves(
 
 
 @pytest.mark.long
-@pytest.mark.xdist_group("network")
+@pytest.mark.xdist_group("slurm")
 def test_one_job_for_all_groups_gets_a_warning_and_saves_when_it_is_cancelled(
     slurm: SlurmCluster, make_run: MakeRun
 ) -> None:

@@ -26,7 +26,7 @@ pytestmark = [
     pytest.mark.e2e,
     pytest.mark.long,
     pytest.mark.timeout(1800),
-    pytest.mark.xdist_group("network"),
+    pytest.mark.xdist_group("slurm"),
 ]
 TASK_ID = "sky-managed-2026-01-01-00-00-00-000000_run_1-0"
 MACHINES = ("n1", "n2")

@@ -20,7 +20,7 @@ from guide_shell import SLURM, Shell
 from slurm_cluster import SlurmCluster
 from test_slurm import ENVIRONMENT, TWO_JOBS, MakeRun, follow, sbatch, submit
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(3000), pytest.mark.xdist_group("network")]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(3000), pytest.mark.xdist_group("slurm")]
 slurm = test_slurm.slurm
 newer_slurm = test_slurm.newer_slurm
 both_forms = pytest.mark.parametrize("form", [(), TWO_JOBS], ids=["one-job", "two-jobs"])

@@ -36,7 +36,7 @@ def test_closed_folders_show_only_the_way_to_what_the_user_needs() -> None:
 
 @pytest.mark.e2e
 @pytest.mark.timeout(600)
-@pytest.mark.xdist_group("network")
+@pytest.mark.xdist_group("slurm")
 def test_jobs_belong_to_a_user_who_sees_little_and_is_limited(slurm: SlurmCluster) -> None:
     def output(script: str) -> str:
         return slurm.ask_as_user("sh", "-c", f"{script} 2>&1 || true")

@@ -141,7 +141,7 @@ def print_gaps(run):
 
 @pytest.mark.parametrize(
     ("name", "way"),
-    [("titan", "successors"), pytest.param("plain", "slurm", marks=pytest.mark.xdist_group("network"))],
+    [("titan", "successors"), pytest.param("plain", "slurm", marks=pytest.mark.xdist_group("slurm"))],
 )
 def test_an_update_leaves_the_saved_weights_unchanged(tmp_path, request, name, way):
     run = prepare(tmp_path / "updated", name, WAYS[way])

@@ -9,8 +9,7 @@ import pytest
 from cluster import Cluster, started, until
 from netns import Network, why_impossible
 
-# One worker runs them all: the namespaces have fixed names.
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180), pytest.mark.xdist_group("network")]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 GROUPS = ["replica_0", "replica_1", "replica_2"]
 LIGHTHOUSE = "lighthouse"
 TIMEOUT_MS = 24_000

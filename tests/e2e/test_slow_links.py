@@ -11,8 +11,7 @@ import pytest
 from cluster import Cluster, MakeCluster, clusters, started, until
 from netns import Network, why_impossible
 
-# The namespaces have fixed names, so one worker runs all tests that use them.
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300), pytest.mark.xdist_group("network")]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 A, B = GROUPS = ["replica_0", "replica_1"]
 TIMEOUT_S = 4
 
