@@ -191,7 +191,7 @@ def test_a_restricted_helm_release_loses_no_step_when_each_pod_and_then_all_are_
 
     def is_active(pod: Pod) -> bool:
         """On a busy machine a standby may take over unasked. The other then restarts in its pod, as the standby."""
-        return "job opened" in pod.log.rpartition("has taken over: this one stops")[2]
+        return "job opened" in pod.log.rpartition("this one stops")[2]
 
     def active_and_standby() -> list[Pod]:
         lighthouses = sorted(cluster.running("lighthouse"), key=is_active, reverse=True)

@@ -18,7 +18,7 @@ from guide_shell import CLUSTERS, SLURM, Shell
 from reference_experiment import Experiment
 from slurm_cluster import CONTROLLER, SlurmCluster, running_cluster, why_no_slurm
 
-# One xdist worker runs all tests on SLURM, because several clusters at once starve each other.
+# One xdist worker runs a suite's tests on SLURM, because several clusters at once starve each other.
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600), pytest.mark.xdist_group("slurm")]
 ENVIRONMENT = 'env = { GLOO_SOCKET_IFNAME = "eth0" }'
 TWO_JOBS = ("--for-launcher=--partition=batch",)
