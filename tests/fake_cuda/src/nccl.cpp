@@ -196,6 +196,8 @@ ncclResult_t meet(ncclComm* comm, const char* point) {
   if (comm->proxy_result || comm->stopped()) return ncclSystemError;
   auto* ranks = comm->shared->ranks;
   ranks[comm->rank].device = fake::physical_device(comm->device);
+  const char* host = getenv("NCCL_HOSTID");  // It replaces the host's name and boot id (getHostHash in misc/utils.cc).
+  ranks[comm->rank].host = std::hash<std::string>()(host ? host : "");
   ranks[comm->rank].pid = getpid();
   comm->shared->ring();
   // The bootstrap has no timeout (socketTryAccept in misc/socket.cc), so only an abort ends the wait for a dead peer.
@@ -210,7 +212,8 @@ ncclResult_t meet(ncclComm* comm, const char* point) {
   fake::add(comm->blocking ? "trainer_builds" : "builds");
   if (!comm->blocking && !pay(comm, Clock::now() + std::chrono::milliseconds(fake::get("build_ms")))) return ncclInternalError;
   if (!take_memory(comm, fake::get("communicator_mb"))) return ncclUnhandledCudaError;
-  auto shares_device = [&](auto& one) { return one.device == ranks[comm->rank].device; };
+  // "Duplicate GPU detected" compares the host and the bus id (initTransportsRank in init.cc).
+  auto shares_device = [&](auto& one) { return one.host == ranks[comm->rank].host && one.device == ranks[comm->rank].device; };
   return std::count_if(ranks, ranks + comm->size, shares_device) > 1 ? ncclInvalidUsage : ncclSuccess;
 }
 

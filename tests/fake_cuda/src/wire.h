@@ -37,6 +37,7 @@ struct Pipe {
 struct Shared {
   struct Rank {
     std::atomic<int> pid, device, freed;
+    std::atomic<size_t> host;
     std::atomic<unsigned> connected[kMaxRanks];  // One bit for each algorithm.
     std::atomic<int> split_count;
     int color_and_key[2][2];  // Of the last two splits: no rank can be further ahead.

@@ -21,7 +21,7 @@ from lighthouse.common.addresses import IN_FILE, NAME_RULE, is_address, is_name
 from lighthouse.common.security import TOKEN_VARIABLE, VARIABLES, Security, SecurityError
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.compat.keys import OldFaultTolerance, OldLaunch, deprecated_keys
-from torchft_plus.core.communicators.backends import BACKENDS
+from torchft_plus.core.communicators.backends import AUTO, BACKENDS, needs_gpu
 from torchft_plus.core.config import toml_file
 from torchft_plus.core.config.batch import BatchOptions, check_batch
 from torchft_plus.core.config.chaos import Chaos, check_chaos, check_targets, respell_chaos
@@ -50,7 +50,7 @@ __all__ = ["Chaos", "ConfigError", "FaultTolerance", "Launch", "LighthouseTable"
 if TYPE_CHECKING:
     BackendName = str
 else:
-    BackendName = Literal[*BACKENDS]
+    BackendName = Literal[AUTO, *BACKENDS]
 
 DEFAULT_READER_STATE_EVERY = 100
 MAX_REPLICAS = 10_000
@@ -60,10 +60,6 @@ NO_FILE = Path(os.devnull)
 """The run file of a run that its overrides describe completely. It is empty, and every host has it."""
 OWN_TABLES = ("fault_tolerance", "launch", "lighthouse", "security", "chaos")
 
-GLOO_BETWEEN_GPUS = (
-    'the groups train on GPUs, but fault_tolerance.process_group is "gloo", which sends every gradient through host memory'
-    ' and TCP: set it to "nccl" or "rccl"'
-)
 AUTOSAVE_UNDER_TITAN = (
     "fault_tolerance.autosave is not for TorchTitan, which resumes from its own checkpoints: remove it, and set"
     " checkpointer.interval for a recipe, or checkpoint.enable = true in TOML tables."
@@ -75,7 +71,8 @@ class FaultTolerance(Options, OldFaultTolerance):
     """The ``[fault_tolerance]`` table. It uses torchtitan's key names where they exist."""
 
     enable: bool = False
-    process_group: BackendName = "gloo"
+    process_group: BackendName = AUTO
+    """The backend between groups. By default it follows the device of the model's parameters."""
     replica_id: int | str = number(0, 0)
     """Index of this group as in torchtitan, or its name. The variable ``REPLICA_ID`` overrides it."""
     group_size: int = number(0, 0)
@@ -156,6 +153,8 @@ class Launch(OldLaunch):
     """Seconds between SIGTERM and SIGKILL when the run is stopped."""
     gpus_per_rank: int = number(0, 0)
     """Make only this many GPUs per rank visible to each group. 0 leaves the environment unchanged."""
+    shared_gpus: int = number(0, 0)
+    """For trials on one machine: all ranks take turns on this many GPUs. 0 gives each rank its own."""
     zygote: bool = True
     """Fork ranks from a process that has done their imports, if they run in the launcher's own interpreter."""
     preload: tuple[str, ...] | None = None
@@ -347,8 +346,8 @@ class RunFile:
 
     @property
     def uses_gpus(self) -> bool:
-        """True if the file asks for GPUs. A script may use them regardless."""
-        return bool(self.launch.gpus_per_rank or BACKENDS[self.fault_tolerance.process_group].needs_gpu)
+        """True if the file asks for GPUs. The ranks may use them regardless."""
+        return bool(self.launch.gpus_per_rank) or needs_gpu(self.fault_tolerance.process_group)
 
     @property
     def gpus_per_host(self) -> int:
@@ -594,6 +593,11 @@ def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
         )
     check_variables(launch.env, "launch.env")
     check_workers(launch.workers)
+    if launch.shared_gpus and (launch.gpus_per_rank != 1 or not launch.is_local):
+        raise ConfigError(
+            'launch.shared_gpus is for trials on one machine: it needs launch.backend = "local"'
+            " and launch.gpus_per_rank = 1."
+        )
     has_hosts = bool(launch.gpus_per_rank) or not launch.is_local
     check_restarts(launch.restarts, launch.most_replicas, launch.ranks_per_replica, has_hosts)
     hosts = launch.host_count + len(run.worker_layout.host_names)
@@ -604,8 +608,7 @@ def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
             f" ({launch.replicas}), so no quorum could ever form: lower it."
         )
     entries: list[Chaos] = []
-    has_gpu_groups = launch.front_end is TORCHTITAN and launch.gpus_per_rank and launch.most_replicas > 1
-    warnings = [GLOO_BETWEEN_GPUS] if has_gpu_groups and table.process_group == "gloo" else []
+    warnings: list[str] = []
     for index, written in enumerate(run.chaos):
         check_chaos(written, f"chaos[{index}]", run.steps)
         entry, renamed = respell_chaos(written, f"chaos[{index}]")

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from lighthouse.common.command_line import PROGRAM
-from torchft_plus.core.communicators.backends import BACKENDS
+from torchft_plus.core.communicators.backends import BACKENDS, needs_gpu
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.chaos import event_kinds
 from torchft_plus.core.config.front_ends import TORCHTITAN
@@ -284,6 +284,8 @@ def _is_importable(name: str) -> bool:
 
 
 def _gpus_wanted(run: RunFile) -> str:
+    if run.launch.shared_gpus and _gpu_count(run) == run.launch.shared_gpus:
+        return "launch.shared_gpus"
     groups = "launch.max_replicas" if run.launch.max_replicas else "launch.replicas"
     hosts = f"({groups} + spare_hosts)" if run.launch.restarts.spare_hosts else groups
     return f"{hosts} x ranks_per_replica x gpus_per_rank" + " + the workers' gpus" * any(
@@ -296,7 +298,7 @@ def _gpu_count(run: RunFile) -> int:
     launch = run.launch
     if any(pool.gpus for pool in launch.workers):
         return run.worker_layout.most_gpus
-    return launch.host_count * launch.ranks_per_replica * launch.gpus_per_rank
+    return launch.shared_gpus or launch.host_count * launch.ranks_per_replica * launch.gpus_per_rank
 
 
 def _check_visible_devices(run: RunFile) -> None:
@@ -307,7 +309,12 @@ def _check_visible_devices(run: RunFile) -> None:
 
 
 def _shared_gpus(run: RunFile) -> list[str]:
-    """Warn the user of flags that groups would choose the same GPUs. Without torch, only a device file shows any."""
+    """Warn if groups would use the same GPUs. Without torch, only a device file shows any."""
+    if run.launch.shared_gpus:
+        return [
+            f"launch.shared_gpus is set, so all ranks take turns on {run.launch.shared_gpus} GPU(s) and communicate"
+            " through sockets: use it only for trials"
+        ]
     has_gpus = any(map(os.path.exists, ("/dev/nvidiactl", "/dev/kfd")))
     if run.path != NO_FILE or run.launch.gpus_per_rank or run.launch.most_replicas == 1 or not has_gpus:
         return []
@@ -320,10 +327,9 @@ def _check_gpus(run: RunFile) -> None:
 
     backend = run.fault_tolerance.process_group
     present = torch.cuda.device_count()
-    row = BACKENDS[backend]
-    if row.needs_gpu and not (dist.is_backend_available(row.torch_name) and present):
+    if needs_gpu(backend) and not (dist.is_backend_available(BACKENDS[backend].torch_name) and present):
         raise ConfigError(
-            f'fault_tolerance.process_group is "{backend}", but torch {torch.__version__} finds no GPU here: write "gloo",'
+            f'fault_tolerance.process_group is "{backend}", but torch {torch.__version__} finds no GPU here: remove it,'
             " or install a build of torch for your GPUs."
         )
     if (wanted := _gpu_count(run)) > present:

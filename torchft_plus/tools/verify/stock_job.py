@@ -14,6 +14,7 @@ from pathlib import Path
 
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.config.front_ends import TORCHTITAN
+from torchft_plus.core.device import sharing
 from torchft_plus.core.launch.host import prctl
 from torchft_plus.core.launch.host.rank_environment import patching_path, rank_command
 from torchft_plus.core.launch.run_paths import for_host
@@ -59,8 +60,10 @@ def run_torchrun(run: RunFile, variables: Mapping[str, str], log: Path, limit_s:
     # torchrun itself must not be patched.
     of_ranks = patching_path(environment) | {STOCK_VARIABLE: str(launch.ranks_per_replica)}
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--no-python"]
-    command += [f"--nproc-per-node={groups * launch.ranks_per_replica}", "env"]
-    command += [*(f"{name}={value}" for name, value in of_ranks.items()), *rank_command(run)]
+    command += [f"--nproc-per-node={groups * launch.ranks_per_replica}"]
+    if launch.shared_gpus:
+        command += [sys.executable, "-m", sharing.__name__, str(launch.shared_gpus)]
+    command += ["env", *(f"{name}={value}" for name, value in of_ranks.items()), *rank_command(run)]
     with log.open("wb") as output:
         process = subprocess.Popen(
             command,

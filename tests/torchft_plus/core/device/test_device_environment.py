@@ -74,6 +74,35 @@ def test_too_few_gpus_are_refused_before_anything_starts(
         check(run, thorough=False)
 
 
+def test_ranks_that_share_gpus_are_hosts_of_their_own_and_the_run_says_so(
+    run: RunFile, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert "NCCL_HOSTID" not in _of_second_group(run, {})
+    run = RunFile.load(run.path, ["--launch.shared_gpus=3"])
+    ranks = [
+        rank_environment({CUDA: "7,5,6,4"}, run, Place(group, group, "", 1, "", Path()), rank)
+        for group in range(2)
+        for rank in range(2)
+    ]
+    assert [one[CUDA] for one in ranks] == ["7", "5", "6", "7"]
+    assert len({one["NCCL_HOSTID"] for one in ranks}) == 4
+    assert {(one["LOCAL_RANK"], one["LOCAL_WORLD_SIZE"], one["GROUP_WORLD_SIZE"]) for one in ranks} == {
+        ("0", "1", "2")
+    }
+    monkeypatch.setenv(CUDA, "7,5,6")
+    check(run, thorough=False)
+    assert "take turns on 3 GPU(s)" in capsys.readouterr().err
+    monkeypatch.setenv(CUDA, "7,5")
+    with pytest.raises(ConfigError, match=r"lower launch\.shared_gpus"):
+        check(run, thorough=False)
+
+
+@pytest.mark.parametrize("flag", ["--launch.backend=slurm", "--launch.gpus_per_rank=0"])
+def test_only_a_local_run_with_a_gpu_for_each_rank_can_share_them(run: RunFile, flag: str) -> None:
+    with pytest.raises(ConfigError, match=r"launch\.shared_gpus is for trials"):
+        RunFile.load(run.path, ["--launch.shared_gpus=1", flag])
+
+
 def test_defaults_do_not_override_the_users_variables(
     run: RunFile, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

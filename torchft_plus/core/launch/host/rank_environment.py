@@ -20,6 +20,7 @@ from torchft_plus.core.device.environment import (
     WITHOUT_RAS,
     slice_devices,
 )
+from torchft_plus.core.device.sharing import as_own_host
 from torchft_plus.core.process import fault_orders, recorder_notes, succession, version
 from torchft_plus.core.process.launch_id import launch_of
 from torchft_plus.core.process.scaling import STARTING_GROUPS_VARIABLE
@@ -99,7 +100,9 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
         # torch's store looks up its peers' names: a resolver that drops a query would stall a recovery for 5 s.
         "RES_OPTIONS": "timeout:1 attempts:2",
     }
-    if run.uses_gpus:
+    chosen = run.fault_tolerance.process_group
+    # A script may start NCCL before it has a Manager, and so before anyone knows its device. Without NCCL, these do nothing.
+    if run.uses_gpus or chosen == backends.AUTO:
         defaults |= TORCH_DEFAULTS | WITHOUT_RAS | RCCL_DEFAULTS
         if run.launch.is_local and run.launch.most_replicas > 1:
             defaults |= ON_ONE_MACHINE
@@ -115,7 +118,6 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
         STARTING_GROUPS_VARIABLE: str(run.launch.replicas) if run.launch.is_scalable else "",
     }
     is_patched = run.launch.patch_trainers or recorder_notes.VARIABLE in run.launch.env
-    chosen = run.fault_tolerance.process_group
     return {
         **defaults,
         **base,
@@ -128,8 +130,7 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
         **(patching_path({**base, **run.launch.env}) if is_patched else {}),
         **run.fault_tolerance.variables(),
         **run.fault_tolerance.batching.variables(),
-        # "gloo" is also the default, which must not keep a script on GPUs from NCCL.
-        **({backends.VARIABLE: chosen} if chosen != "gloo" else {}),
+        **({backends.VARIABLE: chosen} if chosen != backends.AUTO else {}),
     }
 
 
@@ -142,7 +143,9 @@ def patching_path(environment: Mapping[str, str]) -> dict[str, str]:
 def host_environment(base: Mapping[str, str], run: RunFile, slot: int) -> dict[str, str]:
     """Return ``common_environment``, in which only one slice of the machine's GPUs is visible."""
     environment = common_environment(base, run)
-    if gpus := run.launch.ranks_per_host * run.launch.gpus_per_rank:
+    if run.launch.shared_gpus:
+        environment |= slice_devices(environment, 0, run.launch.shared_gpus)
+    elif gpus := run.launch.ranks_per_host * run.launch.gpus_per_rank:
         environment |= slice_devices(environment, slot * gpus, gpus)
     return environment
 
@@ -157,7 +160,7 @@ def rank_environment(base: Mapping[str, str], run: RunFile, place: Place, rank: 
         rank: group rank.
     """
     incarnation = FIRST_INCARNATION if place.is_first else LATER_INCARNATION
-    return host_environment(base, run, place.slot) | {
+    environment = host_environment(base, run, place.slot) | {
         "RANK": str(rank),
         "LOCAL_RANK": str(rank % run.launch.ranks_per_host),
         "ROLE_RANK": str(rank),
@@ -170,6 +173,10 @@ def rank_environment(base: Mapping[str, str], run: RunFile, place: Place, rank: 
         **({FAULT_STEP_VARIABLE: str(place.fault_step)} if place.fault_step else {}),
         **({REHEARSAL_VARIABLE: incarnation} if run.launch.rehearse else {}),
     }
+    if run.launch.shared_gpus:
+        number = place.slot * run.launch.ranks_per_replica + rank
+        environment |= as_own_host(environment, number, run.launch.shared_gpus)
+    return environment
 
 
 def incarnation_variables(place: Place) -> dict[str, str]:
