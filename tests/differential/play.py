@@ -236,8 +236,6 @@ def _launcher(case, folder, script):
         keys["fault_tolerance.autosave"] = str(folder.parent / "autosave")
     if case.device == "cuda":
         keys["launch.gpus_per_rank"] = 1
-    if case.has(device="cuda", front_end="titan"):
-        keys["fault_tolerance.process_group"] = "rccl" if case.rocm else "nccl"
     if case.carries_state:
         keys["fault_tolerance.state_transport"] = "communicator"
     if case.audits:

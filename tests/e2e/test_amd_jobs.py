@@ -152,7 +152,7 @@ def test_a_job_on_rccl_ends_as_the_stock_job(tmp_path: Path) -> None:
         pytest.skip(str(error))
     variables["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
     interpreter = forks.Interpreter(variables=tuple(variables.items()))
-    flags = ["--fault_tolerance.process_group=rccl", "--launch.gpus_per_rank=1"]
+    flags = ["--launch.gpus_per_rank=1"]
     log = compare_with_stock(
         ON_0_5, tmp_path, flags, variables, preload=("fake_cuda.titan_imports",), interpreter=interpreter
     )

@@ -24,7 +24,7 @@ def test_groups_of_two_ranks_train_like_one_process(framework, tmp_path):
     gpu = torch.cuda.device_count() >= 4
     command = json.dumps(["python", given_manager.__file__, str(tmp_path), "2", framework, *["--gpu"] * gpu])
     (tmp_path / "run.toml").write_text(
-        f'[fault_tolerance]\nenable = true\nprocess_group = "{"nccl" if gpu else "gloo"}"\n'
+        "[fault_tolerance]\nenable = true\n"
         f"[launch]\nreplicas = 2\nranks_per_replica = 2\ngpus_per_rank = {int(gpu)}\nmax_restarts = 0\n"
         f'preload = ["torchft_plus.scripting.integrations.{framework}"]\nfolder = "{tmp_path / "run"}"\ncommand = {command}\n'
     )

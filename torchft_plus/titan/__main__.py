@@ -70,12 +70,16 @@ def _read(arguments: Sequence[str]) -> tuple[TitanConfig, tuple[int, int]]:
     for variable in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "MASTER_ADDR", "MASTER_PORT"):
         if not os.environ.get(variable):
             raise ConfigError(f"{variable} is not set: start this module with torchrun.")
-    config = complete(config, version)
+    import torch  # Imported late, so that run file errors are reported first.
+
+    has_gpu = torch.cuda.is_available()
+    config = complete(read(arguments, has_gpu=True) if has_gpu else config, version)
     if ranks := stock_group_size():  # The file describes one group, and the stock job replicates it.
         degree = (
             config.tables.get("parallelism", {}).get(_REPLICATE, 1) * int(os.environ["WORLD_SIZE"]) // ranks
         )
-        config = complete(read([*arguments, f"--parallelism.{_REPLICATE}", str(degree)]), version)
+        replicated = [*arguments, f"--parallelism.{_REPLICATE}", str(degree)]
+        config = complete(read(replicated, has_gpu=has_gpu), version)
     check_layout(config, version, int(os.environ["WORLD_SIZE"]))
     check_checkpoint_folder(config, version)
     return config, version

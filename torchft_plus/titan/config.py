@@ -16,7 +16,6 @@ from typing import Any
 
 from lighthouse.common.addresses import IN_FILE
 from lighthouse.common.security import Security
-from torchft_plus.core.communicators.backends import BACKENDS
 from torchft_plus.core.config import FaultTolerance, RunFile, apply_overrides, check_lighthouse
 from torchft_plus.core.config.options import Options
 from torchft_plus.core.config.paths import Expander
@@ -49,6 +48,8 @@ class TitanConfig:
     """The virtual group whose data this group reads, 0 to ``group_size - 1``."""
     starting_groups: int = 0
     """``launch.replicas``, or 0 without a launcher."""
+    on_gpus: bool = False
+    """Whether the ranks compute on GPUs: the run file asks for them, or this rank has found one."""
     lighthouse: str = ""
     """host:port."""
     security: Security = field(default_factory=Security)
@@ -73,6 +74,11 @@ class TitanConfig:
         return "checkpointer" if self.batch_in_tokens else "checkpoint"
 
     @property
+    def offloads(self) -> bool:
+        """Whether FSDP2 keeps the parameters and their gradients on the CPU."""
+        return bool(self.tables.get("training", {}).get("enable_cpu_offload"))
+
+    @property
     def group_size(self) -> int:
         """Number of groups that share the data."""
         return max(1, self.fault_tolerance.group_size)
@@ -84,7 +90,11 @@ class TitanConfig:
 
 
 def read(
-    arguments: Sequence[str], environment: Mapping[str, str] = os.environ, *, elsewhere: bool = False
+    arguments: Sequence[str],
+    environment: Mapping[str, str] = os.environ,
+    *,
+    elsewhere: bool = False,
+    has_gpu: bool = False,
 ) -> TitanConfig:
     """Read ``--job.config_file FILE``, ``--module M --config C`` or both, and ``[--section.key value]...``.
 
@@ -93,6 +103,7 @@ def read(
         environment: ``REPLICA_ID`` overrides the file's ``replica_id`` (the command line overrides both), and
             ``TORCHFT_LIGHTHOUSE`` overrides its ``lighthouse``. Also used to expand variables in paths.
         elsewhere: The run is only being checked here, so the files and variables that it names need not exist.
+        has_gpu: This process is a rank with a GPU, which torchtitan uses whatever the run file says.
 
     Raises:
         ConfigError: The configuration is invalid. The message names the key and the fix.
@@ -116,6 +127,7 @@ def read(
         fault_tolerance=table,
         replica_index=_index(table),
         starting_groups=run.launch.replicas if run.has_launch else 0,
+        on_gpus=has_gpu or run.uses_gpus,
         lighthouse=_bare_address(given or written),
     )
     if table.enable:
@@ -182,8 +194,7 @@ def _raise_watchdog_timeouts(config: TitanConfig) -> TitanConfig:
     """Let torch's groups wait out a paused rank by default, and on GPUs always outlast a collective between groups."""
     table = config.fault_tolerance
     comm = config.tables.get("comm", {})
-    on_gpus = table.process_group in BACKENDS and BACKENDS[table.process_group].needs_gpu
-    floor_s = watchdog_floor_s(2 * table.timeout_ms) if on_gpus else 0
+    floor_s = watchdog_floor_s(2 * table.timeout_ms) if config.on_gpus else 0
     unset = {
         key: max(default_comm_timeouts_s(table)[key], floor_s)
         for key, default in _COMM_TIMEOUTS_S.items()

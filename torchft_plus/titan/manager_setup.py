@@ -12,6 +12,8 @@ import torch
 from torchft_plus.compat.keys import OldOptions
 from torchft_plus.core.communicators.backends import backend, prepare
 from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.device.environment import has_gpu_driver
+from torchft_plus.titan.check import backend_for
 from torchft_plus.titan.config import TitanConfig
 
 if TYPE_CHECKING:
@@ -39,12 +41,25 @@ def prepare_backend(config: TitanConfig) -> None:
 
     Call before torchtitan creates its first communicator, which is when NCCL reads its variables.
     """
-    table = config.fault_tolerance
-    if table.enable:
+    if config.fault_tolerance.enable:
+        name = _backend_name(config)
         try:
-            prepare(table.process_group)
+            prepare(name)
         except (RuntimeError, ValueError) as error:
             raise ConfigError(f"fault_tolerance.process_group: {error}.") from error
+
+
+def _backend_name(config: TitanConfig) -> str:
+    """torchtitan trains on the machine's accelerator if it has one. Raises ConfigError."""
+    accelerator = torch.accelerator.current_accelerator(check_available=True)
+    name = backend_for(config, "cpu" if accelerator is None else accelerator.type)
+    # With a broken driver, or the other vendor's build of torch, a large job would otherwise start on the CPUs.
+    if config.on_gpus and accelerator is None and has_gpu_driver():
+        raise ConfigError(
+            f"launch.gpus_per_rank is set, but torch {torch.__version__} cannot use the GPUs of this host: install a build"
+            " of torch for them, or remove the key to train on CPUs."
+        )
+    return name
 
 
 def connect(config: TitanConfig) -> Manager:
@@ -59,7 +74,7 @@ def connect(config: TitanConfig) -> Manager:
 
     settings = settings_of(config)
     try:
-        chosen = backend(config.fault_tolerance.process_group)
+        chosen = backend(_backend_name(config))
     except ValueError as error:
         raise SettingsError(str(error)) from error
     manager = TitanManager(chosen, settings, config.replica_index, config.group_size)

@@ -22,7 +22,6 @@ TINY = {
     "lr_scheduler.warmup_steps": 1,
     "metrics.log_freq": 1,
     "compile.enable": "false",  # Triton's kernels need a real GPU.
-    "fault_tolerance.process_group": "nccl",
     "fault_tolerance.group_size": 2,
     "fault_tolerance.min_replica_size": 1,
     "fault_tolerance.digest_every": 1,
@@ -52,7 +51,9 @@ def run_python(command: list[str], folder: Path, rocm: bool, **variables: str) -
     assert ended.returncode == 0, ended.stdout[-5000:] + _logs(folder)[-4000:]
 
 
-def launch(config: Path, folder: Path, settings: dict[str, object], **variables: str) -> tuple[dict, str]:
+def launch(
+    config: Path, folder: Path, settings: dict[str, object], rocm: bool = False, **variables: str
+) -> tuple[dict, str]:
     """Run the launcher with a narrow model, and return the summary and the logs."""
     from torchft_plus.titan import assets
 
@@ -65,11 +66,10 @@ def launch(config: Path, folder: Path, settings: dict[str, object], **variables:
         "training.dataset_path": folder / "text",
     }
     command = [forks.LAUNCHER, "run", str(config), *(f"--{name}={value}" for name, value in settings.items())]
-    rocm = settings["fault_tolerance.process_group"] == "rccl"
     run_python(command, folder, rocm, NARROW_MODEL="1", **variables)
     logs, summary = _logs(folder), json.loads((folder / "run" / "summary.json").read_text())
     assert "VIOLATION" not in logs and "not finite" not in logs and "B/parameter" in logs
-    assert ("RCCL 2.30.4" in logs) == rocm and "share a hardware queue" not in logs
+    assert f"using {'RCCL 2.30.4' if rocm else 'NCCL'} " in logs and "share a hardware queue" not in logs
     assert summary["digests"]["compared"] and not summary["digests"]["unequal"] and not summary["lost_steps"]
     assert [one["start"] for one in spawns(folder)[:2]] == ["zygote"] * 2, "the imports have woken the driver"
     return summary, logs

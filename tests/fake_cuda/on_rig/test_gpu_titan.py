@@ -10,21 +10,20 @@ from support.event_logs import events_in
 from support.forks import ROOT
 
 pytestmark = [SHARES_IMPORTS, pytest.mark.timeout(600)]
-RCCL = {"fault_tolerance.process_group": "rccl"}
 UNTIL_HEALED = {"training.steps": 30, "fault_tolerance.min_replica_size": 2}
 """The survivor waits for the restart, however fast its steps are."""
 
 
 @pytest.mark.parametrize(
-    ("config", "settings"),
+    ("config", "rocm"),
     [
-        pytest.param("mi300", RCCL, id="mi300"),
-        pytest.param("h100", {}, id="h100", marks=pytest.mark.long),
+        pytest.param("mi300", True, id="mi300"),
+        pytest.param("h100", False, id="h100", marks=pytest.mark.long),
     ],
 )
-def test_a_shipped_gpu_run_takes_its_first_steps(config: str, settings: dict, tmp_path: Path) -> None:
+def test_a_shipped_gpu_run_takes_its_first_steps(config: str, rocm: bool, tmp_path: Path) -> None:
     """Two groups of FSDP ranks, with the file's mixed precision, fused AdamW and checkpoints."""
-    summary, logs = launch(ROOT / f"configs/llama3_8b_{config}.toml", tmp_path, TWO_RANKS | settings)
+    summary, logs = launch(ROOT / f"configs/llama3_8b_{config}.toml", tmp_path, TWO_RANKS, rocm)
     assert summary["steps"] >= 3 and not summary["failures"]
     assert all(f"fake H100 {device}" in logs for device in range(4))
 
@@ -37,8 +36,8 @@ def test_a_reference_run_survives_its_communicator_failure(name: str, tmp_path: 
     text = "".join(line for line in text.splitlines(keepends=True) if "kill =" not in line)
     # The fault is due at once, and so is injected after the first sync.
     (tmp_path / "run.toml").write_text(text.replace("every_s = 180,", "every_s = 0.1, times = 1,"))
-    settings = TWO_RANKS | RCCL | {"fault_tolerance.sync_steps": 2, "training.steps": 12}
-    summary, _ = launch(tmp_path / "run.toml", tmp_path, settings)
+    settings = TWO_RANKS | {"fault_tolerance.sync_steps": 2, "training.steps": 12}
+    summary, _ = launch(tmp_path / "run.toml", tmp_path, settings, rocm=True)
     assert summary["steps"] == 6 and not summary["failures"] and not summary["missed_faults"]
     events = events_in(tmp_path / "run/events/lighthouse.jsonl")
     quorums = [one for one in events if one["kind"] == "formed" and len(one["members"]) == 2]

@@ -53,7 +53,8 @@ def render(file, capsys):
 def test_the_file_has_the_reference_experiments_layout_and_faults(file, nodes):
     run = RunFile.load(ROOT / file)
     table = run.fault_tolerance
-    assert (run.launch.host_count, run.gpus_per_host, table.process_group) == (nodes, 8, "rccl")
+    assert (run.launch.host_count, run.gpus_per_host) == (nodes, 8)
+    assert table.process_group == ("rccl" if file == KUBERNETES else "auto")
     assert (table.windows.semi_sync_method, table.steps_per_commit, run.warnings) == ("diloco", 20, ())
     schedule = ChaosSchedule(run.chaos, 0.0)
     victims = {"fail_communicator": {}, "kill": {}}

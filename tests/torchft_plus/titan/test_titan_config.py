@@ -241,6 +241,4 @@ def test_shipped_run_files_are_valid(file: Path) -> None:
         "llama3_debug_cpu_fsdp": 2,
         "llama3_debug_cpu_diloco": 4,
     }.get(file.stem, 16)
-    assert config.fault_tolerance.process_group == {"mi300": "rccl", "h100": "nccl"}.get(
-        file.stem.removesuffix("_diloco").rsplit("_", 1)[-1], "gloo"
-    )
+    assert config.fault_tolerance.process_group == ("rccl" if "8b_mi3" in file.stem else "auto")

@@ -10,6 +10,7 @@ from torch.distributed import ReduceOp
 
 from torchft_plus.core.communicators.errors import CommunicatorError
 from torchft_plus.core.loggers import get_logger
+from torchft_plus.core.process.settings_error import SettingsError
 
 logger = get_logger("core.communicators.operation", former="communicators.operation")
 
@@ -111,8 +112,9 @@ def check_arguments(tensor: torch.Tensor, op: ReduceOp.RedOpType, backend: str, 
             f"the tensor is {tensor.dtype}, which {backend} does not reduce: cast it to another dtype"
         )
     if tensor.device.type != device_type:
-        raise ValueError(
-            f"the tensor is on {tensor.device}, but {backend} reduces {device_type} tensors: move it to that device"
+        raise SettingsError(  # It would recur after every restart.
+            f"the tensor is on {tensor.device}, but {backend} reduces {device_type} tensors: move it to that device,"
+            " or choose another backend with the Manager's pg or fault_tolerance.process_group"
         )
     if not tensor.is_contiguous():
         raise ValueError(

@@ -5,7 +5,10 @@ from __future__ import annotations
 import ctypes
 import math
 import os
+import runpy
+import sys
 from collections.abc import Mapping
+from importlib.util import find_spec
 from pathlib import Path
 
 VISIBLE = ("HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
@@ -59,6 +62,21 @@ def slice_devices(environment: Mapping[str, str], first: int, count: int) -> dic
         )
     own = ",".join(entries[first : first + count])
     return {variable: own for variable in (name, "CUDA_VISIBLE_DEVICES") if variable in environment}
+
+
+def has_gpu_driver() -> bool:
+    """Return whether this host has the device file of NVIDIA's or AMD's driver."""
+    return any(map(os.path.exists, ("/dev/nvidiactl", "/dev/kfd")))
+
+
+def torch_is_for_rocm() -> bool:
+    """Return whether the installed torch is built for AMD's GPUs, without the seconds that its import takes."""
+    if loaded := sys.modules.get("torch.version"):
+        return bool(loaded.hip)
+    spec = find_spec("torch")
+    if spec is None or spec.origin is None:
+        return False
+    return bool(runpy.run_path(str(Path(spec.origin).with_name("version.py"))).get("hip"))
 
 
 def driver_is_initialised() -> bool:

@@ -19,7 +19,6 @@ from torch.distributed.fsdp import FSDPModule
 
 from lighthouse.common import exit_status
 from lighthouse.common.messages import Head
-from torchft_plus.core.config.run_file import GLOO_BETWEEN_GPUS
 from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.core.data.streams.reader_state import to_json, to_stored
 from torchft_plus.core.internals.check import Feature, require
@@ -142,9 +141,6 @@ class Session:
         """
         self._trains = trains
         self._place = GroupPlace(dist.get_rank(), dist.get_world_size(), pipeline_degree)
-        reduces_between_gpus = device.type != "cpu" and self.virtual_group.size > 1
-        if reduces_between_gpus and self.plugin.fault_tolerance.process_group == "gloo":
-            logger.warning("%s", GLOO_BETWEEN_GPUS)
         standby.wait_before_building()
         self.relies_on_peers = standby.was_one() or (
             trains and by_leader(lambda: peers_hold_state(self.plugin), device)

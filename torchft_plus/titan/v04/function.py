@@ -213,6 +213,7 @@ def _tables(made: Any) -> Tables:
             "dataset_path": path,
             "local_batch_size": training.num_tokens_per_microbatch_per_dp_rank * micro_batches,
             "global_batch_size": training.num_tokens_per_train_step,
+            "enable_cpu_offload": TITAN.value_of(made, "training.enable_cpu_offload"),
         },
         "parallelism": {
             field.name: getattr(parallelism, field.name) for field in dataclasses.fields(parallelism)

@@ -21,9 +21,11 @@ from lighthouse.common import strict_paths
 from lighthouse.common.command_line import GOOD, PROGRAM, Parser, whole
 from lighthouse.common.text_files import decode, read_bounded
 from lighthouse.tools import Command
+from torchft_plus.core.communicators.backends import needs_gpu
 from torchft_plus.core.config import ConfigError, RunFile, read_document, toml_file
 from torchft_plus.core.config.front_ends import TORCHTITAN
 from torchft_plus.core.config.run_file import NO_FILE
+from torchft_plus.core.device.environment import torch_is_for_rocm
 from torchft_plus.core.launch.host.main import longest_shutdown_s
 from torchft_plus.core.launch.own_lighthouse.lighthouse_process import quorum_arguments
 from torchft_plus.core.launch.run_paths import for_launcher
@@ -207,7 +209,7 @@ def _kubernetes_parser() -> Parser:
     parser.add_argument(
         "--gpu-resource",
         default="",
-        help="the GPU resource (default: amd.com/gpu for rccl, otherwise nvidia.com/gpu)",
+        help="the GPU resource (default: amd.com/gpu for rccl, an image for ROCm or a ROCm torch, else nvidia.com/gpu)",
     )
     parser.add_argument(
         "--data-claim", default="", help="a ReadWriteMany claim for data and checkpoints, mounted at /data"
@@ -252,6 +254,16 @@ def _kubernetes_parser() -> Parser:
     return parser
 
 
+def _gpu_vendor(run: RunFile, image: str) -> str:
+    """Guess whose GPUs the pods need: from a named backend, or else from the image's name and this machine's torch."""
+    backend = run.fault_tolerance.process_group
+    if needs_gpu(backend):
+        return "amd" if backend.endswith("rccl") else "nvidia"
+    if re.search("(?i)nvcr|nvidia|cuda", image):
+        return "nvidia"
+    return "amd" if "rocm" in image.lower() or torch_is_for_rocm() else "nvidia"
+
+
 def _kubernetes(options: argparse.Namespace) -> int:
     run, name = _load(options, "kubernetes")
     _check_for_kubernetes(run, options)
@@ -268,7 +280,7 @@ def _kubernetes(options: argparse.Namespace) -> int:
         "queue",
         "topology",
     )
-    vendor = "amd" if run.fault_tolerance.process_group.endswith("rccl") else "nvidia"
+    vendor = _gpu_vendor(run, options.image)
     layout = run.worker_layout
     values = Values(
         name=name,

@@ -20,7 +20,7 @@ from torchft_plus.core.config.chaos import event_kinds
 from torchft_plus.core.config.front_ends import TORCHTITAN
 from torchft_plus.core.config.run_file import NO_FILE
 from torchft_plus.core.config.urls import local_path
-from torchft_plus.core.device.environment import VISIBLE, slice_devices
+from torchft_plus.core.device.environment import VISIBLE, has_gpu_driver, slice_devices
 from torchft_plus.core.launch.run_paths import for_launcher
 from torchft_plus.core.launch.updates import versions
 from torchft_plus.core.launch.updates.program import entry_point, option_without_path
@@ -315,8 +315,12 @@ def _shared_gpus(run: RunFile) -> list[str]:
             f"launch.shared_gpus is set, so all ranks take turns on {run.launch.shared_gpus} GPU(s) and communicate"
             " through sockets: use it only for trials"
         ]
-    has_gpus = any(map(os.path.exists, ("/dev/nvidiactl", "/dev/kfd")))
-    if run.path != NO_FILE or run.launch.gpus_per_rank or run.launch.most_replicas == 1 or not has_gpus:
+    if (
+        run.path != NO_FILE
+        or run.launch.gpus_per_rank
+        or run.launch.most_replicas == 1
+        or not has_gpu_driver()
+    ):
         return []
     return ["all groups see the same GPUs: add --gpus-per-rank 1 to give each its own"]
 

@@ -299,15 +299,3 @@ def test_every_key_is_documented_and_nothing_else(cls: type[Any], section: str) 
     for key, default in documented:
         if default and default not in ("timeout_ms", "launch.replicas", "min_replica_size"):
             assert load_table(cls, tomllib.loads(f"{key} = {default}"), "table") == cls(), key
-
-
-@pytest.mark.parametrize(
-    ("arguments", "warns"),
-    [
-        ("--launch.gpus_per_rank 1", True),
-        ("--launch.gpus_per_rank 1 --fault_tolerance.process_group nccl", False),
-        ("--launch.gpus_per_rank 0", False),
-    ],
-)
-def test_torchtitan_on_gpus_warns_of_gloo(tmp_path: Path, arguments: str, warns: bool) -> None:
-    assert any("host memory" in text for text in load(tmp_path, GOOD, *arguments.split()).warnings) == warns

@@ -208,7 +208,11 @@ def test_shrink_and_grow_are_opt_in() -> None:
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU")
 def test_an_unavailable_backend_gets_a_clear_error() -> None:
-    for name, sentence in (("nccl", "use gloo"), ("rccl", "ROCm build"), ("ncl", "did you mean 'nccl'")):
+    for name, sentence in (
+        ("nccl", "name no backend"),
+        ("rccl", "ROCm build"),
+        ("ncl", "did you mean 'nccl'"),
+    ):
         with pytest.raises((RuntimeError, ValueError), match=sentence):
             backend(name)
     with pytest.raises(ValueError, match="give 1 to 64"):
@@ -309,6 +313,10 @@ def test_an_automatically_chosen_interface_is_served_alongside_the_default_one(
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 8)
     before_set_device = {"LOCAL_RANK": "3", "TORCHFT_PLUS_PROCESS_GROUP": "nccl"}
     assert StateSettings.resolve(remote, None, before_set_device).why.endswith("nearest to cuda:3")
+    with_own_gpus = {"LOCAL_RANK": "3", "CUDA_VISIBLE_DEVICES": "4,5,6,7"}
+    assert StateSettings.resolve(remote, None, with_own_gpus).why.endswith("nearest to cuda:3")
+    named_gloo = with_own_gpus | {"TORCHFT_PLUS_PROCESS_GROUP": "gloo"}
+    assert StateSettings.resolve(remote, None, named_gloo).hosts == ("192.0.2.1",)
     assert StateSettings.resolve(remote, None, {"LOCAL_RANK": "3"}).hosts == ("192.0.2.1",)
     security = Security.resolve({"TORCHFT_PLUS_TOKEN": "a token that is long enough".replace(" ", "-")})
     server = StateServer(StateRegistry(), second_host="127.0.0.2", security=security)

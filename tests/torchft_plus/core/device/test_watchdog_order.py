@@ -29,6 +29,13 @@ from torchft_plus.titan.config import read
             ["comm.init_timeout_seconds"],
         ),
         ('process_group = "gloo"', "train_timeout_seconds = 100", (1860, 100), []),
+        ("", "train_timeout_seconds = 100", (1860, 100), []),
+        (
+            "[launch]\nreplicas = 2\ngpus_per_rank = 1",
+            "train_timeout_seconds = 100",
+            (1860, 180),
+            ["comm.train_timeout_seconds"],
+        ),
     ],
 )
 def test_a_short_torchtitan_timeout_is_raised_with_a_warning(
@@ -41,3 +48,9 @@ def test_a_short_torchtitan_timeout_is_raised_with_a_warning(
     table = config.tables["comm"]
     assert (table.get("init_timeout_seconds"), table["train_timeout_seconds"]) == expected
     assert [one.split()[0] for one in config.warnings] == warned
+
+
+def test_a_rank_that_finds_a_gpu_raises_the_timeout_although_the_file_asks_for_none() -> None:
+    flags = ["--fault_tolerance.enable", "--fault_tolerance.group_size=2", "--comm.train_timeout_seconds=100"]
+    config = read(flags, {"TORCHFT_LIGHTHOUSE": "127.0.0.1:1"}, has_gpu=True)
+    assert config.tables["comm"]["train_timeout_seconds"] == 180

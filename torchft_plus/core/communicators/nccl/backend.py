@@ -57,6 +57,11 @@ def prepare(name: str = "nccl") -> Nccl:
         ValueError: An environment variable is invalid.
     """
     require_gpu(name)
+    return prepare_library()
+
+
+def prepare_library() -> Nccl:
+    """Like ``prepare``, but without looking for a GPU, which initializes the driver."""
     nccl = Nccl.of_torch()
     set_variables(wanted_features(nccl, os.environ))
     return nccl
@@ -65,11 +70,15 @@ def prepare(name: str = "nccl") -> Nccl:
 def require_gpu(name: str) -> None:
     """Raise RuntimeError unless torch has NCCL and a GPU for the backend ``name``."""
     if name.endswith("rccl") and not is_rocm():
-        raise RuntimeError(f"backend {name} needs a ROCm build of torch: install one, or use nccl or gloo")
+        raise RuntimeError(f"backend {name} needs a ROCm build of torch: install one, or name no backend")
     if not dist.is_nccl_available():
-        raise RuntimeError(f"backend {name} is not built into this torch: install a GPU build, or use gloo")
+        raise RuntimeError(
+            f"backend {name} is not built into this torch: install a GPU build, or name no backend"
+        )
     if not torch.cuda.is_available():
-        raise RuntimeError(f"backend {name} needs a GPU, but torch finds none on this machine: use gloo")
+        raise RuntimeError(
+            f"backend {name} needs a GPU, but torch finds none on this machine: name no backend"
+        )
 
 
 def set_variables(features: frozenset[str]) -> None:

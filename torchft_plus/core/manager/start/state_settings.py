@@ -13,8 +13,9 @@ from pathlib import Path
 import torch
 
 from lighthouse.rpc import is_loopback
-from torchft_plus.core.communicators.backends import VARIABLE
+from torchft_plus.core.communicators.backends import AUTO, VARIABLE, needs_gpu
 from torchft_plus.core.communicators.bind import numeric
+from torchft_plus.core.device.environment import VISIBLE
 from torchft_plus.core.device.interfaces import describe_network, nearest_interface, pci_address
 from torchft_plus.core.manager.settings import Settings, SettingsError
 from torchft_plus.core.process.memory import available_bytes
@@ -47,7 +48,7 @@ class StateSettings:
         """Resolve the settings for this host. Raise SettingsError if one is invalid."""
         try:
             local_rank = int(environment.get("LOCAL_RANK", settings.group_rank))
-            if gpu is None and environment.get(VARIABLE):
+            if gpu is None and _expects_gpu(environment):
                 gpus = torch.cuda.device_count()
                 if gpus:
                     gpu = torch.device("cuda", local_rank % gpus)  # The script has not chosen its GPU yet.
@@ -98,6 +99,12 @@ def copy_room(tensors: Iterable[torch.Tensor], environment: Mapping[str, str] = 
         return available_bytes() / max(1, int(environment.get("LOCAL_WORLD_SIZE", 1)))
 
     return min((room_bytes(device) / size for device, size in sizes_bytes.items() if size), default=1.0)
+
+
+def _expects_gpu(environment: Mapping[str, str]) -> bool:
+    """Return whether this rank was given a backend for GPUs, or GPUs of its own."""
+    name = environment.get(VARIABLE) or AUTO
+    return needs_gpu(name) or (name == AUTO and any(variable in environment for variable in VISIBLE))
 
 
 def _hosts(

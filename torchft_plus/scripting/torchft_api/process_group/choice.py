@@ -7,13 +7,15 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from torchft_plus.core.communicators.backends import BACKENDS, VARIABLE, prepare
+from torchft_plus.core.communicators.backends import AUTO, BACKENDS, VARIABLE, choose, needs_gpu, prepare
 from torchft_plus.core.communicators.base import Backend, Communicator, CommunicatorSpec, carries_state
+from torchft_plus.core.device.runtime import is_rocm
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.settings import SettingsError
@@ -25,6 +27,11 @@ logger = get_logger("scripting.torchft_api.process_group.choice", former="torchf
 
 _NATIVE = {"gloo": "torch_gloo", "nccl2": "torch_nccl"}
 """Our backend for each prefix of torch's reconfigure handles."""
+_KEY = f"fault_tolerance.process_group (or {VARIABLE})"
+
+
+class _Unavailable(SettingsError, RuntimeError):
+    """This machine, or its build of torch, lacks the named backend. Like a torchft script's error, it is a RuntimeError."""
 
 
 class ChosenGroup(StepObserver):
@@ -36,8 +43,7 @@ class ChosenGroup(StepObserver):
         current: returns the newest quorum's communicator, if it is usable.
 
     Raises:
-        SettingsError: the backend's name, or one of its variables, is invalid.
-        RuntimeError: the backend is not available in this build of torch or on this machine.
+        SettingsError: the backend's name or one of its variables is invalid, or the backend is not available here.
     """
 
     stage = Stage.SCRIPT
@@ -52,12 +58,20 @@ class ChosenGroup(StepObserver):
         self._pg = pg
         self._optimized = optimized
         self._current = current
-        self._expected = _expected_backend() if pg is None else pg.backend_name
-        self._reduced: list[torch.device] = []
+        self._name = _name_in_environment() if pg is None else pg.backend_name
+        self._setting = _KEY if pg is None else "the backend of the Manager's pg"
+        self._reductions: list[AttachedReduction] | None = []
+        """None from the first step on."""
         self._backend: Backend | None = None
         """None until the first step, unless the script's process group needs no GPU."""
-        if _needs_gpu(self._expected):
-            _checked(lambda: prepare(self._expected))  # NCCL reads its variables in init_process_group.
+        # NCCL reads its variables in init_process_group.
+        if needs_gpu(self._name):
+            try:
+                _checked(lambda: prepare(self._name))
+            except RuntimeError as error:
+                raise _Unavailable(f"{self._setting}: {error}") from error
+        elif self._name == AUTO:
+            _prepare_for_any_gpus()
         elif pg is not None:
             self._backend = _checked(pg.backend)
 
@@ -77,16 +91,23 @@ class ChosenGroup(StepObserver):
             self._backend.release()
 
     def attached(self, reduction: AttachedReduction) -> None:
-        self._reduced += {tensor.device for _, tensor in reduction.held_parameters()}
+        if self._reductions is not None:
+            self._reductions.append(reduction)
 
     def first_start(self) -> None:
+        if self._reductions is None:
+            return
+        reduced = {tensor.device for part in self._reductions for _, tensor in part.held_parameters()}
+        devices = reduced or {tensor.device for tensor in self._optimized()}
+        gpus = {device for device in devices if device.type == "cuda"}
+        name = self._backend_name(reduced, has_gpus=bool(gpus))
+        self._reductions = None
         if self._backend is not None:
             return
-        devices = self._reduced or [tensor.device for tensor in self._optimized()]
-        gpus = {device for device in devices if device.type == "cuda"}
         if self._pg is None:
-            self._pg = ProcessGroup(backend_name=self._backend_name(on_gpu=bool(gpus)))
-        if _needs_gpu(self._pg.backend_name) and len(gpus) == 1:
+            logger.info("the backend between the groups is %s", name)
+            self._pg = ProcessGroup(backend_name=name)
+        if needs_gpu(name) and len(gpus) == 1:
             torch.cuda.set_device(*gpus)
         self._backend = _checked(self._pg.backend)
 
@@ -99,16 +120,15 @@ class ChosenGroup(StepObserver):
         if self._pg is not None:
             self._pg.shutdown()
 
-    def _backend_name(self, on_gpu: bool) -> str:
-        if on_gpu:
-            return self._expected if _needs_gpu(self._expected) else "nccl"
-        if not self._reduced or not _needs_gpu(self._expected):
-            return (
-                self._expected
-            )  # Without a wrapped model, a script may pass tensors of any device to allreduce.
-        if _needs_gpu(os.environ.get(VARIABLE, "")):
-            logger.warning("process_group is %r, but the model is on the CPU: using gloo", self._expected)
-        return "gloo"
+    def _backend_name(self, reduced: set[torch.device], has_gpus: bool) -> str:
+        """Raises SettingsError if the named backend cannot reduce the tensors on the devices ``reduced``."""
+        # Without a wrapped model, a script may pass tensors of any device to allreduce.
+        if self._name != AUTO and not (reduced and self._name in BACKENDS):
+            return self._name
+        likely_type = "cuda" if has_gpus or _has_started_on_gpu() else "cpu"
+        fix = "remove it" if self._pg is None else "pass pg=None"
+        types = [device.type for device in reduced] or [likely_type]
+        return choose(self._name, types, is_rocm=is_rocm(), setting=self._setting, fix=fix)
 
 
 def _in_place_of(native: Any) -> ProcessGroup:
@@ -124,20 +144,27 @@ def _in_place_of(native: Any) -> ProcessGroup:
     return ProcessGroup(backend_name=_NATIVE[library])
 
 
-def _expected_backend() -> str:
-    """Return the run file's backend, or else the one that fits what the script has initialized so far."""
-    if name := os.environ.get(VARIABLE):
-        if name not in BACKENDS:
-            raise SettingsError(f"{VARIABLE} is {name!r}: it must be one of {', '.join(BACKENDS)}")
-        return name
-    on_gpu = torch.cuda.is_initialized()
+def _name_in_environment() -> str:
+    name = os.environ.get(VARIABLE) or AUTO
+    if name != AUTO and name not in BACKENDS:
+        raise SettingsError(f"{VARIABLE} is {name!r}: it must be one of {', '.join([AUTO, *BACKENDS])}")
+    return name
+
+
+def _has_started_on_gpu() -> bool:
     if dist.is_initialized():
-        on_gpu = torch.cuda.is_available() and dist.get_backend() != "gloo"
-    return "nccl" if on_gpu else "gloo"
+        return torch.cuda.is_available() and dist.get_backend() != "gloo"
+    return torch.cuda.is_initialized()
 
 
-def _needs_gpu(name: str) -> bool:
-    return name in BACKENDS and BACKENDS[name].needs_gpu
+def _prepare_for_any_gpus() -> None:
+    """Set NCCL's variables if the model may come to be on a GPU. If it does, the first step raises any error."""
+    # Unlike is_available, counting leaves the driver alone, so the script can still fork or choose the visible GPUs.
+    if dist.is_nccl_available() and torch.cuda.device_count():
+        from torchft_plus.core.communicators.nccl.backend import prepare_library
+
+        with suppress(OSError, RuntimeError, ValueError):
+            prepare_library()
 
 
 def _checked[T](call: Callable[[], T]) -> T:
