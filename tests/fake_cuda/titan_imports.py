@@ -1,4 +1,4 @@
-"""What a fork server preloads for TorchTitan on the fake devices, where plain imports would initialize the driver.
+"""What a fork server preloads for TorchTitan on the fake devices, where plain imports would start NVML.
 
 A rank with the variable ``NARROW_MODEL`` trains the debug model with one narrow layer.
 """
@@ -8,9 +8,12 @@ import os
 
 from support import forks
 
+from fake_cuda.control import Fake
 from torchft_plus.core.launch.host.preloading import preload
 
 preload((*forks.TITAN, "tiny_llama"))
+# A fork has no threads, so the zygotes that this server forks would not notice NVML's.
+assert not Fake()["nvml_inits"], "the imports have started NVML, so every rank on a GPU host would start cold"
 
 # isort: split
 from tiny_llama import narrow_layers, narrow_rest  # noqa: E402

@@ -14,6 +14,11 @@ from cluster import until
 from fake_cuda.build import environment
 from fake_cuda.control import PRIMUS
 
+from torchft_plus.core.config import RunFile
+from torchft_plus.core.launch.host import prctl
+from torchft_plus.core.launch.host.process import ChildProcess
+from torchft_plus.core.launch.host.programs import Program
+from torchft_plus.core.launch.host.rank_environment import host_environment
 from torchft_plus.core.launch.host.zygote_process import ZygoteProcess
 
 pytestmark = pytest.mark.timeout(600)
@@ -54,21 +59,44 @@ def test_a_zygote_whose_imports_wake_the_driver_forks_nothing(tmp_path: Path) ->
     assert told[0][1] == "unusable" and "GPU driver" in told[0][2] and zygote_owner.close()
 
 
-def test_a_zygote_counts_gpus_on_rocm_without_amdsmi(tmp_path: Path) -> None:
-    (tmp_path / "counts.py").write_text(
-        "import torch; assert torch.version.hip and torch.cuda.device_count() == 2"
-    )
-    variables, told = environment(tmp_path, rocm=True) | {"CUDA_VISIBLE_DEVICES": "0,1"}, []
-    zygote_owner = ZygoteProcess(
-        [str(tmp_path / "x.py")],
-        ["torchft_plus.preload", "counts"],
-        variables,
-        tmp_path / "log",
-        lambda *news: told.append(news),
-    )
-    until(lambda: zygote_owner.poll(time.monotonic(), may_start=True) or bool(told), 240, "it said nothing")
-    until(zygote_owner.close, 30, "it did not end")
-    assert told[0][1] == "ready", told
+COUNTS_AT_IMPORT = """
+import torch
+with_nvml = torch.cuda.is_available() and torch.cuda.device_count()
+torch.version.hip = "7.2"  # Without amdsmi, a ROCm build asks the runtime.
+with_runtime = torch.cuda.device_count()
+torch.version.hip = None
+"""
+USES_ITS_GPU = """
+import counts, torch
+print(counts.with_nvml, counts.with_runtime, torch.cuda.get_device_name(1), torch.ones(3).cuda().sum().item())
+"""
+
+
+def test_ranks_start_warm_although_the_imports_count_gpus(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each rank has its own GPUs, and the counts from the imports are those of a cold start."""
+    monkeypatch.chdir(tmp_path)
+    Path("counts.py").write_text(COUNTS_AT_IMPORT)
+    Path("train.py").write_text(USES_ITS_GPU)
+    launch = {"command": ["python", "train.py"], "preload": ["counts"], "gpus_per_rank": 2, "replicas": 2}
+    run = RunFile.from_document(tmp_path / "run.toml", {"launch": launch})
+    variables = environment(tmp_path) | {"CUDA_VISIBLE_DEVICES": "1,2,3,5,7"}
+    told = []
+    program = Program(run, variables, tmp_path / "log", lambda *news: told.append(news))
+    zygote = program.zygote
+    prctl.adopt_orphans(True)
+    try:
+        until(lambda: zygote.poll(time.monotonic(), may_start=True) or bool(told), 240, "it said nothing")
+        assert told[0][1] == "ready", told
+        for slot, gpu in ((1, 5), (0, 2)):
+            of_rank = host_environment(variables, run, slot)
+            rank = ChildProcess(program.command, of_rank, tmp_path / "rank.log", fork=zygote.fork)
+            until(rank.reap, 120, "the rank did not end")
+            assert rank.forked and "".join(rank.last_lines(1)) == f"2 2 fake H100 {gpu} 3.0"
+    finally:
+        prctl.adopt_orphans(False)
+        until(zygote.close, 30, "it did not end")
 
 
 @pytest.mark.parametrize(

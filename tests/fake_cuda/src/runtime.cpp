@@ -376,13 +376,27 @@ void fake_hold(cudaStream_t stream) {
 
 int cuDeviceGetCount(int* count) { return fake::get("driver_initialised") ? answer(count, visible().size()) : 3; }
 int cuDevicePrimaryCtxGetState(int device, unsigned*, int* active) { return answer(active, devices[device].has_context.load()); }
-int nvmlInit() { return 0; }
-int nvmlInit_v2() { return 0; }
+
+// As in driver 580, NVML loads the driver without initialising it, and starts a thread that even nvmlShutdown does not end.
+int nvmlInit() {
+  static std::atomic<pid_t> owner{0};
+  fake::add("nvml_inits");
+  if (owner.exchange(getpid()) == getpid()) return 0;
+  dlopen("libcuda.so.1", RTLD_LAZY);
+  std::thread helper([] {
+    while (true) pause();
+  });
+  pthread_setname_np(helper.native_handle(), "cuda00001c00008");
+  helper.detach();
+  return 0;
+}
+int nvmlInit_v2() { return nvmlInit(); }
 int nvmlDeviceGetCount_v2(int* count) { return answer(count, kDevices); }
 
 cudaError_t cudaGetDriverEntryPointByVersion(const char* name, void** function, unsigned, unsigned long long,
                                              cudaDriverEntryPointQueryResult* result) {
-  *function = strcmp(name, "cuDevicePrimaryCtxGetState") ? (void*)nvmlInit : (void*)cuDevicePrimaryCtxGetState;
+  int (*succeed)() = [] { return 0; };
+  *function = strcmp(name, "cuDevicePrimaryCtxGetState") ? (void*)succeed : (void*)cuDevicePrimaryCtxGetState;
   return answer(result, cudaDriverEntryPointSuccess);
 }
 

@@ -793,16 +793,16 @@ SCOPED_PATCHES = (
     ),
     Entry(
         "While modules are imported for warm starts, their use of environment variables is noted, and torch"
-        " counts GPUs without starting the driver.",
+        " counts GPUs in a child process.",
         if_wrong="Ranks start cold, or a module keeps a value that it has read before the fork.",
-        files="core/launch/host/preloading.py core/process/imported.py",
+        files="core/launch/host/gpu_counts.py core/launch/host/preloading.py core/process/imported.py",
         names=(
             Names("os", has="putenv unsetenv"),
             Names("os:_Environ", has="__getitem__"),
             Names("torch.cuda", has="_device_count_amdsmi _device_count_nvml"),
             Names("lightning.fabric.utilities.rank_zero", has="_get_rank"),
         ),
-        marks="preload() frames _initializing _C _cuda_getDeviceCount",
+        marks="counting_in_children() meta_path exec_module frames _initializing _C _cuda_getDeviceCount",
     ),
     Entry(
         "While the launcher runs on Monarch, it takes Monarch's hook for unhandled faults.",

@@ -1,12 +1,8 @@
-"""Imports the zygote's modules without initialising the GPU driver, although many of them count the GPUs.
-
-torch counts with NVML or amdsmi. If that fails, as on ROCm without the ``amdsmi`` package, it would ask the driver.
-"""
+"""Imports the zygote's modules, as far as a rank cannot tell that they were imported before its fork."""
 
 from __future__ import annotations
 
 import contextlib
-import functools
 import importlib
 import os
 import sys
@@ -14,11 +10,10 @@ from collections.abc import Callable, Generator, Sequence
 from typing import Any
 
 from torchft_plus.core.device.environment import driver_is_initialised
+from torchft_plus.core.launch.host import gpu_counts
 from torchft_plus.core.process.imported import Imports
 from torchft_plus.core.process.patching import replaced
 
-_COUNTERS = ("_device_count_amdsmi", "_device_count_nvml")
-_FAILED = 255
 _READ_RANK = ("lightning.fabric.utilities.rank_zero", "lightning_fabric.utilities.rank_zero")
 
 
@@ -61,7 +56,10 @@ def correct_rank() -> None:
 
 @contextlib.contextmanager
 def _noting_variables(read: set[str]) -> Generator[None]:
-    """Add the environment variables that the block looks up to ``read``. torch and Lightning read theirs again in a fork."""
+    """Add the environment variables that the block looks up to ``read``.
+
+    Lightning's rank is corrected in a fork, and the zygote counts as many GPUs as a rank does. So those do not count.
+    """
     kind: Any = type(os.environ)
     look_up = kind.__getitem__
 
@@ -69,7 +67,7 @@ def _noting_variables(read: set[str]) -> Generator[None]:
         frame: Any = sys._getframe(1)  # pyright: ignore[reportPrivateUsage]
         while frame.f_back and frame.f_globals.get("__name__") in ("os", "collections.abc"):
             frame = frame.f_back
-        if frame.f_globals.get("__name__") not in ("torch.cuda", *_READ_RANK):
+        if frame.f_globals.get("__name__") not in ("torch.cuda", gpu_counts.__name__, *_READ_RANK):
             read.add(os.fsdecode(name))
         return look_up(environment, name)
 
@@ -79,31 +77,6 @@ def _noting_variables(read: set[str]) -> Generator[None]:
 
 def preload(names: Sequence[str]) -> None:
     """Import the modules in order, and leave torch unchanged afterwards."""
-    for name in names:
-        # A front end's module imports torch, whose counters must be replaced before its other imports call them.
-        if name.startswith("torchft_plus.") and name.endswith(".preload"):
-            importlib.import_module("torch")
-        cuda = sys.modules.get("torch.cuda")
-        with contextlib.ExitStack() as patches:
-            for counter in _COUNTERS:
-                if original := getattr(cuda, counter, None):
-                    setattr(cuda, counter, _with_fallback(original))
-                    patches.callback(setattr, cuda, counter, original)
+    with gpu_counts.counting_in_children():
+        for name in names:
             importlib.import_module(name)
-
-
-def _with_fallback(counter: Callable[[], int]) -> Callable[[], int]:
-    return lambda: count if (count := counter()) >= 0 else _count_in_fork()
-
-
-@functools.cache
-def _count_in_fork() -> int:
-    """Return the driver's count, or a negative number if that fails."""
-    torch: Any = sys.modules["torch"]
-    if (pid := os.fork()) == 0:
-        try:
-            os._exit(min(torch._C._cuda_getDeviceCount(), _FAILED))
-        finally:
-            os._exit(_FAILED)
-    status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-    return -1 if status == _FAILED else status

@@ -8,7 +8,13 @@ from functools import partial
 from pathlib import Path
 
 from torchft_plus.core.config import RunFile
-from torchft_plus.core.launch.host.rank_environment import common_environment, preload_of, rank_command
+from torchft_plus.core.device.environment import VISIBLE
+from torchft_plus.core.launch.host.rank_environment import (
+    common_environment,
+    host_environment,
+    preload_of,
+    rank_command,
+)
 from torchft_plus.core.launch.host.warm_starts import WarmStarts
 from torchft_plus.core.launch.host.zygote import python_arguments, script_arguments
 from torchft_plus.core.launch.host.zygote_process import ZygoteProcess
@@ -32,9 +38,28 @@ class Program:
         if run.launch.patch_trainers:
             arguments = arguments or script_arguments(self.command, common.get("PATH"))
         if run.launch.zygote and arguments:
-            make = partial(ZygoteProcess, arguments, preload_of(run), common, log, on_change)
+            make = partial(
+                ZygoteProcess,
+                arguments,
+                preload_of(run),
+                common,
+                log,
+                on_change,
+                devices=_devices(environment, run),
+            )
             # A version's stored program always names its modules, even if they are the default.
             has_default = preload_of(run) == preload_of(
                 replace(run, launch=replace(run.launch, preload=None))
             )
             self.zygote = WarmStarts(make) if run.launch.patch_trainers and has_default else make()
+
+
+def _devices(environment: Mapping[str, str], run: RunFile) -> dict[str, str]:
+    """Return the variables that select the GPUs of the host's first group. Every group there has as many."""
+    if not run.launch.gpus_per_rank:
+        return {}
+    try:
+        of_group = host_environment(environment, run, 0)
+    except ValueError:
+        return {}  # The start of a group reports that the host has too few.
+    return {name: of_group[name] for name in VISIBLE if name in of_group}

@@ -23,7 +23,7 @@ _LONGEST_BACKOFF_S = 60.0
 _FORK_SAFE = {
     # Without this, pyarrow starts a thread when it is imported.
     "JE_ARROW_MALLOC_CONF": "background_thread:false",
-    # With this, torch counts GPUs without initialising the driver.
+    # With this, torch counts GPUs without initialising the driver, which is slow and would spoil a rank's own forks.
     "PYTORCH_NVML_BASED_CUDA_CHECK": "1",
 }
 
@@ -38,6 +38,7 @@ class ZygoteProcess:
         log: the file for its output.
         on_change: called with the zygote's pid, its new state ("ready", "lost" or "unusable"), and the reason.
         imports: the ``imported.Imports`` of a rank, which the zygote repeats as far as it can.
+        devices: the variables that select some rank's GPUs. The zygote has them, so that it counts as many as a rank.
     """
 
     def __init__(
@@ -48,6 +49,8 @@ class ZygoteProcess:
         log: Path,
         on_change: Callable[[int, str, str], None],
         imports: bytes | None = None,
+        *,
+        devices: Mapping[str, str] | None = None,
     ) -> None:
         self._imports = imports or zygote.NO_IMPORTS
         self._command = [
@@ -59,6 +62,7 @@ class ZygoteProcess:
             *arguments,
         ]
         self._environment = _FORK_SAFE | dict(environment)
+        self._devices = dict(devices or {})
         self._log = log
         self._on_change = on_change
         self._child: ChildProcess | None = None
@@ -108,7 +112,11 @@ class ZygoteProcess:
         """
         if not (self._ready and self._channel and self._child):
             return None
-        order = {name: value for name, value in environment.items() if self._environment.get(name) != value}
+        order = {
+            name: value
+            for name, value in environment.items()
+            if name in self._devices or self._environment.get(name) != value
+        }
         link, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with link:
             try:
@@ -135,7 +143,9 @@ class ZygoteProcess:
         self._channel.setblocking(False)
         self._channel.send(self._imports)
         with theirs:
-            self._child = ChildProcess(self._command, self._environment, self._log, stdin=theirs.fileno())
+            self._child = ChildProcess(
+                self._command, self._environment | self._devices, self._log, stdin=theirs.fileno()
+            )
         self._due_s = now_s + IMPORT_DEADLINE_S
 
     def _await_imports(self, child: ChildProcess, now_s: float) -> None:
