@@ -99,7 +99,7 @@ def chunk_sums(data: torch.Tensor, lane: int = 0) -> torch.Tensor:
     """Return an int64 sum for each chunk of a 1-D uint8 tensor. Each ``lane`` has its own table of factors."""
     words_count, tail_bytes = divmod(len(data), WORD_BYTES)
     body = data[: words_count * WORD_BYTES]
-    table = _table(data.device, lane)
+    table = factors(data.device, lane)
     if body.storage_offset() % WORD_BYTES:
         body = body.clone()  # unaligned memory cannot be viewed as int32
     sums = _chunk_sums(body.view(torch.int32), table)
@@ -161,9 +161,13 @@ def _signed(value: int) -> int:
     return value - (1 << 64) if value >> 63 else value
 
 
+def factors(device: torch.device, lane: int = 0) -> torch.Tensor:
+    """Return the table of random odd numbers, which is the same on all devices."""
+    return _table(device, lane)
+
+
 @lru_cache(maxsize=16)
 def _table(device: torch.device, lane: int = 0) -> torch.Tensor:
-    """Random odd numbers, the same on all devices."""
     steps = (torch.arange(1, TABLE_WORDS + 1, dtype=torch.int64) + lane * TABLE_WORDS) * _signed(
         _GAMMA
     ) + _SEED
