@@ -75,6 +75,7 @@ _LISTINGS = (
     Listing("weights", 15, "--size-mb 16 --rounds 1 --transfers 2 --step-ms 50", torchft=False),
     Listing("straggler", 15, "--rounds 1 --calm-steps 20"),
     Listing("rig", 20, "--kills 1", by_default=False, torchft=False),
+    Listing("gpu", 10, "--quick --parts 1b-2 download packing", by_default=False, torchft=False),
     Listing("real-size", 20, "--models 8b", by_default=False, torchft=False),
     Listing("compression", 10, "--rounds 2 --sizes 2 --width 64 --layers 1", torchft=False),
     Listing(

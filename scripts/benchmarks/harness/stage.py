@@ -6,7 +6,7 @@ import json
 import socket
 import sys
 from argparse import Namespace
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -24,6 +24,7 @@ class Stage(ExitStack):
         system: "torchft_plus", or "torchft", which runs in its own environment.
         checkout: where our code is taken from.
         python: the interpreter for our code.
+        python_path: further folders in which our code finds its packages.
     """
 
     def __init__(
@@ -33,6 +34,7 @@ class Stage(ExitStack):
         system: str = "torchft_plus",
         checkout: Path = ROOT,
         python: str = sys.executable,
+        python_path: Sequence[Path] = (),
     ) -> None:
         super().__init__()
         self.folder = Path(options.scratch) / f"{system}-{name}"
@@ -40,7 +42,9 @@ class Stage(ExitStack):
         self.events = self.folder / "events" / "lighthouse.jsonl"
         self.system, self.is_ours = system, system == "torchft_plus"
         self._python = python if self.is_ours else options.torchft_python
-        self._env = environment([checkout, ROOT / "scripts"] if self.is_ours else [ROOT / "scripts"])
+        self._env = environment(
+            [checkout, ROOT / "scripts", *python_path] if self.is_ours else [ROOT / "scripts"]
+        )
 
     def worker(
         self, name: str, module: str, on_line: Callable[[Any], None] | None = None, **env: str

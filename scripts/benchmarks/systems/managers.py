@@ -84,6 +84,7 @@ class TorchftTuning:
     timeout_s: float = 60.0
     quorum_timeout_s: float = 60.0
     heartbeat_interval_ms: int = 100
+    process_group: str = "ProcessGroupGloo"
 
 
 def torchft_system(member: Membership, tuning: TorchftTuning, **parts: Any) -> System:
@@ -91,7 +92,7 @@ def torchft_system(member: Membership, tuning: TorchftTuning, **parts: Any) -> S
     torchft = importlib.import_module("torchft")
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     manager = torchft.Manager(
-        pg=torchft.ProcessGroupGloo(timeout=timedelta(seconds=tuning.process_group_timeout_s)),
+        pg=getattr(torchft, tuning.process_group)(timeout=timedelta(seconds=tuning.process_group_timeout_s)),
         load_state_dict=lambda state: [part.load_state_dict(state[name]) for name, part in parts.items()],
         state_dict=lambda: {name: part.state_dict() for name, part in parts.items()},
         min_replica_size=member.min_replicas,
