@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 
 import pytest
 import torch
@@ -46,6 +47,34 @@ def _time_a_held_stream(_: Rank) -> None:
         time.sleep(0.05)
     end.synchronize()
     assert 50 <= start.elapsed_time(end) <= 1000 * (time.monotonic() - began)
+
+
+def _batched_calls(_: Rank) -> None:
+    fake = Fake()
+
+    def launches(call: Callable[..., object], *arguments: object) -> int:
+        fake["launches"] = 0
+        call(*arguments)
+        return fake["launches"]
+
+    alike = [torch.ones(2, 2, device="cuda") for _ in range(220)]
+    halves = [one.half() for one in alike]
+    assert launches(torch._foreach_norm, alike) == 2
+    assert launches(torch._foreach_norm, [torch.empty(321 << 16, dtype=torch.half, device="cuda")]) == 2
+    assert launches(torch._foreach_copy_, alike, halves) == 4
+    assert launches(torch.cat, alike) == 2
+    assert launches(torch.cat, [*alike, halves[0]]) == 221
+    assert launches(torch._foreach_norm, [*alike, halves[0]]) == 221
+    assert launches(torch._foreach_norm, [*alike, alike[0][:, 0]]) == 221
+    assert launches(torch._foreach_copy_, alike, [alike[0].T, *alike[1:]]) == 220
+    values = torch.randn(999, device="cuda").bfloat16()
+    expected = values * 0.3
+    torch._foreach_mul_([values], 0.3)
+    assert torch.equal(values, expected)
+
+
+def test_a_batched_call_counts_as_the_kernels_that_torch_launches() -> None:
+    run_ranks(_batched_calls, 1)
 
 
 def test_an_event_has_the_time_at_which_its_stream_passed_it() -> None:

@@ -4,6 +4,7 @@
 // missing record_stream thus gives wrong numbers, as on a real device.
 #include <ATen/CPUGeneratorImpl.h>
 #include <ATen/Context.h>
+#include <ATen/ScalarOps.h>
 #include <ATen/core/Tensor.h>
 #include <ATen/core/dispatch/Dispatcher.h>
 #include <ATen/ops/empty.h>
@@ -64,12 +65,54 @@ Tensor on_host(const Tensor& tensor) {
 }
 
 Stack compute(const c10::OperatorHandle& op, Stack arguments) {
+  // The CPU's kernel would round the factor to the tensors' dtype, which neither CUDA's nor mul_ does.
+  if (op.schema().name() == "aten::_foreach_mul_" && op.schema().overload_name() == "Scalar") {
+    for (auto& tensor : arguments[0].toTensorVector()) {
+      auto factor = c10::scalar_to_tensor(arguments[1].toScalar());
+      factor.unsafeGetTensorImpl()->set_wrapped_number(true);
+      tensor.mul_(factor);
+    }
+    return {};
+  }
   op.redispatchBoxed(c10::DispatchKeySet(DispatchKey::CPU), &arguments);
   return arguments;
 }
 
 void copy_all(const std::vector<Tensor>& targets, const std::vector<Tensor>& sources) {
   for (size_t i = 0; i < targets.size(); i++) targets[i].copy_(sources[i]);
+}
+
+// Whether a _foreach operator takes its batched kernel (can_use_fast_route in ATen's ForeachUtils.h).
+bool is_batched(const std::vector<std::vector<Tensor>>& lists, bool converts) {
+  for (auto& list : lists)
+    for (size_t i = 0; i < list.size(); i++) {
+      auto &one = list[i], &partner = lists[0][i];
+      if (one.dtype() != (converts ? list : lists[0])[0].dtype()) return false;
+      if (!one.is_non_overlapping_and_dense() || one.sizes() != partner.sizes()) return false;
+      for (int64_t dim = 0; dim < one.dim(); dim++)
+        if (one.size(dim) != 1 && one.stride(dim) != partner.stride(dim)) return false;
+    }
+  return true;
+}
+
+// The number of kernels that torch launches for a call. The limits are those of MultiTensorApply.cuh and Shape.cu.
+size_t kernels_of(const std::string& name, const Stack& given) {
+  std::vector<std::vector<Tensor>> lists;
+  for (auto& value : given)
+    if (value.isTensorList()) lists.push_back(value.toTensorVector());
+  if (lists.empty() || lists[0].empty()) return 1;
+  auto& first = lists[0];
+  if (name == "aten::cat") {
+    bool is_mixed = std::any_of(first.begin(), first.end(), [&](auto& one) { return one.dtype() != first[0].dtype(); });
+    return is_mixed ? first.size() : (first.size() + 127) / 128;
+  }
+  if (!name.starts_with("aten::_foreach")) return 1;
+  bool are_as_long = std::all_of(lists.begin(), lists.end(), [&](auto& list) { return list.size() == first.size(); });
+  if (!are_as_long || !is_batched(lists, name == "aten::_foreach_copy_")) return first.size();
+  constexpr size_t kTensors[] = {110, 64, 48, 36, 30}, kChunks = 320, kChunk = 65536;
+  size_t chunks = 0, most = kTensors[std::min<size_t>(lists.size(), 5) - 1];
+  for (auto& one : first) chunks += (one.numel() + kChunk - 1) / kChunk;
+  return std::max((first.size() + most - 1) / most, (chunks + kChunks - 1) / kChunks);
 }
 
 // One call of an operator.
@@ -96,6 +139,8 @@ class Call {
     cudaStream_t stream = c10::cuda::getCurrentCUDAStream();
     bool reads_back = op_.hasTag(at::Tag::data_dependent_output) || (op_.hasTag(at::Tag::dynamic_output_shape) && !is_gather());
     if (reads_back) C10_CUDA_CHECK(cudaStreamSynchronize(stream));
+    for (size_t kernels = kernels_of(op_.schema().name(), given_); kernels > 1; kernels--)
+      if (!fake::run_if_idle(stream, [] {})) fake::launch(stream, [] {});
     auto now = [&] {
       auto [targets, sources] = place(host_, compute(op_, host_));
       copy_all(targets, sources);
