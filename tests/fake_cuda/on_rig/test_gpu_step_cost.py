@@ -18,7 +18,7 @@ from torch import nn
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import ConstantBatch, Manager, ProcessGroupNCCL
-from torchft_plus.core.reduce.finite import read_scalars
+from torchft_plus.core.reduce.readback import read_scalars
 from torchft_plus.core.state.model.movement import CONTENT_BYTES, _fingerprints
 
 pytestmark = pytest.mark.timeout(1200)

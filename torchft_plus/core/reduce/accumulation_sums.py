@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -11,10 +11,10 @@ from torch import nn
 
 from torchft_plus.core.reduce.backward import BackwardWatch
 from torchft_plus.core.reduce.fingerprints import gradient_versions, version
-from torchft_plus.core.reduce.finite import read_scalars
 from torchft_plus.core.reduce.fsdp_sync import FsdpSync
-from torchft_plus.core.reduce.local_tensors import local_part
-from torchft_plus.core.reduce.reducer import GradientReducer
+from torchft_plus.core.reduce.local_tensors import by_kind, local_part
+from torchft_plus.core.reduce.reducer import GradientReducer, examine_ahead
+from torchft_plus.core.reduce.staging import scale_in_place
 
 _CLEARED = (
     "the gradients were cleared inside `for batch in step`, which drops the step's earlier batches: remove "
@@ -93,14 +93,13 @@ class AccumulationSums(ABC):
         """Return the buffers that all groups have in common after a step."""
         return [buffer for reducer in self._reducers for buffer in reducer.reduced_buffers()]
 
+    def queue_results(self, scalars: Sequence[torch.Tensor]) -> Callable[[], list[float]]:
+        """Queue the examination of the complete gradients. See ``examine_ahead``."""
+        return examine_ahead(self._reducers, scalars)
+
     def await_gpu(self, scalars: Sequence[torch.Tensor]) -> list[float]:
         """Wait once for the current stream, and return the values of ``scalars``, which are on its GPU."""
-        for reducer in self._reducers:
-            if (numbers := reducer._examine_ahead(scalars)) is not None:  # pyright: ignore[reportPrivateUsage]
-                return numbers
-        if not scalars:
-            torch.cuda.current_stream().synchronize()
-        return read_scalars(scalars)
+        return self.queue_results(scalars)()
 
     def accumulation_dropped(self) -> None:  # noqa: B027
         """Call when the result of an accumulation that does not count has been examined."""
@@ -171,8 +170,7 @@ class ModelSums(AccumulationSums):
     @torch.no_grad()
     def scale(self, factor: float) -> None:
         """Multiply the gradients by ``factor``."""
-        for gradient in self.gradients():
-            gradient.mul_(factor)
+        scale_in_place(by_kind(self.gradients()), factor)
 
     def clear(self) -> None:
         """Do nothing, because ``accumulation_dropped`` has left no gradient."""

@@ -15,6 +15,7 @@ from torch.distributed import ReduceOp
 from torchft_plus.core.communicators.base import Communicator
 from torchft_plus.core.device.threads import wait_for_stream
 from torchft_plus.core.reduce import fixed_point
+from torchft_plus.core.reduce.finite import Extent, Measures
 from torchft_plus.core.reduce.layout import Bucket
 from torchft_plus.core.reduce.staging import StagedBucket
 from torchft_plus.core.reduce.two_stages import TwoStages
@@ -83,9 +84,6 @@ class ExactBucket(StagedBucket):
                 fixed_point.add(self._rows_of(place), tensor.reshape(-1), factor)
                 tensor.zero_()
 
-    def note_norm(self, sample: bool, divisor: float) -> None:
-        """Do nothing, because the norm of a sum would depend on which micro-batches this replica has."""
-
     def clear(self) -> None:
         """Drop the sums and the results. An abandoned reduction may still read the sums, but nothing reads its result."""
         if not self._is_clear:
@@ -105,9 +103,11 @@ class ExactBucket(StagedBucket):
                 flags, torch.tensor([tensor is not None for tensor in tensors], device=self._device)
             )
 
-    def note_extremes(self, sample: bool) -> None:
-        """Queue a number that is finite if all addends were. A sample would depend on which micro-batches this replica has."""
-        self.extremes = (torch.where(fixed_point.not_finite(self._rows).any(), math.inf, 0.0),)
+    def measure(self, check: Extent, norm: Extent, factor: float) -> Measures:
+        """Queue a number that is finite if all addends were. A sample or a norm would depend on this replica's micro-batches."""
+        if not check:
+            return Measures()
+        return Measures(bounds=[torch.where(fixed_point.not_finite(self._rows).any(), math.inf, 0.0)])
 
     def post(self, communicator: Communicator, op: ReduceOp.RedOpType = ReduceOp.SUM) -> None:
         """Start the reduction, which is a sum."""

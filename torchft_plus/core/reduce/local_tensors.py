@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from itertools import compress
 from operator import attrgetter, eq
 from typing import Any
 
@@ -18,7 +19,18 @@ REDUCIBLE = frozenset({torch.float16, torch.bfloat16, torch.float32, torch.float
 _DENSE = {torch.strided}
 _layout_of = attrgetter("layout")
 _shape_of = attrgetter("shape")
+_kind_of = attrgetter("device", "dtype")
 local_part = local_of
+
+
+def by_kind(tensors: Sequence[torch.Tensor]) -> list[list[torch.Tensor]]:
+    """Return the tensors that are not empty, grouped by device and dtype.
+
+    torch's batched operations launch a kernel for each tensor of a mixed list.
+    """
+    filled = list(filter(torch.numel, tensors))
+    kinds = list(map(_kind_of, filled))
+    return [list(compress(filled, map(kind.__eq__, kinds))) for kind in dict.fromkeys(kinds)]
 
 
 def gradient_entry(name: str, parameter: Parameter) -> TensorSpec:
@@ -81,6 +93,10 @@ class GradientList:
     def any(self) -> bool:
         """Return whether any of the parameters has a gradient."""
         return bool([True for parameter in self._parameters if parameter.grad is not None])
+
+    def all(self) -> bool:
+        """Return whether every parameter has a gradient."""
+        return not [True for parameter in self._parameters if parameter.grad is None]
 
     def read(self, again: bool = False) -> list[torch.Tensor | None]:
         """Return the local part of each gradient, or None for a parameter that has none.

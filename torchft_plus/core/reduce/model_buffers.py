@@ -14,7 +14,7 @@ from torch.distributed import ReduceOp
 from torchft_plus.core.communicators.base import Communicator, Operation
 from torchft_plus.core.reduce.layout import BucketLayout, TensorSpec, plan
 from torchft_plus.core.reduce.local_tensors import REDUCIBLE, local_part
-from torchft_plus.core.reduce.staging import StagedBucket, unpack
+from torchft_plus.core.reduce.staging import StagedBucket, Unpacking
 
 INTEGERS = frozenset({torch.uint8, torch.int8, torch.int32, torch.int64})
 _kind_of = attrgetter("shape", "dtype", "device")
@@ -165,7 +165,7 @@ class ModelBuffers:
         bound = self._checked()
         for staged in self._buckets:
             tensors = [bound[slot.index] for slot in staged.bucket.slots]
-            unpack([(staged, tensors)], factor if staged.bucket.dtype in REDUCIBLE else 1)
+            Unpacking([(staged, tensors)]).run(factor if staged.bucket.dtype in REDUCIBLE else 1)
 
     def _checked(self) -> list[torch.Tensor | None]:
         """Return ``_tensor`` of every reduced buffer, but not detached, and without a Python call for each."""

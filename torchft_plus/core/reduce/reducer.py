@@ -6,7 +6,10 @@ A step passes through ``GradientReducer`` in this order, which is also that of t
 2. In the backward, each gradient's hook (``_on_gradient``) usually only appends to a list. Once a bucket may be full,
    ``_post_full_buckets`` counts the list, and ``_launch`` packs the bucket and starts its all-reduce.
 3. ``post`` launches the rest, and returns the operations. After a failure or a stale round, it posts everything again.
+   It also waits for the examination of the gradients, which ``examine_ahead`` may have queued.
 4. After the vote, ``write_back`` replaces ``.grad`` by the average, or ``discard`` undoes the step.
+
+A GPU idles from that wait until ``write_back``, so the work for each tensor is done before the wait.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ import threading
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from enum import Enum, auto
+from operator import attrgetter, is_
 from typing import Any, Literal, NamedTuple, TypedDict
 
 import torch
@@ -34,7 +38,7 @@ from torchft_plus.core.reduce.bucket_order import BucketOrder
 from torchft_plus.core.reduce.codec import Codec
 from torchft_plus.core.reduce.contribution import BufferRole, Contribution, GradientHandling
 from torchft_plus.core.reduce.exact import ExactBucket
-from torchft_plus.core.reduce.finite import examine, examine_and_read, extremes, norm_of
+from torchft_plus.core.reduce.finite import Examination, Extent, Measures, measure, norm_of
 from torchft_plus.core.reduce.late_changes import LateChanges
 from torchft_plus.core.reduce.launch_gate import AfterBackward, LaunchGate
 from torchft_plus.core.reduce.layout import (
@@ -46,20 +50,29 @@ from torchft_plus.core.reduce.layout import (
 )
 from torchft_plus.core.reduce.local_tensors import (
     GradientList,
+    by_kind,
     gradient_entry,
     local_part,
     may_be_averaged,
     set_gradient,
 )
 from torchft_plus.core.reduce.model_buffers import BufferPlace, FrontEndBuffers, ModelBuffers
+from torchft_plus.core.reduce.readback import Readback
 from torchft_plus.core.reduce.readiness import Readiness
 from torchft_plus.core.reduce.reduction import AttachedReduction, Posted
 from torchft_plus.core.reduce.scale import average_factor, contribution_factor
 from torchft_plus.core.reduce.sharded import GroupShards, ShardedBucket
-from torchft_plus.core.reduce.staging import CompressedBucket, StagedBucket, read_absent, scaled_copy, unpack
+from torchft_plus.core.reduce.staging import (
+    CompressedBucket,
+    StagedBucket,
+    Unpacking,
+    read_absent,
+    scale_in_place,
+)
 from torchft_plus.core.reduce.streams import streams_for
 
 logger = get_logger("core.reduce.reducer", former="reduce.reducer")
+_gradient_of = attrgetter("grad")
 
 
 class WireOptions(TypedDict):
@@ -81,6 +94,15 @@ class PostingState(Enum):
     """The next ``post`` starts again at the first bucket, even on the same communicator."""
 
 
+class _PlannedWrite(NamedTuple):
+    """What ``write_back`` has to do, as found before the vote."""
+
+    gradients: list[torch.Tensor | None]
+    """Each parameter's ``.grad`` at that time. The plan is void if one has been replaced."""
+    run: Callable[[float], None]
+    """Takes the factor."""
+
+
 @with_old_names
 class GradientReducer:
     """The ``Reduction`` of a model's gradients.
@@ -99,8 +121,8 @@ class GradientReducer:
             are skipped, as are frozen ones whose gradient dtype cannot be averaged.
         bucket_bytes: size of a bucket.
         first_bucket_bytes: size of the first bucket.
-        check_finite: check the local gradients for infinities and NaNs. True costs one pass over them, "sample" almost
-            nothing.
+        check_finite: check the local gradients for infinities and NaNs. That costs one pass over them, except for
+            "sample" on a CPU, which costs almost nothing.
         buffers: buffers that a forward changes and that are reduced with the step.
         local_buffers: buffers that a forward changes and that stay local. They are only rolled back if the step is
             refused.
@@ -154,6 +176,7 @@ class GradientReducer:
             raise ValueError("no trainable parameter was given: pass the same parameters as to the optimizer")
         # A parameter's *index* is its position in this list, which never changes.
         self._parameters = trainable + frozen
+        self._tensors = [parameter for _, parameter in self._parameters]
         entries = [gradient_entry(name, parameter) for name, parameter in self._parameters]
         # The dtype of each gradient, by index. With a codec, the buckets have another one.
         self._dtypes = [entry.dtype for entry in entries]
@@ -173,7 +196,8 @@ class GradientReducer:
         # Hooks run on autograd's threads, and ``post`` may run on the thread that retries a broken round.
         self._lock = threading.Lock()
         device = self._device_of(0)
-        if device.type == "cpu":
+        self._is_on_cpu = device.type == "cpu"
+        if self._is_on_cpu:
             keep_freed_blocks()
         self._streams = streams_for(device)
         self._gate = LaunchGate(device, after_backward, has_stages=codec is not None)
@@ -195,7 +219,7 @@ class GradientReducer:
         self._further_buffers = FrontEndBuffers()
         self._predecessor: AttachedReduction | None = None
         self._before_gradient = before_gradient
-        self._norms: Literal["all", "sample"] | None = None
+        self._norms: Extent = None
         self.module = module
         # The ids of the parameters that the module has dropped. Only ``note_replaced`` sets them.
         self._replaced: set[int] = set()
@@ -223,8 +247,12 @@ class GradientReducer:
         self._buffer_operations: tuple[Operation, ...] | None = None
         # What a launch from a hook or from ``flush`` has raised. While it is set, neither launches, and ``post`` raises it.
         self._hook_failure: Exception | None = None
-        # Whether the posted gradients are finite, and their norm. None until they have been read.
-        self._examined: tuple[bool, float] | None = None
+        self._planned: _PlannedWrite | None = None
+
+        # The measures of this step's buckets as they were last packed, by their number.
+        self._measures: dict[int, Measures] = {}
+        # The examination of the gradients. None until it is queued, and again whenever they or the weight may have changed.
+        self._examination: Examination | None = None
 
         # The hooks.
         self._current_stream = self._streams.current
@@ -254,7 +282,7 @@ class GradientReducer:
         ]
         self._late: LateChanges | None = None
         if late_changes or module is not None:
-            self._late = LateChanges([parameter for _, parameter in self._parameters], hooks)
+            self._late = LateChanges(self._tensors, hooks)
         logger.info(
             "gradients are averaged in %d buckets; their staging buffers take %d bytes on %s",
             len(self._buckets),
@@ -292,6 +320,8 @@ class GradientReducer:
     def _restart_round(self, communicator: Communicator | None) -> None:
         """Begin a round on ``communicator``, in which nothing is posted yet."""
         self._order.restart(communicator)
+        if self._communicator is not None:
+            self._examination = None  # It may be that of buckets which have become stale.
         self._communicator = communicator
         self._due = 0
         if self._late is not None:
@@ -299,15 +329,22 @@ class GradientReducer:
         self._round = PostingState.CURRENT
         self._buffer_operations = None
         self._hook_failure = None
-        self._examined = None
+        self._planned = None
 
     def _forget_gradients(self) -> None:
         """Count this step's gradients from zero again. ``.grad`` is left alone."""
         self._arrived.clear()
+        self._measures.clear()
+        self._forget_results()
         self._due = 0
         self._readiness.begin()
         if self._late is not None:
             self._late.forget()
+
+    def _forget_results(self) -> None:
+        """Forget what was derived from the complete gradients, and keep none of them alive."""
+        self._examination = None
+        self._planned = None
 
     # --- 2. the backward: hooks count the gradients, and launch full buckets ---
 
@@ -382,6 +419,7 @@ class GradientReducer:
         if not arrived:
             return
         del self._arrived[: len(arrived)]
+        self._forget_results()
         places = self._order.places
         posted = self._order.posted
         fired = self._readiness.fired(arrived)
@@ -435,6 +473,7 @@ class GradientReducer:
                 self._shards.offer(staged, communicator, self._scale_exponent)
             elif communicator.error is not None:
                 staged.refuse(communicator.error)
+                self._measures.pop(bucket, None)
             else:
                 with torch.no_grad(), self._streams.packing(self._streams.producers()):
                     divisor = 1 / contribution_factor(1.0, communicator.spec.world_size, self._scale_exponent)
@@ -448,10 +487,10 @@ class GradientReducer:
         """Pack ``factor`` times the gradients, which is the weighted gradients divided by ``divisor``."""
         staged = self._buckets[bucket]
         staged.pack(self._gradients(bucket), factor)
-        if self.check_finite:
-            staged.note_extremes(self.check_finite == "sample")
-        if self._norms and self._weight:
-            staged.note_norm(self._norms == "sample", divisor)
+        if self._examines() and self._weight and self._examination is None:
+            self._measures[bucket] = staged.measure(self._checked(), self._norms, divisor / self._weight)
+        else:
+            self._measures.pop(bucket, None)
 
     def _gradients(self, bucket: int) -> list[torch.Tensor | None]:
         """Return what to pack into each slot of ``bucket``, or an empty list if this rank contributes zeros."""
@@ -523,7 +562,7 @@ class GradientReducer:
             self._launch(len(self._order.buckets))
             operations = tuple(staged.operation for staged in self._round_buckets())
             stale = self._shards.stale
-        finite, norm = self._examine_locally()
+        finite, norm = self._examine()
         return Posted(operations, stale, finite, norm)
 
     def _post_buffers(self, communicator: Communicator) -> tuple[Operation, ...]:
@@ -566,6 +605,7 @@ class GradientReducer:
     @torch.no_grad()
     def write_back(self, total_weight: float) -> None:
         """Replace local gradients and buffers by the averages. A parameter gets a gradient if any replica had one."""
+        planned = self._take_planned_write()
         self._in_step = False
         self.share = 1.0
         self._gate.committed(self._communicator)
@@ -575,14 +615,17 @@ class GradientReducer:
             # Nothing was sent, so ``.grad`` still holds the local gradient.
             if (unit := self.contribution.unit) is None:
                 self.share = self._weight / total_weight
-            else:
-                self.scale_gradients(unit / total_weight)
+            elif unit != total_weight:
+                (planned or self.scale_gradients)(unit / total_weight)
             return
         scale = average_factor(total_weight, self._communicator.spec.world_size, self._scale_exponent)
         if self._exact:
             scale = 1 / total_weight
         self._gathered_scale = scale
-        if self._shards is None:
+        if planned is not None:
+            self._streams.produced()
+            planned(scale)
+        elif self._shards is None:
             self._write_gradients(self._order.buckets, scale)
         else:  # ``_write_gathered`` writes the sharded buckets, once the ranks have gathered them.
             self._write_gradients(sorted(self._order.activated), scale)
@@ -613,7 +656,7 @@ class GradientReducer:
                     _, parameter = listed.named[place]
                     parameter.grad = None
                     gradients[place] = None
-            # A gradient that only other replicas had needs a new tensor. ``unpack`` overwrites the existing ones.
+            # A gradient that only other replicas had needs a new tensor. ``Unpacking`` overwrites the existing ones.
             only_elsewhere = [
                 place for place, gradient in enumerate(gradients) if gradient is None and place not in absent
             ]
@@ -621,11 +664,44 @@ class GradientReducer:
                 _, parameter = listed.named[place]
                 dtype = self._dtypes[self._members[bucket][place]]
                 set_gradient(parameter, (staged.views()[place] * scale).to(dtype))
-            request_slots = len(staged.bucket.slots) - len(gradients)
-            parts.append((staged, gradients + [None] * request_slots))
+            parts.append(_with_request_slots(staged, gradients))
             if isinstance(staged, CompressedBucket):
                 staged.commit()
-        unpack(parts, scale)
+        Unpacking(parts).run(scale)
+
+    def _plan_write(self) -> None:
+        """Do the part of ``write_back`` that needs no result. That is possible unless a gradient is missing."""
+        communicator = self._communicator
+        if self._planned is not None or communicator is None or self._is_on_cpu:
+            return
+        if self._sends_nothing(communicator):
+            if self.contribution.unit in (None, self._weight):
+                return  # ``.grad`` is the mean already, unless the weights of the group's ranks differ.
+            run = functools.partial(scale_in_place, by_kind(self._local_gradients()))
+        else:
+            is_plain = self._shards is None and self._codec is None and not self._exact
+            if not (is_plain and self._order.is_complete() and all(map(self._had_all, self._order.buckets))):
+                return
+            parts = [
+                _with_request_slots(self._buckets[bucket], self._lists[bucket].read(again=True))
+                for bucket in self._order.buckets
+            ]
+            run = Unpacking(parts).run
+        self._planned = _PlannedWrite(list(map(_gradient_of, self._tensors)), run)
+
+    def _had_all(self, bucket: int) -> bool:
+        """Return whether this replica has contributed every gradient of ``bucket``, and still has them."""
+        staged = self._buckets[bucket]
+        is_sent = staged.operation.error is None and staged.packed == len(self._members[bucket])
+        return is_sent and self._lists[bucket].all()
+
+    def _take_planned_write(self) -> Callable[[float], None] | None:
+        """Return the planned write if it is still valid, and forget it."""
+        planned = self._planned
+        self._forget_results()
+        if planned is None or not all(map(is_, map(_gradient_of, self._tensors), planned.gradients)):
+            return None
+        return planned.run
 
     @torch.no_grad()
     def discard(self) -> None:
@@ -637,6 +713,7 @@ class GradientReducer:
         if self._in_step:
             self.restore_buffers()
         self._in_step = False
+        self._forget_results()
         self._invalidate_shards()
         self._drop_exact_sums()
         for _, parameter in self._parameters:
@@ -651,11 +728,12 @@ class GradientReducer:
     @torch.no_grad()
     def scale_gradients(self, factor: float) -> None:
         """Multiply the local gradients by ``factor``."""
-        present = [
-            local_part(parameter.grad) for _, parameter in self._parameters if parameter.grad is not None
-        ]
-        if factor != 1:
-            scaled_copy(list(zip(present, present, strict=True)), factor)
+        self._examination = None
+        scale_in_place(by_kind(self._local_gradients()), factor)
+
+    def _local_gradients(self) -> list[torch.Tensor]:
+        """Return the local part of each gradient that exists."""
+        return [gradient for listed in self._lists for gradient in listed.read() if gradient is not None]
 
     # --- repeating a round ---
 
@@ -663,6 +741,7 @@ class GradientReducer:
         """Make the next ``post`` post everything again, plus the optional buckets that replicas requested in this round."""
         with self._lock:
             self._round = PostingState.WITHDRAWN
+            self._forget_results()
             self._activate_requested()
             self._further_buffers.retry()
             if self._shards is not None:
@@ -673,6 +752,7 @@ class GradientReducer:
         with self._lock:
             self._weight = weight
             self._round = PostingState.WITHDRAWN
+            self._forget_results()
 
     def inputs_changed(self) -> None:
         """Mark what was posted as stale, because the script has dropped this step's gradients and computes new ones."""
@@ -684,6 +764,7 @@ class GradientReducer:
     def _check_late_changes(self) -> None:
         """At the end of a backward, mark what the hooks have posted as stale if a gradient has changed since its hook."""
         if self._late is not None and self._late.check(counts=self._weight > 0):
+            self._forget_results()
             self._outdate_round()
             self._invalidate_shards()
 
@@ -694,8 +775,8 @@ class GradientReducer:
 
     # --- finite check and norm ---
 
-    def measure_norms(self, values: Literal["all", "sample"] | None) -> None:
-        """Post the gradient's norm from now on, computed from these values. See ``norm_of``.
+    def measure_norms(self, values: Extent) -> None:
+        """Post the gradient's norm from now on, computed from these values.
 
         On a GPU it is read together with the result of ``check_finite``. Without that, the host would have to wait.
         """
@@ -704,65 +785,59 @@ class GradientReducer:
     def stop_finite_check(self) -> None:
         """Let non-finite gradients through from now on, because the script handles them."""
         self.check_finite = False
-        self._examined = None
+        self._examination = None
+
+    def _examines(self) -> bool:
+        return bool(self.check_finite or self._norms)
+
+    def _checked(self) -> Extent:
+        """Return the values that must be finite."""
+        return "all" if self.check_finite is True else self.check_finite or None
 
     def _examine(self) -> tuple[bool, float]:
-        """Return whether the posted gradients are finite, and the norm of their mean."""
-        if not (self.check_finite or self._norms) or self._weight == 0:
+        """Return whether the gradients are finite, and the norm of their mean. Reductions that follow this one ask again."""
+        readback = Readback()
+        self._queue_examination(readback)
+        readback.queue()
+        self._plan_write()
+        if self._examination is None:
             return True, 0.0
-        if self._examined is None:  # Reductions that follow this one ask again.
-            self._read_results((), marks=[])
-        assert self._examined is not None
-        return self._examined
+        finite, norm = self._examination.result()
+        # Without ``check_finite``, an overflow is for a ``GradScaler``, and is no spike.
+        is_reported = self._norms and self._weight and (self.check_finite or math.isfinite(norm))
+        return finite, norm if is_reported else 0.0
 
-    def _examine_ahead(self, scalars: Sequence[torch.Tensor]) -> list[float] | None:
-        """Wait for the current stream and read ``scalars``, together with what ``post`` would have to wait for again.
-
-        Returns:
-            Their values. None, without a wait, unless the hooks have posted all buckets on a GPU.
-        """
+    def _examine_ahead(self, readback: Readback) -> None:
+        """Do what ``post`` would do before its wait, except for launching. See ``examine_ahead``."""
         with self._lock:
-            is_packed = self._has_peers() and self._order.is_complete() and self._weight > 0
-            if not (is_packed and self.check_finite and self._device_of(0).type == "cuda"):
-                return None
+            # A CPU has nothing to wait for, and exact sums are examined only as they are packed.
+            if self._is_on_cpu or self._exact or not self._weight:
+                return
+            self._count()
+            self._check_late_changes()
             self._streams.produced()
-            return self._read_results(scalars, self._streams.producers())
+            self._queue_examination(readback)
+            self._plan_write()
 
-    def _read_results(self, scalars: Sequence[torch.Tensor], marks: list[Any]) -> list[float]:
-        """Set ``_examined`` from the posted buckets, and return the values that ``scalars`` have after ``marks``."""
-        posted = self._round_buckets()
-        found = [value for staged in posted for value in staged.extremes] if self.check_finite else []
-        norms = [norm for staged in posted for norm in staged.norms]
-        with self._streams.packing(marks):
-            finite, norm, numbers = examine_and_read(found, norms, scalars)
-        self._examined = finite, self._norm_to_report(norm / self._weight)
-        return numbers
-
-    def _examine_locally(self) -> tuple[bool, float]:
-        """Like ``_examine``, but read ``.grad``, because a lone group has posted nothing to other groups."""
-        if not (self.check_finite or self._norms):
-            return True, 0.0
-        gradients = [gradient for listed in self._lists for gradient in listed.read() if gradient is not None]
-        sample = self.check_finite == "sample"
-        norms = [norm_of(gradient, self._norms == "sample") for gradient in gradients] if self._norms else []
-        # A finite norm shows that its values are finite, which saves a second pass unless the check needs more values.
-        norm_suffices = bool(norms) and (sample or self._norms == "all") and gradients[0].is_cpu
-        finite = True
-        norm = math.inf
-        if norm_suffices:
-            finite, norm = examine([], norms)
-        if norm == math.inf:
-            found: list[torch.Tensor] = []
-            if self.check_finite:
-                found = [value for gradient in gradients for value in extremes(gradient, sample)]
-            finite, norm = examine(found, norms)
-        if not self._weight:
-            return finite, 0.0
-        return finite, self._norm_to_report(norm * self._gradient_weight() / self._weight)
-
-    def _norm_to_report(self, norm: float) -> float:
-        """Return ``norm``, or 0 for an overflow without ``check_finite``: that is for a ``GradScaler``, and is no spike."""
-        return norm if self.check_finite or math.isfinite(norm) else 0.0
+    def _queue_examination(self, readback: Readback) -> None:
+        """Set ``_examination`` if there is something to examine, unless it is set. ``readback`` will read it."""
+        if self._examination is not None or not self._examines():
+            return
+        communicator = self._communicator
+        is_alone = communicator is not None and self._sends_nothing(communicator)
+        if not (self._weight or is_alone):
+            return
+        buckets = self._order.buckets
+        if self._order.is_complete() and all(map(self._measures.__contains__, buckets)):
+            measures = Measures()
+            for bucket in buckets:
+                measures.include(self._measures[bucket])
+        else:
+            to_mean = self._gradient_weight() / self._weight if self._weight else 1.0
+            with self._streams.packing(self._streams.producers()):
+                measures = measure(self._local_gradients(), self._checked(), self._norms, to_mean)
+        checked = self._local_gradients if self.check_finite else None
+        self._examination = Examination(measures, readback, checked)
 
     # --- optional buckets, for parameters that are unfrozen later: see ``BucketOrder`` ---
 
@@ -1005,6 +1080,37 @@ def include_buffers(reducer: GradientReducer, buffers: FrontEndBuffers) -> None:
     reducer._further_buffers = buffers  # pyright: ignore[reportPrivateUsage]
 
 
+def examine_ahead(
+    reducers: Sequence[GradientReducer], scalars: Sequence[torch.Tensor] = ()
+) -> Callable[[], list[float]]:
+    """Queue the examination of a step's complete gradients, without waiting for the device.
+
+    The gradients must not change before the vote, except by a further backward.
+
+    Args:
+        reducers: all of this rank's.
+        scalars: tensors without dimensions, such as the losses, which must not change any more.
+
+    Returns:
+        A function that waits once for the work queued so far, and returns the values of ``scalars``. ``post`` then has its
+        results too, and does not wait again.
+    """
+    readback = Readback()
+    for reducer in reducers:
+        reducer._examine_ahead(readback)  # pyright: ignore[reportPrivateUsage]
+    numbers = readback.add(scalars)
+    readback.queue()
+    if readback.waits or not torch.cuda.is_initialized():
+        return numbers
+    computed = torch.cuda.current_stream().record_event()
+
+    def wait() -> list[float]:
+        computed.synchronize()
+        return numbers()
+
+    return wait
+
+
 class Sharding(NamedTuple):
     """How the ranks of a group make a reducer sum among them first. These are not among the reducer's public members."""
 
@@ -1032,6 +1138,13 @@ def _check_options(
         )
     if error_feedback and codec is None:
         raise ValueError("error_feedback is set without a codec: pass a codec, or leave error_feedback out")
+
+
+def _with_request_slots(
+    staged: StagedBucket, gradients: list[torch.Tensor | None]
+) -> tuple[StagedBucket, list[torch.Tensor | None]]:
+    """Return a part of an ``Unpacking``. The slots that request optional buckets have no gradient."""
+    return staged, gradients + [None] * (len(staged.bucket.slots) - len(gradients))
 
 
 def _alone(communicator: Communicator) -> bool:

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from operator import attrgetter
 
 import torch
@@ -16,11 +16,13 @@ from torchft_plus.core.communicators.errors import CommunicatorError
 from torchft_plus.core.communicators.operation import ended
 from torchft_plus.core.reduce.codec import Codec
 from torchft_plus.core.reduce.compressed import CompressedReduction
-from torchft_plus.core.reduce.finite import extremes, norm_of
+from torchft_plus.core.reduce.finite import Extent, Measures, measure
 from torchft_plus.core.reduce.layout import Bucket
 
 SMALL_ELEMENTS = 8192
 """On a CPU, a second pass over a tensor of this size costs about as much as one call from Python."""
+SMALL_DEVICE_BYTES = 8 << 20
+"""The same on an accelerator, where the call launches a kernel."""
 _dtype_of = attrgetter("dtype")
 
 
@@ -41,10 +43,10 @@ class StagedBucket:
         self._views: list[torch.Tensor] = []
         self._values = self._flags = torch.empty(0)
         # Whether one more pass over the bucket is cheaper than scaling each tensor as it is copied.
-        self._scales_whole = device.type != "cpu" or bucket.flags_offset <= SMALL_ELEMENTS * len(bucket.slots)
-        self.extremes: tuple[torch.Tensor, ...] = ()
-        self.norms: list[tuple[torch.Tensor, float]] = []
-        """The results of ``norm_of`` for the weighted gradients."""
+        small = SMALL_ELEMENTS if device.type == "cpu" else SMALL_DEVICE_BYTES // bucket.dtype.itemsize
+        self._scales_whole = bucket.flags_offset <= small * len(bucket.slots)
+        self.packed = 0
+        """The number of tensors that this replica contributed."""
         self.had_all = False
         """Whether this replica contributed every tensor, so that no flag of the sum can be 0."""
         # The operation that works, or last worked, on the memory. It differs from ``operation`` after ``refuse``,
@@ -60,6 +62,7 @@ class StagedBucket:
         """
         flat = self._writable()
         views, present = self._present(tensors) if factor != 0 else ([], [])
+        self.packed = len(present)
         self.had_all = len(present) == len(self._views)
         flags = self._flags
         if not self.had_all:
@@ -67,7 +70,7 @@ class StagedBucket:
         if not present:
             flags.zero_()
             return
-        if absent == 0 and self._copies_at_once(present, factor):
+        if absent == 0 and (factor == 1 or self._scales_at_once(present)):
             torch._foreach_copy_(views, present)
             if factor != 1:
                 self._values.mul_(factor)
@@ -77,14 +80,9 @@ class StagedBucket:
         if not self.had_all and len(flags):
             torch._foreach_zero_([flags[place] for place, tensor in enumerate(tensors) if tensor is None])
 
-    def note_extremes(self, sample: bool) -> None:
-        """Queue the computation of the minimum and maximum packed value, into ``extremes``."""
-        self.extremes = extremes(self._values, sample)
-
-    def note_norm(self, sample: bool, divisor: float) -> None:
-        """Queue the computation of ``norms``. The packed values are the weighted gradients divided by ``divisor``."""
-        norm, factor = norm_of(self._values, sample)
-        self.norms = [(norm, factor * divisor)]
+    def measure(self, check: Extent, norm: Extent, factor: float) -> Measures:
+        """Queue the examination of the packed values. See ``finite.measure``."""
+        return measure([self._values], check, norm, factor)
 
     def post(self, communicator: Communicator, op: ReduceOp.RedOpType = ReduceOp.SUM) -> None:
         """Start the reduction."""
@@ -110,9 +108,9 @@ class StagedBucket:
         views = [view for view, source in zip(self._views, tensors, strict=True) if source is not None]
         return views, present
 
-    def _copies_at_once(self, tensors: list[torch.Tensor], factor: float) -> bool:
+    def _scales_at_once(self, tensors: list[torch.Tensor]) -> bool:
         """Return whether to copy with one call and scale the whole bucket. Between dtypes, that could round twice."""
-        return factor == 1 or (self._scales_whole and set(map(_dtype_of, tensors)) == {self.bucket.dtype})
+        return self._scales_whole and set(map(_dtype_of, tensors)) == {self.bucket.dtype}
 
     def _memory(self) -> torch.Tensor:
         assert self._flat is not None, "pack() comes first"
@@ -226,43 +224,60 @@ def read_absent(buckets: Sequence[StagedBucket]) -> list[set[int]]:
     return absent
 
 
-def unpack(parts: Sequence[tuple[StagedBucket, list[torch.Tensor | None]]], factor: float) -> None:
-    """Set the tensors of each bucket to ``factor`` times their reduced values. The staging is undefined afterwards.
+class Unpacking:
+    """The copies that set the tensors of each bucket to their reduced values, planned while the reduction still runs.
 
-    On a GPU this takes two kernel launches for each dtype, and one for each bucket of half precision.
+    On a GPU, the buckets of small tensors share two batched calls for each dtype.
+    The tensors of the other buckets are large, and take one kernel and one pass each.
     """
-    batches: dict[torch.dtype, tuple[list[torch.Tensor], list[torch.Tensor]]] = {}
-    unscaled: dict[torch.dtype, list[torch.Tensor]] = {}
-    pairs: list[tuple[torch.Tensor, torch.Tensor]] = []
-    for staged, tensors in parts:
-        views, present = staged._present(tensors)
-        if present and staged._copies_at_once(present, factor):
-            if factor != 1 and staged.bucket.dtype in (torch.float32, torch.float64):
-                unscaled.setdefault(staged.bucket.dtype, []).append(staged._values)
-            elif factor != 1:  # On a CPU, _foreach_mul_ would round the factor to half precision.
-                staged._values.mul_(factor)
-            targets, sources = batches.setdefault(staged.bucket.dtype, ([], []))
-            targets += present
-            sources += views
+
+    def __init__(self, parts: Sequence[tuple[StagedBucket, list[torch.Tensor | None]]]) -> None:
+        self._whole: dict[torch.dtype, list[torch.Tensor]] = {}
+        """The values of the buckets that are scaled in place, and then copied."""
+        self._batches: dict[tuple[torch.dtype, bool], tuple[list[torch.Tensor], list[torch.Tensor]]] = {}
+        """The targets and sources of those copies. One target with other strides would cost a kernel for each in its batch."""
+        self._pairs: list[tuple[torch.Tensor, torch.Tensor]] = []
+        for staged, tensors in parts:
+            views, present = staged._present(tensors)
+            if present and staged._scales_at_once(present):
+                dtype = staged.bucket.dtype
+                self._whole.setdefault(dtype, []).append(staged._values)
+                is_contiguous = all(map(torch.Tensor.is_contiguous, present))
+                targets, sources = self._batches.setdefault((dtype, is_contiguous), ([], []))
+                targets += present
+                sources += views
+            else:
+                self._pairs += zip(present, views, strict=True)
+
+    def run(self, factor: float) -> None:
+        """Set the tensors to ``factor`` times their reduced values. The staging is undefined afterwards."""
+        # The long kernels come first, so that the device is busy while the host launches the others.
+        scaled_copy(self._pairs, factor)
+        scale_in_place(self._whole.values(), factor)
+        for targets, sources in self._batches.values():
+            torch._foreach_copy_(targets, sources)
+
+
+def scale_in_place(kinds: Iterable[list[torch.Tensor]], factor: float) -> None:
+    """Multiply tensors by ``factor``. Each list of ``kinds`` has tensors of one dtype."""
+    if factor == 1:
+        return
+    for alike in kinds:
+        if alike[0].is_cpu and alike[0].itemsize < 4:
+            for tensor in alike:  # On a CPU, _foreach_mul_ would round the factor to half precision.
+                tensor.mul_(factor)
         else:
-            pairs += zip(present, views, strict=True)
-    for values in unscaled.values():
-        torch._foreach_mul_(values, factor)
-    for targets, sources in batches.values():
-        torch._foreach_copy_(targets, sources)
-    scaled_copy(pairs, factor)
+            torch._foreach_mul_(alike, factor)
 
 
 def scaled_copy(pairs: Sequence[tuple[torch.Tensor, torch.Tensor]], factor: float) -> None:
     """Set the target of each (target, source) pair to ``factor`` times its source, rounded once, in the wider dtype.
 
-    This takes two kernel launches in total on a GPU, and one pass per tensor on a CPU.
+    Unless a target is wider than its source, this takes one pass over it.
     """
     batched: list[tuple[torch.Tensor, torch.Tensor]] = []
     for target, source in pairs:
-        widens = target.itemsize > source.itemsize
-        narrows = target.itemsize < source.itemsize
-        if factor == 1 or widens or not (target.is_cpu or narrows):
+        if factor == 1 or target.itemsize > source.itemsize:
             batched.append((target, source))
         else:
             torch.mul(source, factor, out=target)

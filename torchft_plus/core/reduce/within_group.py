@@ -22,7 +22,6 @@ from torchft_plus.core.communicators.gloo import GlooBackend
 from torchft_plus.core.communicators.stopwatch import Stopwatch
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.reduce.layout import Bucket, TensorSpec, plan
-from torchft_plus.core.reduce.staging import scaled_copy
 
 logger = get_logger("core.reduce.within_group", former="reduce.within_group")
 
@@ -113,10 +112,10 @@ class WithinGroup:
             floating = bucket.dtype.is_floating_point
             flat = torch.zeros(padded, dtype=bucket.dtype if floating else torch.int64, device=own[0].device)
             views: list[torch.Tensor] = cast(Any, torch._C)._nn.unflatten_dense_tensors(flat, own)  # pyright: ignore[reportPrivateUsage]
-            if share == 1 or not floating:
+            if share or not floating:
                 torch._foreach_copy_(views, own)  # pyright: ignore[reportPrivateUsage]
-            elif share:
-                scaled_copy(list(zip(views, own, strict=True)), share)
+            if floating and share not in (0, 1):
+                flat.mul_(share)
             if floating:
                 self._mean(flat)
             else:

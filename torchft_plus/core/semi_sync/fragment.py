@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from typing import cast
@@ -10,7 +9,7 @@ from typing import cast
 import torch
 from torch.nn import Parameter
 
-from torchft_plus.core.reduce.finite import examine, extremes, norm_of
+from torchft_plus.core.reduce.finite import examine
 from torchft_plus.core.reduce.local_tensors import local_part, set_gradient
 
 Named = Sequence[tuple[str, Parameter]]
@@ -65,16 +64,11 @@ class Fragment:
             Whether all of it is finite, and its norm.
         """
         differences: list[torch.Tensor] = []
-        norms: list[tuple[torch.Tensor, float]] = []
         for shared, local in zip(self.shared, self.local, strict=True):
             difference = local_part(shared.detach()) - local_part(local.detach())
             differences.append(difference)
-            norms.append(norm_of(difference, sample=False))
             set_gradient(shared, difference)
-        _, norm = examine([], norms)
-        if math.isfinite(norm):  # Then so are all values.
-            return True, norm
-        return examine([bound for tensor in differences for bound in extremes(tensor, sample=False)], norms)
+        return examine(differences)
 
     def clear_pseudo_gradient(self) -> None:
         """Free the pseudo-gradient."""

@@ -13,7 +13,7 @@ from torch import nn
 import torchft_plus as ft
 from lighthouse.common import exit_status
 from lighthouse.server.threaded import LighthouseServer
-from torchft_plus.core.reduce.finite import examine, norm_of
+from torchft_plus.core.reduce.finite import norm_of
 
 GROUPS, STEPS, BAD = 3, 15, 12
 ROWS = torch.randn(STEPS, GROUPS, 16, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
@@ -183,4 +183,5 @@ def test_skip_is_refused_where_no_gradient_can_be_left_out(run, wraps, named):
 @pytest.mark.parametrize("sample", [False, True])
 def test_the_norm_of_a_large_tensor(dtype, sample):
     values = torch.full((90_000,), 2048.0, dtype=dtype)
-    assert examine([], [norm_of(values, sample)]) == (True, pytest.approx(300 * 2048, rel=0.01))
+    norm, factor = norm_of(values, sample)
+    assert float(norm) * factor == pytest.approx(300 * 2048, rel=0.01)
