@@ -182,6 +182,13 @@ class StateSource(ABC):
         """Return the tensor that ``capture`` would list under ``name``, without a full capture, or None if unknown."""
         return None
 
+    def held(self) -> list[Any] | None:
+        """Return the objects from which ``capture`` makes its entries and its tree, or None if that needs a capture.
+
+        It is many times faster. While it returns the same tensors, a capture would give them the same names.
+        """
+        return None
+
 
 class ModuleSource(StateSource):
     """Parameters and persistent buffers of a module."""
@@ -295,6 +302,10 @@ class ModuleSource(StateSource):
         held, attribute, parameter = self._parameters[key]
         return parameter if held is None else _or_registered(held.get(attribute), parameter)
 
+    def held(self) -> list[Any] | None:
+        self._find_buffers()
+        return [tensor for _, tensor in (*self.parameters(), *self._present_buffers())]
+
     def _present_buffers(self) -> list[tuple[str, torch.Tensor]]:
         found = [(name, owned.get(key)) for name, (owned, key) in self.buffers.items()]
         return [(name, buffer) for name, buffer in found if buffer is not None]
@@ -369,6 +380,14 @@ class OptimizerSource(StateSource):
         state = self.optimizer.state.get(parameter)
         found = state.get(keys[0]) if isinstance(state, dict) else None  # pyright: ignore
         return found if isinstance(found, torch.Tensor) else None
+
+    def held(self) -> list[Any] | None:
+        if len(self._optimizers()) > 1 or self._has_custom_state_dict():
+            return None
+        states = list(cast("dict[Any, Any]", getattr(self.optimizer, "state", {})).values())
+        if not set(map(type, states)) <= {dict}:
+            return None
+        return [value for state in states for value in state.values()]
 
     # --- capturing ---
 
