@@ -34,8 +34,8 @@ def python_path() -> list[Path]:
 
 
 def offline_environment(path: list[Path]) -> dict[str, str]:
-    """Return the environment of a job that stays on this machine."""
-    return environment(path, NCCL_SOCKET_IFNAME="lo", HF_HUB_OFFLINE="1")
+    """Return the environment of a job that stays on this machine, and compiles no module twice."""
+    return environment(path, NCCL_SOCKET_IFNAME="lo", HF_HUB_OFFLINE="1", PYTHONDONTWRITEBYTECODE="")
 
 
 def free_port() -> int:

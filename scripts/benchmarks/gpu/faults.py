@@ -56,9 +56,10 @@ def torchft_recovery(bed: Bed) -> Result:
         def start(group: int) -> Worker:
             name = f"recovery-torchft-{group}"
             keys = sized(_PAIR, bed).keys(bed.folder / name, bed.assets) | bed.torchft_keys(group, 2)
-            keys["training.global_batch_size"] = 2
-            worker = bed.worker(stack, name, ["titan_worker", TORCHFT], bed.only_rank(group) | lighthouse)
-            worker.send(file=str(write_run_file(bed.folder / name, keys)))
+            keys["training.global_batch_size"] = -1  # One micro-batch in each group, as in ours.
+            words = ["titan_worker", TORCHFT, str(write_run_file(bed.folder / name, keys))]
+            worker = bed.worker(stack, name, words, bed.only_rank(group) | lighthouse)
+            worker.send()
             return worker
 
         def await_answers(worker: Worker, count: int) -> None:

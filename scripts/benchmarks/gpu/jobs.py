@@ -30,7 +30,7 @@ class Job:
     ranks: int = 1
     """Of each group, which shards its model among them."""
     micro_batches: int = 1
-    dtype: str = "float32"
+    dtype: str = "bfloat16"
     is_compiled: bool = False
     more: Keys = field(default_factory=dict)
 

@@ -1,4 +1,4 @@
-"""GPT-2 in a plain loop, Trainer or Lightning. The arguments are the system and the framework."""
+"""GPT-2 in a plain loop, Trainer or Lightning. The arguments are the system, the framework, a size and a folder."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from benchmarks.systems.managers import Membership, TorchftTuning, torchft_syste
 
 _BATCH = 8
 _STEPS = 100_000
+_SIZES = {"full": {}, "quick": {"n_layer": 1, "n_embd": 16, "n_head": 2, "n_positions": 16, "vocab_size": 64}}
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,21 +137,21 @@ RUNS = {"loop": run_loop, "trainer": run_trainer, "lightning": run_lightning}
 _IMPORTS = {"loop": "torch", "trainer": "transformers.trainer", "lightning": "lightning"}
 
 
-def main(system: str, framework: str) -> None:
-    """Import, set up as the first command says, and then run blocks until the channel closes."""
+def main(system: str, framework: str, size: str, folder: str) -> None:
+    """Import, set up at the first command, and then run blocks until the channel closes."""
     channel = Channel()
     importlib.import_module(_IMPORTS[framework])
     make_model = transformers.GPT2LMHeadModel
     channel.send(is_imported=True)
-    options = channel.receive()
+    channel.receive()
     torch.manual_seed(0)
-    config = transformers.GPT2Config(**options["sizes"], bos_token_id=0, eos_token_id=0, use_cache=False)
+    config = transformers.GPT2Config(**_SIZES[size], bos_token_id=0, eos_token_id=0, use_cache=False)
     model = make_model(config).train()
     rows = torch.randint(config.vocab_size, (4096, config.n_positions))
     data = [{"input_ids": row, "labels": row} for row in rows]
     device = "cuda" if torch.cuda.is_available() else "cpu"
     turns = blocks(channel, model)
-    RUNS[framework](Training(system, model, data, device, options["folder"], lambda: next(turns)))
+    RUNS[framework](Training(system, model, data, device, folder, lambda: next(turns)))
 
 
 if __name__ == "__main__":

@@ -9,6 +9,7 @@ import gzip
 import random
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from pathlib import Path
 from statistics import fmean
 from typing import Any
 
@@ -19,13 +20,12 @@ from benchmarks.harness.children import ChildFailed, Worker
 from benchmarks.harness.report import progress
 from torchft_plus.core.device.environment import VISIBLE
 
-ONE_B = Job("1B", tokens=8192, dtype="bfloat16", is_compiled=True)
+ONE_B = Job("1B", tokens=8192, is_compiled=True)
 """A rank's share of Llama 3 8B over eight GPUs."""
 _WARM_UP_STEPS = 5
 _PROFILED_STEPS = 3
 _BLOCK_MS = 1200
 _ANSWER_S = 150
-_TINY_GPT = {"n_layer": 1, "n_embd": 16, "n_head": 2, "n_positions": 16, "vocab_size": 64}
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,9 +78,7 @@ class Contest(ExitStack):
         """Return each system's times. Raises ChildFailed."""
         if self._failure is not None:
             raise self._failure
-        for system, worker in self._workers.items():
-            worker.send(**self._set_up(system))
-        sizes = self._answers(list(self._workers))[STOCK]
+        sizes = self._ask(list(self._workers))[STOCK]
         self._ask(list(self._workers), steps=_WARM_UP_STEPS, is_cold=True)
         step_ms = self._ask([STOCK], steps=1)[STOCK]["step_ms"]
         steps = 2 if self._bed.options.quick else max(2, round(_BLOCK_MS / step_ms))
@@ -102,14 +100,16 @@ class Contest(ExitStack):
         elif self._job is None:  # With a rank's variables, the frameworks would add DDP to the stock job.
             variables = {key: value for key, value in variables.items() if key in VISIBLE}
         variables["TORCHINDUCTOR_COMPILE_THREADS"] = "4"  # Three jobs compile at once.
-        words = ["titan_worker", system] if self._job else ["script_worker", system, self._name]
+        folder = self._bed.folder / name
+        if self._job is None:
+            size = "quick" if self._bed.options.quick else "full"
+            words = ["script_worker", system, self._name, size, str(folder)]
+        else:
+            words = ["titan_worker", system, str(write_run_file(folder, self._keys(system, folder)))]
         return self._bed.worker(self, name, words, variables)
 
-    def _set_up(self, system: str) -> dict[str, Any]:
+    def _keys(self, system: str, folder: Path) -> dict[str, Any]:
         bed = self._bed
-        folder = bed.folder / f"{self._name}-{system}"
-        if self._job is None:
-            return {"folder": str(folder), "sizes": _TINY_GPT if bed.options.quick else {}}
         keys = self._job.keys(folder, bed.assets)
         if bed.options.quick:
             keys["model.flavor"] = "tiny"
@@ -121,7 +121,7 @@ class Contest(ExitStack):
             keys["fault_tolerance.group_size"] = 1
         if system == TORCHFT:
             keys |= bed.torchft_keys(0, 1)
-        return {"file": str(write_run_file(folder, keys))}
+        return keys
 
     def _alternate(self, steps: int) -> dict[str, list[float]]:
         blocks: dict[str, list[float]] = {system: [] for system in self._workers}

@@ -1,4 +1,4 @@
-"""One rank of TorchTitan, under the system that its argument names. The first command has the run file."""
+"""One rank of TorchTitan, with the arguments system and run file. It imports, and begins at the first command."""
 
 from __future__ import annotations
 
@@ -54,9 +54,11 @@ def _pause_between_steps(channel: Channel) -> None:
 
 if __name__ == "__main__":
     _channel = Channel()
-    _train = _entry_point(sys.argv[1])
+    _system, _file = sys.argv[1:]
+    sys.argv[1:] = ["--job.config_file", _file]  # torchtitan 0.2 reads these when it is imported.
+    _train = _entry_point(_system)
     importlib.import_module("benchmarks.gpu.sizes")
     _pause_between_steps(_channel)
     _channel.send(is_imported=True)
-    sys.argv[1:] = ["--job.config_file", _channel.receive()["file"]]
+    _channel.receive()
     sys.exit(_train())
