@@ -23,6 +23,11 @@ from torchft_plus.core.state.model.movement import CONTENT_BYTES, _fingerprints
 
 pytestmark = pytest.mark.timeout(1200)
 
+MOST_FURTHER_LAUNCHES = 45
+"""In a step of three micro-batches, over the stock job's."""
+MOST_IDLE_CALLS = 320
+"""Calls of our functions on the training thread, from the step's wait to its next kernel."""
+
 
 def _constant_steps(rank: Rank, lighthouse: str) -> None:
     torch.cuda.set_device(rank.rank)
@@ -90,6 +95,26 @@ def test_a_close_check_finds_each_changed_tensor_with_few_launches() -> None:
     run_ranks(_close_check, 1)
 
 
+@SHARES_IMPORTS
+def test_the_device_waits_for_torchtitans_step_only_during_the_vote(tmp_path: Path) -> None:
+    run_python([str(Path(__file__).with_name("gpu_lone_titan.py")), str(tmp_path)], tmp_path, rocm=False)
+    rows = json.loads((tmp_path / "counts.json").read_text())
+    print(*rows.items(), sep="\n")
+    stock_few, stock_many = rows["stock 1"], rows["stock 4"]
+    assert stock_many["tensors"] > 3 * stock_few["tensors"] - 3
+    # With an elastic batch, torchtitan computes all micro-batches in one call.
+    for mode, reads in (("constant", [1, 2, 3]), ("elastic", [3, 3, 3])):
+        few, many = rows[f"{mode} 1"], rows[f"{mode} 4"]
+        for ours, stock in ((few, stock_few), (many, stock_many)):
+            assert ours["weights"] == stock["weights"]
+            assert ours["host_syncs"] == 1 and ours["bytes_from_pageable"] == 0
+            assert ours["reads_after_forwards"] == reads
+            assert ours["launches"] <= stock["launches"] + MOST_FURTHER_LAUNCHES
+            assert ours["idle_calls"] <= MOST_IDLE_CALLS
+        assert many["launches"] - stock_many["launches"] <= few["launches"] - stock_few["launches"] + 2
+        assert many["idle_calls"] <= few["idle_calls"] + 5
+
+
 @pytest.mark.long
 @SHARES_IMPORTS
 def test_the_shipped_amd_job_costs_little_more_than_stock_hsdp(tmp_path: Path) -> None:
@@ -153,7 +178,7 @@ def test_the_shipped_amd_job_costs_little_more_than_stock_hsdp(tmp_path: Path) -
     assert len(ours) == 4 and not (tmp_path / "misordered").exists()
     ordinary = 6  # The steps before it have a deep check, or time the first digest.
     for steps in ours:
-        assert steps[ordinary]["host_syncs"] <= stock[ordinary]["host_syncs"] + 2
+        assert steps[ordinary]["host_syncs"] == 1
         assert steps[ordinary]["syncs_after_backward"] == 1
         assert steps[ordinary]["integer_reductions"] == stock[ordinary]["integer_reductions"] + 1
         assert sum(step["launches"] for step in steps[3:]) <= 1.1 * sum(

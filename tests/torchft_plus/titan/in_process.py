@@ -151,6 +151,10 @@ class Group:
             digest(averages),
         )
 
+    def stop_recording(self):
+        self.trainer.train_step = self._train_step
+        self.engine._non_pp_forward_backward_microbatch = self._backward
+
     def curve(self, name):
         return [row.get(name) for row in self.logged]
 
@@ -237,7 +241,7 @@ def _adapter():
 class Job:
     """Builds groups in the working directory, and undoes what torchtitan does to its process."""
 
-    def __init__(self, monkeypatch):
+    def __init__(self, monkeypatch, backend="gloo"):
         self._version = versions.check_installed()
         self._adapter = _adapter()
         self._stack = contextlib.ExitStack()
@@ -261,7 +265,7 @@ class Job:
             self._stack.callback(signal.signal, number, signal.getsignal(number))
         self._stack.callback(sources.forget)
         self._stack.enter_context(torch.random.fork_rng())
-        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+        dist.init_process_group(backend, store=dist.HashStore(), rank=0, world_size=1)
         self._stack.callback(lambda: dist.is_initialized() and dist.destroy_process_group())
 
     def _record_logs(self, monkeypatch, kind):
@@ -276,13 +280,15 @@ class Job:
 
         monkeypatch.setattr(kind, name, log)
 
-    def arguments(self, steps, *flags, groups=1, joins=False):
+    def arguments(self, steps, *flags, groups=1, joins=False, digest_every=1):
         """Unless the group ``joins`` the last job, it begins a new one, with a new event log."""
         if not joins:
             self._jobs += 1
             for file in Path("events").glob("*"):
                 file.unlink()
-        own = f"enable=true group_size={groups} job_id=job{self._jobs} timeout_ms=60000 digest_every=1"
+        own = f"enable=true group_size={groups} job_id=job{self._jobs} timeout_ms=60000"
+        if digest_every is not None:
+            own += f" digest_every={digest_every}"
         words = ["--module", "in_process", "--config", "recipe", f"--training.steps={steps}"]
         return [*words, *(f"--fault_tolerance.{one}" for one in own.split()), *" ".join(flags).split()]
 

@@ -34,6 +34,7 @@ from torchft_plus.titan.training.semi_sync import Windows
 from torchft_plus.titan.training.smaller_batches import TokenBudget
 from torchft_plus.titan.training.split import virtual_groups_of_new_run
 from torchft_plus.titan.training.step_mode import GradientSteps
+from torchft_plus.titan.training.token_counts import TokenCounter
 
 RANKS = 4
 LAYOUT = Layout(dp_replicate=1, dp_shard=2, cp=1, tp=2, pp=1, has_loss=True, data_group=None)
@@ -67,6 +68,22 @@ def reader():
 def committed(step=5, **more):
     named = {"applied": True, "contributed": True, "contributors": 2, "scalars": {"tokens": 128.0}}
     return StepOutcome(Head(step, 1), **named | more)
+
+
+def test_tokens_that_were_counted_ahead_need_no_collective_unless_a_rank_could_not_read_them(monkeypatch):
+    others = []
+    monkeypatch.setattr(dist, "all_reduce", lambda rows, group: rows.add_(others.pop()))
+    port = Mock(layout=replace(LAYOUT, data_group=Mock()), device=torch.device("cpu"), pipeline_batches=2)
+    port.token_counts_of = lambda batch: torch.tensor([batch, 1])
+    counter = TokenCounter(port)
+    others.append(100)
+    assert counter.count([[1, 2]], ["first"]).tolist() == [[103, 102]]
+    others.append(200)
+    counter.count_ahead({"second": [3, 4], "third": [5, 6], "short": [7]})
+    assert counter.count([[5, 6], [3, 4]], ["third", "second"]).tolist() == [[211, 202], [207, 202]]
+    for place in ("short", "first", None):
+        others.append(300)
+        assert counter.count([[3, 4], [7, 8]], ["second", place]).tolist() == [[307, 302], [315, 302]]
 
 
 # --- steps -------------------------------------------------------------------------------------------------------------

@@ -11,16 +11,18 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import torch
 
 if importlib.util.find_spec("torchtitan") is None:
     pytest.skip("needs torchtitan", allow_module_level=True)
 
-from in_process import CONSTANT, STOCK, micro_batches, saving
+from in_process import CONSTANT, STOCK, micro_batches, refuse, saved_steps, saving
 from titan_runs import ROOT
 
 from torchft_plus.core.process.patching import replaced
 from torchft_plus.titan.setup_errors import SetupError
 from torchft_plus.titan.training import sources
+from torchft_plus.titan.training.context import Context
 
 pytestmark = [pytest.mark.titan, pytest.mark.torchtitan("0.4", "0.5")]
 
@@ -205,6 +207,87 @@ def test_the_next_steps_batches_are_read_while_this_one_computes(job, monkeypatc
     group = job.train(1, mode, micro_batches(6), faults={1: await_two_steps})
     assert not group.faults
     assert group.trainer.config.dataloader.num_prefetch_microbatches == 2, "the user's config is unchanged"
+
+
+@pytest.fixture
+def on_a_gpu(monkeypatch):
+    """Returns a function after which the steps read ahead, as they do on a GPU."""
+    stock = Context.reads_ahead.fget
+
+    def reads_ahead(context):
+        with replaced(context.port, device=torch.device("cuda")):
+            return stock(context)
+
+    return lambda: monkeypatch.setattr(Context, "reads_ahead", property(reads_ahead))
+
+
+@pytest.fixture
+def collated(monkeypatch):
+    """Lists the batches that are collated. Each draws from the global generator, and those in ``bad`` raise an error."""
+    from torchtitan.components.data.collators import TextCollator
+
+    stock, found = TextCollator.__call__, SimpleNamespace(draws=[], bad=())
+
+    def collate(*given):
+        found.draws.append(torch.rand(()).item())
+        if len(found.draws) in found.bad:
+            raise KeyError("text")
+        return stock(*given)
+
+    monkeypatch.setattr(TextCollator, "__call__", collate)
+    return found
+
+
+UNTHREADED = "--dataloader.num_prefetch_microbatches=0"
+MODES = {"constant": CONSTANT, "standing in": f"{CONSTANT} --fault_tolerance.virtual_groups=2", "elastic": ""}
+
+
+@pytest.mark.parametrize("mode", MODES.values(), ids=MODES)
+def test_reading_ahead_changes_no_batch_random_number_or_metric(job, on_a_gpu, collated, mode):
+    def train():
+        collated.draws.clear()
+        read = []
+        group = job.build(3, mode, UNTHREADED, micro_batches(4), "--metrics.log_freq=1")
+        group.after_attempt = lambda: read.append(len(collated.draws))
+        group.train({2: refuse})
+        curves = [group.curve(name) for name in ("loss", "computed", "n_tokens_seen")]
+        return read, (group.batches, group.state, curves, sorted(collated.draws))
+
+    read_late, late = train()
+    on_a_gpu()
+    read_early, early = train()
+    assert early == late
+    assert (read_late, read_early) == ([4, 8, 8, 12], [8, 12, 12, 12])
+
+
+@pytest.mark.parametrize("mode", [CONSTANT, ""], ids=["constant", "elastic"])
+def test_a_batch_that_cannot_be_read_ahead_fails_the_step_that_needs_it(job, on_a_gpu, collated, mode):
+    flags = (UNTHREADED, micro_batches(2))
+    stock = job.train(4, STOCK, *flags)
+    on_a_gpu()
+    collated.bad = [len(collated.draws) + 6]
+    group = job.build(4, mode, *flags, saving(1))
+    with pytest.raises(KeyError):
+        group.train()
+    assert saved_steps() == [1, 2]
+    assert job.train(4, mode, *flags, saving(1)).batches == stock.batches[4:]
+
+
+def test_the_loader_of_a_trainers_subclass_is_not_read_ahead(job, on_a_gpu, collated):
+    """It may change its loader before any step."""
+    from torchtitan.trainer import Trainer
+
+    read = []
+
+    class Own(Trainer):
+        def train_step(self, batches):
+            read.append(len(collated.draws))
+            super().train_step(batches)
+
+    on_a_gpu()
+    with replaced(Trainer.Config, _owner=Own):
+        job.train(3, CONSTANT, UNTHREADED, micro_batches(2))
+    assert read == [0, 2, 4]
 
 
 def test_a_loader_whose_prefetching_is_off_stays_so(job, built):

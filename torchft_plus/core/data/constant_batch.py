@@ -197,6 +197,7 @@ class ConstantBatchRunner[B]:
         audit_batches: returns the one micro-batch that all groups compute in an audit.
         model_seed_rank: ranks with the same number draw the same random numbers in the forward. By default, those
             that share a batch do.
+        before_wait: called on all ranks when a round's last backward is queued, before the host waits for the device.
     """
 
     def __init__(
@@ -213,10 +214,12 @@ class ConstantBatchRunner[B]:
         attach: bool = False,
         per_rank: bool = False,
         model_seed_rank: int | None = None,
+        before_wait: Callable[[], None] = lambda: None,
     ) -> None:
         job = job_of(manager)
         self._policy = policy
         self._count = count
+        self._before_wait = before_wait
         self._forward_backward = forward_backward
         policy.opens_ahead = reader.opens_ahead
         manager.use_shards(policy)
@@ -293,7 +296,9 @@ class ConstantBatchRunner[B]:
         """Run the forward and the backward of each micro-batch, including top-ups, and vote. See ``ConstantBatch.run``."""
         self.counted = []
         self._feed.begin_step()
-        step = _ConstantStep(self._setup, self._feed, self._sums, self._policy.shards, scalars)
+        step = _ConstantStep(
+            self._setup, self._feed, self._sums, self._policy.shards, scalars, self._before_wait
+        )
         step.open_ahead(in_use=plan.shards)
         for batch in step.run(plan.shards):
             self._compute(step, batch)
@@ -332,8 +337,10 @@ class _ConstantStep[B](StepRunner):
         sums: ModelSums,
         micro_batches: int,
         scalars: Callable[[Mapping[str, int]], Mapping[str, float]],
+        before_wait: Callable[[], None],
     ) -> None:
         super().__init__(setup, epoch=0, first_batch=0)
+        self._before_wait = before_wait
         self._feed = feed
         self._model_sums = sums
         self._virtual_groups = micro_batches // setup.splits
@@ -417,6 +424,13 @@ class _ConstantStep[B](StepRunner):
         """Record this rank's part of the running micro-batch's summed loss."""
         self.note_loss(loss_sum)
         self.add({"loss_sum": loss_sum})
+
+    def _batch_queued(self, share_done: float) -> None:
+        """Read a part of the next step's micro-batches. The device's queue is too short to read all after the last backward."""
+        if self.counts:
+            self._feed.read_ahead(self.accumulation.virtual_group, self._setup.splits, share_done)
+        if self._is_last:
+            self._before_wait()
 
     def _check_batch(self) -> None:
         """Check nothing, because the loop is not the script's."""

@@ -353,16 +353,20 @@ class StepRunner:
         self._begin_accumulation(
             Accumulation(role, virtual_group, setup.virtual_rank(virtual_group), batches, own, own[0])
         )
-        with generators_kept():
-            for done, index in enumerate(own, 1):
-                self.accumulation.index = index
-                self._is_last = is_last and done == len(own)
+        for done, index in enumerate(own, 1):
+            self.accumulation.index = index
+            self._is_last = is_last and done == len(own)
+            with generators_kept():
                 self._begin_batch(share_done=done / len(batches))
                 is_sampled = may_sample and index == 0
                 with self._sampling() if is_sampled else contextlib.nullcontext():
                     yield batches[index]
                     self._end_batch()
+            self._batch_queued(share_done=done / len(own))
         self._forwards.accumulation_ended()
+
+    def _batch_queued(self, share_done: float) -> None:
+        """Use the time in which the device computes a batch, which completes this share of the group's part in an accumulation."""
 
     def _begin_accumulation(self, accumulation: Accumulation) -> None:
         setup = self._setup

@@ -17,6 +17,7 @@ from torch.distributed._composable.replicate import DDP
 from torch.distributed.checkpoint.stateful import Stateful
 from torch.utils.data import DataLoader
 
+from torchft_plus.core.device.copies import to_device
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.process.patching import replaced
 from torchft_plus.titan.config import TitanConfig
@@ -96,6 +97,9 @@ class FaultTolerantMixin(_Stock):
 
     def compute_micro_batch(self, **arguments: Any) -> torch.Tensor:
         """Run the ``forward_backward_step`` of the underlying trainer class."""
+        labels = arguments["labels"]  # A pipeline of 0.3 gets a list.
+        for one in labels if isinstance(labels, list) else [labels]:
+            self.metrics_processor.ntokens_since_last_log += one.numel()
         return cast(torch.Tensor, super().forward_backward_step(**arguments))
 
     def should_continue_training(self) -> bool:
@@ -221,7 +225,9 @@ class _Port(StockPort):
         self._trainer.step = steps
 
     def timed(self, batches: Iterable[Batch]) -> Iterator[Batch]:
-        return self._trainer.batch_generator(batches)
+        for inputs, labels in self._trainer.batch_generator(batches):
+            self.count_throughput(-labels.numel())  # ``compute_micro_batch`` counts them instead.
+            yield inputs, labels
 
     def loader_state(self, loader: Loader) -> Stateful:
         return LoaderState(loader)
@@ -255,7 +261,7 @@ class _Port(StockPort):
         self, batches: Sequence[Any], counts: torch.Tensor, valid_tokens: float, more_follow: bool
     ) -> torch.Tensor:
         def moved(value: Any) -> Any:
-            return value.to(self.device) if isinstance(value, torch.Tensor) else value
+            return to_device(value, self.device) if isinstance(value, torch.Tensor) else value
 
         inputs = [{key: moved(value) for key, value in batch_inputs.items()} for batch_inputs, _ in batches]
         labels = [moved(batch_labels) for _, batch_labels in batches]

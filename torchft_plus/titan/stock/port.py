@@ -17,6 +17,7 @@ from torchft_plus.titan.metrics.combining import MAX_LOSS, MEAN_LOSS
 from torchft_plus.titan.stock.checkpoints import StockCheckpoints
 from torchft_plus.titan.stock.event_logger import add_event_logger
 from torchft_plus.titan.stock.validator import DividedValidator
+from torchft_plus.titan.stock.weights import are_stock
 from torchft_plus.titan.training.data import Batch
 from torchft_plus.titan.training.port import Events, Layout, TrainerPort
 
@@ -52,6 +53,7 @@ class StockPort(TrainerPort):
         self._optim = optim
         self._training = training
         self._checkpointer = checkpointer
+        self.is_stock = are_stock([trainer, engine])
         self.device = engine.device
         self.model_parts = engine.model_parts
         self.loader = trainer.dataloader

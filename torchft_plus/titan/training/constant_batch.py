@@ -46,6 +46,9 @@ from torchft_plus.titan.training.step_mode import GradientSteps
 
 logger = get_logger("titan.training.constant_batch")
 
+Place = tuple[int, int]
+"""A virtual group, and a position in its data."""
+
 _IDLE_READERS = 2
 """The number of further readers that stay open after their last use, because the same group often fails again."""
 
@@ -146,6 +149,7 @@ class ConstantSteps(GradientSteps):
             audit_batches=lambda: [self._audit_batch()],
             stride=context.batches_per_step,
             model_seed_rank=seeds.index(script_seed()),
+            before_wait=self._count_next_tokens,
         )
 
     # --- a step begins, and the trainer gets placeholders -------------------------------------------------------------
@@ -223,7 +227,7 @@ class ConstantSteps(GradientSteps):
 
     def _count_tokens(self, micro_batches: Sequence[list[Batch]]) -> float:
         """Return the group's valid tokens in ``micro_batches``, and keep each one's counts for ``_forward_backward``."""
-        counts = self._context.token_counts(micro_batches)
+        counts = self._counter.count(micro_batches, list(map(self._readers.place_of, micro_batches)))
         self._counts = dict(zip(map(id, micro_batches), counts, strict=True))
         valid_tokens = counts[:, 0]
         return float(valid_tokens.sum())
@@ -239,6 +243,9 @@ class ConstantSteps(GradientSteps):
         if virtual_group is not None:  # Otherwise the micro-batch does not count in the step.
             self._losses.add_batches(virtual_group, batches)
         return loss * self._port.layout.loss_share
+
+    def _count_next_tokens(self) -> None:
+        self._counter.count_ahead(self._readers.next_micro_batches())
 
     def _counted_batches(self) -> list[Batch]:
         return [batch for micro_batch in self._runner.counted for batch in micro_batch]
@@ -322,6 +329,10 @@ class VirtualGroupReaders(BatchReader[list[Batch]]):
         """The open readers by virtual group, the newest last. The helper thread changes it too, in ``open_ahead``."""
         self._used: dict[int, VirtualGroupReader] = {}
         """The readers that the running step has read from. Their states travel with its commit."""
+        self._loaded: dict[int, tuple[Place, list[Batch]]] = {}
+        """The micro-batches that the running step has read, by their ``id``."""
+        self._ahead: dict[Place, list[Batch]] = {}
+        """Those of the next step that it has read. One that could not be read is short."""
         self._opening: tuple[int, ...] = ()
         """The virtual group that the helper thread is opening, if any."""
         self.handover_expected = False
@@ -335,6 +346,8 @@ class VirtualGroupReaders(BatchReader[list[Batch]]):
     def step_begins(self, virtual_groups: Collection[int]) -> None:
         """Close the readers of the virtual groups that are not in ``virtual_groups``, except for the newest few without workers."""
         self._close_others(virtual_groups, _IDLE_READERS)
+        self._loaded = {}
+        self._ahead = {}
 
     def note_changes(self) -> None:
         """Record what the trainer has done to its dataloader since the last step. Call before a step reads."""
@@ -355,6 +368,7 @@ class VirtualGroupReaders(BatchReader[list[Batch]]):
     def prepare(self, virtual_group: int, position: int, may_be_own: bool = True) -> None:
         """Bring the reader of ``virtual_group`` to ``position``. After an error, the next call begins with a new loader."""
         reader = self._reader(virtual_group, may_be_own)
+        reader.batches.commit_up_to(position)
         if reader.batches.is_at(position):
             return
         try:
@@ -371,12 +385,38 @@ class VirtualGroupReaders(BatchReader[list[Batch]]):
         """Read ``micro_batches`` micro-batches of ``virtual_group``, from ``position`` on."""
         reader = self._reader(virtual_group)
         self._used[virtual_group] = reader
-        # If the read continues after the batches of the last one, those are not needed again.
-        if position == reader.batches.position:
-            reader.batches.commit()
+        reader.batches.commit_up_to(position)
         reader.seek(position)
-        batches = reader.batches.step()
-        return [list(islice(batches, self._context.batches_per_step)) for _ in range(micro_batches)]
+        loaded = self._by_place(virtual_group, position, micro_batches, reader.batches.step())
+        self._loaded |= {id(batches): (place, batches) for place, batches in loaded.items()}
+        return list(loaded.values())
+
+    @property
+    def reads_ahead(self) -> bool:
+        """See ``BatchReader``."""
+        return self._context.reads_ahead
+
+    def read_ahead(self, virtual_group: int, micro_batches: int) -> None:
+        """See ``BatchReader``."""
+        batches = self._used[virtual_group].batches
+        ahead = batches.read_ahead(micro_batches * self._context.batches_per_step)
+        self._ahead |= self._by_place(virtual_group, batches.position, micro_batches, iter(ahead))
+
+    def _by_place(
+        self, virtual_group: int, position: int, micro_batches: int, batches: Iterator[Batch]
+    ) -> dict[Place, list[Batch]]:
+        size = self._context.batches_per_step
+        positions = range(position, position + micro_batches * size, size)
+        return {(virtual_group, start): list(islice(batches, size)) for start in positions}
+
+    def next_micro_batches(self) -> Mapping[Place, list[Batch]]:
+        """Return what the running step has read ahead. All ranks of the group have the same places."""
+        return self._ahead
+
+    def place_of(self, micro_batch: list[Batch]) -> Place | None:
+        """Return where in the data the running step has read ``micro_batch``, or None for a copy or an audit's."""
+        place, _ = self._loaded.get(id(micro_batch), (None, None))
+        return place
 
     def is_repeatable(self) -> bool:
         """See ``BatchReader``."""

@@ -55,6 +55,15 @@ class Context:
         """The number of batches that one rank reads per step."""
         return self.port.accumulation_steps * self.port.pipeline_batches
 
+    @property
+    def reads_ahead(self) -> bool:
+        """Whether the running step reads the batches of the next one.
+
+        The stock job's host reads while its GPU finishes the last step. Here the vote has waited for that.
+        """
+        port = self.port
+        return port.device.type != "cpu" and port.is_stock and self.step < port.total_steps
+
     @contextmanager
     def computing(self) -> Generator[None]:
         """Wrap a forward and backward. In the first step, an error that a restart would not fix is a ``SetupError``."""
@@ -66,34 +75,20 @@ class Context:
         """Return how much ``batches`` add to torchtitan's ``ntokens_seen``."""
         return sum(map(self.port.tokens_of, batches))
 
-    def token_counts(self, micro_batches: Sequence[Sequence[Batch]]) -> torch.Tensor:
-        """Return a row on the host for each micro-batch: ``token_counts_of``, summed over the group's data-parallel ranks.
-
-        This takes one collective and one wait for the device.
-        """
-        port = self.port
-        rows = [
-            torch.stack([port.token_counts_of(batch) for batch in batches]).sum(0)
-            for batches in micro_batches
-        ]
-        counts = torch.stack(rows)
-        if port.layout.data_group is not None:
-            counts = counts.to(port.device, non_blocking=True)
-            dist.all_reduce(counts, group=port.layout.data_group)
-        return counts.cpu()
-
-    def loss_scalars(
-        self, losses: Sequence[torch.Tensor], steps: int = 1, weight: float = 1.0
-    ) -> dict[str, float]:
+    def loss_scalars(self, total: torch.Tensor, steps: int = 1, weight: float = 1.0) -> dict[str, float]:
         """Return the scalars for this rank's part of its group's mean loss over ``steps`` steps.
 
-        ``weight`` is that of the group in the job's mean.
+        ``total`` is from ``sum_of``, and ``weight`` is that of the group in the job's mean.
         """
-        total = float(torch.sum(torch.stack(list(losses)))) if losses else 0.0
-        loss = total * self.port.layout.loss_share / steps
+        loss = float(total) * self.port.layout.loss_share / steps
         return {"loss": loss, LOSS_SUM: loss * weight, LOSS_WEIGHT: weight / dist.get_world_size()}
 
     def warn(self, text: str, reservation: Reservation | None = None) -> None:
         """Write a warning to the group's event log, with a ``reservation`` for the verdict. Only rank 0 does."""
         if dist.get_rank() == 0:
             self.manager.events.emit("warning", **warning_fields(text, reservation))
+
+
+def sum_of(losses: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Return the sum of the losses of some micro-batches, on their device."""
+    return torch.stack(list(losses)).sum() if losses else torch.zeros(())

@@ -67,6 +67,8 @@ class CommittedBatches:
         """Yields the batches that follow ``_held``. None before the first ``seek``."""
         self._held: list[Batch] = []
         """The batches that were read but are not committed. The first one is at the position ``committed``."""
+        self._failure: Exception | None = None
+        """What ``read_ahead`` has met in place of the batch after ``_held``."""
         self._sample: Batch | None = None
         """The batch that was read last. It survives commits and seeks, and serves as the placeholder."""
         self._given = 0
@@ -93,6 +95,7 @@ class CommittedBatches:
         if self.is_at(position):
             return
         self._held.clear()
+        self._failure = None
         self._batches = self._prepare(self._load(position))
         self.committed = position
 
@@ -101,10 +104,23 @@ class CommittedBatches:
         self._fill(count)
         return self._held[:count]
 
+    def read_ahead(self, count: int) -> list[Batch]:
+        """Return the ``count`` batches that follow the current step's, or fewer if reading fails.
+
+        The error, such as the end of the data, is raised when a step needs that batch.
+        """
+        try:
+            self._fill(self._given + count)
+        except Exception as error:  # noqa: BLE001 - This runs the user's loader, and ``_fill`` raises it again.
+            self._failure = error
+        return self._held[self._given : self._given + count]
+
     def _fill(self, count: int) -> None:
         """Read until ``count`` uncommitted batches are held."""
         assert self._batches is not None, "seek must be called first"
         while len(self._held) < count:
+            if self._failure is not None:
+                raise self._failure
             self._sample = next(self._batches)
             self._held.append(self._sample)
 
@@ -133,6 +149,11 @@ class CommittedBatches:
         self.committed += self._given
         del self._held[: self._given]
         self._given = 0
+
+    def commit_up_to(self, position: int) -> None:
+        """Commit the batches of the current step if they end at ``position``. Those that were read ahead are kept."""
+        if position == self.position:
+            self.commit()
 
 
 def lag_of(name: str, reader_states: Mapping[str, Sequence[Any]]) -> int:

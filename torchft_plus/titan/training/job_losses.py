@@ -12,6 +12,7 @@ from dataclasses import dataclass
 import torch
 import torch.distributed as dist
 
+from torchft_plus.core.device.copies import HostCopy
 from torchft_plus.core.manager.job.observers import StepObserver
 from torchft_plus.core.manager.training.outcome import StepOutcome
 from torchft_plus.titan.metrics.combining import MAX_LOSS, MEAN_LOSS, extreme_of, is_extreme
@@ -24,9 +25,9 @@ _PREFIX = "titan "
 @dataclass(frozen=True, slots=True)
 class _Computed:
     virtual_group: int
-    divisor: float | torch.Tensor
-    loss: torch.Tensor
-    metrics: Mapping[str, torch.Tensor]
+    divisor: HostCopy
+    loss: HostCopy
+    metrics: Mapping[str, HostCopy]
 
 
 class JobLosses(StepObserver):
@@ -37,8 +38,8 @@ class JobLosses(StepObserver):
         self._port = context.port
         self._is_logged = False
         self._computed: list[_Computed] = []
-        self._batches: defaultdict[int, list[Batch]] = defaultdict(list)
-        """By virtual group."""
+        self._tokens: defaultdict[int, float] = defaultdict(float)
+        """This rank's valid tokens, by virtual group."""
         self.values: dict[str, float] = {}
         """The whole job's metrics in the last step. Empty unless that was applied and is logged."""
 
@@ -46,7 +47,7 @@ class JobLosses(StepObserver):
         """Forget the last attempt's losses. Call before each attempt at a step."""
         self._is_logged = self._port.is_logged(step)
         self._computed.clear()
-        self._batches.clear()
+        self._tokens.clear()
         self.values = {}
 
     def add_loss(self, virtual_group: int | None, loss: torch.Tensor, divisor: float | torch.Tensor) -> None:
@@ -60,13 +61,17 @@ class JobLosses(StepObserver):
         if not self._is_logged:
             return
         metrics = self._port.take_loss_metrics()
-        if virtual_group is not None:
-            self._computed.append(_Computed(virtual_group, divisor, loss.detach().sum(), metrics))
+        if virtual_group is None:
+            return
+        if not isinstance(divisor, torch.Tensor):
+            divisor = torch.tensor(divisor, dtype=torch.float64)
+        copies = {name: HostCopy(value) for name, value in metrics.items()}
+        self._computed.append(_Computed(virtual_group, HostCopy(divisor), HostCopy(loss.sum()), copies))
 
     def add_batches(self, virtual_group: int, batches: Sequence[Batch]) -> None:
         """Record batches that count in the step, if it is logged."""
         if self._is_logged:
-            self._batches[virtual_group] += batches
+            self._tokens[virtual_group] += sum(float(self._port.token_counts_of(one)[0]) for one in batches)
 
     def notes(self) -> Mapping[str, float]:
         """See ``StepObserver``."""
@@ -78,18 +83,17 @@ class JobLosses(StepObserver):
         source = f"{self._context.virtual_group.index}.{rank}"
         notes: defaultdict[str, float] = defaultdict(float)
         for index, one in enumerate(self._computed):
-            divisor = float(torch.as_tensor(one.divisor, dtype=torch.float64).reshape(-1)[0])
+            divisor = float(one.divisor.read().reshape(-1)[0])
             if has_own_loss:
-                notes[f"loss {one.virtual_group}.{rank}"] += float(one.loss) * divisor
+                notes[f"loss {one.virtual_group}.{rank}"] += float(one.loss.read()) * divisor
             for name, value in one.metrics.items():
                 if is_extreme(name):
-                    notes[f"extreme {source}.{index} {name}"] = float(value)
+                    notes[f"extreme {source}.{index} {name}"] = float(value.read())
                 else:
-                    notes[f"sum all {name}"] += float(value) * divisor
+                    notes[f"sum all {name}"] += float(value.read()) * divisor
         if has_own_loss:
-            for virtual_group, batches in self._batches.items():
-                counts = (float(self._port.token_counts_of(batch)[0]) for batch in batches)
-                notes[f"tokens {virtual_group}.{rank}"] = sum(counts)
+            for virtual_group, tokens in self._tokens.items():
+                notes[f"tokens {virtual_group}.{rank}"] = tokens
         return {_PREFIX + name: value for name, value in notes.items()}
 
     def step_committed(self, outcome: StepOutcome, notes: Mapping[str, float]) -> None:

@@ -55,6 +55,8 @@ class TrainerPort(Protocol):
     schedulers: Stateful
     checkpoints: CheckpointPort | None
     """None if checkpoints are disabled."""
+    is_stock: bool
+    """Whether the trainer and its engine are torchtitan's own. A subclass may use its loader between any two steps."""
 
     # --- counters, which the session overwrites with the committed values ---------------------------------------------
 
@@ -102,7 +104,10 @@ class TrainerPort(Protocol):
     def accumulation_steps(self, steps: int) -> None: ...
 
     def timed(self, batches: Iterable[Batch]) -> Iterator[Batch]:
-        """Yield ``batches`` and record their loading times. Raise ``exhausted`` at the end."""
+        """Yield ``batches`` and record their loading times. Raise ``exhausted`` at the end.
+
+        Their tokens count in the throughput only when they are computed, because they may be read a step earlier.
+        """
         ...
 
     def loader_state(self, loader: Loader) -> Stateful:
@@ -147,7 +152,7 @@ class TrainerPort(Protocol):
     ) -> torch.Tensor:
         """Add the gradient of one micro-batch's summed loss divided by ``valid_tokens``, and return that quotient.
 
-        ``counts`` is the micro-batch's row of ``Context.token_counts``. With ``more_follow``, a reduction within the group
+        ``counts`` is the micro-batch's row of ``TokenCounter.count``. With ``more_follow``, a reduction within the group
         may be left to a later call.
         """
         ...

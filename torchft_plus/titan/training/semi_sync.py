@@ -21,7 +21,7 @@ from torchft_plus.core.semi_sync.parts import register_rest
 from torchft_plus.core.semi_sync.schedule import Schedule, timed_window
 from torchft_plus.titan.metrics.combining import MEAN_LOSS
 from torchft_plus.titan.training.checkpoint import CommittedCheckpoints
-from torchft_plus.titan.training.context import Context
+from torchft_plus.titan.training.context import Context, sum_of
 from torchft_plus.titan.training.fragments import plain_name, split
 from torchft_plus.titan.training.metrics import FaultToleranceMetrics
 from torchft_plus.titan.training.outer_state import OuterState
@@ -236,7 +236,7 @@ class Windows:
 
     def _scalars(self, positions: Mapping[str, int]) -> Mapping[str, float]:
         """Return this rank's loss, tokens and metrics, which a sync sums over all ranks."""
-        loss = self._context.loss_scalars(self._losses, max(self._steps, 1))
+        loss = self._context.loss_scalars(sum_of(self._losses), max(self._steps, 1))
         before = self._context.manager.positions
         batches = sum(position - before.get(name, 0) for name, position in positions.items())
         return self.metrics.with_report({**loss, "tokens": float(self._own_tokens)}, batches)

@@ -54,6 +54,7 @@ from torchft_plus.titan.training.reader import VirtualGroupReader
 from torchft_plus.titan.training.semi_sync import Windows
 from torchft_plus.titan.training.split import expected_split
 from torchft_plus.titan.training.step_mode import GradientSteps, StepMode
+from torchft_plus.titan.training.stock_copies import StockCopies
 from torchft_plus.titan.training.validation import Validations
 
 logger = get_logger("titan.training.session")
@@ -114,6 +115,7 @@ class Session:
         # Changed during training.
         self._placeholders: Iterator[Batch] | None = None
         """What the stock step gets in place of real batches, or None if it computes. Set at the start of each attempt."""
+        self._copies = StockCopies()
         self._timeouts_lowered = False
         """Set for good by the first step that counts after this process has run a forward."""
         self._has_finished = False
@@ -472,8 +474,9 @@ class Session:
                 context.step = self._mode.start()
                 self._align_profilers()
                 self._placeholders = self._mode.placeholders()
-                self.port.run_step(context.step, self._placeholders or self.reader.batches.step())
+                self.port.run_step(context.step, self._batches_for_trainer())
             finally:
+                self._copies.end()
                 self._mode.end()
         except self.port.exhausted:
             is_out_of_data = True
@@ -493,6 +496,13 @@ class Session:
         is_last_step = self.port.completed_steps >= self.port.total_steps
         if is_last_step and self._mode.may_save():
             self._mode.metrics.last_step_committed()
+
+    def _batches_for_trainer(self) -> Iterator[Batch]:
+        batches = self._placeholders or self.reader.batches.step()
+        # An inner step has no vote, so its copies are all that keeps the host near the device.
+        if self.port.device.type == "cuda" and self.port.is_stock and not self.windowed:
+            return self._copies.after(batches, self.context.batches_per_step)
+        return batches
 
     def _align_profilers(self) -> None:
         """Tell the profilers which step begins, or interrupt them if this group does not compute it."""
@@ -516,13 +526,15 @@ class Session:
             exit the process.
         """
         if self._placeholders is not None:
+            self._copies.end()
             return torch.zeros((), dtype=torch.float32, device=self.port.device)
-        with self.context.computing():
-            loss = compute()
-        self.context.losses.append(loss.detach().clone())
-        if divisor is not None:
-            self._mode.computed(loss, divisor)
-        return torch.nan_to_num(loss, nan=0.0, posinf=0.0, neginf=0.0)
+        with self._copies.paused():
+            with self.context.computing():
+                loss = compute()
+            self.context.losses.append(loss.detach().clone())
+            if divisor is not None:
+                self._mode.computed(loss, divisor)
+            return torch.nan_to_num(loss, nan=0.0, posinf=0.0, neginf=0.0)
 
     def check_placeholders(self, batches: Sequence[Batch]) -> None:
         """Warn if a user's ``train_step`` has changed its placeholders. Call with the batches that it has passed on."""
@@ -535,6 +547,7 @@ class Session:
         Call after the trainer's last backward and before gradients are clipped. With a constant batch the trainer has
         only had placeholders, so all real forward and backward passes run in here.
         """
+        self._copies.end()
         if self.context.joined is not None:  # A warm-up involves no other group.
             self._mode.compute_and_vote()
 

@@ -15,15 +15,17 @@ from torch.distributed.tensor import DTensor
 from lighthouse.common.messages import Head
 from lighthouse.common.reservations import Code, Reservation, warning_fields
 from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.device.copies import HostCopy
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.group.ranks import Layout
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.training.outcome import StepOutcome, StepPlan
+from torchft_plus.core.reduce.reducer import GradientReducer, examine_ahead
 from torchft_plus.core.sentinel.ranks import Copy, replicas_of
 from torchft_plus.core.state.joiner.collective import CheckedContainer
 from torchft_plus.titan.manager_setup import gradient_reducer
 from torchft_plus.titan.metrics.combining import MEAN_LOSS
-from torchft_plus.titan.training.context import Context
+from torchft_plus.titan.training.context import Context, sum_of
 from torchft_plus.titan.training.data import Batch
 from torchft_plus.titan.training.experts import ExpertBalance
 from torchft_plus.titan.training.job_losses import JobLosses
@@ -31,6 +33,7 @@ from torchft_plus.titan.training.metrics import FaultToleranceMetrics
 from torchft_plus.titan.training.optimizers import container_may_be_collective
 from torchft_plus.titan.training.reader import VirtualGroupReader
 from torchft_plus.titan.training.smaller_batches import TokenBudget, scaled_rates
+from torchft_plus.titan.training.token_counts import TokenCounter
 
 logger = get_logger("titan.training.step_mode")
 
@@ -144,6 +147,9 @@ class GradientSteps:
         self._experts = ExpertBalance(context.port.model_parts)
         self.metrics = FaultToleranceMetrics(context)
         self._losses = JobLosses(context)
+        self._counter = TokenCounter(context.port)
+        self._reducers: list[GradientReducer] = []
+        """Has one from ``join`` on."""
         self.virtual_groups: int = context.virtual_group.size
         self._options = context.plugin.fault_tolerance.batching
         self._budget: TokenBudget | None = None
@@ -178,7 +184,9 @@ class GradientSteps:
         manager = self._context.manager
         self._state.tokens = port.tokens
         parameters = self._register_state()
-        manager.attach(gradient_reducer(parameters, port.gradients_change_late(), manager.wire_options()))
+        reducer = gradient_reducer(parameters, port.gradients_change_late(), manager.wire_options())
+        manager.attach(reducer)
+        self._reducers = [reducer]
         # Only in a group without any other parallelism is a parameter that is no DTensor known to be the same on all ranks.
         only_replicates = 1 < port.layout.dp_replicate == dist.get_world_size()
         manager.ranks.declare(compared_layout(parameters, only_replicates))
@@ -246,7 +254,7 @@ class GradientSteps:
         if context.plugin.fault_tolerance.weighting != "tokens":
             return False
         self._reader.seek()
-        (counts,) = context.token_counts([self._reader.batches.prefetch(context.batches_per_step)])
+        (counts,) = self._counter.count([self._reader.batches.prefetch(context.batches_per_step)])
         self._weight = float(counts[0])
         context.manager.set_weight(self._weight)
         return True
@@ -262,7 +270,14 @@ class GradientSteps:
 
     def computed(self, loss: torch.Tensor, divisor: float | torch.Tensor) -> None:
         """See ``StepMode``."""
-        self._losses.add_loss(self._context.virtual_group.index, loss, divisor)
+        context = self._context
+        self._losses.add_loss(context.virtual_group.index, loss, divisor)
+        self._read_ahead(len(context.losses) * self._port.pipeline_batches)
+
+    def _read_ahead(self, batches: int) -> None:
+        """Read that many of the next step's batches. The device's queue is too short to read all after the last backward."""
+        if self._context.reads_ahead:
+            self._reader.batches.read_ahead(batches)
 
     # --- the vote -----------------------------------------------------------------------------------------------------
 
@@ -286,8 +301,12 @@ class GradientSteps:
             return context.manager.finish_step(scalars=self._scalars(()), positions={})
         positions = {self._reader.name: batches.position}
         self._losses.add_batches(context.virtual_group.index, batches.given)
-        # Reading the loss waits for the device, which the metrics count as computing.
-        scalars = context.loss_scalars(context.losses, weight=self._weight) | self._scalars(batches.given)
+        loss = HostCopy(sum_of(context.losses))
+        await_device = examine_ahead(self._reducers)
+        self._read_ahead(context.batches_per_step)
+        scalars = self._scalars(batches.given)
+        await_device()
+        scalars |= context.loss_scalars(loss.read(), weight=self._weight)
         outcome = context.manager.finish_step(scalars=scalars, positions=positions)
         if not outcome.refused:
             batches.commit()

@@ -16,6 +16,7 @@ from torchtitan.components.data.loader import DataloaderExhaustedError, GrainDat
 from torchtitan.distributed import utils as dist_utils
 from torchtitan.models.common.aux_loss import AuxLoss
 
+from torchft_plus.core.device.copies import to_device
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.process.patching import replaced
 from torchft_plus.core.reduce.local_tensors import local_part
@@ -140,7 +141,7 @@ class Port(StockPort):
         loss_counts = batches[0].loss_token_counts
         routing_counts = batches[0].routing_token_counts
         counts = counts.clamp(min=1).double()
-        scaled = (counts * valid_tokens / counts[0]).float().to(self.device, non_blocking=True)
+        scaled = to_device((counts * valid_tokens / counts[0]).float(), self.device)
         for loss in self._aux_losses:
             logged = loss.instance_acc.clone()
             loss._reset_accumulators()

@@ -229,8 +229,8 @@ def _for_virtual_group(config: Any, session: Session, pipeline_batches: int) -> 
 def _with_prefetch(config: Any, batches: int) -> Any:
     """Return a dataloader's config with which Grain's thread reads at least this many batches ahead.
 
-    The stock trainer reads while the device finishes the last step. A vote waits for the device, which would then be
-    idle. A loader without such a thread is left as it is, because the trainer may change it between two steps.
+    The step of a trainer's subclass does not read ahead (``Context.reads_ahead``), so the device would be idle while it
+    reads. A loader without such a thread is left as it is, because that trainer may change it between two steps.
     """
     if not 0 < getattr(config, "num_prefetch_microbatches", 0) < batches:
         return config

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Generator, Mapping
 from contextlib import contextmanager
@@ -33,6 +34,15 @@ class BatchReader[B](ABC):
     @abstractmethod
     def load(self, virtual_group: int, position: int, micro_batches: int) -> list[B]:
         """Return that many consecutive micro-batches of ``virtual_group``, from ``position`` on."""
+
+    @property
+    def reads_ahead(self) -> bool:
+        """Whether the running step should read the next one's micro-batches. If so, implement ``read_ahead``."""
+        return False
+
+    def read_ahead(self, virtual_group: int, micro_batches: int) -> None:
+        """Have that many micro-batches ready that follow the last ``load`` of ``virtual_group``. Keep an error for ``load``."""
+        raise NotImplementedError
 
     def open_ahead(self, virtual_group: int, position: int) -> None:
         """Open the data of a virtual group that another group still holds, at about ``position``.
@@ -146,6 +156,15 @@ class BatchFeed[B]:
         with self._others_waiting():
             return self._open_and_load(virtual_group, start, micro_batches)
 
+    def read_ahead(self, virtual_group: int, micro_batches: int, share: float) -> None:
+        """Have this ``share`` of the next step's ``micro_batches`` read, if the reader does that. Call after ``read``."""
+        if not self._reader.reads_ahead:
+            return
+        # A seed stands for a whole accumulation, so that is read at once.
+        count = micro_batches if self._needs_seed(virtual_group) else math.ceil(share * micro_batches)
+        with self._seeded(virtual_group, self.position(virtual_group, micro_batches)):
+            self._reader.read_ahead(virtual_group, count)
+
     def _open_and_load(self, virtual_group: int, start: int, micro_batches: int) -> list[B]:
         if not self._reader.prepares:
             return self._openings.retried(lambda: self._load(virtual_group, start, micro_batches))
@@ -161,10 +180,13 @@ class BatchFeed[B]:
 
     # --- random numbers ---
 
+    def _needs_seed(self, virtual_group: int) -> bool:
+        # Exact sums give the same result whichever group reads a batch, so they always need the seed.
+        return self._reader.needs_seed(virtual_group) or self._calls.exact is not None
+
     @contextmanager
     def _seeded(self, virtual_group: int, position: int) -> Generator[None]:
-        # Exact sums give the same result whichever group reads a batch, so they always need the seed.
-        if self._reader.needs_seed(virtual_group) or self._calls.exact is not None:
+        if self._needs_seed(virtual_group):
             with generators_kept():
                 self._seed(virtual_group, position, self._reading_seed_rank)
                 yield
