@@ -105,13 +105,15 @@ class DivergenceMonitor:
         Returns:
             The decision, and the events to log.
         """
-        # Blocks repeat their digests until the next one is due, so most rounds have nothing new.
+        # Blocks repeat their digests until the next one is due, so a round may have nothing new.
         digests = _common_digests(blocks)
         judged = self._judged
         self._judged = None
         if digests is not None and digests == judged:
             self._judged = digests
             return _NOTHING_NEW, []
+        if digests is not None:
+            blocks = blocks[:2]  # The others would add nothing but time, for which all groups wait.
         finding = judge(blocks, names, missed_steps)
         if finding.action is Action.GO_ON:
             self._judged = digests
@@ -160,10 +162,18 @@ class DivergenceMonitor:
         """Return the last step at which what differs now was found equal, or None if that is unknown."""
         if any(difference.is_option for difference in finding.differences):
             return step - 1 if self._equal else None
+        cycle = self._cycle_key
+        is_whole = self._suspect.slices == 1
+        if is_whole and cycle is not None and len(self._equal) >= cycle.filled:
+            return min(self._equal.values(), default=None)
         return self._equal.get((self._suspect.slice, self._suspect.slices))
 
     def _note_equal(self, step: int, slice_: int, slices: int, filled: int) -> dict[str, Any] | None:
         """Record that a slice was equal. Return the fields of a ``checked`` event if that completes a cycle."""
+        if slices == 1 and self._cycle_key is not None and self._cycle_key.slices > 1:
+            # A digest of the whole state follows each save, beside the running cycle.
+            self._equal = {key: max(step, known) for key, known in self._equal.items()}
+            return None
         if slices not in {known_slices for _, known_slices in self._equal}:
             self._equal.clear()  # The number of slices has changed.
         self._equal[(slice_, slices)] = max(step, self._equal.get((slice_, slices), step))

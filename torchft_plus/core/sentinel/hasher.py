@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Sequence
 from queue import SimpleQueue
 
@@ -11,20 +10,15 @@ from torchft_plus.core.sentinel.shared import Bytes
 from torchft_plus.core.state.model.composite import version_of
 from torchft_plus.core.state.model.digest import host_digest
 
-Result = Callable[[int | None, float], None]
-"""Receives the digest (None if the memory was modified meanwhile) and the CPU seconds spent."""
+Result = Callable[[int | None], None]
+"""Receives the digest, or None if the memory was modified meanwhile."""
 
 
-def digest_now(data: Sequence[Bytes]) -> tuple[int | None, float]:
-    """Return the digest of host memory and the CPU seconds spent.
-
-    The digest is None if a version counter shows that the memory was modified meanwhile.
-    """
+def _digest_if_unchanged(data: Sequence[Bytes]) -> int | None:
+    """Return the digest of host memory, or None if a version counter shows that it was modified meanwhile."""
     versions = [version_of(piece.watched) for piece in data]
-    started = time.thread_time()
     digest = host_digest([piece.data for piece in data])
-    seconds = time.thread_time() - started
-    return (digest if versions == [version_of(piece.watched) for piece in data] else None), seconds
+    return digest if versions == [version_of(piece.watched) for piece in data] else None
 
 
 class Hasher:
@@ -60,7 +54,7 @@ class Hasher:
         while (job := self._jobs.get()) is not None:
             data, result = job
             try:
-                result(*digest_now(data))
+                result(_digest_if_unchanged(data))
             finally:
                 del job, data
                 with self._condition:

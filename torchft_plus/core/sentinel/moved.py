@@ -8,11 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-import torch
 import xxhash
 
+from torchft_plus.core.sentinel.queued import QueuedDigests
 from torchft_plus.core.sentinel.shared import Bytes, SharedState
-from torchft_plus.core.state.model.digest import chunk_sums, digests_from_sums, host_digest
 from torchft_plus.pb import peer_pb2 as pb
 
 
@@ -33,25 +32,13 @@ def moved_digest(
         shared.forget_fresh()
     if pieces is None:
         return None
-    rows = [(piece.part.name, digest) for piece, digest in zip(pieces, _digests(pieces), strict=True)]
+    digests = QueuedDigests([piece.data for piece in pieces]).read()
+    rows = [(piece.part.name, digest) for piece, digest in zip(pieces, digests, strict=True)]
     return pb.MovedDigest(
         latest=_hash([row for row in rows if row[0] in latest]),
         known_names=_hash([name for name, _ in rows]),
         known=_hash(rows),
     )
-
-
-def _digests(pieces: list[Bytes]) -> list[int]:
-    """Return a digest of each piece, with one wait for each accelerator."""
-    digests = [host_digest([piece.data]) if piece.data.is_cpu else 0 for piece in pieces]
-    queued: dict[torch.device, dict[int, torch.Tensor]] = {}
-    for place, piece in enumerate(pieces):
-        if not piece.data.is_cpu:
-            queued.setdefault(piece.data.device, {})[place] = chunk_sums(piece.data)
-    for sums in queued.values():
-        for place, digest in zip(sums, digests_from_sums(list(sums.values())), strict=True):
-            digests[place] = digest
-    return digests
 
 
 def _hash(value: object) -> int:

@@ -21,7 +21,8 @@ import torch
 import xxhash
 from torch.distributed.tensor import DTensor
 
-from torchft_plus.core.state.model.digest import combine, device_digest, host_digest, plain, unsigned
+from torchft_plus.core.sentinel.queued import QueuedDigests
+from torchft_plus.core.state.model.digest import combine, plain
 from torchft_plus.core.state.model.memory import local_tensor
 
 PREFIX = "digest "
@@ -53,7 +54,7 @@ class RankComparison:
         for copy in sorted(copies, key=lambda copy: copy.name):
             label = f"{'=' if copy.strict else '~'}{xxhash.xxh3_64_hexdigest(copy.peers.encode())}"
             self._copies.setdefault(label, []).append(copy)
-        self._taken: dict[str, dict[str, int | torch.Tensor]] = {}
+        self._taken: dict[str, tuple[list[Copy], QueuedDigests]] = {}
 
     def step_begins(self, step: int | None, slices: int) -> None:
         """Digest the slice that is due after ``step`` commits, unless ``step`` is None. Does not wait for the device."""
@@ -63,13 +64,14 @@ class RankComparison:
             return
         for label, copies in self._copies.items():
             if due := copies[step % slices :: slices]:
-                self._taken[label] = {copy.name: _digest(copy.tensor) for copy in due}
+                data = [plain(local_tensor(copy.tensor, copy.name)) for copy in due]
+                self._taken[label] = due, QueuedDigests(data)
 
     def digests(self) -> Digests:
         """Return the digests taken when this step began."""
         return {
-            label: {name: unsigned(int(digest)) for name, digest in taken.items()}
-            for label, taken in self._taken.items()
+            label: {copy.name: digest for copy, digest in zip(copies, taken.read(), strict=True)}
+            for label, (copies, taken) in self._taken.items()
         }
 
     def scalars(self) -> dict[str, float]:
@@ -126,8 +128,3 @@ def replicas_of(tensor: DTensor) -> str:
 def is_strict(label: str) -> bool:
     """See ``Copy.strict``."""
     return label.startswith("=")
-
-
-def _digest(tensor: torch.Tensor) -> int | torch.Tensor:
-    data = plain(local_tensor(tensor, "a replicated parameter"))
-    return host_digest([data]) if data.device.type == "cpu" else device_digest(data)

@@ -5,25 +5,22 @@ change meanwhile. Each rank proposes a number of slices, and the largest proposa
 digests, so that a late one is still compared.
 
 In a step, ``step_begins`` starts the digest of one slice, and ``fill`` adds the finished digests to the rank's report.
-``before_update`` waits for the others before the optimizer changes the state. If ``decision.judge`` finds that digests differ,
-``retry`` digests each part of that slice.
+Neither waits for an accelerator. ``before_update`` waits for the host's digests before the optimizer changes the state. If
+``decision.judge`` finds that digests differ, ``retry`` digests each part of that slice.
 """
 
 from __future__ import annotations
 
 import sys
-import time
 from collections import deque
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 
-from torch import Tensor
 from torch.optim import Optimizer
 
 from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.messages import Head
 from torchft_plus.core.loggers import get_logger
-from torchft_plus.core.sentinel.cadence import Cadence
 from torchft_plus.core.sentinel.decision import LAYOUT, WHOLE_STATE, label_of
 from torchft_plus.core.sentinel.hasher import Hasher
 from torchft_plus.core.sentinel.moved import moved_digest
@@ -33,9 +30,11 @@ from torchft_plus.core.sentinel.options import (
     option_values,
     options_digest,
 )
-from torchft_plus.core.sentinel.pending_digest import PendingDigest, part_digest
-from torchft_plus.core.sentinel.shared import Bytes, SharedState
-from torchft_plus.core.sentinel.slices import Layout, Part, slice_of, units_of
+from torchft_plus.core.sentinel.pending_digest import PendingDigest
+from torchft_plus.core.sentinel.queued import QueuedDigests
+from torchft_plus.core.sentinel.section import OutdatedLayout, Section, sections_of
+from torchft_plus.core.sentinel.shared import SharedState
+from torchft_plus.core.sentinel.slices import DEFAULT_SLICES, Layout, slice_of, units_of
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.model.registry import StateRegistry
 from torchft_plus.pb import peer_pb2 as pb
@@ -44,8 +43,6 @@ logger = get_logger("core.sentinel.sentinel", former="sentinel.sentinel")
 
 KEPT_DIGESTS = 4
 """Each block repeats this many digests, so that one that was ready late is still compared."""
-PROPOSE_EVERY = 16
-"""Once a rank has a proposal for the number of slices, it computes a new one every this many steps."""
 DRAIN_S = deadlines.DIGEST.s
 """How long an update waits for a digest in progress. It is long, because a pause of the process counts too."""
 
@@ -55,7 +52,8 @@ class Sentinel:
 
     Args:
         registry: The state.
-        every: Digest the whole state within this many commits. 0 means never, and None as often as ``COST_SHARE`` allows.
+        every: Digest the whole state within this many commits. 0 means never, and None ``DEFAULT_SLICES``.
+            Only a number makes it log each digest.
         warns: Whether this group continues when replicas differ.
         emit: Writes an event.
         refusal: The exception type for state that cannot be sent to another group.
@@ -77,7 +75,6 @@ class Sentinel:
         # Nothing is digested. ``_disable`` sets it after a failure, and nothing clears it.
         self._off = every == 0
         self._shared = SharedState(registry)
-        self._cadence = Cadence(every)
         self._hasher = Hasher()
         # The number of slices of the last digest. 0 before the first, and after ``reset``.
         self._slices = 0
@@ -85,7 +82,7 @@ class Sentinel:
         self._last: Head | None = None
         # The digests that were started and not collected, oldest first. ``_collect`` moves them to ``_recent``.
         self._pending: list[PendingDigest] = []
-        # The last finished digests, which each report repeats. The ``PendingDigest`` keeps copies for ``_inspect``.
+        # The last finished digests, which each report repeats. The ``PendingDigest`` has parts for ``_inspect``.
         self._recent: deque[tuple[pb.SliceDigest, PendingDigest]] = deque(maxlen=KEPT_DIGESTS)
         # The head of the last whole-state digest in the event log.
         self._whole: Head | None = None
@@ -96,9 +93,12 @@ class Sentinel:
         self._options = OptionsDigest()
         # The result of ``digest_moves`` for the running step's head, if any. ``before_update`` clears it.
         self._moved: pb.MovedDigest | None = None
-        # The number of slices that this rank proposes. 0 while it has no proposal.
-        self._proposal = 0
-        # Cached evidence for ``_recent``, which rarely changes. It is valid only while ``_recent`` is not empty, and
+        # The sections of each (slice, number of slices), for the generation ``_generation`` of the shared state.
+        self._sections: dict[tuple[int, int], list[Section]] = {}
+        self._generation = 0
+        # A save has been requested since the last boundary, so the next vote compares the whole state.
+        self._follows_save = False
+        # Cached evidence for ``_recent``. It is valid only while ``_recent`` is not empty, and
         # ``_collect`` drops it with each new digest.
         self._evidence: pb.RankEvidence | None = None
 
@@ -106,7 +106,6 @@ class Sentinel:
         """Call before the first step if commits are so rare that a short run would end before its first digest."""
         if self._every is None:
             self._every = 1
-            self._cadence = Cadence(1)
 
     # --- a step, in the order of the calls ---
 
@@ -119,13 +118,12 @@ class Sentinel:
         """
         if self._off:
             return
-        self._cadence.step_begins(time.monotonic(), head.step)
         try:
-            if self._cadence.wants_measure:
-                self._measure()
             is_due = slices and head.step and head != self._last
             if is_due and not self._torn:
                 self._digest_due_slice(head, slices)
+                if self._follows_save:
+                    self._digest_for_next_vote(head, slices)
         except StateError as error:
             raise self._refusal(str(error)) from error
         except Exception as error:  # noqa: BLE001 - A user's callable failed: training continues without the sentinel.
@@ -145,17 +143,10 @@ class Sentinel:
         """Add this rank's evidence to its report."""
         if self._off:
             return
-        # Caches are cold after a backward pass, so even this much Python counts against the time budget.
-        if not self._proposal or self._cadence.step_seen % PROPOSE_EVERY == 0:
-            layout = self._shared.layout
-            if layout is None:
-                self._proposal = self._cadence.proposal(size_bytes=0, units=0)
-            else:
-                self._proposal = self._cadence.proposal(layout.size_bytes, len(layout.units))
         report.evidence.CopyFrom(self.evidence())
         if self._moved is not None:
             report.evidence.moved.CopyFrom(self._moved)
-        report.digest_slices = self._proposal
+        report.digest_slices = self._every or DEFAULT_SLICES
         report.warns = self._warns
 
     def evidence(self) -> pb.RankEvidence:
@@ -200,6 +191,7 @@ class Sentinel:
         self._pending.clear()
         self._recent.clear()
         self._shared.layout = None
+        self._shared.forget_listings()
         self._slices = 0
 
     def whole(self, head: Head) -> None:
@@ -211,13 +203,31 @@ class Sentinel:
         if self._whole == head:
             return
         try:
-            pending = self._start_digest(head, self._lay_out(), 0, 1)
+            pending = self._digest_whole(head)
         except Exception as error:  # noqa: BLE001 - as in ``step_begins``
             self._disable(error)
             return
-        if pending is not None and self._hasher.drain(DRAIN_S):
-            pending.synchronize()
+        if pending is not None:
             self._log_digest(pending, pending.result())
+
+    def digest_for_save(self, head: Head) -> tuple[int, int] | None:
+        """Return a digest of the parts that only an update changes, and one of the whole state. None if there are none.
+
+        The next vote then compares the whole state too, so a group that differs here is repaired in that step.
+        """
+        if self._off or self._torn:
+            return None
+        self._follows_save = True
+        try:
+            pending = self._digest_whole(head)
+        except Exception as error:  # noqa: BLE001 - The save reports a state that cannot be read.
+            logger.warning("step %d: the state cannot be digested for a save: %r", head.step, error)
+            return None
+        if pending is None:
+            return None
+        steady = pending.result(only_steady=True)
+        whole = pending.result()
+        return None if steady is None or whole is None else (steady, whole)
 
     def close(self) -> None:
         """End the thread that digests in the background."""
@@ -226,42 +236,34 @@ class Sentinel:
     # --- digesting a slice ---
 
     def _digest_due_slice(self, head: Head, slices: int) -> None:
-        """Start the digest of the slice that is due at ``head``, and record what that has cost the training thread."""
+        """Start the digest of the slice that is due at ``head``."""
         self._last = head
         slice_ = slice_of(head.step, slices)
         layout = self._shared.layout
-        starts_cycle = slice_ == 0 or slices != self._slices
-        if layout is not None and not starts_cycle and not units_of(layout, slice_, slices):
-            return  # There are more slices than units, and this one is empty.
-        started = time.thread_time()
-        if layout is None or starts_cycle:
+        if layout is None or slice_ == 0 or slices != self._slices:
             # All groups do this at the same heads, so added or removed state shows as a different layout.
-            layout = self._lay_out()
-            started = time.thread_time()  # ``_lay_out`` records its own time.
+            layout = self._shared.lay_out()
         self._slices = slices
         pending = self._start_digest(head, layout, slice_, slices)
         if pending is not None:
             self._pending.append(pending)
-            self._cadence.began(time.thread_time() - started - pending.seconds)
 
-    def _lay_out(self) -> Layout:
-        """Recompute the layout of the state, and record how long that took."""
-        started = time.thread_time()
-        layout = self._shared.lay_out()
-        self._cadence.laid_out(time.thread_time() - started)
-        return layout
+    def _digest_for_next_vote(self, head: Head, slices: int) -> None:
+        """Complete a digest of the whole state. It must not be late, because only this step can take over a save."""
+        self._follows_save = False
+        if slices > 1 and (whole := self._digest_whole(head)) is not None:
+            self._pending.append(whole)
+        if self._hasher.drain(DRAIN_S):
+            for pending in self._pending:
+                pending.result()
+
+    def _digest_whole(self, head: Head) -> PendingDigest | None:
+        """Digest the whole state, and wait for the part on the host."""
+        pending = self._start_digest(head, self._shared.lay_out(), 0, 1)
+        return pending if self._hasher.drain(DRAIN_S) else None
 
     def _start_digest(self, head: Head, layout: Layout, slice_: int, slices: int) -> PendingDigest | None:
         """Start a digest. Return None if the slice is empty or the layout is out of date."""
-        units: list[list[Bytes]] = []
-        for number in units_of(layout, slice_, slices):
-            found = self._shared.find(layout.units[number])
-            if found is None:
-                return None
-            units.append(found)
-        self._shared.forget_fresh()
-        if not units:
-            return None
         label = pb.SliceDigest(
             step=head.step,
             quorum_id=head.quorum_id,
@@ -270,14 +272,28 @@ class Sentinel:
             layout=layout.digest,
             filled=min(slices, len(layout.units)),
         )
-        return PendingDigest(label, units, self._hasher)
+        try:
+            sections = self._sections_of(layout, slice_, slices)
+            return PendingDigest(label, sections, self._hasher) if sections else None
+        except OutdatedLayout:
+            return None
+        finally:
+            self._shared.forget_fresh()
+
+    def _sections_of(self, layout: Layout, slice_: int, slices: int) -> list[Section]:
+        if self._generation != self._shared.generation:
+            self._generation = self._shared.generation
+            self._sections = {}
+        sections = self._sections.get((slice_, slices)) or sections_of(self._shared, layout, slice_, slices)
+        if sections:  # There may be far more slices than units.
+            self._sections[slice_, slices] = sections
+        return sections
 
     def _collect(self) -> None:
         """Collect the finished digests, in order."""
         while self._pending and self._pending[0].ready:
             pending = self._pending.pop(0)
             digest = pending.result()
-            self._cadence.digested(pending.host_bytes, pending.seconds)
             if digest is None:
                 continue
             labelled = pb.SliceDigest()
@@ -323,53 +339,26 @@ class Sentinel:
         evidence.options = options_digest(dict(evidence.option_values))
         if label.slices == 0:  # Only the options differ.
             return evidence
+        self._shared.forget_listings()
         layout = self._shared.layout
         # A layout of the whole state may be older in one group than in another.
         if label == WHOLE_STATE or layout is None:
-            layout = self._lay_out()
-        parts = {LAYOUT: layout.digest}
+            layout = self._shared.lay_out()
+        parts = {LAYOUT: layout.digest} | kept
         for number in units_of(layout, label.slice, label.slices):
-            parts |= self._digests_of(layout.units[number], kept)
+            unit = layout.units[number]
+            if unit[0].steady:
+                found = self._shared.find(unit) or []
+                digests = QueuedDigests([piece.data for piece in found]).read()
+                parts.update(zip((piece.part.place for piece in found), digests, strict=True))
         self._shared.forget_fresh()
         evidence.names.extend(parts)
         evidence.parts.extend(parts.values())
         return evidence
 
-    def _kept_for(self, label: pb.SliceDigest) -> dict[str, list[Tensor]]:
-        """Return the copies that the newest digest with ``label`` has kept. Empty if there is no such digest."""
+    def _kept_for(self, label: pb.SliceDigest) -> dict[str, int]:
+        """Return the ``changing_parts`` of the newest digest with ``label``. Empty if there is no such digest."""
         for labelled, pending in reversed(self._recent):
             if label_of(labelled) == label_of(label):
-                return pending.kept
+                return pending.changing_parts()
         return {}
-
-    def _digests_of(self, unit: tuple[Part, ...], kept: dict[str, list[Tensor]]) -> dict[str, int]:
-        """Digest each part of a unit. Parts that a forward pass may change are read from ``kept``."""
-        if not unit[0].steady:
-            return {part.name: part_digest(kept[part.name]) for part in unit if part.name in kept}
-        found = self._shared.find(unit) or []
-        return {piece.part.place: part_digest([piece.data]) for piece in found}
-
-    # --- measuring the cost ---
-
-    def _measure(self) -> None:
-        """Time the digest of the largest unit, to estimate how much of the state fits into the time budget."""
-        layout = self._lay_out()
-        if not layout.units:
-            return
-        unit = max(layout.units, key=lambda parts: sum(part.size_bytes for part in parts))
-        found = self._shared.find(unit)
-        self._shared.forget_fresh()
-        if found is None:
-            return
-        self._time_digest(found)  # Warm-up: builds the table and fills the caches.
-        size_bytes = sum(len(piece.data) for piece in found)
-        # With 0 bytes, the cadence would ask for a measurement again.
-        self._cadence.digested(max(1, size_bytes), self._time_digest(found))
-
-    def _time_digest(self, unit: list[Bytes]) -> float:
-        """Digest ``unit``, and return the seconds that it took."""
-        started = time.perf_counter()
-        pending = PendingDigest(pb.SliceDigest(), [unit], self._hasher)
-        self._hasher.drain(DRAIN_S)
-        pending.synchronize()
-        return pending.seconds or time.perf_counter() - started

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
@@ -10,8 +9,9 @@ import xxhash
 
 from torchft_plus.core.config.options import MAX_DIGEST_EVERY
 
-COST_SHARE = 0.0005
-"""The share of a step's time that digests may take. Per-step bookkeeping may take as much again."""
+DEFAULT_SLICES = 8
+"""A bit that flips just after its slice was digested waits this many steps. That digest is compared in the next vote,
+or in the one after if it is late, so a flip is found within ten steps."""
 MAX_SLICES = MAX_DIGEST_EVERY
 
 
@@ -31,6 +31,11 @@ class Part:
 
     steady: bool = True
     """True if only an update changes the part. Otherwise a forward pass may."""
+
+    @property
+    def on_host(self) -> bool:
+        """Whether the part is in host memory. Its class begins with the type of its device."""
+        return self.class_.startswith("cpu")
 
     @property
     def place(self) -> str:
@@ -104,18 +109,6 @@ def units_of(layout: Layout, slice_: int, slices: int) -> list[int]:
     first = -(-slice_ * count // slices)
     last = -(-(slice_ + 1) * count // slices)
     return list(range(first, last))
-
-
-def wanted_slices(cost_s: float, step_s: float) -> int:
-    """Return the number of slices for which digests take at most ``COST_SHARE`` of the time.
-
-    Args:
-        cost_s: Time to digest the whole state once.
-        step_s: Median step time.
-    """
-    if step_s <= 0:
-        return 1
-    return max(1, min(MAX_SLICES, math.ceil(cost_s / (COST_SHARE * step_s))))
 
 
 def agreed_slices(proposals: Sequence[int]) -> int:

@@ -7,6 +7,7 @@ differ in them, so no other digest includes them.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import groupby
 
 import torch
 import xxhash
@@ -17,7 +18,8 @@ from torchft_plus.core.sentinel.decision import LAYOUT
 from torchft_plus.core.sentinel.options import compared_optimizers, option_values
 from torchft_plus.core.sentinel.shared import SharedState
 from torchft_plus.core.sentinel.slices import Part
-from torchft_plus.core.state.model.digest import chunk_sums, combine, digests_from_sums, host_digest
+from torchft_plus.core.state.model.batched_sums import batched_sums, chunks_in
+from torchft_plus.core.state.model.digest import combine, digests_from_sums, host_digest
 from torchft_plus.core.state.model.registry import StateRegistry, attributes_of
 
 logger = get_logger("core.sentinel.whole", former="sentinel.whole")
@@ -79,6 +81,8 @@ class WholeDigest:
             self._read_devices()
         except Exception as error:  # noqa: BLE001 - as above
             self._fail(error)
+        finally:
+            self._shared.forget_fresh()
         names = list(self._digests)
         size = max(1, -(-len(names) // limit))
         chunks = [names[start : start + size] for start in range(0, len(names), size)]
@@ -111,10 +115,16 @@ class WholeDigest:
         found = self._shared.find(unit)
         if found is None:
             raise LookupError(f"{unit[0].name!r} or a neighbour was removed or resized within the step")
-        for piece in found:
-            on_host = piece.data.device.type == "cpu"
-            digest = host_digest([piece.data]) if on_host else chunk_sums(piece.data)
-            self._digests[piece.part.name].append(digest)
+        for device, neighbours in groupby(found, lambda piece: piece.data.device):
+            pieces = list(neighbours)
+            data = [piece.data for piece in pieces]
+            digests: Sequence[Digest]
+            if device.type == "cpu":
+                digests = [host_digest([one]) for one in data]
+            else:
+                digests = batched_sums(data).split_with_sizes([chunks_in(len(one)) for one in data])
+            for piece, digest in zip(pieces, digests, strict=True):
+                self._digests[piece.part.name].append(digest)
 
     def _read_devices(self) -> None:
         """Replace all chunk sums by their digests, with one read from each accelerator."""

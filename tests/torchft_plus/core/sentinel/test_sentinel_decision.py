@@ -176,6 +176,19 @@ def test_a_watch_tracks_the_last_equal_step_and_reports_complete_cycles() -> Non
     assert events[0][1]["equal_until"] == 28, "of the slice that differs"
 
 
+def test_a_digest_of_the_whole_state_does_not_interrupt_the_cycle() -> None:
+    watch = DivergenceMonitor()
+    told: list[int] = []
+    for step in range(1, 15):
+        whole = [digest(step, step=step)] if step % 4 == 0 else []
+        one = said(digest(step, step=step, slice_=step % 3, slices=3), *whole)
+        told += [fields["step"] for _, fields in watch.examine([block(one)] * 3, NAMES, step)[1]]
+    assert told == [11]
+    watch.examine([block(said(digest(value, step=15))) for value in (1, 2)], NAMES, 15)
+    _, events = watch.examine([block(parts(x=1), inspects=True), block(parts(x=2))], NAMES, 15)
+    assert events[0][1]["equal_until"] == 12, "of the slice that was compared longest ago"
+
+
 def inspection(*members: pb.RankEvidence, **fields: object) -> list[pb.ControlBlock]:
     """Return the blocks of an inspection round, with a joiner last."""
     return [*(block(one, inspects=True, **fields) for one in members), block()]

@@ -11,6 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from torchft_plus.core.sentinel.shared import SharedState, _kind
+from torchft_plus.core.state.model import batched_sums
 from torchft_plus.core.state.model import digest as digests
 from torchft_plus.core.state.model.composite import version_of
 from torchft_plus.core.state.model.digest import combine, device_digest, host_digest, mix, plain, unsigned
@@ -151,6 +152,27 @@ def test_the_torch_implementation_computes_the_documented_sum(monkeypatch: pytes
             data = torch.frombuffer(bytearray(raw or b"0"), dtype=torch.uint8)[:size]
             assert unsigned(int(device_digest(data).item())) == expected, size
     digests._table.cache_clear()
+
+
+@pytest.mark.parametrize("lane", [0, 1])
+def test_batched_sums_are_those_of_each_tensor(lane: int) -> None:
+    raw = torch.randint(0, 256, (3 << 20,), dtype=torch.uint8)
+    sizes = [8, 0, 8, 5, 1 << 20, 8, (2 << 20) + 6, 1 << 20, 3]
+    data = [raw[start : start + size] for start, size in enumerate(sizes)]
+    expected = [digests.chunk_sums(piece, lane) for piece in data]
+    assert [len(sums) for sums in expected] == list(map(batched_sums.chunks_in, sizes))
+    assert torch.equal(batched_sums.batched_sums(data, lane), torch.cat(expected))
+
+
+class _WrongKernel:
+    def __getitem__(self, grid: object) -> Callable[..., object]:
+        return lambda spans, table, out, *_, **__: out.zero_()
+
+
+def test_a_kernel_with_wrong_sums_fails_its_check(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(batched_sums, "_kernel", _WrongKernel)
+    with pytest.raises(ArithmeticError, match="wrong sums"):
+        batched_sums.check_kernel(torch.device("cpu"))
 
 
 def _strided(values: torch.Tensor) -> torch.Tensor:

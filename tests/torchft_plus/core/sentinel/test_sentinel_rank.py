@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+import weakref
 from typing import Any
 
 import pytest
@@ -10,10 +11,12 @@ import torch
 from torch import nn
 
 from lighthouse.common.messages import Head
+from torchft_plus.core.sentinel import shared
 from torchft_plus.core.sentinel.decision import LAYOUT
 from torchft_plus.core.sentinel.sentinel import Sentinel
-from torchft_plus.core.sentinel.slices import slice_of
+from torchft_plus.core.sentinel.slices import DEFAULT_SLICES, slice_of
 from torchft_plus.core.state.errors import StateError
+from torchft_plus.core.state.model.sources import ModuleSource, OptimizerSource
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.state import StateRegistry
 
@@ -280,12 +283,105 @@ def test_a_tensor_registered_later_is_covered_from_the_next_cycle() -> None:
     assert rank.sentinel._shared.layout is not layout and rank.step % 3 == 0
 
 
-def test_a_slice_count_is_proposed_only_after_a_measurement() -> None:
+def test_the_default_slice_count_is_proposed_in_the_first_step() -> None:
+    assert Rank(every=None).said().digest_slices == DEFAULT_SLICES
+    assert Rank(every=7).said().digest_slices == 7
+
+
+@pytest.fixture
+def small_units(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Gives every slice a part of the small model."""
+    monkeypatch.setattr(shared, "HOST_UNIT_BYTES", 1024)
+
+
+@pytest.mark.usefixtures("small_units")
+@pytest.mark.parametrize("flipped_after", range(1, DEFAULT_SLICES + 2))
+def test_by_default_a_flip_shows_within_ten_steps_even_if_its_digest_is_late(flipped_after: int) -> None:
+    """The bit flips just after a boundary's digest, so it belongs to the next step."""
+    ranks = [Rank(every=None), Rank(every=None)]
+    for rank in ranks:
+        rank.model[0].weight.register_hook(torch.zeros_like)  # The flip must not spread to other slices.
+        rank.train(flipped_after, DEFAULT_SLICES)
+    moment = ranks[1].optimizer.state[ranks[1].model[0].weight]["exp_avg_sq"]
+    moment.view(torch.int32).numpy()[17, 3] ^= 1 << 29
+    while ranks[0].last() == ranks[1].last():
+        for rank in ranks:
+            rank.train(1, DEFAULT_SLICES)
+        latest_vote = ranks[0].step + 2
+        assert latest_vote - (flipped_after + 1) <= 10
+    ours, theirs = (rank.parts() for rank in ranks)
+    assert [name.split(" ")[0] for name in ours if ours[name] != theirs[name]] == ["optimizer/0/exp_avg_sq"]
+
+
+@pytest.mark.usefixtures("small_units")
+def test_later_cycles_neither_capture_the_model_nor_look_up_its_weights(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     rank = Rank(every=None)
-    rank.train(4, 0)
-    assert rank.said().digest_slices == 0
-    rank.train(6, 0)
-    wish = rank.said().digest_slices
-    assert wish >= 1
-    rank.train(wish + 1 if wish < 50 else 50, wish)
-    assert rank.sentinel._shared.layout is not None
+    rank.train(DEFAULT_SLICES + 1, DEFAULT_SLICES)
+    looked_up: list[str] = []
+    local_tensor = shared.local_tensor
+    monkeypatch.setattr(
+        shared, "local_tensor", lambda tensor, name: looked_up.append(name) or local_tensor(tensor, name)
+    )
+    for source in (ModuleSource, OptimizerSource):
+        monkeypatch.setattr(source, "capture", lambda _: pytest.fail("captured"))
+    rank.train(DEFAULT_SLICES, DEFAULT_SLICES)
+    buffers = {f"model/{name}" for name, _ in rank.model.named_buffers()}
+    assert {name for name in looked_up if not name.startswith("plain values")} == buffers
+    assert rank.last() is not None and not rank.events
+
+
+def _replace_memory(rank: Rank) -> None:
+    rank.model[0].weight.data = rank.model[0].weight.data + 1
+
+
+def _transpose_memory(rank: Rank) -> None:
+    rank.model[0].weight.data = rank.model[0].weight.data.t()
+
+
+def _replace_moment(rank: Rank) -> None:
+    rank.optimizer.state[rank.model[0].weight]["exp_avg"] = torch.ones(40, 40)
+
+
+def _reorder_moments(rank: Rank) -> None:
+    state = rank.optimizer.state[rank.model[0].weight]
+    state["exp_avg"] = state.pop("exp_avg")
+
+
+def _add_counter(rank: Rank) -> None:
+    rank.optimizer.state[rank.model[0].weight]["counter"] = 3
+
+
+@pytest.mark.parametrize(
+    "change", [_replace_memory, _transpose_memory, _replace_moment, _reorder_moments, _add_counter]
+)
+def test_remembered_addresses_follow_the_state(change: Any) -> None:
+    rank = Rank()
+    rank.train(2)
+    change(rank)
+    head = Head(2, 9)
+    fresh = Sentinel(rank.registry, 1, False, lambda kind, **fields: None)
+    assert rank.sentinel.digest_for_save(head) == fresh.digest_for_save(head) is not None
+
+
+def test_a_replaced_tensor_is_not_kept_alive() -> None:
+    rank = Rank()
+    rank.train(3)
+    moment = weakref.ref(rank.optimizer.state[rank.model[0].weight]["exp_avg"])
+    _replace_moment(rank)
+    assert moment() is None
+
+
+@pytest.mark.usefixtures("small_units")
+def test_the_vote_after_a_save_gets_a_digest_of_the_whole_state() -> None:
+    rank = Rank(every=None)
+    rank.train(2, DEFAULT_SLICES)
+    before = rank.sentinel.digest_for_save(Head(2, 9))
+    flip(rank.model[1].running_var)
+    after = rank.sentinel.digest_for_save(Head(2, 9))
+    assert before is not None and after is not None
+    assert before[0] == after[0] and before[1] != after[1], "a forward may change a buffer"
+    rank.train(2, DEFAULT_SLICES)
+    labels = [(digest.step, digest.slices) for digest in rank.said().evidence.digests]
+    assert labels[1:] == [(3, DEFAULT_SLICES), (3, 1), (4, DEFAULT_SLICES)]

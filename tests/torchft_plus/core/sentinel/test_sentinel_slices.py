@@ -1,4 +1,4 @@
-"""Slicing and cadence: everything is covered within N commits, by a function of the head alone."""
+"""Slicing: everything is covered within N commits, by a function of the head alone."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import itertools
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from torchft_plus.core.sentinel.cadence import Cadence
 from torchft_plus.core.sentinel.slices import (
     Layout,
     Part,
@@ -15,7 +14,6 @@ from torchft_plus.core.sentinel.slices import (
     cut,
     slice_of,
     units_of,
-    wanted_slices,
 )
 
 
@@ -78,38 +76,5 @@ def test_a_layouts_digest_depends_on_names_kinds_and_cuts() -> None:
     assert Layout((), 1).size_bytes == 0
 
 
-def test_the_slice_count_keeps_the_cost_within_its_share_of_the_step() -> None:
-    assert wanted_slices(0.01, 0.1) == 200 and wanted_slices(1e-9, 1.0) == 1
-    assert wanted_slices(1.0, 0.0) == 1
+def test_the_largest_proposal_is_the_slice_count() -> None:
     assert agreed_slices([0, 7, 3]) == 7 and agreed_slices([]) == 0 == agreed_slices([0, 0])
-
-
-def test_the_proposed_slice_count_follows_the_measurement_and_is_stable() -> None:
-    cadence = Cadence(None)
-    now = 0.0
-    for step in range(1, 4):
-        cadence.step_begins(now, step)
-        now += 0.1
-    assert cadence.proposal(10**9, 100) == 0 and not cadence.wants_measure
-    for step in range(4, 20):
-        cadence.step_begins(now, step)
-        now += 0.1
-    assert cadence.wants_measure and cadence.proposal(10**9, 100) == 0
-    cadence.digested(10**7, 0.001)  # At 10 GB/s the whole state takes 0.1 s, and a step may spend 0.05 ms.
-    assert cadence.proposal(10**9, 100) == 2_000
-    for step in range(20, 60):
-        cadence.step_begins(now, step)
-        now += 0.08
-    assert cadence.proposal(10**9, 100) == 2_000, "a fifth faster is no reason to restart the cycle"
-    for step in range(60, 100):
-        cadence.step_begins(now, step)
-        now += 0.01
-    assert 19_999 <= cadence.proposal(10**9, 100) <= 20_001
-    assert Cadence(7).proposal(0, 0) == 7 and Cadence(0).proposal(0, 0) == 0
-
-
-def test_a_step_with_several_attempts_is_not_measured() -> None:
-    cadence = Cadence(None)
-    for step, now in ((1, 0.0), (2, 0.1), (4, 5.0), (4, 9.0), (5, 9.1)):
-        cadence.step_begins(now, step)
-    assert list(cadence._steps_s) == [0.1, 9.1 - 9.0]
