@@ -1,10 +1,12 @@
 # An image for the pods of a run (docs/clusters/kubernetes.md). Build it at the top of a git checkout, whose sources it
 # copies:
 #   docker build -f configs/Dockerfile -t my-image .
+# To start from NVIDIA's PyTorch image:
+#   docker build -f configs/Dockerfile -t my-image --build-arg BASE=nvcr.io/nvidia/pytorch:TAG --build-arg GPU=cuda .
 # For AMD, start from an image that has a ROCm build of torch (see EXTRA below), such as a tag of rocm/pytorch:
 #   docker build -f configs/Dockerfile -t my-image --build-arg BASE=rocm/pytorch:TAG --build-arg GPU=rocm .
 # The base's torch is never replaced. Only a base without torch gets TORCH, whose default is PyPI's CUDA build.
-# The base needs Python 3.13 or 3.14.
+# The base needs Python 3.12, 3.13 or 3.14.
 ARG BASE=python:3.14-slim
 FROM ${BASE}
 ARG TORCH=torch==2.16.0
@@ -24,6 +26,6 @@ COPY configs configs
 COPY docs docs
 # For torch 2.10 to 2.12, use titan02, and for 2.13 or 2.14, titan03. titan05 needs torch 2.16.
 ARG EXTRA=titan04
-# Without these constraints, pip would silently replace a torch that is too old, or a prerelease, by PyPI's CUDA build.
+# Without these constraints, pip would silently replace a torch that is too old by PyPI's CUDA build.
 RUN python -m pip list --format=freeze | grep -iE '^(torch|torchvision|torchaudio|[a-z_-]*triton[a-z_-]*)==' > constraints.txt \
     && python -m pip install --no-cache-dir --constraint constraints.txt ".[${EXTRA}]"

@@ -9,13 +9,13 @@ declare -A TORCH_FOR=([$TITAN]=$(grep '^torch==' tests/constraints/requirements.
 CONSTRAINTS=${CONSTRAINTS:-$PWD/tests/constraints/default.txt}
 UV_VERSION=0.14.1
 DEFAULT_PYTHON=$(<.python-version) # The newest on which torchtitan can be installed.
-OLDEST_PYTHON=3.13                 # The newest for which Monarch and torchft are built.
+OLDEST_PYTHON=3.12                 # That of the vendors' images. Monarch and torchft are built for it too.
 NEWEST_PYTHON=3.15
 
 # version_of PYTHON: print its version without the patch number, or nothing if it does not run.
 version_of() { "$1" -c 'import sys; print(*sys.version_info[:2], sep=".")' 2>/dev/null || true; }
 
-# find_python [VERSION]: print a Python of this version. PYTHON_3_13 names the one for 3.13, and so on.
+# find_python [VERSION]: print a Python of this version. PYTHON_3_12 names the one for 3.12, and so on.
 # Without a version, print the Python of .venv: the one that PYTHON names, or else one that can install torchtitan.
 find_python() {
     local variable=PYTHON versions=("$DEFAULT_PYTHON" "$OLDEST_PYTHON") version candidate

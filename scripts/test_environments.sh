@@ -39,7 +39,7 @@ make_newest_python() {
     echo "$stamp" >$folder/.made
 }
 
-# Monarch is kept apart, because it needs the oldest Python, and also installs packages named tests and examples.
+# Monarch is kept apart, because it has no build for the Python of .venv, and also installs packages named tests and examples.
 make_monarch() {
     ON_PYTHON=$OLDEST_PYTHON make_environment .venv-monarch "$TITAN" titan
     install_into .venv-monarch -c "$CONSTRAINTS" -r tests/constraints/monarch.txt pytest

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
+from packaging.specifiers import SpecifierSet
 
 from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.titan import versions
@@ -212,6 +213,30 @@ def test_the_extras_allow_only_versions_that_pass_the_check() -> None:
     ]
     with pytest.raises(ConfigError, match=r'or keep torch and pip install "torchtitan==0\.3'):
         versions.check("0.4.0", "2.13.0")
+
+
+@pytest.mark.parametrize("suffix", ["a0+git1a2b3c4", "a0+b558c986e8.nv26.10", ".dev20261201+rocm7.14", "rc1"])
+@pytest.mark.parametrize(
+    ("extra", "torchtitan", "torch"),
+    [
+        ("titan05", "0.5.0", "2.16.0"),
+        ("titan04", "0.4.0", "2.15.0"),
+        ("titan03", "0.3.0", "2.13.0"),
+        ("titan02", "0.2.2", "2.10.0"),
+    ],
+)
+def test_a_vendors_pre_release_of_torch_counts_as_its_release(
+    extra: str, torchtitan: str, torch: str, suffix: str
+) -> None:
+    project = tomllib.loads((CONFIGS[0].parents[1] / "pyproject.toml").read_text())["project"]
+
+    def allowed(requirements: list[str]) -> SpecifierSet:
+        return next(one.specifier for one in map(Requirement, requirements) if one.name == "torch")
+
+    assert torch + suffix in allowed(project["optional-dependencies"][extra])
+    assert f"2.9.0{suffix}" in allowed(project["dependencies"])
+    assert versions.check(torchtitan, torch + suffix) == versions.numbers(torchtitan)[:2]
+    assert "3.12.3" in SpecifierSet(project["requires-python"])
 
 
 @pytest.mark.parametrize("problem", ["version", "file", "key", "environment"])
