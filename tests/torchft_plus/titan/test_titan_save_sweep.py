@@ -20,7 +20,7 @@ if importlib.util.find_spec("torchtitan") is None:
 import torch
 import torch.distributed as dist
 from support.save_sweep import NEW, OLD, OLDEST, TIMEOUT, Sweep, WrongCheckpoint, stamp_of
-from torch.distributed.checkpoint import FileSystemWriter, _async_process_executor
+from torch.distributed.checkpoint import FileSystemWriter, _async_process_executor, state_dict_saver
 from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
 
 from lighthouse.common.deadlines import storage as deadlines
@@ -34,6 +34,7 @@ from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.process import worker_signals
 from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import load_adapter
+from torchft_plus.titan.stock import stager
 from torchft_plus.titan.stock.checkpoints import StockCheckpoints
 from torchft_plus.titan.training.checkpoint import CommittedCheckpoints
 from torchft_plus.titan.training.disk import Disk
@@ -255,7 +256,7 @@ def disk_of(writer, port):
     return Disk(context, CommittedCheckpoints(port), lambda: job_of(writer).settings)
 
 
-def test_torchtitan_never_raises_the_error_of_a_background_save(tmp_path, writer):
+def test_torchtitan_never_raises_the_error_of_a_background_save(tmp_path, writer, caplog):
     def save(step, last_step):
         stock.staging = True
         stock.staging_future = stock.save_future = Future()
@@ -270,6 +271,48 @@ def test_torchtitan_never_raises_the_error_of_a_background_save(tmp_path, writer
     stock.maybe_wait_for_staging()
     stock.close()
     assert isinstance(port.upload().exception(), MemoryError)
+    (logged,) = (record for record in caplog.records if "could not be written" in record.getMessage())
+    assert logged.exc_info[1] is port.upload().exception()
+
+
+@pytest.mark.parametrize("closes_after_use", [False, True], ids=["installed torch", "like torch 2.11"])
+def test_every_pinned_save_is_written_from_the_same_memory(tmp_path, writer, monkeypatch, closes_after_use):
+    def stage(self, state, stage=DefaultStager._stage):
+        staged = stage(self, state)
+        if closes_after_use:
+            self._state_dict_stager.close()
+        copies.append(staged)
+        return staged
+
+    def without_a_gpu(self, options, initialise=DefaultStager.__init__):
+        initialise(self, replace(options, use_pinned_memory=False, use_non_blocking_copy=False))
+
+    copies = []
+    monkeypatch.setattr(DefaultStager, "_stage", stage)
+    monkeypatch.setattr(DefaultStager, "__init__", without_a_gpu)
+    monkeypatch.setattr(stager, "_torch_reuses_buffers", stager._torch_reuses_buffers.__wrapped__)
+    # A thread writes, because torch's process would take seconds to start.
+    monkeypatch.setattr(
+        state_dict_saver,
+        "_ProcessBasedAsyncCheckpointExecutor",
+        state_dict_saver._ThreadBasedAsyncCheckpointExecutor,
+    )
+    model = torch.nn.Linear(4, 1).requires_grad_(False)
+    stock = stock_checkpointer(tmp_path, model, torch.zeros(4), async_mode="async_with_pinned_mem")
+    port = StockCheckpoints(stock, write_timeout_s=60)
+    disk = disk_of(writer, port)
+    try:
+        for step in (1, 2):
+            model.weight.fill_(step)
+            disk.save(step, False)
+            port.upload().result(60)
+    finally:
+        stock.close()
+    assert len({staged["weight"].data_ptr() for staged in copies[-2:]}) == 1
+    for step in (1, 2):
+        loaded = {"weight": torch.zeros(1, 4)}
+        dist.checkpoint.load(loaded, checkpoint_id=port.path_of(step), no_dist=True)
+        assert loaded["weight"].tolist() == [[step] * 4]
 
 
 @pytest.mark.long

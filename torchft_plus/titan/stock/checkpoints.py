@@ -19,6 +19,7 @@ from torch.distributed.checkpoint.stateful import Stateful
 from lighthouse.common.ownership import remove_failed_save
 from torchft_plus.core.manager.job.saves.storage import RemoteStorage
 from torchft_plus.core.process.patching import replaced
+from torchft_plus.titan.stock.stager import supply_stager
 
 _EXPORT_MARK = "model.safetensors.index.json"
 _MARKS = (".metadata", _EXPORT_MARK)
@@ -185,6 +186,7 @@ class StockCheckpoints:
         files.invalidate_cache()  # Other groups may have written since.
         is_first_rank = not dist.is_initialized() or dist.get_rank() == 0
         self._files_before = self._files_in(self.path_of(step, last_step)) if is_first_rank else []
+        supply_stager(self._checkpointer)
         try:
             return bool(self._save(step, last_step=last_step))
         finally:

@@ -50,7 +50,9 @@ def test_a_short_torchtitan_timeout_is_raised_with_a_warning(
     assert [one.split()[0] for one in config.warnings] == warned
 
 
-def test_a_rank_that_finds_a_gpu_raises_the_timeout_although_the_file_asks_for_none() -> None:
-    flags = ["--fault_tolerance.enable", "--fault_tolerance.group_size=2", "--comm.train_timeout_seconds=100"]
-    config = read(flags, {"TORCHFT_LIGHTHOUSE": "127.0.0.1:1"}, has_gpu=True)
+def test_a_rank_that_finds_a_gpu_raises_the_timeout_although_the_file_asks_for_none(tmp_path: Path) -> None:
+    (path := tmp_path / "run.toml").write_text(
+        "[comm]\ntrain_timeout_seconds = 100\n[fault_tolerance]\nenable = true\ngroup_size = 2\n"
+    )
+    config = read(["--job.config_file", str(path)], {"TORCHFT_LIGHTHOUSE": "127.0.0.1:1"}, has_gpu=True)
     assert config.tables["comm"]["train_timeout_seconds"] == 180

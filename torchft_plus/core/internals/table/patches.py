@@ -245,6 +245,18 @@ LASTING_PATCHES = (
         marks="modules set_timeout",
     ),
     Entry(
+        "With torchtitan 0.2 and 0.3, torch may cache compiled layers that choose their attention kernel. On a GPU host,"
+        " the zygote hashes torch and triton for the compiler's caches.",
+        if_wrong="A restarted rank takes longer to compile.",
+        files="titan/compiler.py",
+        names=(
+            Names("torch._inductor.config", has="unsafe_marked_cacheable_functions"),
+            Names("torch._inductor.codecache", has="torch_key"),
+            Names("torch.nn.attention", has="_backend_from_string _sdpa_kernel"),
+        ),
+        marks="triton_key",
+    ),
+    Entry(
         "Under TorchTitan's own torchft experiment, the engine is found on the heap, and keeps the step that"
         " DiLoCo has loaded.",
         if_wrong="A restarted group counts its steps from 1 again.",
@@ -803,6 +815,16 @@ SCOPED_PATCHES = (
             Names("lightning.fabric.utilities.rank_zero", has="_get_rank"),
         ),
         marks="counting_in_children() meta_path exec_module frames _initializing _C _cuda_getDeviceCount",
+    ),
+    Entry(
+        "If torch's `DefaultStager` frees its buffers after each use, TorchTitan gets a subclass that keeps them.",
+        if_wrong="With `async_with_pinned_mem`, a process's second save fails, or each save pins its memory again.",
+        files="titan/stock/stager.py",
+        names=(
+            Names(
+                "torch.distributed.checkpoint.staging:DefaultStager", has="_stage", uses="_state_dict_stager"
+            ),
+        ),
     ),
     Entry(
         "While the launcher runs on Monarch, it takes Monarch's hook for unhandled faults.",

@@ -9,7 +9,8 @@ A save passes through these methods of ``Checkpoints``:
 
     _begin      gives it the key by which all groups know it
     _saving     decides whether this group writes, and for a final save waits for the other groups
-    _writing    runs the front end's code, after which the ranks agree on whether it has failed
+    _compare    reports digests of the state, in every group
+    _writing    waits for the comparison, and runs the front end's code, after which the ranks agree on whether it has failed
     _report     logs the result, and tells the Lighthouse of a new checkpoint
 """
 
@@ -32,6 +33,7 @@ from torchft_plus.core.manager.job.events import JobEvents
 from torchft_plus.core.manager.job.group.replica_group import ReplicaGroup
 from torchft_plus.core.manager.job.peers.barriers import Barriers, key_of_call
 from torchft_plus.core.manager.job.saves.backlog import Backlog
+from torchft_plus.core.manager.job.saves.comparison import Comparison, SaveGate
 from torchft_plus.core.manager.job.saves.restore_point import RestorePoint
 from torchft_plus.core.manager.job.saves.saved_files import SavedFiles
 from torchft_plus.core.manager.job.saves.storage_errors import (
@@ -155,6 +157,9 @@ class _Call:
     """The event "saved" is logged once for an attempt: by ``RunningSave.committed``, or else when the write ends."""
     is_taken_over: bool = False
     """It is written within the next step, where it can fail although this group's storage works."""
+    is_offered: bool = False
+    """This group's digests for it have been taken, if there is anybody to compare with."""
+    comparison: Comparison | None = None
     reported: threading.Event = field(default_factory=threading.Event)
     """Set when the first result has been reported, possibly by the thread of a background write. Never cleared."""
 
@@ -200,6 +205,7 @@ class Checkpoints:
         barriers: Barriers,
         events: JobEvents,
         files: SavedFiles,
+        gate: SaveGate,
     ) -> None:
         self._settings = settings
         self._status = status
@@ -209,6 +215,7 @@ class Checkpoints:
         self._barriers = barriers
         self._events = events
         self._files = files
+        self._gate = gate
         self.lost_last_save: OSError | None = None
         """The error that was raised because no group could write a last save."""
         self._repeatable: list[_Repeatable] = []
@@ -310,8 +317,12 @@ class Checkpoints:
         # No later commit can show that the writer is gone, so the barrier service says whose turn it is (rule E2).
         no_step_follows = request.last or role.is_leaving
         takes_turns = no_step_follows and holds_head and not request.every_group
+        if takes_turns or not writes:
+            self._compare(call)
         if takes_turns:
             writes = self._await_verdict(call) is BarrierAction.WRITE
+        if takes_turns and not writes:
+            self._report_if_outvoted(call)
         if not writes:
             yield self._save_without_writing()
             return
@@ -325,6 +336,27 @@ class Checkpoints:
         if takes_turns:
             self._conclude_final_save(call, is_last=request.last)
 
+    def _compare(self, call: _Call) -> None:
+        """Report this group's digests for the save, once. Only the writer knows of a save within another one."""
+        if not call.is_offered and self._running is None:
+            call.is_offered = True
+            call.comparison = self._gate.offer(call.key, call.request.local, call.request.misuse)
+
+    def _objection(self, call: _Call) -> str:
+        """Return why this group's state must not be written, or an empty string (rule E8)."""
+        if call.is_taken_over:
+            return ""  # The vote of the running step has compared it.
+        self._compare(call)
+        if call.comparison is None:
+            return ""
+        return self._gate.objection(
+            call.comparison, no_step_follows=call.request.last or self._role.is_leaving
+        )
+
+    def _report_if_outvoted(self, call: _Call) -> None:
+        if call.comparison is not None:
+            self._gate.report_if_outvoted(call.comparison)
+
     def _save_without_writing(self) -> RunningSave:
         return RunningSave(is_writer_group=False, rank=0, progress=self._writer.progress)
 
@@ -336,6 +368,9 @@ class Checkpoints:
         with self._writer.busy("saving"):
             if request.misuse and not request.local:
                 self._group.check_all_ranks(request.misuse)
+            if objection := self._objection(call):
+                yield self._decline(call, objection)
+                return
             may_be_skipped = request.periodic and not request.last
             if may_be_skipped and not self._wait_for_storage(request):
                 yield self._skip(call)
@@ -348,10 +383,8 @@ class Checkpoints:
                 if request.last:
                     self._end_background_write(save)
             except BaseException as error:  # torch's CheckpointException is no Exception.
-                if not is_storage_error(error):
-                    if not _is_survivable(request, error):
-                        raise
-                    logger.exception("step %d: a save has raised an error", self._step(call))
+                if not (is_storage_error(error) or _is_survivable(request, error)):
+                    raise
                 call.error = error
             finally:
                 self._running = outer
@@ -395,6 +428,16 @@ class Checkpoints:
         save.skipped = True
         return save
 
+    def _decline(self, call: _Call, objection: str) -> RunningSave:
+        """Fail this group's attempt, so that another group takes the save over like any that is missing."""
+        save = self._save_without_writing()
+        call.error = SaveDeclined(objection)
+        # Nothing was written, so nothing may be discarded.
+        self._report_failure(call, objection, has_ended=False)
+        call.reported.set()
+        self._mark(call, "failed")
+        return save
+
     def _end_background_write(self, save: RunningSave) -> None:
         """Wait for the write that the block has left running, if any, and raise its error."""
         if save.background is not None:
@@ -436,10 +479,11 @@ class Checkpoints:
         text = call.failure
         if call.request.has_strict_option and not (call.request.strict or call.request.last):
             text += ". To get an OSError instead, pass strict=True to save_checkpoint"
-        logger.error("step %d: %s", self._step(call), text)
+        is_declined = isinstance(call.error, SaveDeclined)
+        logger.error("step %d: %s", self._step(call), text, exc_info=None if is_declined else call.error)
         self._emit("not_saved", call, text=text)
 
-        other_writer_may_succeed = not (call.is_taken_over or isinstance(call.error, SaveDeclined))
+        other_writer_may_succeed = not (call.is_taken_over or is_declined)
         if other_writer_may_succeed:
             self._role.save_failed(call.head.step)
             training_continues = not (call.request.last or self._role.is_leaving)
@@ -474,6 +518,7 @@ class Checkpoints:
         """Wait for the verdict after this group's turn. If all groups have failed, raise for a last save, or else warn."""
         error = self._error_after(call, self._await_verdict(call))
         if error is None:
+            self._report_if_outvoted(call)
             return
         if is_last:
             self.lost_last_save = error
@@ -507,6 +552,8 @@ class Checkpoints:
         # A writer that was outbid is alive, and has made its own saves.
         is_new_writer = self.stands_by and role.is_writer_group and not role.was_outbid
         self.stands_by = role.holds_state and not role.is_writer_group and not self._status.windowed
+        if not role.holds_state:
+            self._gate.state_was_replaced()
         if is_new_writer:
             self._take_over_missing(pending)
 
@@ -612,6 +659,8 @@ class Checkpoints:
             if verdict is BarrierAction.WRITE:
                 self._repeat(earlier)
                 verdict = self._await_verdict(call)
+            if verdict is BarrierAction.CONTINUE:
+                self._report_if_outvoted(call)
             error = error or self._error_after(call, verdict)
         return error
 
