@@ -109,17 +109,20 @@ def test_ranks_start_warm_although_the_imports_count_gpus(
             ["the revoke missed them", "QUEUES=2, backward while the other group is late", "0 call(s) still"],
             marks=pytest.mark.long,
         ),
-        pytest.param(None, {}, ["stopped by revoke"], marks=pytest.mark.long),
+        pytest.param(
+            None,
+            {"CUDA_VISIBLE_DEVICES": "3"},
+            ["stopped by revoke", "(4 ranks share 1 GPU(s))", "- a GPU for each rank"],
+            marks=pytest.mark.long,
+        ),
     ],
 )
 def test_gpu_check_passes(
     rccl: str | None, exported: dict[str, str], expected: list[str], tmp_path: Path
 ) -> None:
     variables = environment(tmp_path, rocm=True, rccl=rccl) if rccl else environment(tmp_path)
-    variables |= exported | {
-        "CUDA_VISIBLE_DEVICES": "0,1,2,3",
-        "TORCH_NCCL_ENCRYPTION_KEY": "hidden",
-    }
+    variables |= {"CUDA_VISIBLE_DEVICES": "0,1,2,3", "TORCH_NCCL_ENCRYPTION_KEY": "hidden"} | exported
+    gpus = variables["CUDA_VISIBLE_DEVICES"].count(",") + 1
     command = [sys.executable, "-m", "torchft_plus.gpu_check", "--size-mb", "16", "--backend", "nccl"]
     ended = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=500)
     assert ended.returncode == 0, ended.stdout + ended.stderr
@@ -127,10 +130,12 @@ def test_gpu_check_passes(
     assert "VIOLATION" not in re.sub(
         r"VIOLATION: .* different orders; their sizes:( 1536)+\n", "", ended.stderr
     )
-    assert "not tried" not in ended.stdout and "hidden" not in ended.stdout + ended.stderr
+    table, _, gaps = ended.stdout.partition("gpu-check passed, but it has not tried:")
+    assert "not tried" not in table and "hidden" not in ended.stdout + ended.stderr
+    assert "the backend torch_nccl" in gaps and ("a GPU for each rank" in gaps) == (gpus < 4)
     rows = (
-        "interface for the state of GPU 3",
-        "init of 4 ranks",
+        f"interface for the state of GPU {gpus - 1}",
+        f"init of {max(gpus, 2)} ranks",
         "first transfer of the state over the communicator",
         "peer dies in a collective",
         "peer dies 0% into an init",

@@ -2,7 +2,8 @@
 
 It tries our NCCL binding (`nccl`) and torch's reconfigurable backend (`torch_nccl`), and measures the rates that determine how
 long a recovery takes. Run it on one machine, in the environment that you train in. It takes a few minutes.
-The checks with a dead peer need three GPUs, and those with two groups need four. The exit status is 1 if a check fails.
+The checks have up to four ranks, which share the GPUs if there are fewer. The last lines say what has not been tried.
+The exit status is 1 if a check fails.
 """
 
 from __future__ import annotations
@@ -31,11 +32,13 @@ from torchft_plus.tools.gpu_check.collectives import (
     queued_kernels,
     replicated_ranks,
 )
-from torchft_plus.tools.gpu_check.processes import FAILED, Rows, run
+from torchft_plus.tools.gpu_check.processes import FAILED, NOT_TRIED, Rows, run
 from torchft_plus.tools.gpu_check.rates import single_gpu
 
 BACKENDS = ("nccl", "torch_nccl")
 VARIABLES = re.compile(r"NCCL_|RCCL_|TORCH_NCCL_|TORCHFT_PLUS_NCCL_|CUDA_|HIP_|ROCR_|HSA_|GPU_|DEBUG_HIP_")
+_LEAST_RANKS = 4
+"""Two groups of two."""
 SECRETS = re.compile(r"PSK|TOKEN|SECRET|PASSWORD|KEY")
 
 
@@ -76,28 +79,49 @@ def check_backend(backend: str, size_mb: int) -> Rows:
         yield from rows
         return
     gpus = torch.cuda.device_count()
+    two_groups = max(gpus // 2 * 2, _LEAST_RANKS)
     in_our_binding = [
-        (carried_state, 2, min(gpus, 3)),
-        (queued_kernels, 2, 2),
-        (death_in_build, 3, 3, 0.0),
-        (death_in_build, 3, 3, 0.5),
+        (carried_state, 3 if gpus >= 3 else 2),
+        (queued_kernels, 2),
+        (death_in_build, 3, 0.0),
+        (death_in_build, 3, 0.5),
     ]
-    for check, least, size, *arguments in (
-        (communicator, 1, 1),
-        (init_time, 2, gpus),
-        (death_in_collective, 3, 3),
+    for check, size, *arguments in (
+        (communicator, 1),
+        (init_time, max(gpus, 2)),
+        (death_in_collective, 3),
         *(in_our_binding if backend == "nccl" else ()),
-        (beside_fsdp, 4, gpus // 2 * 2),
-        (replicated_ranks, 4, gpus // 2 * 2),
+        (beside_fsdp, two_groups),
+        (replicated_ranks, two_groups),
     ):
-        if gpus >= least:
-            yield from run(check, size, size_mb, backend, *arguments)
-        else:
-            yield check.__name__, f"not tried: needs {least} GPUs"
+        for what, result in run(check, size, size_mb, backend, *arguments):
+            yield what, f"{result} ({size} ranks share {gpus} GPU(s))" if size > gpus else result
     # AMD's launch scripts export this value, so a job may have it although this shell does not.
-    if is_rocm() and backend == "nccl" and gpus >= 4 and os.environ.get("GPU_MAX_HW_QUEUES") != "2":
-        for what, result in run(beside_fsdp, gpus // 2 * 2, size_mb, backend, GPU_MAX_HW_QUEUES="2"):
+    if is_rocm() and backend == "nccl" and os.environ.get("GPU_MAX_HW_QUEUES") != "2":
+        for what, result in run(beside_fsdp, two_groups, size_mb, backend, GPU_MAX_HW_QUEUES="2"):
             yield f"with GPU_MAX_HW_QUEUES=2, {what}", result
+
+
+def verdict(rows: Sequence[tuple[str, str]], backends: Sequence[str], gpus: int) -> str:
+    """Return the outcome, and everything that it says nothing about."""
+    gaps = [
+        f"{what}: {result.removeprefix(f'{NOT_TRIED}: ')}"
+        for what, result in rows
+        if result.startswith(NOT_TRIED)
+    ]
+    gaps += [f"the backend {name}, which --backend has left out" for name in BACKENDS if name not in backends]
+    if gpus < _LEAST_RANKS:
+        gaps.append(
+            f"a GPU for each rank in the checks of more than {gpus}: those ranks took turns and used sockets, so their"
+            " results say nothing about speeds or about the links between GPUs"
+        )
+    gaps.append("the network between machines, which a rehearsal tries")
+    outcome = f"{FAILED}. It" if has_failed(rows) else "passed, but it"
+    return "\n- ".join([f"gpu-check {outcome} has {NOT_TRIED}:", *gaps])
+
+
+def has_failed(rows: Sequence[tuple[str, str]]) -> bool:
+    return any(result.startswith(FAILED) for _, result in rows)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -114,15 +138,15 @@ def main(arguments: Sequence[str] | None = None) -> None:
         parser.error(f"--size-mb is {options.size_mb}: give at least 4")
     if not torch.cuda.is_available():
         sys.exit(f"gpu-check: torch {torch.__version__} finds no GPU on this machine")
-    rows = []
-    for what, result in report(options.size_mb, [options.backend] if options.backend else list(BACKENDS)):
+    backends = [options.backend] if options.backend else list(BACKENDS)
+    rows: list[tuple[str, str]] = []
+    for what, result in report(options.size_mb, backends):
         print(f"{what}: {result}", file=sys.stderr, flush=True)
         rows.append((what, result))
     width = max(len(what) for what, _ in rows)
-    failed = any(result.startswith(FAILED) for _, result in rows)
     print("```text", *(f"{what:{width}}  {result}" for what, result in rows), sep="\n")
-    print(f"gpu-check {FAILED if failed else 'passed'}\n```")
-    sys.exit(int(failed))
+    print(f"{verdict(rows, backends, torch.cuda.device_count())}\n```")
+    sys.exit(int(has_failed(rows)))
 
 
 if __name__ == "__main__":

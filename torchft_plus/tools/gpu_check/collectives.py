@@ -32,7 +32,7 @@ from torchft_plus.core.state import StateRegistry, StateServer
 from torchft_plus.core.state.donor.send import send_state
 from torchft_plus.core.state.joiner.receive import receive_state
 from torchft_plus.tools.gpu_check.group import Group
-from torchft_plus.tools.gpu_check.processes import FAILED, Rank, Rows, seconds
+from torchft_plus.tools.gpu_check.processes import FAILED, NOT_TRIED, Rank, Rows, seconds
 from torchft_plus.tools.gpu_check.rates import contexts
 
 
@@ -45,7 +45,7 @@ def availability(rank: Rank) -> Rows:
     try:
         rank.group()
     except RuntimeError as error:
-        yield "available", f"no: {error}"
+        yield "all checks", f"{NOT_TRIED}: {error}"
 
 
 def communicator(rank: Rank) -> Rows:
@@ -62,7 +62,7 @@ def communicator(rank: Rank) -> Rows:
 
 
 def init_time(rank: Rank) -> Rows:
-    torch.cuda.set_device(rank.number)
+    torch.cuda.set_device(rank.device)
     group = rank.group(120)
     times = []
     for number in range(3):
@@ -94,7 +94,7 @@ def init_time(rank: Rank) -> Rows:
 
 def carried_state(rank: Rank) -> Rows:
     """Rank 0 receives a state from all other ranks over the communicator, twice, since the first time also connects."""
-    torch.cuda.set_device(rank.number)
+    torch.cuda.set_device(rank.device)
     rank.connect(group := rank.group(120), "state", rank.size)
     link, store = StateLink(_communicator_of(group)), rank.store("donors")
     torch.manual_seed(0)
@@ -134,7 +134,7 @@ def init_beside_allreduce(rank: Rank, group: Group) -> Rows:
 
 
 def death_in_collective(rank: Rank) -> Rows:
-    torch.cuda.set_device(rank.number)
+    torch.cuda.set_device(rank.device)
     rank.connect(group := rank.group(), "three", 3)
     rank.barrier("connected", 3)
     if rank.number == 2:
@@ -156,7 +156,7 @@ def death_in_collective(rank: Rank) -> Rows:
 
 def death_in_build(rank: Rank, fraction: float) -> Rows:
     """Rank 2 exits after ``fraction`` of the time that an init takes."""
-    torch.cuda.set_device(rank.number)
+    torch.cuda.set_device(rank.device)
     rank.connect(group := rank.group(), "warm-up", 3)
     init_s = rank.connect(group, "timed", 3)
     call = Nccl.call
@@ -195,7 +195,7 @@ def death_in_build(rank: Rank, fraction: float) -> Rows:
 
 def _group_beside_torchs(rank: Rank) -> Group:
     """Create torch's default process group, and return one of ours that has no communicator yet."""
-    torch.cuda.set_device(device := torch.device("cuda", rank.number))
+    torch.cuda.set_device(device := torch.device("cuda", rank.device))
     group = rank.group(30)  # Its backend sets the environment, which torch's first communicator reads.
     dist.init_process_group(
         "nccl", store=rank.store("torch"), rank=rank.number, world_size=rank.size, device_id=device
@@ -288,7 +288,10 @@ def beside_fsdp(rank: Rank) -> Rows:
         yield "backward while the other group is late", "not held up"
     orders = "opposite launch orders"
     if shares_queues:
-        yield orders, "not tried: hardware queues may be shared, so gradients are reduced after the backward"
+        yield (
+            orders,
+            f"{NOT_TRIED}: hardware queues may be shared, so gradients are reduced after the backward",
+        )
     elif opposite_orders(group, mesh.get_group("shard"), bool((replica + shard) % 2), 3 * bucket_bytes):
         yield orders, "no deadlock"
     else:
@@ -298,7 +301,7 @@ def beside_fsdp(rank: Rank) -> Rows:
 
 def replicated_ranks(rank: Rank) -> Rows:
     """Two groups sum within the group and then between the groups, on two communicators of ours."""
-    torch.cuda.set_device(device := torch.device("cuda", rank.number))
+    torch.cuda.set_device(device := torch.device("cuda", rank.device))
     ranks = rank.size // 2
     width = 2 * rank.size_mb
     group = rank.group(30)

@@ -1,4 +1,4 @@
-"""Runs each check in processes of its own, one for each GPU."""
+"""Runs each check in processes of its own, which share the GPUs if there are too few."""
 
 from __future__ import annotations
 
@@ -17,11 +17,13 @@ from typing import cast
 import torch
 import torch.distributed as dist
 
+from torchft_plus.core.device.sharing import as_own_host
 from torchft_plus.tools.gpu_check.group import Group
 
 LIMIT_S = 240
 """The time limit of each check."""
 FAILED = "FAILED"
+NOT_TRIED = "not tried"
 Rows = Iterator[tuple[str, str]]
 
 
@@ -34,6 +36,13 @@ class Rank:
     port: int
     size_mb: int
     backend: str
+    shared_gpus: int
+    """The number of GPUs that the check's ranks share, or 0 if each has its own."""
+
+    @property
+    def device(self) -> int:
+        """The index of its GPU among the visible ones."""
+        return 0 if self.shared_gpus else self.number
 
     def group(self, timeout_s: float = 60) -> Group:
         return Group(self.backend, self.port, timeout_s)
@@ -72,6 +81,9 @@ def seconds(function: Callable[[], object], repeats: int = 1) -> float:
 def serve(check: Callable[..., Rows], rank: Rank, arguments: tuple[object, ...], results: Connection) -> None:
     """Run one rank of a check. Rank 0 reports its rows, and every rank its failures."""
     faulthandler.dump_traceback_later(LIMIT_S, exit=True)
+    if rank.shared_gpus:
+        place = {"RANK": str(rank.number), "WORLD_SIZE": str(rank.size)}
+        os.environ.update(as_own_host(os.environ | place, rank.number, rank.shared_gpus))
     try:
         for what, result in check(rank, *arguments):
             if rank.number == 0 or FAILED in result:
@@ -108,12 +120,14 @@ def run(
     context = multiprocessing.get_context("spawn") if variables else multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["torchft_plus.tools.gpu_check.collectives"])
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    gpus = torch.cuda.device_count()
+    shared_gpus = gpus if gpus < size else 0
     running = {}
     for number in range(size):
         reader, writer = context.Pipe(duplex=False)
         process = context.Process(
             target=serve,
-            args=(check, Rank(number, size, store.port, size_mb, backend), arguments, writer),
+            args=(check, Rank(number, size, store.port, size_mb, backend, shared_gpus), arguments, writer),
             daemon=True,
         )
         with _exported(variables):
