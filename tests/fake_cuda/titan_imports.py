@@ -8,12 +8,9 @@ import os
 
 from support import forks
 
-from fake_cuda.control import Fake
 from torchft_plus.core.launch.host.preloading import preload
 
 preload((*forks.TITAN, "tiny_llama"))
-# A fork has no threads, so the zygotes that this server forks would not notice NVML's.
-assert not Fake()["nvml_inits"], "the imports have started NVML, so every rank on a GPU host would start cold"
 
 # isort: split
 from tiny_llama import narrow_layers, narrow_rest  # noqa: E402

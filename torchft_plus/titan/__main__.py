@@ -15,7 +15,7 @@ from lighthouse.common import exit_status
 from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.core.process import exit_report
 from torchft_plus.core.process.verify_orders import stock_group_size
-from torchft_plus.titan import program, versions
+from torchft_plus.titan import compiler, program, versions
 from torchft_plus.titan.adapters import complete, load_adapter
 from torchft_plus.titan.check import check_checkpoint_folder, check_layout
 from torchft_plus.titan.config import TitanConfig, read
@@ -54,6 +54,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if config.fault_tolerance.enable and int(os.environ["WORLD_SIZE"]) > 1:
             single_use.refuse_second_training(config.fault_tolerance.job_id, config.replica_name)
         prepare_backend(config)
+        if config.fault_tolerance.enable and version < (0, 4):
+            compiler.cache_chosen_attention()
         surviving_rank.run(train)
     except ConfigError as error:
         if isinstance(error, SetupError):

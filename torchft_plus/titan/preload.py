@@ -9,8 +9,10 @@ import contextlib
 import importlib
 import sys
 
+import torch
+
 from torchft_plus.core.config.strict_table import ConfigError
-from torchft_plus.titan import versions
+from torchft_plus.titan import compiler, versions
 from torchft_plus.titan.adapters import load_adapter
 from torchft_plus.titan.config import read
 
@@ -27,3 +29,5 @@ with contextlib.suppress(ConfigError):
         importlib.import_module(
             _model if _model.startswith("torchtitan_recipes.") else f"torchtitan.models.{_model}"
         )
+if torch.accelerator.is_available():
+    compiler.hash_sources()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from gpu_titan import SHARES_IMPORTS, TWO_RANKS, launch, spawns
+from gpu_titan import SHARES_IMPORTS, TWO_RANKS, launch, run_python, spawns
 from support.event_logs import events_in
 from support.forks import ROOT
 
@@ -26,6 +26,22 @@ def test_a_shipped_gpu_run_takes_its_first_steps(config: str, rocm: bool, tmp_pa
     summary, logs = launch(ROOT / f"configs/llama3_8b_{config}.toml", tmp_path, TWO_RANKS, rocm)
     assert summary["steps"] >= 3 and not summary["failures"]
     assert all(f"fake H100 {device}" in logs for device in range(4))
+
+
+AFTER_THE_PRELOAD = """
+from unittest import mock
+from fake_cuda.control import Fake
+from torch._inductor.codecache import torch_key
+assert not Fake()["nvml_inits"], "NVML's thread would make every start cold"
+with mock.patch("builtins.open", side_effect=AssertionError("every rank would hash torch's sources")):
+    torch_key()
+"""
+
+
+def test_the_preload_starts_no_nvml_and_hashes_torch(tmp_path: Path) -> None:
+    """The zygotes of the other tests are forks, so they would not see a thread that these imports have started."""
+    (tmp_path / "look.py").write_text(AFTER_THE_PRELOAD)
+    run_python([str(tmp_path / "look.py")], tmp_path, rocm=True)
 
 
 @pytest.mark.long
