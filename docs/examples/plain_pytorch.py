@@ -19,7 +19,7 @@ STEPS = 2500
 def main() -> None:
     torch.set_num_threads(1)
     torch.manual_seed(0)  # Every group starts with the same parameters and data.
-    manager = ft.Manager(ft.ProcessGroupGloo(), min_replica_size=1, digest_every=1)
+    manager = ft.Manager(min_replica_size=1, digest_every=1)
     model = nn.Sequential(nn.Linear(16, 256), nn.ReLU(), nn.Linear(256, 1))
     points = torch.randn(48_000, 16)
     loader = DataLoader(TensorDataset(points, points.sum(dim=1, keepdim=True)), batch_size=32, shuffle=True)

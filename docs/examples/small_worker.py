@@ -14,7 +14,7 @@ import time
 import torch
 from torch import nn
 
-from torchft_plus import DiLoCo, DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
+from torchft_plus import DiLoCo, DistributedDataParallel, Manager, Optimizer
 
 STEPS = int(os.environ.get("STEPS", "1000000"))
 SYNC_EVERY = int(os.environ.get("SYNC_EVERY", "1"))
@@ -32,7 +32,7 @@ def main() -> None:
     if int(os.environ.get("WORLD_SIZE", "1")) > 1:
         torch.distributed.init_process_group("gloo")
     teacher, model, held_out = network(1).requires_grad_(False), network(0), torch.randn(256, 16)
-    manager = Manager(ProcessGroupGloo(), digest_every=1)
+    manager = Manager(digest_every=1)
     inner = torch.optim.AdamW(model.parameters(), lr=3e-3)
     if SYNC_EVERY == 1:
         manager.state.register_module("model", model)

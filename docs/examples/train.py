@@ -91,7 +91,7 @@ def main() -> None:
     device = "cuda" if torch.cuda.is_available() else "cpu"
     folder = Path(os.environ.get("CHECKPOINTS", "outputs/train"))
     torch.set_num_threads(1)
-    manager = ft.Manager(ft.ProcessGroupGloo(), min_replica_size=1, digest_every=1)
+    manager = ft.Manager(min_replica_size=1, digest_every=1)
     model = make_model().to(device)
     optimizer = torch.optim.AdamW(model.parameters(), lr=5e-3)
     scheduler = make_scheduler(optimizer)

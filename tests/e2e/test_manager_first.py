@@ -18,7 +18,7 @@ from torchft_plus import Manager
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
 
-def launch(folder, flags, ranks=2, settings=(), script=manager_first.__file__):
+def launch(folder, flags, ranks=2, settings=(), script=manager_first.__file__, status=0):
     """Run two groups under the launcher, and return their logs."""
     command = json.dumps(["python", str(script), str(folder), "2", *flags])
     (folder / "run.toml").write_text(
@@ -32,7 +32,7 @@ def launch(folder, flags, ranks=2, settings=(), script=manager_first.__file__):
         timeout=280,
     )
     logs = "".join(path.read_text() for path in sorted(folder.glob("run/**/replica*.log")))
-    assert ended.returncode == 0, ended.stdout[-3000:] + ended.stderr[-2000:] + logs[-4000:]
+    assert ended.returncode == status, ended.stdout[-3000:] + ended.stderr[-2000:] + logs[-4000:]
     return logs
 
 

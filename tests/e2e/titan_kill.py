@@ -18,9 +18,12 @@ def stop_after_the_return(
     flags: list[str],
     environment: Mapping[str, str],
     preload: tuple[str, ...] = forks.TITAN,
+    digests: int = 2,
     **options: Any,
 ) -> tuple[Event, list[str], str]:
     """Run until the killed group contributes again. ``preload`` and ``options`` are those of ``forks.Popen``.
+
+    By then, the groups must have compared their states at least ``digests`` times.
 
     Returns:
         The summary, how each restart began, and the launcher's output.
@@ -52,6 +55,6 @@ def stop_after_the_return(
         print(output.read_text()[-9000:])
     summary = json.loads((folder / "summary.json").read_text())
     assert "operator" in summary["reason"] and summary["lost_steps"] == []
-    assert summary["digests"]["compared"] >= 2 and summary["digests"]["unequal"] == 0
+    assert summary["digests"]["compared"] >= digests and summary["digests"]["unequal"] == 0
     assert [failure["healed"] for failure in summary["failures"]] == [True]
     return summary, [one["start"] for one in restarts()], output.read_text()

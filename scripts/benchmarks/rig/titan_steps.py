@@ -33,7 +33,6 @@ _OWN = {
     PLUGIN: """
 [fault_tolerance]
 enable = true
-process_group = "rccl"
 batch = "constant"
 min_replica_size = 2
 [launch]

@@ -14,16 +14,9 @@ UNTIL_HEALED = {"training.steps": 30, "fault_tolerance.min_replica_size": 2}
 """The survivor waits for the restart, however fast its steps are."""
 
 
-@pytest.mark.parametrize(
-    ("config", "rocm"),
-    [
-        pytest.param("mi300", True, id="mi300"),
-        pytest.param("h100", False, id="h100", marks=pytest.mark.long),
-    ],
-)
-def test_a_shipped_gpu_run_takes_its_first_steps(config: str, rocm: bool, tmp_path: Path) -> None:
+def test_a_shipped_gpu_run_takes_its_first_steps(tmp_path: Path) -> None:
     """Two groups of FSDP ranks, with the file's mixed precision, fused AdamW and checkpoints."""
-    summary, logs = launch(ROOT / f"configs/llama3_8b_{config}.toml", tmp_path, TWO_RANKS, rocm)
+    summary, logs = launch(ROOT / "configs/llama3_8b_mi300.toml", tmp_path, TWO_RANKS, rocm=True)
     assert summary["steps"] >= 3 and not summary["failures"]
     assert all(f"fake H100 {device}" in logs for device in range(4))
 

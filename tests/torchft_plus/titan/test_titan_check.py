@@ -39,6 +39,17 @@ def test_every_shipped_file_passes_check(file: Path, capsys: pytest.CaptureFixtu
     assert "Not checked: " in capsys.readouterr().out
 
 
+@pytest.mark.parametrize(("hides_gpus", "warns"), [(False, True), (True, False)])
+def test_groups_that_would_take_the_same_gpu_get_a_warning(
+    hides_gpus: bool, warns: bool, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("torchft_plus.tools.runs.check.has_gpu_driver", lambda: True)
+    for name in VISIBLE:
+        monkeypatch.delenv(name, raising=False)
+    assert main(["check", DEMO, *["--launch.env.CUDA_VISIBLE_DEVICES=-1"] * hides_gpus]) == 0
+    assert ("would use the same GPUs" in capsys.readouterr().err) == warns
+
+
 OF_THE_MODEL = {
     "--model.name llama9": "model.name is 'llama9'",
     "--model.flavor 9B": "model.flavor is '9B'",
@@ -56,6 +67,8 @@ OF_THE_FILE = {
     "--parallelism.expert_parallel_degree 3": "experts are not spread over groups",
     "--training.global_batch_size 4": "counts over all 3 groups",
     "--training.global_batch_size 9 --training.local_batch_size 2": "a multiple of 6",
+    "--launch.gpus_per_rank 1 --fault_tolerance.process_group gloo": "on the GPU: remove it",
+    "--fault_tolerance.process_group nccl --training.enable_cpu_offload": "on the CPU: remove it",
     "--optimizer.lr nan": "optimizer.lr is nan",
     "--fault_tolerance.checkpoint_on_sigterm": "needs checkpoint.enable",
 }

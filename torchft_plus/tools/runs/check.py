@@ -315,14 +315,18 @@ def _shared_gpus(run: RunFile) -> list[str]:
             f"launch.shared_gpus is set, so all ranks take turns on {run.launch.shared_gpus} GPU(s) and communicate"
             " through sockets: use it only for trials"
         ]
-    if (
-        run.path != NO_FILE
-        or run.launch.gpus_per_rank
-        or run.launch.most_replicas == 1
-        or not has_gpu_driver()
-    ):
+    if run.launch.gpus_per_rank or run.launch.most_replicas == 1 or not has_gpu_driver():
         return []
-    return ["all groups see the same GPUs: add --gpus-per-rank 1 to give each its own"]
+    if run.path == NO_FILE:
+        return ["all groups see the same GPUs: add --gpus-per-rank 1 to give each its own"]
+    # A script may choose its GPUs by its group, but torchtitan takes the one that LOCAL_RANK names.
+    variables = os.environ | run.launch.env
+    if run.launch.front_end is not TORCHTITAN or any(variables.get(name) in ("", "-1") for name in VISIBLE):
+        return []
+    return [
+        "all groups would use the same GPUs, which NCCL refuses: set launch.gpus_per_rank = 1, and also"
+        ' launch.shared_gpus if there are too few. To train on CPUs, set launch.env.CUDA_VISIBLE_DEVICES = ""'
+    ]
 
 
 def _check_gpus(run: RunFile) -> None:

@@ -349,6 +349,24 @@ def test_a_host_requests_the_catch_up_memory_of_all_its_ranks(call: Call) -> Non
 
 
 @pytest.mark.parametrize(
+    ("words", "has_rocm_torch", "vendor"),
+    [
+        ("--image x", False, "nvidia"),
+        ("--image x", True, "amd"),
+        ("--image rocm/primus", False, "amd"),
+        ("--image nvcr.io/nvidia/pytorch", True, "nvidia"),
+        ("--image x --fault_tolerance.process_group rccl", False, "amd"),
+    ],
+)
+def test_pods_request_the_gpus_of_the_backend_the_image_or_torch(
+    call: Call, words: str, has_rocm_torch: bool, vendor: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("torchft_plus.tools.commands.rendering.torch_is_for_rocm", lambda: has_rocm_torch)
+    values = yaml.safe_load(call(f"kubernetes {words} --values --launch.gpus_per_rank 1"))
+    assert values["gpuResource"] == f"{vendor}.com/gpu"
+
+
+@pytest.mark.parametrize(
     ("words", "is_amd"),
     [("H100", False), ("A10G", False), ("MI300X", True), ("X --fault_tolerance.process_group rccl", True)],
 )
