@@ -301,11 +301,20 @@ def _gpu_count(run: RunFile) -> int:
     return launch.shared_gpus or launch.host_count * launch.ranks_per_replica * launch.gpus_per_rank
 
 
+def _or_share(run: RunFile) -> str:
+    """Return the advice for a machine with too few GPUs, if the run could share them."""
+    if run.launch.shared_gpus or run.launch.gpus_per_rank != 1:
+        return ""
+    return " For a trial, launch.shared_gpus lets the ranks share fewer."
+
+
 def _check_visible_devices(run: RunFile) -> None:
     try:
         slice_devices(os.environ | run.launch.env, 0, _gpu_count(run))
     except ValueError as error:
-        raise ConfigError(f"{error}: make more GPUs visible, or lower {_gpus_wanted(run)}.") from error
+        raise ConfigError(
+            f"{error}: make more GPUs visible, or lower {_gpus_wanted(run)}.{_or_share(run)}"
+        ) from error
 
 
 def _shared_gpus(run: RunFile) -> list[str]:
@@ -342,5 +351,5 @@ def _check_gpus(run: RunFile) -> None:
         )
     if (wanted := _gpu_count(run)) > present:
         raise ConfigError(
-            f"{_gpus_wanted(run)} is {wanted} GPUs, and this machine has {present}: lower them."
+            f"{_gpus_wanted(run)} is {wanted} GPUs, and this machine has {present}: lower them.{_or_share(run)}"
         )

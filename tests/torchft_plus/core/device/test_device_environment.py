@@ -70,7 +70,7 @@ def test_too_few_gpus_are_refused_before_anything_starts(
     run: RunFile, shown: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(CUDA, shown)
-    with pytest.raises(ConfigError, match=r"CUDA_VISIBLE_DEVICES .* of 4 GPUs"):
+    with pytest.raises(ConfigError, match=r"CUDA_VISIBLE_DEVICES .* of 4 GPUs.* launch\.shared_gpus"):
         check(run, thorough=False)
 
 
