@@ -273,8 +273,8 @@ def test_a_batch_that_cannot_be_read_ahead_fails_the_step_that_needs_it(job, on_
     assert job.train(4, mode, *flags, saving(1)).batches == stock.batches[4:]
 
 
-def test_the_loader_of_a_trainers_subclass_is_not_read_ahead(job, on_a_gpu, collated):
-    """It may change its loader before any step."""
+def test_the_loader_of_a_trainers_subclass_is_read_when_the_stock_job_reads_it(job, on_a_gpu, collated):
+    """It may change its loader at any time."""
     from torchtitan.trainer import Trainer
 
     read = []
@@ -282,12 +282,14 @@ def test_the_loader_of_a_trainers_subclass_is_not_read_ahead(job, on_a_gpu, coll
     class Own(Trainer):
         def train_step(self, batches):
             read.append(len(collated.draws))
-            super().train_step(batches)
+            taken = [next(batches) for _ in range(self.gradient_accumulation_steps)]
+            read.append(len(collated.draws))
+            super().train_step(iter(taken))
 
     on_a_gpu()
     with replaced(Trainer.Config, _owner=Own):
         job.train(3, CONSTANT, UNTHREADED, micro_batches(2))
-    assert read == [0, 2, 4]
+    assert read == [0, 2, 2, 4, 4, 6]
 
 
 def test_a_loader_whose_prefetching_is_off_stays_so(job, built):

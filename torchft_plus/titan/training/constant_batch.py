@@ -174,6 +174,10 @@ class ConstantSteps(GradientSteps):
             is_new_run = self._context.step == 1
             with setting_up(self._port.exhausted, ManagerError) if is_new_run else nullcontext():
                 self._find_placeholder()
+        elif self._plan.shards and not self._port.is_stock:
+            # Nothing was read ahead. The stock job reads at this point too, while the device applies the last update.
+            self._note_changes()
+            self._runner.peek(self._plan)
         for _ in range(self._context.batches_per_step):
             yield self._placeholder
 
