@@ -78,7 +78,7 @@ def of_the_return(folder, name):
     ],
 )
 def test_work_stays_within_its_budgets(front_end, device, shared, tmp_path, monkeypatch):
-    """The state's digests are off, because their cadence follows the measured time of a step."""
+    """The state's digests are off, because their work differs from slice to slice."""
     monkeypatch.setenv("TORCHFT_PLUS_DIGEST_EVERY", "0")
     case = Case(front_end=front_end, device=device, fault="kill", asks_to_resume=front_end == "titan")
     try:
