@@ -37,7 +37,7 @@ def both(folder, job, groups, ranks=1, **options):
     "job", ["trainer", pytest.param(("accelerate", "lightning")[FIRST_SEED % 2], marks=LONG)]
 )
 def test_a_step_makes_few_more_calls_than_the_stock_jobs(tmp_path, monkeypatch, job):
-    """The state's digests are off, because their cadence follows the measured time of a step."""
+    """The state's digests are off, because their work differs from slice to slice."""
     monkeypatch.setenv("TORCHFT_PLUS_DIGEST_EVERY", "0")
     stock, ours = (statistics.median(rows(one, "calls")[0]["calls"]) for one in both(tmp_path, job, 2))
     assert ours / stock <= MOST_CALLS[job]
