@@ -5,7 +5,7 @@ A Lighthouse serves its own protocol and all earlier ones. The trainers of one j
 
 from __future__ import annotations
 
-PROTOCOL = 7
+PROTOCOL = 8
 """Raise it with every release that cannot train with the previous one, and add the release to ``_RELEASES``."""
 UNVERSIONED = 0
 """Protocols 1 and 2 send no version. ``lighthouse.server.legacy`` tells them apart."""
@@ -18,6 +18,7 @@ _RELEASES = {
     5: "0.4.0 or 0.5.0",
     6: "0.6.0",
     7: "0.7.0",
+    8: "0.8.0",
 }
 
 

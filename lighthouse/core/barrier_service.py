@@ -1,4 +1,4 @@
-"""Synchronizes a job's groups outside their steps: barriers, shared work, and takeovers of the writer (E1-E4). Pure.
+"""Synchronizes a job's groups outside their steps: barriers, shared work, and who writes a save (E1-E4, E10). Pure.
 
 Groups have no quorum before the first step and after the last one. There each group reports its whole state, and the
 reply says whether it should wait, continue or write. The service stores nothing on disk: after a restart of the
@@ -22,6 +22,7 @@ from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head, Process
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.interface import JobView
+from lighthouse.core.save_comparison import Agreement, SaveDigests, agreement_of
 from lighthouse.core.shared_work import Result, SharedWork, Work
 
 BARRIER = "barrier"
@@ -29,6 +30,8 @@ WRITER_BARRIER = "writer"
 """Values of ``BarrierReport.waits_for``: a barrier of all groups, and one that waits only for the writer."""
 OVERDUE = "overdue "
 """Precedes a save in ``waits_for``: the next step has made this group the writer, and it asks if the save is missing."""
+COMPARED = "compared "
+"""Precedes a save in ``waits_for``: the group asks how its state compares with the others'."""
 RESUMED = "resumed {step} {quorum_id}"
 """A value of ``waits_for``: the group has loaded this head, finds no step left, and asks who else holds that step."""
 _RESUMED = re.compile(RESUMED.format(step=r"(\d{1,20})", quorum_id=r"(\d{1,20})"))
@@ -96,6 +99,8 @@ class BarrierReport:
     """A barrier, one of ``reached``, or empty."""
     work: Work | None = None
     """The computation that the group shares with the others right now. It then waits for nothing else."""
+    digests: Mapping[str, SaveDigests] = field(default_factory=dict[str, SaveDigests])
+    """Those of the group's state, for each save that it has been asked for."""
 
     @property
     def finished_step(self) -> int | None:
@@ -122,6 +127,8 @@ class Answer:
     """The part of ``BarrierReport.work`` to compute now."""
     results: dict[int, Result] = field(default_factory=dict[int, Result])
     """Those of all groups for ``BarrierReport.work``."""
+    agreement: Agreement = Agreement.ALONE
+    """For a ``COMPARED`` save, by the digests so far. The verdict is WAIT while those of ``awaited`` could change it."""
 
 
 _Decision = tuple[BarrierAction, tuple[str, ...]]
@@ -271,6 +278,8 @@ class BarrierService:
         at_head = self._by_head[report.head]
         if report.work is not None:
             return self._assign_part(at_head, report, report.work, now_ms)
+        if report.head is not None and report.waits_for.startswith(COMPARED):
+            return self._compare(at_head, report, report.head, view, now_ms)
         verdict, awaited = self._decide(at_head, report, view, now_ms)
         return Answer(verdict, at_head.writer, at_head.term, at_head.previous, at_head.complete, awaited)
 
@@ -287,6 +296,52 @@ class BarrierService:
         part = shared.deal(report.process.replica_id, work.results, working, now_ms)
         verdict = BarrierAction.CONTINUE if shared.is_complete else BarrierAction.WAIT
         return Answer(verdict, part=part, results=dict(shared.results))
+
+    def _compare(
+        self, at_head: _GroupsAtHead, report: BarrierReport, head: Head, view: JobView | None, now_ms: int
+    ) -> Answer:
+        """Compare the group's state at a save with those of the others, and name those that may yet report (rule E10)."""
+        key = report.waits_for.removeprefix(COMPARED)
+        digests = {
+            name: other.digests[key] for name, other in at_head.reports.items() if key in other.digests
+        }
+        own = digests.pop(report.process.replica_id, None)
+        if own is None:
+            return Answer(BarrierAction.CONTINUE)
+        agreement = agreement_of(own, digests.values())
+        if agreement.is_final:
+            return Answer(BarrierAction.CONTINUE, agreement=agreement)
+        verdict, awaited = _wait_for(
+            tuple(
+                name
+                for name in self._live_holders(at_head, head, view, now_ms)
+                if name not in at_head.reports or _may_yet_reach(at_head.reports[name], key, report)
+            )
+        )
+        return Answer(verdict, awaited=awaited, agreement=agreement)
+
+    def _live_holders(
+        self, at_head: _GroupsAtHead, head: Head, view: JobView | None, now_ms: int
+    ) -> list[str]:
+        """Return the groups that can be expected at a save of ``head``. Leavers expect only those that have left."""
+        has_left = head.digest == LEAVING
+        paused = self._paused(now_ms)
+        ended = [
+            name
+            for name, other in at_head.reports.items()
+            if (has_left or FINISHED in other.reached)
+            and self._is_reporting(at_head, name, now_ms)
+            and name not in paused
+        ]
+        if has_left:
+            return ended
+        leavers = {
+            name
+            for name, connection in self._connections.items()
+            if connection.report.head is not None and connection.report.head.digest == LEAVING
+        }
+        training = [name for name, step in _training_steps(view, head).items() if step <= head.step]
+        return [name for name in dict.fromkeys((*training, *ended)) if name not in leavers]
 
     def _decide(
         self, at_head: _GroupsAtHead, report: BarrierReport, view: JobView | None, now_ms: int
@@ -501,6 +556,13 @@ def _barriers_reached(at_head: _GroupsAtHead, name: str) -> int:
 def _is_saving(report: BarrierReport) -> bool:
     unfinished = report.reached - report.written - report.failed - {FINISHED}
     return bool(unfinished) and report.waits_for not in (BARRIER, WRITER_BARRIER)
+
+
+def _may_yet_reach(other: BarrierReport, key: str, asking: BarrierReport) -> bool:
+    """Whether a group that has no digest for the save ``key`` is behind the asking one, and not past that call."""
+    waits_for = other.waits_for.removeprefix(COMPARED)
+    is_in_other_save = waits_for not in ("", BARRIER, WRITER_BARRIER, *asking.reached, *asking.digests)
+    return not (key in other.digests or other.barriers > asking.barriers or is_in_other_save)
 
 
 def _take_over(at_head: _GroupsAtHead, name: str, complete: bool) -> None:

@@ -643,7 +643,7 @@ class ReaderStatus(_message.Message):
     def __init__(self, worker: _Optional[str] = ..., name: _Optional[str] = ..., head: _Optional[_Union[Head, _Mapping]] = ..., digest: _Optional[str] = ..., age_ms: _Optional[int] = ..., steps_behind: _Optional[int] = ..., silent_ms: _Optional[int] = ...) -> None: ...
 
 class BoardRequest(_message.Message):
-    __slots__ = ("job_id", "process", "head", "committed", "writer", "term", "members", "barriers", "reached", "written", "failed", "waits_for", "leaving", "work", "parts", "results", "texts")
+    __slots__ = ("job_id", "process", "head", "committed", "writer", "term", "members", "barriers", "reached", "written", "failed", "waits_for", "leaving", "work", "parts", "results", "texts", "digests")
     class ResultsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -658,6 +658,13 @@ class BoardRequest(_message.Message):
         key: int
         value: str
         def __init__(self, key: _Optional[int] = ..., value: _Optional[str] = ...) -> None: ...
+    class DigestsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: SaveDigests
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[_Union[SaveDigests, _Mapping]] = ...) -> None: ...
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     PROCESS_FIELD_NUMBER: _ClassVar[int]
     HEAD_FIELD_NUMBER: _ClassVar[int]
@@ -675,6 +682,7 @@ class BoardRequest(_message.Message):
     PARTS_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     TEXTS_FIELD_NUMBER: _ClassVar[int]
+    DIGESTS_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     process: Process
     head: Head
@@ -692,10 +700,21 @@ class BoardRequest(_message.Message):
     parts: int
     results: _containers.ScalarMap[int, float]
     texts: _containers.ScalarMap[int, str]
-    def __init__(self, job_id: _Optional[str] = ..., process: _Optional[_Union[Process, _Mapping]] = ..., head: _Optional[_Union[Head, _Mapping]] = ..., committed: bool = ..., writer: _Optional[str] = ..., term: _Optional[int] = ..., members: _Optional[_Iterable[str]] = ..., barriers: _Optional[int] = ..., reached: _Optional[_Iterable[str]] = ..., written: _Optional[_Iterable[str]] = ..., failed: _Optional[_Iterable[str]] = ..., waits_for: _Optional[str] = ..., leaving: bool = ..., work: _Optional[str] = ..., parts: _Optional[int] = ..., results: _Optional[_Mapping[int, float]] = ..., texts: _Optional[_Mapping[int, str]] = ...) -> None: ...
+    digests: _containers.MessageMap[str, SaveDigests]
+    def __init__(self, job_id: _Optional[str] = ..., process: _Optional[_Union[Process, _Mapping]] = ..., head: _Optional[_Union[Head, _Mapping]] = ..., committed: bool = ..., writer: _Optional[str] = ..., term: _Optional[int] = ..., members: _Optional[_Iterable[str]] = ..., barriers: _Optional[int] = ..., reached: _Optional[_Iterable[str]] = ..., written: _Optional[_Iterable[str]] = ..., failed: _Optional[_Iterable[str]] = ..., waits_for: _Optional[str] = ..., leaving: bool = ..., work: _Optional[str] = ..., parts: _Optional[int] = ..., results: _Optional[_Mapping[int, float]] = ..., texts: _Optional[_Mapping[int, str]] = ..., digests: _Optional[_Mapping[str, SaveDigests]] = ...) -> None: ...
+
+class SaveDigests(_message.Message):
+    __slots__ = ("layout", "steady", "whole")
+    LAYOUT_FIELD_NUMBER: _ClassVar[int]
+    STEADY_FIELD_NUMBER: _ClassVar[int]
+    WHOLE_FIELD_NUMBER: _ClassVar[int]
+    layout: int
+    steady: int
+    whole: int
+    def __init__(self, layout: _Optional[int] = ..., steady: _Optional[int] = ..., whole: _Optional[int] = ...) -> None: ...
 
 class BoardReply(_message.Message):
-    __slots__ = ("verdict", "writer", "term", "previous", "complete", "awaited", "part", "results", "texts")
+    __slots__ = ("verdict", "writer", "term", "previous", "complete", "awaited", "part", "results", "texts", "agreement")
     class ResultsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -719,6 +738,7 @@ class BoardReply(_message.Message):
     PART_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     TEXTS_FIELD_NUMBER: _ClassVar[int]
+    AGREEMENT_FIELD_NUMBER: _ClassVar[int]
     verdict: str
     writer: str
     term: int
@@ -728,4 +748,5 @@ class BoardReply(_message.Message):
     part: int
     results: _containers.ScalarMap[int, float]
     texts: _containers.ScalarMap[int, str]
-    def __init__(self, verdict: _Optional[str] = ..., writer: _Optional[str] = ..., term: _Optional[int] = ..., previous: _Optional[str] = ..., complete: bool = ..., awaited: _Optional[_Iterable[str]] = ..., part: _Optional[int] = ..., results: _Optional[_Mapping[int, float]] = ..., texts: _Optional[_Mapping[int, str]] = ...) -> None: ...
+    agreement: str
+    def __init__(self, verdict: _Optional[str] = ..., writer: _Optional[str] = ..., term: _Optional[int] = ..., previous: _Optional[str] = ..., complete: bool = ..., awaited: _Optional[_Iterable[str]] = ..., part: _Optional[int] = ..., results: _Optional[_Mapping[int, float]] = ..., texts: _Optional[_Mapping[int, str]] = ..., agreement: _Optional[str] = ...) -> None: ...

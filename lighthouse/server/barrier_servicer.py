@@ -12,6 +12,7 @@ from lighthouse.common.messages import Head, Process
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.barrier_service import LEAVING, BarrierReport, BarrierService
 from lighthouse.core.interface import FinishingGroupDisconnected, FinishingGroupHeard, JobView
+from lighthouse.core.save_comparison import SaveDigests
 from lighthouse.core.shared_work import Result, Work, result_fields
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.server.guard import Context
@@ -107,6 +108,7 @@ def _parse_report(request: pb.BoardRequest) -> BarrierReport:
         failed=frozenset(_names(request.failed, "failed")),
         waits_for=wire.name_in(request.waits_for, "waits_for") if request.waits_for else "",
         work=_work(request) if request.work else None,
+        digests=_digests(request),
     )
 
 
@@ -115,6 +117,11 @@ def _work(request: pb.BoardRequest) -> Work:
     if not 0 < request.parts <= wire.MAX_MEMBERS or any(part >= request.parts for part in results):
         raise wire.WireError(f"parts must be from 1 to {wire.MAX_MEMBERS}, and results may name only these")
     return Work(wire.name_in(request.work, "work"), request.parts, results)
+
+
+def _digests(request: pb.BoardRequest) -> dict[str, SaveDigests]:
+    found = {key: request.digests[key] for key in _names(list(request.digests), "digests")}
+    return {key: SaveDigests(one.layout, one.steady, one.whole) for key, one in found.items()}
 
 
 def _names(values: Sequence[str], field: str) -> tuple[str, ...]:

@@ -25,7 +25,7 @@ from torchft_plus.core.manager.control.frame_connection import FrameConnection, 
 
 pytestmark = pytest.mark.e2e
 
-TODAY = "0.7.0"
+TODAY = "0.8.0"
 COMMITS = {"0.2.0": "a05e62d"}
 TOKEN = Security("a-token-for-both-releases")
 

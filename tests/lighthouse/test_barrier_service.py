@@ -8,6 +8,7 @@ from lighthouse.common.messages import Head, Member, Position, Process, Progress
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.barrier_service import (
     BARRIER,
+    COMPARED,
     FINISHED,
     LEAVING,
     LOADING,
@@ -22,6 +23,7 @@ from lighthouse.core.barrier_service import (
     BarrierService,
 )
 from lighthouse.core.interface import JobView, PeerView
+from lighthouse.core.save_comparison import Agreement, SaveDigests, agreement_of
 
 HEAD = Head(10, 3)
 TIMEOUTS = Timeouts(60_000)
@@ -57,6 +59,64 @@ class Groups:
         peer = PeerView(Process(name, incarnation), True, False, "member", position, "", 0)
         quorum = Quorum(HEAD.quorum_id, (Member(Process(name, "1"), "", True),), Head())
         self.view = JobView(1, quorum, "", "", (peer,), ())
+
+
+@pytest.mark.parametrize(
+    ("others", "agreement"),
+    [
+        ([], Agreement.ALONE),
+        ([(2, 5, 5), (2, 5, 5)], Agreement.ALONE),
+        ([(1, 1, 1)], Agreement.EQUAL),
+        ([(1, 2, 2), (1, 1, 1)], Agreement.EQUAL),
+        ([(1, 2, 2)], Agreement.DISPUTED),
+        ([(1, 2, 2), (1, 3, 3)], Agreement.DISPUTED),
+        ([(1, 2, 2), (1, 2, 3)], Agreement.OUTVOTED),
+        ([(1, 1, 1), *[(1, 2, 2)] * 3], Agreement.OUTVOTED),
+        ([(1, 1, 2), (1, 1, 2)], Agreement.OUTVOTED),
+        ([(1, 1, 2), (1, 1, 3)], Agreement.EQUAL_IF_STEADY),
+        ([(1, 1, 0), (1, 1, 0)], Agreement.EQUAL_IF_STEADY),
+    ],
+)
+def test_a_state_is_judged_by_the_others_with_its_layout(others, agreement):
+    assert agreement_of(SaveDigests(1, 1, 1), [SaveDigests(*one) for one in others]) is agreement
+
+
+def test_a_group_within_a_step_is_judged_by_its_steady_parts_alone():
+    assert agreement_of(SaveDigests(1, 1, 0), [SaveDigests(1, 1, 2)] * 2) is Agreement.EQUAL
+
+
+@pytest.mark.parametrize(
+    ("other", "is_awaited"),
+    [
+        ("trains", True),
+        ("has finished", True),
+        ("is in an earlier save", True),
+        ("is in another save", False),
+        ("is in a later barrier", False),
+        ("has left", False),
+        ("has died", False),
+        ("has committed again", False),
+        ("has reported", False),
+    ],
+)
+def test_a_writer_waits_only_for_digests_that_can_still_come(other, is_awaited):
+    groups = Groups()
+    digests = {"save": SaveDigests(1, 1, 1)}
+    groups.training("b", HEAD.step + (other == "has committed again"))
+    if other in ("has finished", "has died"):
+        groups.view = None
+    reports = {
+        "has finished": {"reached": frozenset({FINISHED})},
+        "is in an earlier save": {"waits_for": "earlier"},
+        "is in another save": {"waits_for": "other"},
+        "is in a later barrier": {"barriers": 1},
+        "has left": {"head": replace(HEAD, digest=LEAVING)},
+        "has reported": {"digests": digests},
+    }
+    groups.ask("b", **reports.get(other, {}))
+    answer = groups.ask("a", reached=frozenset({"earlier"}), digests=digests, waits_for=COMPARED + "save")
+    assert (answer.verdict is BarrierAction.WAIT, answer.awaited) == (is_awaited, ("b",) * is_awaited)
+    assert answer.agreement is (Agreement.EQUAL if other == "has reported" else Agreement.ALONE)
 
 
 def test_a_group_that_has_left_waits_until_the_writer_leaves_or_takes_a_step():

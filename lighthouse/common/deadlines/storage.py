@@ -47,6 +47,12 @@ OTHER_LEAVERS = Deadline(
     "It saves without them.",
     Cost.NOTHING,
 )
+OTHER_DIGESTS = Deadline(
+    15.0,
+    "Another group's digest before a save, beyond twice the duration of one's own",
+    "The group warns, and saves without a comparison.",
+    Cost.NOTHING,
+)
 LATE_GROUP = Deadline(
     2.0, "A group to begin its part of an evaluation", "Another group takes it.", Cost.NOTHING
 )

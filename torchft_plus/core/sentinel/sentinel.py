@@ -20,6 +20,7 @@ from torch.optim import Optimizer
 
 from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.messages import Head
+from lighthouse.core.save_comparison import SaveDigests
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.sentinel.decision import LAYOUT, WHOLE_STATE, label_of
 from torchft_plus.core.sentinel.hasher import Hasher
@@ -86,6 +87,9 @@ class Sentinel:
         self._recent: deque[tuple[pb.SliceDigest, PendingDigest]] = deque(maxlen=KEPT_DIGESTS)
         # The head of the last whole-state digest in the event log.
         self._whole: Head | None = None
+        # The digests of that head. Once closed, they stand for the state with which training has ended.
+        self._whole_digests: SaveDigests | None = None
+        self._is_closed = False
         # The optimizer is applying a step, or an exception has left it half applied. No digest starts meanwhile.
         self._torn = False
         # The digests by part, which replace the usual evidence from ``retry`` until the next one or ``before_update``.
@@ -210,11 +214,14 @@ class Sentinel:
         if pending is not None:
             self._log_digest(pending, pending.result())
 
-    def digest_for_save(self, head: Head) -> tuple[int, int] | None:
-        """Return a digest of the parts that only an update changes, and one of the whole state. None if there are none.
+    def digests_for_save(self, head: Head) -> SaveDigests | None:
+        """Return digests of the whole state, or None if it cannot be digested.
 
-        The next vote then compares the whole state too, so a group that differs here is repaired in that step.
+        The next vote then compares the whole state too, so a group that differs here is repaired in that step. After
+        ``close`` a script may do anything to its model, so the digests are those from the end of training.
         """
+        if self._is_closed:
+            return self._whole_digests if self._whole == head else None
         if self._off or self._torn:
             return None
         self._follows_save = True
@@ -223,14 +230,11 @@ class Sentinel:
         except Exception as error:  # noqa: BLE001 - The save reports a state that cannot be read.
             logger.warning("step %d: the state cannot be digested for a save: %r", head.step, error)
             return None
-        if pending is None:
-            return None
-        steady = pending.result(only_steady=True)
-        whole = pending.result()
-        return None if steady is None or whole is None else (steady, whole)
+        return None if pending is None else _save_digests(pending)
 
     def close(self) -> None:
         """End the thread that digests in the background."""
+        self._is_closed = True
         self._hasher.close(deadlines.THREADS.s)
 
     # --- digesting a slice ---
@@ -311,6 +315,7 @@ class Sentinel:
             return
         if label.slices == 1:
             self._whole = Head(label.step, label.quorum_id)
+            self._whole_digests = _save_digests(pending)
         fields = {"step": label.step, "quorum_id": label.quorum_id, "digest": f"{digest:016x}"}
         cut = {} if label.slices == 1 else {"slice": label.slice, "slices": label.slices}
         self._emit("digest", **fields, **cut)
@@ -362,3 +367,10 @@ class Sentinel:
             if label_of(labelled) == label_of(label):
                 return pending.changing_parts()
         return {}
+
+
+def _save_digests(pending: PendingDigest) -> SaveDigests | None:
+    """Return the digests of a whole state, or None if it was modified meanwhile."""
+    steady = pending.result(only_steady=True)
+    whole = pending.result()
+    return None if steady is None or whole is None else SaveDigests(pending.label.layout, steady, whole)

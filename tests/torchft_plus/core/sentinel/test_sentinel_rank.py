@@ -362,7 +362,7 @@ def test_remembered_addresses_follow_the_state(change: Any) -> None:
     change(rank)
     head = Head(2, 9)
     fresh = Sentinel(rank.registry, 1, False, lambda kind, **fields: None)
-    assert rank.sentinel.digest_for_save(head) == fresh.digest_for_save(head) is not None
+    assert rank.sentinel.digests_for_save(head) == fresh.digests_for_save(head) is not None
 
 
 def test_a_replaced_tensor_is_not_kept_alive() -> None:
@@ -377,11 +377,11 @@ def test_a_replaced_tensor_is_not_kept_alive() -> None:
 def test_the_vote_after_a_save_gets_a_digest_of_the_whole_state() -> None:
     rank = Rank(every=None)
     rank.train(2, DEFAULT_SLICES)
-    before = rank.sentinel.digest_for_save(Head(2, 9))
+    before = rank.sentinel.digests_for_save(Head(2, 9))
     flip(rank.model[1].running_var)
-    after = rank.sentinel.digest_for_save(Head(2, 9))
+    after = rank.sentinel.digests_for_save(Head(2, 9))
     assert before is not None and after is not None
-    assert before[0] == after[0] and before[1] != after[1], "a forward may change a buffer"
+    assert before.steady == after.steady and before.whole != after.whole, "a forward may change a buffer"
     rank.train(2, DEFAULT_SLICES)
     labels = [(digest.step, digest.slices) for digest in rank.said().evidence.digests]
     assert labels[1:] == [(3, DEFAULT_SLICES), (3, 1), (4, DEFAULT_SLICES)]

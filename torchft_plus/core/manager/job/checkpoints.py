@@ -343,7 +343,7 @@ class Checkpoints:
             call.comparison = self._gate.offer(call.key, call.request.local, call.request.misuse)
 
     def _objection(self, call: _Call) -> str:
-        """Return why this group's state must not be written, or an empty string (rule E8)."""
+        """Return why this group's state must not be written, or an empty string (rule E10)."""
         if call.is_taken_over:
             return ""  # The vote of the running step has compared it.
         self._compare(call)

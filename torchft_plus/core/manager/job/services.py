@@ -27,6 +27,7 @@ from torchft_plus.core.manager.job.peers.writer_role import WriterRole
 from torchft_plus.core.manager.job.resuming.held_values import HeldValues
 from torchft_plus.core.manager.job.resuming.resuming import Resuming
 from torchft_plus.core.manager.job.run_record import RankRecord
+from torchft_plus.core.manager.job.saves.comparison import SaveGate
 from torchft_plus.core.manager.job.saves.saved_files import SavedFiles
 from torchft_plus.core.manager.job.saves.saves import Saves
 from torchft_plus.core.manager.job.saves.writer import SavingManager, Writer
@@ -121,7 +122,10 @@ class JobServices:
             rely_on_peers=lambda: manager.rely_on_peers(),
             forgo_own_state=runtime.rely_on_peers,
         )
-        checkpoints = Checkpoints(settings, status, self.writer, self.group, barriers, self.events, files)
+        gate = SaveGate(runtime, status, role, self.group, barriers, self.events)
+        checkpoints = Checkpoints(
+            settings, status, self.writer, self.group, barriers, self.events, files, gate
+        )
         self.end = TrainingEnd(
             settings.replica_id,
             status,

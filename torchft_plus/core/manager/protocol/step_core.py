@@ -829,6 +829,12 @@ class StepCore:
         return self._replica.in_sync
 
     @property
+    def is_awaited(self) -> bool:
+        """True if another member is known to have computed its gradient for the step after the head."""
+        heard = self._voting.attempt.heard
+        return bool(heard.working or heard.ended)
+
+    @property
     def voted(self) -> Vote | None:
         """The yes vote whose outcome is unknown, or None."""
         return self._replica.voted

@@ -19,6 +19,7 @@ from lighthouse.common.forks import drop_in_children
 from lighthouse.common.messages import Process
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S
 from lighthouse.core.barrier_service import LEAVING, REPORT_EVERY_MS, Answer, BarrierAction, BarrierReport
+from lighthouse.core.save_comparison import Agreement
 from lighthouse.core.shared_work import Work, result_fields
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import BOARD, Login, open_channel, target_of
@@ -183,6 +184,7 @@ class BarrierClient:
             tuple(reply.awaited),
             reply.part if reply.HasField("part") else None,
             {**reply.results, **reply.texts},
+            Agreement(reply.agreement or Agreement.ALONE),
         )
         with self._changed:
             self._answered = self._sent
@@ -211,5 +213,6 @@ def _request(job_id: str, report: BarrierReport) -> pb.BoardRequest:
         leaving=head is not None and head.digest == LEAVING,
         work=work.key,
         parts=work.parts,
+        digests={key: pb.SaveDigests(**digests._asdict()) for key, digests in report.digests.items()},
         **result_fields(work.results),
     )

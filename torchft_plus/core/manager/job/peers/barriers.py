@@ -18,6 +18,7 @@ from lighthouse.common.messages import Head
 from lighthouse.common.reservations import Code, Reservation, warning_fields
 from lighthouse.core.barrier_service import (
     BARRIER,
+    COMPARED,
     FINISHED,
     LEAVING,
     LOADING,
@@ -31,6 +32,7 @@ from lighthouse.core.barrier_service import (
     Answer,
     BarrierAction,
 )
+from lighthouse.core.save_comparison import Agreement, SaveDigests
 from lighthouse.core.shared_work import Work
 from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.end import process_end
@@ -83,11 +85,13 @@ class Barriers:
         self._link = BarrierClient(settings, self._report_failed_start) if settings.group_rank == 0 else None
         """None on the other ranks, and after ``close``."""
         self._head: Head | None = None
-        """The head to which ``_calls``, ``_marks``, ``_barrier_count`` and ``_passed`` belong. See ``_follow_head``."""
+        """The head to which the fields below belong, except for ``_writer_is_absent``. See ``_follow_head``."""
         self._calls: Counter[str] = Counter()
         """How many keys ``key_of`` has returned for each name."""
         self._marks: dict[str, str] = {}
         """For each save's key, "reached", "written" or "failed". It also has the service's own keys, like ``FINISHED``."""
+        self._digests: dict[str, SaveDigests] = {}
+        """For each save's key, the digests of this group's state."""
         self._barrier_count = 0
         """How many barriers the group has reached, or ``SCRIPT_ENDED`` if it reaches no more at this head."""
         self._writer_is_absent = False
@@ -176,6 +180,39 @@ class Barriers:
         if len(self._marks) > _KEPT_SAVES:
             del self._marks[next(iter(self._marks))]
         self.report_presence(wait=False)
+
+    def offer_digests(self, key: str, digests: SaveDigests) -> None:
+        """Report this group's digests for a save. Waits for the answer, so that they arrive before its next step does."""
+        self._follow_head()
+        self._digests[key] = digests
+        if len(self._digests) > _KEPT_SAVES:
+            del self._digests[next(iter(self._digests))]
+        self.report_presence(wait=True)
+
+    def agreement(
+        self, key: str, patience_s: float, others_have_gone_on: Callable[[], bool] = lambda: False
+    ) -> tuple[Agreement, tuple[str, ...]]:
+        """Return how this group's digests for a save compare, and the groups whose digests it has stopped waiting for."""
+        link = self._link
+        found: tuple[Agreement, tuple[str, ...]] = Agreement.ALONE, ()
+        if link is None:
+            return found
+        began_s = time.monotonic()
+        try:
+            while True:
+                # This is read first, because a group reports its digests before it goes on.
+                have_gone_on = others_have_gone_on()
+                answer = link.ask(deadlines.WRITERS_REPORT.s, **self._report_fields(COMPARED + key))
+                if answer is None:
+                    return found
+                found = answer.agreement, answer.awaited
+                waited_s = time.monotonic() - began_s
+                is_only_caller = have_gone_on and answer.agreement is Agreement.ALONE
+                if answer.verdict is not BarrierAction.WAIT or is_only_caller or waited_s >= patience_s:
+                    return found
+                time.sleep(min(max(_SHORTEST_POLL_S, waited_s / 5), _LONGEST_POLL_S))
+        finally:
+            link.update(**self._report_fields())
 
     def mark_passed(self, key: str) -> None:
         """Record that a takeover of this save would come too late for the code that follows it in the script."""
@@ -286,6 +323,7 @@ class Barriers:
         role.term = 0
         self._calls = Counter()
         self._marks = {}
+        self._digests = {}
         self._barrier_count = 1
         end_s = time.monotonic() + deadlines.OTHER_LEAVERS.s
         answer = self._ask_until(BARRIER, end_s)
@@ -466,6 +504,7 @@ class Barriers:
             self._head = self._role.head
             self._calls = Counter()
             self._marks = {}
+            self._digests = {}
             self._barrier_count = 0
             self._passed = set()
 
@@ -491,6 +530,7 @@ class Barriers:
             "written": frozenset(key for key, state in marks.items() if state == "written"),
             "failed": frozenset(key for key, state in marks.items() if state == "failed"),
             "waits_for": waits_for,
+            "digests": dict(self._digests),
         }
 
     def _warn(self, text: str, reservation: Reservation | None = None) -> None:
