@@ -8,11 +8,11 @@ import tarfile
 from contextlib import closing
 from dataclasses import replace
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 import torch
-from in_process import CONSTANT, STOCK
+from in_process import CONSTANT, STOCK, micro_batches
 from titan_runs import ROOT, Runs
 
 from torchft_plus.core.config.strict_table import ConfigError
@@ -149,6 +149,17 @@ def test_a_warm_up_leaves_no_trace_in_the_counters_the_schedule_or_the_data(job,
     assert group.state == replace(stock.attempts[0].before, weights=stock.state.weights)
     assert all(parameter.grad is None for parameter in group.parameters)
     assert group.train().batches[0] == stock.batches[0]
+
+
+def test_a_warm_up_computes_two_of_a_steps_micro_batches(job, monkeypatch):
+    standby = Mock(was_one=lambda: False, is_waiting=lambda: True)
+    monkeypatch.setattr("torchft_plus.titan.training.session.standby", standby)
+    engine = find("torchtitan.training_engine:TrainingEngine")
+    name = "_non_pp_forward_backward_microbatch"
+    with patch.object(engine, name, autospec=True, side_effect=getattr(engine, name)) as computed:
+        group = job.build(1, micro_batches(5))
+    assert computed.call_count == 2
+    assert len(group.train().batches) == 5
 
 
 def test_qk_clipping_is_refused_unless_groups_may_differ(tmp_path):

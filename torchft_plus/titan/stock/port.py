@@ -100,6 +100,8 @@ class StockPort(TrainerPort):
 
     def warm_up(self, batch: Batch) -> None:
         with (
+            # The second micro-batch adds to existing gradients, and needs the most memory. Later ones only repeat it.
+            replaced(self._trainer, gradient_accumulation_steps=min(self.accumulation_steps, 2)),
             replaced(self.schedulers, step=lambda: None),
             replaced(self._trainer.metrics_processor, should_log=lambda step: False),
         ):
