@@ -8,7 +8,6 @@ from functools import partial
 from pathlib import Path
 
 from torchft_plus.core.config import RunFile
-from torchft_plus.core.device.environment import VISIBLE
 from torchft_plus.core.launch.host.rank_environment import (
     common_environment,
     host_environment,
@@ -55,11 +54,9 @@ class Program:
 
 
 def _devices(environment: Mapping[str, str], run: RunFile) -> dict[str, str]:
-    """Return the variables that select the GPUs of the host's first group. Every group there has as many."""
-    if not run.launch.gpus_per_rank:
-        return {}
+    """Return the variables that narrow the host's GPUs to those of its first group. Every group there has as many."""
     try:
         of_group = host_environment(environment, run, 0)
     except ValueError:
         return {}  # The start of a group reports that the host has too few.
-    return {name: of_group[name] for name in VISIBLE if name in of_group}
+    return dict(of_group.items() - common_environment(environment, run).items())
