@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import threading
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -15,7 +16,8 @@ from support.rank_processes import Rank, run_ranks
 from lighthouse.common.messages import Head
 from torchft_plus.core.device.threads import become_helper, note_training_thread
 from torchft_plus.core.sentinel.whole_digest import WholeDigest
-from torchft_plus.core.state.joiner import siblings
+from torchft_plus.core.state.joiner import fetch_worker, siblings
+from torchft_plus.core.state.model import checksums
 from torchft_plus.core.state.model.copies import written
 from torchft_plus.core.state.model.digest import chunk_sums, device_digest, digests_from_sums, unsigned
 from torchft_plus.core.state.model.manifest import PIECE_BYTES
@@ -109,9 +111,43 @@ def _pipeline(rank: Rank) -> None:
     HttpChannel.send = watched
     fetch_state(_replica(0.0)[0], HEAD, [_serve(_replica(1.0)[0]).address], connections_per_donor=1)
     assert (copied[0], copied[-1]) == (2, 12)
+    HttpChannel.send = send
+    _count_a_download()
 
 
-def test_the_next_piece_is_copied_while_one_is_sent() -> None:
+def _count_a_download() -> None:
+    """32 MiB in 1,024 tensors, which are too large to form batches."""
+    fake, calls, pieces = Fake(), Counter(), 8
+    fetch_worker._GRACE_SECONDS = 600  # On a busy machine, a connection could count as too slow.
+
+    def replica(value: int) -> tuple[StateRegistry, list[torch.Tensor]]:
+        registry, whole = StateRegistry(), torch.arange(8 * MB, dtype=torch.int32, device="cuda") * value
+        tensors = {str(place): part.clone() for place, part in enumerate(whole.chunk(1024))}
+        registry.register_tensors("x", lambda: tensors)
+        return registry, list(tensors.values())
+
+    def count(owner: object, name: str) -> None:
+        real = getattr(owner, name)
+        setattr(owner, name, lambda *given, **named: (calls.update([name]), real(*given, **named))[1])
+
+    for owner, name in ((torch, "_foreach_copy_"), (checksums, "batched_sums")):
+        count(owner, name)
+    donor, tensors = replica(1)
+    for connections in (1, 4):
+        (joiner, received), address = replica(0), _serve(donor).address
+        calls.clear()
+        before = {name: fake[name] for name in ("pinned_bytes", "helper_host_syncs")}
+        fetch_state(joiner, HEAD, [address], only_differing=False, connections_per_donor=connections)
+        assert torch.equal(torch.cat(received), torch.cat(tensors))
+        assert calls["_foreach_copy_"] == 2 * pieces, "one at each end"
+        assert calls["batched_sums"] == 4, "two lanes at each end"
+        assert fake["helper_host_syncs"] - before["helper_host_syncs"] <= 2 * pieces + 2
+        # The first connection finds the buffers of an earlier download, except for those that its donor still holds.
+        assert fake["pinned_bytes"] - before["pinned_bytes"] <= (5 * connections - 3) * PIECE_BYTES
+    assert (fake["violations"], fake["helper_launches_on_default_stream"]) == (0, 0)
+
+
+def test_copies_overlap_the_wire_and_cost_one_call_a_piece() -> None:
     run_ranks(_pipeline, 1)
 
 

@@ -69,9 +69,10 @@ class _LateStream(CopyStream):
     def follow(self, events: Sequence[object]) -> None:
         self._accelerator.followed += events
 
-    def copy(self, target: torch.Tensor, source: torch.Tensor) -> None:
-        assert self._accelerator.has(target) != self._accelerator.has(source), "one side is the host"
-        self._work.put((target, source))
+    def copy(self, targets: list[torch.Tensor], sources: list[torch.Tensor]) -> None:
+        for target, source in zip(targets, sources, strict=True):
+            assert self._accelerator.has(target) != self._accelerator.has(source), "one side is the host"
+            self._work.put((target, source))
 
     def wait(self) -> None:
         self._work.join()

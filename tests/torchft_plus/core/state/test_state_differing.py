@@ -8,12 +8,13 @@ from contextlib import closing, nullcontext
 
 import pytest
 import torch
+import xxhash
 from state_replicas import apply, fetch, head_at, serve
 
 from torchft_plus.core.state.donor.server import StateServer
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.joiner.catch_up import CatchUp
-from torchft_plus.core.state.model import digest
+from torchft_plus.core.state.model import checksums, digest
 from torchft_plus.core.state.model.checksums import Hasher
 from torchft_plus.core.state.model.load_plan import LoadPlan
 from torchft_plus.core.state.model.manifest import PIECE_BYTES
@@ -180,6 +181,25 @@ def test_a_skipped_tensor_that_changes_during_the_fetch_fails_it(change) -> None
     with closing(StateServer(state_of(theirs))) as server, pytest.raises(StateError, match="digest differs"):
         serve(server, head_at(1))
         fetch(state_of(ours), head_at(1), server.address, on_progress=lambda *_: change(ours["a"]))
+
+
+@pytest.mark.parametrize("limit", ["_BATCH_BYTES", "_BATCH_RANGES", "_BATCH_COPIED_BYTES", None])
+def test_the_hash_of_a_range_does_not_depend_on_its_batch(
+    monkeypatch: pytest.MonkeyPatch, limit: str | None
+) -> None:
+    """Donor and joiner batch different ranges. The first range is hashed twice, and the later hash counts."""
+    if limit:
+        monkeypatch.setattr(checksums, limit, 2)
+    memory = torch.randint(256, (3 << 20,), dtype=torch.uint8)
+    spans = [(0, 64), (64, 128), (1, 8), (4, (2 << 20) + 7), (0, 1 << 20), (9, 10), (128, 192)]
+    hasher = Hasher()
+    hasher.add((0, *spans[0]), memory[-64:], "xpu")
+    expected = {}
+    for first, last in spans:
+        hasher.add((0, first, last), memory[first:last], "xpu")
+        sums = torch.cat([digest.chunk_sums(memory[first:last], lane) for lane in (0, 1)])
+        expected[0, first, last] = xxhash.xxh3_128_digest(sums.numpy().tobytes())
+    assert hasher.finish() == expected
 
 
 def test_an_accelerators_checksum_catches_what_one_sum_misses() -> None:

@@ -162,13 +162,15 @@ def test_a_fetch_without_donors_fails_immediately() -> None:
 
 @pytest.mark.parametrize(
     ("cores", "donors", "given", "width"),
-    [(3, 1, None, 2), (2, 1, None, 1), (None, 1, None, 1), (3, 2, None, 2), (2, 2, 3, 6)],
+    [(3, 1, None, 2), (2, 1, None, 1), (16, 1, None, 8), (3, 2, None, 2), (16, 2, None, 8), (2, 2, 3, 6)],
 )
 def test_the_number_of_connections_follows_the_donors_the_cores_and_the_setting(
-    rig: Rig, cores: int | None, donors: int, given: int | None, width: int
+    rig: Rig, cores: int, donors: int, given: int | None, width: int
 ) -> None:
     rig.patient()
-    rig.patch.setattr(module, "os", SimpleNamespace(cpu_count=lambda: cores))
+    rig.patch.setattr(module, "cores_of_rank", lambda: cores)
+    rig.patch.setattr("torchft_plus.core.state.donor.session.cores_of_rank", lambda: cores)
+    rig.patch.setattr(module.Stripes, "pieces", 1000)
     rig.before(
         FetchWorker, "run", lambda _: until(lambda: len(workers) >= width)
     )  # A single worker could otherwise finish the fetch.

@@ -8,13 +8,13 @@ from itertools import count
 
 import pytest
 import torch
-from accelerator_double import Accelerator
+from accelerator_double import Accelerator, _LateStream
 from state_network import Proxy, big_registry
 from state_replicas import apply, bytes_of_piece, fetch, head_at, make_replica, serve
 
 from torchft_plus.core.state.donor.snapshot_store import SnapshotStore
 from torchft_plus.core.state.model.manifest import PIECE_BYTES
-from torchft_plus.core.state.model.staging import pinned
+from torchft_plus.core.state.model.staging import Bytes, ReceiveStaging, pinned
 from torchft_plus.state import StateRegistry, StateServer
 
 HEAD = head_at(3)
@@ -145,9 +145,30 @@ def test_writes_to_new_memory_wait_for_work_queued_before_its_allocation(
     serve(server, HEAD)
     report = fetch(joiner.registry, HEAD, server.address)
     apply(joiner.registry, report)
-    assert accelerator.followed == [event]
+    assert accelerator.followed == [event] * len(accelerator._streams) != []
     assert joiner.registry.digest() == donor.registry.digest()
     server.close()
+
+
+def test_a_connection_receives_while_its_last_piece_is_copied(
+    accelerator: Accelerator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A piece is settled only when the next has arrived, so with two buffers each read would wait for a copy."""
+    target, waited_for = torch.zeros(6 * SIZE, dtype=torch.uint8), []
+    accelerator.take([target])
+    staging = ReceiveStaging(lambda start, end: [(Bytes(target), start, end)], ())
+    copies, copy, wait = [], _LateStream.copy, _LateStream.wait
+    monkeypatch.setattr(_LateStream, "copy", lambda one, *lists: (copies.append(one), copy(one, *lists)))
+    monkeypatch.setattr(_LateStream, "wait", lambda one: (waited_for.append(one is copies[-1]), wait(one)))
+    for piece in range(6):
+        (view,) = staging.memory(piece * SIZE, (piece + 1) * SIZE)
+        view[:] = bytes([piece + 1]) * SIZE
+        if piece:
+            staging.settle(intact=True)
+    assert waited_for == [False] * 3
+    staging.settle(intact=True)
+    staging.finish()
+    assert torch.equal(target, torch.arange(1, 7, dtype=torch.uint8).repeat_interleave(SIZE))
 
 
 def test_ordinary_memory_is_used_if_pinning_is_unavailable() -> None:

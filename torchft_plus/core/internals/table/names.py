@@ -68,7 +68,8 @@ PRIVATE_NAMES = (
         files="scripting/loaders/checks/resume_sample.py scripting/loaders/positions/committed.py"
         " scripting/integrations/hf/snapshot.py scripting/integrations/pl/steps.py core/reduce/model_buffers.py"
         " core/reduce/staging.py core/reduce/within_group.py scripting/watch/value_flow.py core/state/model/copies.py"
-        " core/state/model/module_hooks.py core/state/model/segments.py titan/training/experts.py core/reduce/finite.py",
+        " core/state/model/module_hooks.py core/state/model/segments.py core/state/model/staging.py"
+        " titan/training/experts.py core/reduce/finite.py",
         names=(
             Names("torch", has="_foreach_copy_ _foreach_add_ _foreach_mul_ _foreach_norm _foreach_zero_"),
             Names("torch._utils", has="_flatten_dense_tensors _unflatten_dense_tensors"),

@@ -9,6 +9,7 @@ from torchft_plus.core.reduce.local_tensors import local_part
 from torchft_plus.core.reduce.reduction import AttachedReduction
 from torchft_plus.core.state.model.manifest import PIECE_BYTES
 from torchft_plus.core.state.model.registry import StateRegistry
+from torchft_plus.core.state.model.staging import RECEIVE_BUFFERS
 
 _BY_HAND = "device, within a step: two copies of the gradients passed to Manager.allreduce"
 _SNAPSHOT = "host (device if it has headroom), as a donor: each of up to 2 versions; it grows with the optimizer's state"
@@ -39,7 +40,7 @@ def memory_table(
         for use, size in rows.items()
         if size
     ]
-    fixed = f"{2 * PIECE_BYTES / 1e6:10.1f} MB {'':18}  host, with a GPU: each connection that carries state"
+    fixed = f"{RECEIVE_BUFFERS * PIECE_BYTES / 1e6:10.1f} MB {'':18}  host, with a GPU: each connection that carries state"
     return "\n".join(
         [f"memory for fault tolerance, with {parameters:,} parameters on this rank:", *lines, fixed]
     )

@@ -184,14 +184,18 @@ class ServedSnapshot:
         # The ranges that the hasher has only queued. Whether they were intact is known after ``hasher.finish``.
         queued: dict[Range, Piece] = {}
         torn: list[Range] = []
+        # The events that this thread's stream already follows. Only this thread reads an accelerator's ranges.
+        followed: set[torch.Event] = set()
 
         def add(key: Range) -> None:
             index, start, end = key
             segment = self._segments[index]
             with self._changed:
                 piece = self.memory.read(segment.offset + start, segment.offset + end, copy=False)
-            for event in piece.written:
-                event.wait()
+            if segment.device != "cpu" and not followed.issuperset(piece.written):
+                for event in piece.written:
+                    event.wait()
+                followed.update(piece.written)
             data = next((memory.tensor[first:last] for memory, first, last in piece.spans), _NO_BYTES)
             is_hashed = hasher.add(key, data, segment.device)
             if not is_hashed:
@@ -217,6 +221,10 @@ class ServedSnapshot:
         """Add a reader. The snapshot is kept until the reader has released everything or the pin expires."""
         if self.pin is not None and len(self.pin.released) < _MAX_READERS:
             self.pin.released.setdefault(reader, RangeSet())
+
+    def count_readers(self) -> int:
+        """Return how many readers are expected or have connected."""
+        return 0 if self.pin is None else max(self.pin.expected, len(self.pin.released))
 
     @contextmanager
     def hold(self, start: int, end: int) -> Generator[Hold]:

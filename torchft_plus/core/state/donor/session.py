@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 import xxhash
 
 from torchft_plus.core.loggers import get_logger
+from torchft_plus.core.process.cores import cores_of_rank
 from torchft_plus.core.state.donor.served_snapshot import Hold, ServedSnapshot
 from torchft_plus.core.state.donor.snapshot_memory import Piece
 from torchft_plus.core.state.donor.snapshot_store import NotServed, NotYetServed, SnapshotStore
@@ -24,6 +25,7 @@ from torchft_plus.core.state.model.manifest import (
 from torchft_plus.core.state.model.staging import SendStaging, Staged
 from torchft_plus.core.state.transport.http import (
     CHECKSUM_HEADER,
+    CONNECTIONS_HEADER,
     HttpError,
     Request,
     Stream,
@@ -38,6 +40,7 @@ from torchft_plus.core.state.transport.pieces import (
     PieceTransport,
     piece_checksum,
 )
+from torchft_plus.core.state.transport.width import connections_per_peer
 
 _MAX_READER_CHARACTERS = 64
 _log = get_logger("core.state.donor.session", former="state.donor.session")
@@ -51,7 +54,8 @@ class ReaderSession:
 
     - ``GET /v1/state``: the heads that can be read, as JSON.
     - ``GET /v1/state/{step}-{quorum_id}``: the safetensors file. Supports ``Range`` and ``HEAD``.
-    - ``GET .../manifest?reader=NAME&wait_ms=N``: the manifest. Waits for a step boundary.
+    - ``GET .../manifest?reader=NAME&wait_ms=N``: the manifest. Waits for a step boundary. The header
+      ``Offered-Connections`` says how many connections the reader should open at most.
     - ``GET .../pieces?reader=NAME&first=I&last=J``: pieces of the data, each followed by its xxh3_128 (16 bytes)
       and 48 zeros. An all-zero checksum means that the piece changed while it was sent and must be requested again.
       With ``start=A&end=B``, only these bytes of the first and the last piece are sent. With ``checksums=0``,
@@ -131,7 +135,7 @@ class ReaderSession:
         wait_ms = min(request.integer("wait_ms", max_wait_ms), max_wait_ms)
         snapshot = self._store.acquire(head, wait_ms, reader)
         if action == "manifest":
-            send_body(self._stream, _manifest(snapshot), "application/json", request)
+            self._send_manifest(request, snapshot)
             return True
         if action == "pieces":
             return self._send_pieces(request, snapshot)
@@ -148,6 +152,13 @@ class ReaderSession:
         }
         send_body(self._stream, json.dumps(names).encode(), "application/json", request)
 
+    def _send_manifest(self, request: Request, snapshot: ServedSnapshot) -> None:
+        manifest = _manifest(snapshot)
+        with self._store.changed:
+            readers = snapshot.count_readers()
+        headers = {CONNECTIONS_HEADER: str(connections_per_peer(cores_of_rank(), readers))}
+        send_body(self._stream, manifest, "application/json", request, headers)
+
     def _send_pieces(self, request: Request, snapshot: ServedSnapshot) -> bool:
         """Send pieces with their checksums. Returns False if the response was cut short."""
         first = request.integer("first")
@@ -162,11 +173,12 @@ class ReaderSession:
         if request.method == "HEAD":
             self._stream.write([ahead])
             return True
+        is_checked = request.query.get("checksums") != "0"
         with snapshot.hold(start, end) as hold:
             self._check_not_released(snapshot, hold)
             for piece, memory in self._on_host(snapshot, hold, copy=False):
-                checksum = piece_checksum(is_checked=request.query.get("checksums") != "0")
-                channel.send(ahead, memory, checksum.update)
+                checksum = piece_checksum(is_checked)
+                channel.send(ahead, memory, checksum.update if is_checked else None)
                 with self._store.changed:
                     intact = snapshot.memory.is_intact(piece)
                 ahead = trailer(checksum.digest() if intact else TORN)
@@ -259,9 +271,15 @@ class ReaderSession:
             start = _end_of_piece(start, hold)
 
 
-def send_body(stream: Stream, body: bytes, content_type: str, request: Request) -> None:
+def send_body(
+    stream: Stream, body: bytes, content_type: str, request: Request, headers: Mapping[str, str] | None = None
+) -> None:
     """Answer with status 200, the body and its checksum."""
-    headers = {"Content-Type": content_type, CHECKSUM_HEADER: xxhash.xxh3_128_hexdigest(body)}
+    headers = {
+        "Content-Type": content_type,
+        CHECKSUM_HEADER: xxhash.xxh3_128_hexdigest(body),
+        **(headers or {}),
+    }
     head = response_head(200, len(body), headers)
     stream.write([head] if request.method == "HEAD" else [head, body])
 

@@ -99,6 +99,8 @@ class DonorConnection(Connection):
         """Requests whose responses are outstanding."""
         self._channel: PieceChannel = HttpChannel(self._stream)
         self._via = ""
+        self.offered_connections = 1
+        """How many connections the donor affords for this joiner. It says so with the manifest."""
 
     def use(self, transport: PieceTransport) -> None:
         """Receive pieces over ``transport`` if the donor supports it. Raises OSError."""
@@ -124,7 +126,9 @@ class DonorConnection(Connection):
             OSError: The connection broke or stalled.
         """
         self._stream.write([self._request("GET", f"/manifest?{self._reader}&wait_ms={wait_ms}")])
-        return self._answer(MAX_JSON_BYTES)
+        response = self._begin_answer(200)
+        self.offered_connections = response.offered_connections
+        return self._read_body(response, MAX_JSON_BYTES)
 
     def renew(self) -> None:
         """Renew the donor's pin of the snapshot, by releasing an empty range.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import threading
 import time
 import uuid
@@ -16,6 +15,7 @@ from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from torchft_plus.core.device.threads import become_helper, training_stream
 from torchft_plus.core.loggers import get_logger
+from torchft_plus.core.process.cores import cores_of_rank
 from torchft_plus.core.state.donor.relay import Offer, relay_of
 from torchft_plus.core.state.donor.server import DEFAULT_TRANSFER_STALL_MS
 from torchft_plus.core.state.errors import DigestError, StalledError, StateError
@@ -23,6 +23,7 @@ from torchft_plus.core.state.joiner import kept, siblings
 from torchft_plus.core.state.joiner.donor_choice import CHOICE_GRACE_S, DonorChoice
 from torchft_plus.core.state.joiner.donor_connection import DonorConnection, DonorRefusal
 from torchft_plus.core.state.joiner.fetch_worker import FetchWorker, describe, is_too_slow
+from torchft_plus.core.state.joiner.releases import Releases
 from torchft_plus.core.state.joiner.retries import Retries, is_stall
 from torchft_plus.core.state.joiner.shares import Share, is_replaceable, shares_of
 from torchft_plus.core.state.model.load_plan import LoadPlan
@@ -31,6 +32,7 @@ from torchft_plus.core.state.model.registry import StateRegistry
 from torchft_plus.core.state.transport.connection import NOT_YET
 from torchft_plus.core.state.transport.pieces import PieceTransport
 from torchft_plus.core.state.transport.stripes import Stripes
+from torchft_plus.core.state.transport.width import connections_to_donor
 
 _POLL_S = 0.02
 """Interval at which the fetch checks for cancellation and for slow donors."""
@@ -100,8 +102,8 @@ def fetch_state(
             times ``transfer_stall_ms``.
         cancel: Set this event to end the fetch with an error.
         on_progress: Called on the fetch's threads with the verified and the total number of bytes to fetch.
-        connections_per_donor: Defaults to 2 for a single donor, otherwise 1. It is also 1 on a machine with one or
-            two cores, where a second connection costs a tenth more CPU and gains nothing.
+        connections_per_donor: By default, a rank uses up to 8 connections in all, and at least one for each donor.
+            There is one for every two cores that a rank can use at either end, and for every 64 MiB to fetch.
         security: The credentials to present to donors.
         transport: The transport for pieces from donors that support it. None uses HTTP.
         only_differing: Skip the tensors that already have the donors' checksum here, such as a frozen base model.
@@ -127,7 +129,7 @@ def fetch_state(
         stall_ms=transfer_stall_ms,
         patience=_patience,
         wait_ms=wait_ms,
-        connections=connections_per_donor or _default_connections(len(donors)),
+        connections=connections_per_donor,
         on_progress=on_progress or (lambda _done, _total: None),
         security=security,
         transport=transport,
@@ -144,13 +146,6 @@ def fetch_state(
         return report
     finally:
         relay.withdraw()
-
-
-def _default_connections(donors: int) -> int:
-    """Return the default of ``connections_per_donor``."""
-    if donors == 1 and (os.cpu_count() or 2) > 2:
-        return 2
-    return 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,7 +179,7 @@ class _Fetch:
         stall_ms: int,
         patience: int,
         wait_ms: int,
-        connections: int,
+        connections: int | None,
         on_progress: Callable[[int, int], None],
         security: Security | None,
         transport: PieceTransport | None,
@@ -210,7 +205,7 @@ class _Fetch:
 
         # The members of ``FetchHost``.
         self.stall_s = stall_ms / 1000
-        self.width = connections * len(donors)
+        self.width = len(donors)
         self.stopped = False
         self.on_bytes = on_bytes
 
@@ -221,7 +216,7 @@ class _Fetch:
         # Held while the load is planned, which may take long. It is never acquired while ``_changed`` is held.
         self._planning = threading.Lock()
 
-        # Guards changes to ``stopped``, and to the fields from here to ``_sibling_bytes``.
+        # Guards changes to ``stopped`` and ``width``, and to the fields from here to ``_sibling_bytes``.
         self._changed = threading.Condition()
         # Set once, from the first accepted manifest, and never after ``stopped``. No worker exists before.
         self._load: _Load | None = None
@@ -241,6 +236,7 @@ class _Fetch:
         self._contributed: dict[str, None] = {}
         self._stalled_donors: set[str] = set()
         self._notes: list[str] = []
+        self._noting = threading.Lock()
         # An exception that escaped from a thread. It ends the fetch, unlike the failure of a donor.
         self._error: BaseException | None = None
 
@@ -366,9 +362,24 @@ class _Fetch:
                 self._stalled_donors.add(address)
             self._choice.failed(address)
             return
-        for _ in range(self._connections_per_donor - 1):
-            self._start_thread(self._run_worker, address)
-        self._run_worker(address, connection)
+        assert self._load is not None
+        releases = Releases(self._load.stripes, self._load.shares.get(address))
+        further = self._count_connections(connection, self._load.stripes) - 1
+        with self._changed:
+            self.width += further
+        for _ in range(further):
+            self._start_thread(partial(self._run_worker, releases), address)
+        self._run_worker(releases, address, connection)
+
+    def _count_connections(self, first: DonorConnection, stripes: Stripes) -> int:
+        """Return how many connections to use to the donor whose manifest ``first`` has received."""
+        return self._connections_per_donor or connections_to_donor(
+            cores_of_rank(),
+            len(self._donors),
+            stripes.pieces,
+            first.offered_connections,
+            has_transport=self._transport is not None,
+        )
 
     def _handshake(self, address: str) -> DonorConnection:
         """Return a connection to the donor once its manifest is accepted, retrying after transient errors."""
@@ -442,11 +453,15 @@ class _Fetch:
         if self.stopped:
             raise StateError("the fetch has ended")
 
-    def _run_worker(self, address: str, connection: DonorConnection | None = None) -> None:
+    def _run_worker(
+        self, releases: Releases, address: str, connection: DonorConnection | None = None
+    ) -> None:
         """Fetch stripes from one donor until nothing is wanted, or the donor has failed too often."""
         assert self._load is not None
         load = self._load
-        worker = FetchWorker(self, address, load.plan, load.stripes, connection, load.shares.get(address))
+        worker = FetchWorker(
+            self, address, load.plan, load.stripes, releases, connection, load.shares.get(address)
+        )
         with self._changed:
             self._workers.append(worker)
         worker.run()
@@ -507,6 +522,12 @@ class _Fetch:
         """Log a problem, and keep it for the report."""
         _log.warning("fetch of version %s: %s", head_name(self._head), message)
         self._notes.append(message)
+
+    def note_once(self, message: str) -> None:
+        """Like ``note``, unless the problem is known. Retries and a donor's other connections tend to repeat it."""
+        with self._noting:
+            if message not in self._notes:
+                self.note(message)
 
     def rest(self, seconds: float) -> None:
         """Sleep for ``seconds``, or until the fetch ends."""

@@ -13,6 +13,7 @@ from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.security import describe_tls_error
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.joiner.donor_connection import DonorConnection, PieceResult
+from torchft_plus.core.state.joiner.releases import Releases
 from torchft_plus.core.state.joiner.retries import Retries, is_stall
 from torchft_plus.core.state.joiner.shares import Share
 from torchft_plus.core.state.model.load_plan import LoadPlan
@@ -22,8 +23,6 @@ from torchft_plus.core.state.transport.stripes import MAX_STRIPE_PIECES, STRIPES
 
 _MAX_BAD_PIECES = 32
 """A connection is given up once this many of its pieces were damaged or torn."""
-_MAX_ANNOUNCED = 64
-"""The most verified ranges that one request reports to the donor."""
 _FIRST_PIECES = 2
 """Size of a connection's stripes until its speed is known."""
 _MOST_SECONDS = 0.5
@@ -61,6 +60,10 @@ class FetchHost(Protocol):
         """Report a problem."""
         ...
 
+    def note_once(self, message: str) -> None:
+        """Report a problem, unless a connection has already reported it."""
+        ...
+
     def rest(self, seconds: float) -> None:
         """Sleep for ``seconds``, or until the fetch ends."""
         ...
@@ -80,6 +83,7 @@ class FetchWorker:
         address: The donor's address.
         plan: The destination of the bytes.
         stripes: The shared work queue.
+        releases: What to tell this donor. All connections to it share them.
         connection: An open connection to start with.
         share: The ranges of pieces to fetch from this donor, which can then free the other pieces.
             If None, the donor keeps the whole state.
@@ -91,14 +95,14 @@ class FetchWorker:
         address: str,
         plan: LoadPlan,
         stripes: Stripes,
+        releases: Releases,
         connection: DonorConnection | None = None,
         share: Share | None = None,
     ) -> None:
         self._host = host
         self.address = address
         self._share = share
-        # The byte ranges outside this donor's share. The first request releases them, and empties this list.
-        self._unkept = stripes.outside(share) if share else []
+        self._releases = releases
         self._staging = plan.receive_staging()
         self._stripes = stripes
         # None after a failure, until the next stripe is requested.
@@ -108,13 +112,10 @@ class FetchWorker:
         self._asked: deque[tuple[int, int]] = deque()
         # The results for the pieces of ``_asked[0]`` that have arrived so far.
         self._results: list[PieceResult] = []
-        # How many of the verified ranges of ``_stripes`` this connection has released at the donor.
-        self._announced = 0
         self._retries = Retries(host.stall_s)
         self._bad_pieces = 0
         # Set when the donor is dropped for its failures, or by the monitoring thread as too slow. Never cleared.
         self._left_out = False
-        self._noted: set[str] = set()
         # When the wait for ``_asked[0]`` began, and how many bytes have arrived since.
         self._started = time.monotonic()
         self._received_bytes = 0
@@ -173,12 +174,8 @@ class FetchWorker:
         """Ask the donor for a stripe, and tell it which bytes it need not keep. Reconnects if necessary."""
         if self._connection is None:
             self._connection = self._host.connect(self.address)
-            self._announced = 0
-        verified = self._stripes.verified_since(self._announced)[:_MAX_ANNOUNCED]
         start, end = self._stripes.span(*stripe)
-        self._connection.ask(start, end, self._unkept + verified, self._host.checks_pieces(start, end))
-        self._unkept = []
-        self._announced += len(verified)
+        self._connection.ask(start, end, self._releases.take(), self._host.checks_pieces(start, end))
 
     def _receive(self) -> None:
         """Receive the oldest outstanding stripe, settle it, and measure its speed."""
@@ -219,6 +216,7 @@ class FetchWorker:
     def _handle_failure(self, error: OSError | StateError) -> None:
         """Disconnect and give the outstanding stripes back. Then pause before a retry, or drop the donor."""
         self._disconnect()
+        self._releases.repeat()
         if self._left_out:
             speed = self._received_bytes / max(time.monotonic() - self._started, 1e-9)
             self._note(f"too slow at {speed / 1e6:.3g} MB/s, so its pieces are fetched from the other donors")
@@ -246,9 +244,7 @@ class FetchWorker:
             self._staging.abandon()
 
     def _note(self, what: str) -> None:
-        if what not in self._noted:  # Retries tend to repeat the same few errors, so report each only once.
-            self._host.note(f"donor {self.address}: {what}")
-            self._noted.add(what)
+        self._host.note_once(f"donor {self.address}: {what}")
 
     def pace(self) -> Pace:
         """Return this connection's progress. Thread-safe."""

@@ -11,19 +11,26 @@ tensor without reading all of it.
 from __future__ import annotations
 
 import os
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 
 import torch
 import xxhash
 
 from torchft_plus.core.device.threads import map_on_helpers
-from torchft_plus.core.state.model.digest import chunk_sums
+from torchft_plus.core.state.model.batched_sums import batched_sums, chunks_in
+from torchft_plus.core.state.model.digest import WORD_BYTES
 from torchft_plus.core.state.model.segments import Segment
 
 PROBE_BYTES = 64 << 10
 _PROBE_HASH_BYTES = 4
 _HOST_RANGE_BYTES = 4 << 20
 _DEVICE_RANGE_BYTES = 64 << 20
+_BATCH_BYTES = 1 << 30
+_BATCH_RANGES = 1024
+"""An accelerator sums this much at a time, while the host collects the next ranges."""
+_BATCH_COPIED_BYTES = 4 << 20
+"""A batch also ends once this much of it needs a copy on the accelerator, because it is on the host or unaligned."""
 _MOST_THREADS = 4
 _LEAST_BYTES_A_THREAD = 16 << 20
 
@@ -55,12 +62,54 @@ def for_each_range(
     map_on_helpers(call, host_ranges, threads, "state")
 
 
+class _DeviceSums:
+    """Collects the ranges on one device, and queues their sums in batches. Used by one thread."""
+
+    def __init__(self) -> None:
+        # Each range so far, and its number of sums in a lane.
+        self._chunks: list[tuple[Range, int]] = []
+        # For each batch that is queued, a matrix with a row for each lane.
+        self._sums: list[torch.Tensor] = []
+        self._batch: list[torch.Tensor] = []
+        self._batch_bytes = 0
+        self._copied_bytes = 0
+
+    def add(self, key: Range, data: torch.Tensor, is_upload: bool) -> None:
+        size_bytes = data.nbytes
+        self._chunks.append((key, chunks_in(size_bytes)))
+        self._batch.append(data)
+        self._batch_bytes += size_bytes
+        if is_upload or data.data_ptr() % WORD_BYTES:
+            self._copied_bytes += size_bytes
+        is_full = self._batch_bytes >= _BATCH_BYTES or len(self._batch) >= _BATCH_RANGES
+        if is_full or self._copied_bytes >= _BATCH_COPIED_BYTES:
+            self._queue_batch()
+
+    def _queue_batch(self) -> None:
+        self._sums.append(torch.stack([batched_sums(self._batch, lane) for lane in (0, 1)]))
+        self._batch = []
+        self._batch_bytes = 0
+        self._copied_bytes = 0
+
+    def hashes(self) -> dict[Range, bytes]:
+        """Wait for the device, and return the last hash of each range."""
+        if self._batch:
+            self._queue_batch()
+        sums = torch.cat(self._sums, dim=1).cpu().numpy()
+        hashes: dict[Range, bytes] = {}
+        start = 0
+        for key, chunks in self._chunks:
+            hashes[key] = xxhash.xxh3_128_digest(sums[:, start : start + chunks].tobytes())
+            start += chunks
+        return hashes
+
+
 class Hasher:
     """Hashes ranges of bytes. An accelerator's work is only queued, and ``finish`` reads all its results at once."""
 
     def __init__(self) -> None:
         self._hashes: dict[Range, bytes] = {}
-        self._queued: dict[torch.device, dict[Range, torch.Tensor]] = {}
+        self._queued: defaultdict[torch.device, _DeviceSums] = defaultdict(_DeviceSums)
 
     def add(self, key: Range, data: torch.Tensor, device: str) -> bool:
         """Hash a range, replacing an earlier hash of it.
@@ -73,23 +122,20 @@ class Hasher:
         Returns:
             True if ``data`` has been read. Otherwise it must stay unchanged until ``finish``.
         """
-        if device == "cpu" or not len(data):
+        if device == "cpu" or not data.nbytes:
             self._hashes[key] = xxhash.xxh3_128_digest(data.cpu().numpy().data)
             return True
-        if device == "cuda" and not data.is_cuda and torch.cuda.is_initialized():
+        is_upload = device == "cuda" and not data.is_cuda and torch.cuda.is_initialized()
+        if is_upload:
             data = data.cuda(non_blocking=True)  # This algorithm is many times slower on a CPU.
-        self._queued.setdefault(data.device, {})[key] = torch.cat([chunk_sums(data, 0), chunk_sums(data, 1)])
+        self._queued[data.device].add(key, data, is_upload)
         return False
 
     def finish(self) -> dict[Range, bytes]:
         """Wait once for each accelerator, and return the hashes of all ranges."""
         while self._queued:
             _, queued = self._queued.popitem()
-            sums = torch.cat(list(queued.values())).cpu().numpy()
-            start = 0
-            for key, part in queued.items():
-                self._hashes[key] = xxhash.xxh3_128_digest(sums[start : start + len(part)].tobytes())
-                start += len(part)
+            self._hashes.update(queued.hashes())
         return self._hashes
 
 

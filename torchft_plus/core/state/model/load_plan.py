@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import accumulate
 
 import torch
 from torch.distributed.tensor import DTensor
@@ -199,12 +200,11 @@ def unshared_digest(plan: LoadPlan) -> bytes:
 
 def _probed(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     """Return the first bytes of a segment, gathering only the tensors that its probe covers."""
-    size_bytes = 0
-    for count, tensor in enumerate(tensors, 1):
-        size_bytes += tensor.nbytes
-        if size_bytes >= PROBE_BYTES:
-            return gather(tensors[:count])
-    return gather(tensors)
+    ends = list(accumulate(tensor.nbytes for tensor in tensors))
+    data = gather(tensors[: bisect_left(ends, PROBE_BYTES) + 1])
+    is_copy = data.data_ptr() != tensors[0].data_ptr()
+    # Many probes are read together, and a view would keep all of a copy alive until then.
+    return data[:PROBE_BYTES].clone() if is_copy else data
 
 
 def _version_and_address(target: torch.Tensor) -> tuple[int, int]:

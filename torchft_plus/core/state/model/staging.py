@@ -2,13 +2,18 @@
 
 Copies run on separate streams. The work that training has queued may take a whole step, and a copy should wait only
 for the part that it depends on.
+
+All connections share the GIL with training, so a piece is copied by one call, however many tensors it has, and the
+socket sees them as one buffer. torch keeps the pinned memory of a buffer, and the next download reuses it.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import groupby
+from typing import NamedTuple
 
 import torch
 
@@ -18,6 +23,8 @@ from torchft_plus.core.state.model.memory import lies_on_host
 
 RING_BUFFERS = 4
 RING_BUFFER_BYTES = 4 << 20
+RECEIVE_BUFFERS = 3
+"""One piece is arriving, the one before it awaits its checksum, and a third is being copied to the device."""
 
 
 def pinned(size_bytes: int) -> torch.Tensor:
@@ -35,11 +42,12 @@ class Bytes:
         tensor: 1-D, uint8.
     """
 
-    __slots__ = ("_address", "_view", "tensor")
+    __slots__ = ("_address", "_size_bytes", "_view", "tensor")
 
     def __init__(self, tensor: torch.Tensor) -> None:
         self.tensor = tensor
         self._view: memoryview | torch.Tensor = tensor
+        self._size_bytes = tensor.nbytes
         self._address = -1
 
     def between(self, first: int, last: int) -> memoryview | torch.Tensor:
@@ -48,7 +56,7 @@ class Bytes:
         if address != self._address:  # ``share_memory_`` moves a tensor's memory and frees where it was
             self._view = self.tensor.numpy().data if lies_on_host(self.tensor) else self.tensor
             self._address = address
-        return self._view[first:last]
+        return self._view if last - first == self._size_bytes else self._view[first:last]
 
 
 Span = tuple[Bytes, int, int]
@@ -67,10 +75,17 @@ class CopyStream:
         for event in events:
             event.wait(self._stream)
 
-    def copy(self, target: torch.Tensor, source: torch.Tensor) -> None:
-        """Start an asynchronous copy."""
-        with torch.cuda.stream(self._stream):
-            target.copy_(source, non_blocking=True)
+    def copy(self, targets: list[torch.Tensor], sources: list[torch.Tensor]) -> None:
+        """Start asynchronous copies."""
+        index = self._stream.device_index
+        # ``torch.cuda.stream`` would hold the GIL several times as long as the rest of this call.
+        with torch.cuda.device(index):
+            previous = torch.cuda.current_stream(index)
+            torch.cuda.set_stream(self._stream)
+            try:
+                torch._foreach_copy_(targets, sources, non_blocking=True)  # pyright: ignore[reportPrivateUsage]
+            finally:
+                torch.cuda.set_stream(previous)
         self._done.record(self._stream)
 
     def wait(self) -> None:
@@ -78,31 +93,81 @@ class CopyStream:
         self._done.synchronize()
 
 
+class _Copy(NamedTuple):
+    """Bytes on accelerators, and their places in a pinned buffer."""
+
+    on_device: list[torch.Tensor]
+    on_host: list[torch.Tensor]
+
+
 class _Buffer:
     """A pinned buffer in which accelerator tensors are staged back to back. Not thread-safe."""
 
     def __init__(self) -> None:
         self._host: torch.Tensor | None = None
+        self._view = memoryview(b"")
         self._streams: dict[torch.device, CopyStream] = {}
+        # The events that each device's stream has last been told to follow.
+        self._followed: dict[torch.device, Sequence[torch.Event]] = {}
 
-    def reserve(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        """Return a slice of the buffer for each tensor. This reuses the memory that the previous call returned."""
-        size_bytes = sum(map(len, tensors))
-        if self._host is None or len(self._host) < size_bytes:
+    def reserve(self, tensors: Sequence[torch.Tensor]) -> _Copy:
+        """Find a place in the buffer for each tensor. This reuses the memory that the previous call returned."""
+        sizes_bytes = [tensor.nbytes for tensor in tensors]
+        size_bytes = sum(sizes_bytes)
+        if self._host is None or len(self._view) < size_bytes:
             self._host = pinned(size_bytes)
-        return list(self._host[:size_bytes].split([len(tensor) for tensor in tensors]))
+            self._view = self._host.numpy().data
+        if sizes_bytes == [len(self._view)]:
+            return _Copy(list(tensors), [self._host])
+        *places, _ = self._host.split_with_sizes([*sizes_bytes, len(self._view) - size_bytes])
+        return _Copy(list(tensors), places)
 
-    def stream(self, device: torch.device, after: Sequence[torch.Event]) -> CopyStream:
-        """Return the copy stream of ``device``. A newly created stream first waits for ``after``."""
+    def views(self, parts: Sequence[memoryview | torch.Tensor]) -> list[memoryview]:
+        """Return the host memory of ``parts``, whose tensors were reserved last. Adjacent tensors share one view."""
+        views: list[memoryview] = []
+        start = 0
+        for _, run in groupby(parts, type):
+            alike = list(run)
+            on_host = [part for part in alike if isinstance(part, memoryview)]
+            if on_host:
+                views += on_host
+                continue
+            end = start + sum(part.nbytes for part in alike)
+            views.append(self._view[start:end])
+            start = end
+        return views
+
+    def copy_to_host(self, copy: _Copy, after: Sequence[torch.Event]) -> None:
+        """Start copying into the buffer, once the events ``after`` have completed."""
+        for device, part in _by_device(copy).items():
+            self._stream(device, after).copy(part.on_host, part.on_device)
+
+    def copy_to_device(self, copy: _Copy, after: Sequence[torch.Event]) -> None:
+        """Start copying out of the buffer, once the events ``after`` have completed."""
+        for device, part in _by_device(copy).items():
+            self._stream(device, after).copy(part.on_device, part.on_host)
+
+    def _stream(self, device: torch.device, after: Sequence[torch.Event]) -> CopyStream:
         if device not in self._streams:
             self._streams[device] = CopyStream(device)
+        if self._followed.get(device) is not after:
             self._streams[device].follow(after)
+            self._followed[device] = after
         return self._streams[device]
 
     def wait(self) -> None:
         """Block until all copies have finished."""
         for stream in self._streams.values():
             stream.wait()
+
+
+def _by_device(copy: _Copy) -> dict[torch.device, _Copy]:
+    parts: defaultdict[torch.device, _Copy] = defaultdict(lambda: _Copy([], []))
+    for tensor, place in zip(copy.on_device, copy.on_host, strict=True):
+        part = parts[tensor.device]
+        part.on_device.append(tensor)
+        part.on_host.append(place)
+    return parts
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,28 +210,17 @@ class SendStaging:
             return Staged([part for part in parts if isinstance(part, memoryview)])
         self._buffers.rotate()
         buffer = self._buffers[0]
-        places = iter(buffer.reserve(there))
-        views: list[memoryview] = []
-        for part in parts:
-            if isinstance(part, memoryview):
-                views.append(part)
-                continue
-            stream = buffer.stream(part.device, ())
-            host = next(places)
-            stream.follow(written)
-            stream.copy(host, part)
-            views.append(host.numpy().data)
-        return Staged(views, buffer, len(there) == len(parts))
+        buffer.copy_to_host(buffer.reserve(there), written)
+        return Staged(buffer.views(parts), buffer, len(there) == len(parts))
 
 
 def copy_to_pinned(sources: Sequence[torch.Tensor], written: Sequence[torch.Event]) -> list[torch.Tensor]:
     """Copy accelerator bytes to new pinned memory on a side stream, after ``written``. Blocks until done."""
     buffer = _Buffer()
-    targets = buffer.reserve(sources)
-    for target, source in zip(targets, sources, strict=True):
-        buffer.stream(source.device, written).copy(target, source)
+    copy = buffer.reserve(sources)
+    buffer.copy_to_host(copy, written)
     buffer.wait()
-    return targets
+    return copy.on_host
 
 
 def copy_through_ring(
@@ -186,12 +240,10 @@ def copy_through_ring(
 
     def copy(batch: tuple[int, ...]) -> None:
         buffer = ring.pop()
-        there = [parts[index][1] for index in batch]
-        places = buffer.reserve(there)
-        for place, source in zip(places, there, strict=True):
-            buffer.stream(source.device, written).copy(place, source)
+        staged = buffer.reserve([parts[index][1] for index in batch])
+        buffer.copy_to_host(staged, written)
         buffer.wait()
-        copy_on_host([parts[index][0] for index in batch], places)
+        copy_on_host([parts[index][0] for index in batch], staged.on_host)
         ring.append(buffer)
 
     sizes_bytes = ((index, len(source)) for index, (_, source) in enumerate(parts))
@@ -216,41 +268,37 @@ class ReceiveStaging:
     ) -> None:
         self._spans = spans
         self._ready = ready
-        self._free: deque[_Buffer] = deque()
-        self._begun: deque[tuple[_Buffer | None, list[tuple[torch.Tensor, torch.Tensor]]]] = deque()
-        """Pieces that are not settled yet: each one's buffer, and the (destination, source) copies that settling starts."""
+        # The buffers in the order of their reuse. At most two pieces are pending, so the first has been settled.
+        self._ring = deque(_Buffer() for _ in range(RECEIVE_BUFFERS))
+        self._begun: deque[tuple[_Buffer, _Copy] | None] = deque()
+        """Pieces that are not settled yet: each one's buffer and the copy that settling starts, or None on the host."""
 
     def memory(self, start: int, end: int) -> list[memoryview]:
         """Return the memory in which to receive the piece ``[start, end)`` of the data."""
         parts = [memory.between(first, last) for memory, first, last in self._spans(start, end)]
         there = [part for part in parts if isinstance(part, torch.Tensor)]
         if not there:
-            self._begun.append((None, []))
+            self._begun.append(None)
             return [part for part in parts if isinstance(part, memoryview)]
-        buffer = self._free.popleft() if self._free else _Buffer()
+        buffer = self._ring[0]
+        self._ring.rotate(-1)
         buffer.wait()
-        places = buffer.reserve(there)
-        self._begun.append((buffer, list(zip(there, places, strict=True))))
-        rest = iter(places)
-        return [part if isinstance(part, memoryview) else next(rest).numpy().data for part in parts]
+        self._begun.append((buffer, buffer.reserve(there)))
+        return buffer.views(parts)
 
     def settle(self, intact: bool) -> None:
         """Finish the oldest pending piece. If it is ``intact``, start copying it to its destination."""
-        buffer, moves = self._begun.popleft()
-        if buffer is None:
-            return
-        if intact:
-            for target, host in moves:
-                buffer.stream(target.device, self._ready).copy(target, host)
-        self._free.append(buffer)
+        begun = self._begun.popleft()
+        if begun is not None and intact:
+            buffer, copy = begun
+            buffer.copy_to_device(copy, self._ready)
 
     def abandon(self) -> None:
         """Discard all pending pieces."""
-        while self._begun:
-            self.settle(intact=False)
+        self._begun.clear()
 
     def finish(self) -> None:
         """Discard pending pieces, and wait until all settled ones have reached their destination."""
         self.abandon()
-        for buffer in self._free:
+        for buffer in self._ring:
             buffer.wait()

@@ -98,7 +98,9 @@ class Connection:
         return response
 
     def _answer(self, limit: int) -> bytearray:
-        response = self._begin_answer(200)
+        return self._read_body(self._begin_answer(200), limit)
+
+    def _read_body(self, response: Response, limit: int) -> bytearray:
         if response.content_bytes > limit:
             raise ProtocolError(
                 f"the response has {response.content_bytes} bytes, above the limit of {limit}"

@@ -6,8 +6,7 @@ pieces.
 
 The donor checksums each megabyte just before sending it, while it is in cache. These were measured and rejected:
 checksums on a second thread (no faster, a quarter more CPU time), ``splice`` (slower with 4 kB pages), smaller pieces
-(more calls), a second connection per donor (a tenth faster at 512 MB, slower at 64 MB), and looking up several pieces
-at once (1 or 2 % faster, but blind to memory that is released meanwhile).
+(more calls), and looking up several pieces at once (1 or 2 % faster, but blind to memory that is released meanwhile).
 """
 
 from __future__ import annotations
@@ -32,6 +31,7 @@ LOGIN_PATH = "/v1/login"
 """Endpoints for the ``lighthouse.common.challenge`` handshake, with the donor's address as the service name."""
 MAX_HEAD_BYTES = 16 << 10
 CHECKSUM_HEADER = "Body-XXH3-128"
+CONNECTIONS_HEADER = "Offered-Connections"
 LEAST_BYTES_A_TIMEOUT = 1 << 20
 _MAX_VECTORS = 256
 _TICK_S = 0.1
@@ -100,6 +100,8 @@ class Response:
     content_bytes: int
     checksum: str | None = None
     """xxh3_128 (hex) of the body, if the sender gave it."""
+    offered_connections: int = 1
+    """How many connections the sender affords for this reader."""
 
 
 def _parse_headers(lines: Sequence[str]) -> dict[str, str]:
@@ -198,7 +200,9 @@ def parse_response(head: bytes) -> Response:
     length = headers.get("content-length", "")
     if match is None or not re.fullmatch(r"[0-9]{1,18}", length):
         raise ProtocolError("the response is not HTTP, or has no Content-Length")
-    return Response(int(match[1]), int(length), headers.get(CHECKSUM_HEADER.lower()))
+    offered = headers.get(CONNECTIONS_HEADER.lower(), "")
+    connections = int(offered) if re.fullmatch(r"[0-9]{1,4}", offered) else 1
+    return Response(int(match[1]), int(length), headers.get(CHECKSUM_HEADER.lower()), connections)
 
 
 class Views:

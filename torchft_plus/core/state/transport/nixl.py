@@ -101,12 +101,13 @@ class _Channel:
     def body_bytes(self, size_bytes: int, pieces: int) -> int:
         return pieces * _ADDRESS.size
 
-    def send(self, ahead: bytes, memory: Sequence[memoryview], seen: Seen) -> None:
+    def send(self, ahead: bytes, memory: Sequence[memoryview], seen: Seen | None) -> None:
         slot = self._ring[self._sent % _SLOTS]
         self._sent += 1
         for view, place in _places(memory, slot):
             np.copyto(place, np.asarray(view))
-            seen(place.data)
+            if seen is not None:
+                seen(place.data)
         self._stream.write([ahead, _ADDRESS.pack(slot.ctypes.data)])
 
     def receive(self, ahead: Sequence[memoryview], memory: Sequence[memoryview], seen: Seen) -> None:

@@ -60,8 +60,8 @@ class PieceChannel(Protocol):
         """Return how many bytes of the HTTP body ``pieces`` pieces with ``size_bytes`` in total take up."""
         ...
 
-    def send(self, ahead: bytes, memory: Sequence[memoryview], seen: Seen) -> None:
-        """Write ``ahead`` to the connection, then send one piece and pass it to ``seen``. ``memory`` is reusable after."""
+    def send(self, ahead: bytes, memory: Sequence[memoryview], seen: Seen | None) -> None:
+        """Write ``ahead``, then send one piece and pass it to ``seen``, if any. ``memory`` is reusable afterwards."""
         ...
 
     def receive(self, ahead: Sequence[memoryview], memory: Sequence[memoryview], seen: Seen) -> None:
@@ -96,7 +96,10 @@ class HttpChannel:
     def body_bytes(self, size_bytes: int, pieces: int) -> int:
         return size_bytes
 
-    def send(self, ahead: bytes, memory: Sequence[memoryview], seen: Seen) -> None:
+    def send(self, ahead: bytes, memory: Sequence[memoryview], seen: Seen | None) -> None:
+        if seen is None:
+            self._stream.write([ahead, *memory])
+            return
         views = Views(memory)
         while part := views.advance(_HOT_BYTES):
             for view in part:
