@@ -104,15 +104,13 @@ def test_a_joiner_detects_a_donor_with_a_flipped_bit(make_cluster: MakeCluster) 
 
 
 @pytest.mark.long
-def test_by_default_the_cadence_follows_the_cost_and_a_flip_is_found(make_cluster: MakeCluster) -> None:
+def test_by_default_a_flip_is_found_within_ten_steps(make_cluster: MakeCluster) -> None:
     cluster = started(make_cluster, GROUPS, flip="parameter", digest_every="")
     until(lambda: bool(cluster.events("replica_0", "checked")), 120, "nothing was checked", cluster)
-    checked = cluster.events("replica_0", "checked")[-1]
-    before = cluster.step("replica_0")
     cluster.signal("replica_1", signal.SIGUSR1)
     event = verdict(cluster, timeout_s=120)
     assert event["condemned"] == ["replica_1"]
-    assert event["step"] <= before + checked["slices"] + event["slices"] + WITHIN, (event, checked)
+    assert event["step"] <= flipped_at(cluster, "replica_1") + 10, event
     cluster.until_event("replica_1", "in_sync")
     end(cluster, GROUPS)
     assert_finals_equal(cluster, GROUPS)

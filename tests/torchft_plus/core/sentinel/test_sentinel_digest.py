@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import random
+import subprocess
+import sys
 from collections.abc import Callable
+from importlib.util import find_spec
 
 import pytest
 import torch
@@ -162,6 +166,23 @@ def test_batched_sums_are_those_of_each_tensor(lane: int) -> None:
     expected = [digests.chunk_sums(piece, lane) for piece in data]
     assert [len(sums) for sums in expected] == list(map(batched_sums.chunks_in, sizes))
     assert torch.equal(batched_sums.batched_sums(data, lane), torch.cat(expected))
+
+
+_INTERPRETED = """
+import torch
+from torchft_plus.core.state.model import batched_sums
+
+batched_sums._BLOCK = 4096  # The interpreter takes as long for a small block.
+batched_sums.check_kernel(torch.device("cpu"))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(find_spec("triton") is None, reason="Triton is not installed")
+def test_the_triton_kernel_computes_the_same_sums_in_its_interpreter() -> None:
+    """Triton chooses its interpreter when it is imported, so this needs a new process."""
+    environment = os.environ | {"TRITON_INTERPRET": "1"}
+    subprocess.run([sys.executable, "-c", _INTERPRETED], env=environment, check=True, timeout=280)
 
 
 class _WrongKernel:
