@@ -586,7 +586,7 @@ SCOPED_PATCHES = (
             Names("torchtitan.trainer:Trainer", has="forward_backward_step", since=(0, 3), before=(0, 4)),
         ),
         checked_by=(Feature.TITAN,),
-        marks="step run",
+        marks="step run gradient_accumulation_steps",
     ),
     Entry(
         "For all but the last of a group's micro-batches, FSDP2's switches and the pipeline's schedule get the values"
