@@ -125,8 +125,8 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
             joining groups and compared between replicas. A forward must not change them. If the script registers
             the model itself, it must pass ``advanced_by_optimizer=True``.
         check_finite: exclude a group with infinite or NaN gradients from that step. True checks all values, at the cost
-            of one pass over them. "sample" checks a few thousand values per bucket, and none in a process with a
-            ``GradScaler``, which must see its overflows. False averages non-finite values, as torch does.
+            of one pass over them. "sample" checks a few thousand values per bucket on a CPU and all on a GPU, but none
+            in a process with a ``GradScaler``, which must see its overflows. False averages non-finite values, as torch does.
         codec: compress the gradients, as "bf16", "int8" or "fp8". Default: the Manager's ``gradient_codec``.
         error_feedback: carry the rounding error of the codec into the next step.
         ignored: options of torch's class. ``find_unused_parameters``, ``static_graph`` and the like have no effect here.
