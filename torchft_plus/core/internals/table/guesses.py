@@ -12,6 +12,14 @@ GUESSES = (
         marks="closures walk",
     ),
     Entry(
+        "In the `train_step` of torchtitan's own trainer, a `to` that only names a GPU moves a batch or a token count,"
+        " and need not wait for the device.",
+        if_wrong="A copy that is missed only costs time. **A pinned batch that the step changed after its copy would be"
+        " trained on with the change.**",
+        files="core/device/copies.py",
+        marks="tensors",
+    ),
+    Entry(
         "Names in the bytecode of a training step show whether it changes gradients or calls the Manager.",
         if_wrong="A false finding makes the groups wait for each other. Code that is missed is refused when it runs.",
         files="scripting/integrations/common/one_turn_code.py",
