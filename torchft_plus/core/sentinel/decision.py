@@ -87,10 +87,12 @@ def judge(
         return _judge_parts(blocks, names, _seniors(blocks, missed_steps))
     # The newest digest that differs. An empty one asks for the options alone.
     differing: pb.SliceDigest | None = None
+    differing_ranks: set[int] = set()
     equal: list[Label] = []
     for group_rank in range(max(len(block.evidence) for block in blocks)):
         for label, digests in _labels(blocks, group_rank).items():
             if len({entry.digest for entry in digests}) > 1:
+                differing_ranks.add(group_rank)
                 if differing is None or differing.step < digests[0].step:
                     differing = digests[0]
             elif len(digests) > 1 and group_rank == 0:
@@ -106,7 +108,9 @@ def judge(
         return Finding(Action.GO_ON, equal=tuple(equal))
     if tolerated:
         return Finding(Action.GO_ON)
-    return Finding(Action.INSPECT, inspect=differing)
+    # A flipped bit concerns one rank. The parts of a large group's whole state might not fit into a frame.
+    only_rank = differing_ranks.pop() if len(differing_ranks) == 1 else None
+    return Finding(Action.INSPECT, inspect=differing, group_rank=only_rank)
 
 
 def label_of(digest: pb.SliceDigest) -> Label:

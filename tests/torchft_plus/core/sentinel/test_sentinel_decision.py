@@ -206,6 +206,12 @@ def test_the_newest_slice_that_differs_is_inspected_before_options() -> None:
     assert judge(blocks, NAMES).inspect == digest(1, 7, slices=2)
 
 
+def test_only_the_group_rank_that_differs_is_inspected() -> None:
+    one, other = said(digest(1)), said(digest(2))
+    assert judge([block(one, one), block(one, other)], NAMES).group_rank == 1
+    assert judge([block(one, one), block(other, other)], NAMES).group_rank is None
+
+
 def test_a_slice_is_recorded_as_equal_once_if_two_groups_have_it_and_nothing_differs() -> None:
     one = said(digest(1))
     assert judge([block(one, one)] * 2, NAMES).equal == ((7, 3, 0, 1, 0),)
