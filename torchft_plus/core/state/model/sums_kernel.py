@@ -1,4 +1,4 @@
-# pyright: basic, reportInvalidTypeForm=false, reportMissingImports=false
+# pyright: basic, reportInvalidTypeForm=false, reportGeneralTypeIssues=false, reportMissingImports=false
 """The Triton kernel behind ``batched_sums``. Only that module imports this one, because Triton may be missing."""
 
 import triton
