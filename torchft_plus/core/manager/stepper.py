@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Any, Protocol
 
 import torch
@@ -38,6 +39,7 @@ from torchft_plus.core.manager.training.outcome import (
 from torchft_plus.core.manager.training.publishing import Publishing
 from torchft_plus.core.manager.training.step_meter import Pace
 from torchft_plus.core.process import imported
+from torchft_plus.core.reduce.reducer import GradientReducer, examine_ahead
 from torchft_plus.core.state.joiner.fetch import FetchReport
 from torchft_plus.core.state.model.registry import attributes_of
 from torchft_plus.pb import peer_pb2 as pb
@@ -287,6 +289,8 @@ class Stepper:
             name: number for source in self._job.parts.observers for name, number in source.notes().items()
         }
         try:
+            reducers = [one for one in self._status.attached if isinstance(one, GradientReducer)]
+            self._job.step.notes.read_from_gpu(partial(examine_ahead, reducers))
             # The observers' notes travel to the other groups among the scalars.
             all_scalars = with_loss({**(scalars or {}), **self._job.step.notes.encode(observed)})
             outcome = self._reduce_and_vote(all_scalars, positions or {})

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from itertools import repeat
+from operator import is_, is_not
 from typing import Any
 
 import torch
@@ -12,9 +14,9 @@ from torch import nn
 from torchft_plus.core.reduce.backward import BackwardWatch
 from torchft_plus.core.reduce.fingerprints import gradient_versions, version
 from torchft_plus.core.reduce.fsdp_sync import FsdpSync
-from torchft_plus.core.reduce.local_tensors import by_kind, local_part
+from torchft_plus.core.reduce.local_tensors import by_kind, gradient_of, local_part
 from torchft_plus.core.reduce.reducer import GradientReducer, examine_ahead
-from torchft_plus.core.reduce.staging import scale_in_place
+from torchft_plus.core.reduce.staging import copy_all, scale_in_place
 
 _CLEARED = (
     "the gradients were cleared inside `for batch in step`, which drops the step's earlier batches: remove "
@@ -48,8 +50,8 @@ class AccumulationSums(ABC):
         """Whether an accumulation has begun in this step."""
         self._kept_group: int | None = None
         """The lowest virtual group that was computed in this step, or None before the first."""
-        self._kept: list[torch.Tensor] = []
-        """Copies of the buffers after that group's accumulation."""
+        self._kept: list[torch.Tensor] | None = None
+        """Copies of the buffers after that group's accumulation. None until another accumulation changes the buffers."""
         self._further_buffers = [reducer._further_buffers for reducer in reducers]  # pyright: ignore[reportPrivateUsage]
         self._kept_written: list[dict[str, torch.Tensor]] = []
         """Each reducer's ``FrontEndBuffers`` at that time."""
@@ -57,11 +59,13 @@ class AccumulationSums(ABC):
     def step_begins(self) -> None:
         """Forget the last step."""
         self._kept_group = None
-        self._kept = []
+        self._kept = None
         self._buffers_changed = False
 
     def accumulation_begins(self, counts: bool) -> None:
         """Give the buffers the values that they had when the step began."""
+        if self._kept_group is not None and self._kept is None:
+            self._kept = [buffer.clone() for buffer in self._buffers()]
         if self._buffers_changed:
             self.restore_buffers()
         self._buffers_changed = True
@@ -107,16 +111,16 @@ class AccumulationSums(ABC):
     def accumulation_ended(self, virtual_group: int) -> None:
         """Keep the buffers if they are the ones that this group sends. Call only for an accumulation that counts."""
         if self._kept_group is None or virtual_group < self._kept_group:
-            self._kept = [buffer.clone() for buffer in self._buffers()]
+            self._kept = None
             self._kept_group = virtual_group
             self._kept_written = [written.copies() for written in self._further_buffers]
 
     @torch.no_grad()
     def vote_begins(self) -> None:
         """Put the buffers that this group sends in place."""
+        if self._kept is not None:
+            copy_all(self._buffers(), self._kept)
         if self._kept_group is not None:
-            for tensor, kept in zip(self._buffers(), self._kept, strict=True):
-                tensor.copy_(kept)
             for written, copies in zip(self._further_buffers, self._kept_written, strict=True):
                 written.put_back(copies)
         if self._first_buffers:
@@ -265,7 +269,7 @@ class ScriptSums(AccumulationSums):
             ]
             for parameter in plain_trainable:
                 parameter.grad = torch.zeros_like(parameter, dtype=getattr(parameter, "grad_dtype", None))
-        self._before = [parameter.grad for parameter in self._parameters]
+        self._before = list(map(gradient_of, self._parameters))
 
     def batch_ended(self) -> None:
         """Check that the script has only added to the gradients. No step ends by this.
@@ -288,6 +292,9 @@ class ScriptSums(AccumulationSums):
                 "a gradient was changed inside `for batch in step`, where it is not averaged yet: clip, scale or clear "
                 "the gradients after that loop"
             )
+        had_none = not any(map(is_not, before, repeat(None)))
+        if had_none or (not is_first and all(map(is_, before, map(gradient_of, self._parameters)))):
+            return  # These are the usual cases, which need no loop in Python.
         for parameter, was in zip(self._parameters, before, strict=True):
             if was is None:
                 continue

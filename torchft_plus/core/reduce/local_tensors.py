@@ -20,17 +20,20 @@ _DENSE = {torch.strided}
 _layout_of = attrgetter("layout")
 _shape_of = attrgetter("shape")
 _kind_of = attrgetter("device", "dtype")
+gradient_of = attrgetter("grad")
 local_part = local_of
 
 
-def by_kind(tensors: Sequence[torch.Tensor]) -> list[list[torch.Tensor]]:
-    """Return the tensors that are not empty, grouped by device and dtype.
+def masks_by_kind(tensors: Sequence[torch.Tensor]) -> list[list[bool]]:
+    """Return for each pair of device and dtype which tensors have it. A batched call on a mixed list launches a kernel for each."""
+    kinds = list(map(_kind_of, tensors))
+    return [list(map(kind.__eq__, kinds)) for kind in dict.fromkeys(kinds)]
 
-    torch's batched operations launch a kernel for each tensor of a mixed list.
-    """
+
+def by_kind(tensors: Sequence[torch.Tensor]) -> list[list[torch.Tensor]]:
+    """Return the tensors that are not empty, grouped by device and dtype."""
     filled = list(filter(torch.numel, tensors))
-    kinds = list(map(_kind_of, filled))
-    return [list(compress(filled, map(kind.__eq__, kinds))) for kind in dict.fromkeys(kinds)]
+    return [list(compress(filled, is_alike)) for is_alike in masks_by_kind(filled)]
 
 
 def gradient_entry(name: str, parameter: Parameter) -> TensorSpec:

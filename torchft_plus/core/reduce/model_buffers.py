@@ -14,7 +14,7 @@ from torch.distributed import ReduceOp
 from torchft_plus.core.communicators.base import Communicator, Operation
 from torchft_plus.core.reduce.layout import BucketLayout, TensorSpec, plan
 from torchft_plus.core.reduce.local_tensors import REDUCIBLE, local_part
-from torchft_plus.core.reduce.staging import StagedBucket, Unpacking
+from torchft_plus.core.reduce.staging import StagedBucket, Unpacking, copy_all
 
 INTEGERS = frozenset({torch.uint8, torch.int8, torch.int32, torch.int64})
 _kind_of = attrgetter("shape", "dtype", "device")
@@ -119,11 +119,8 @@ class ModelBuffers:
         if kinds != self._saved_kinds:
             self._saved = [tensor.clone() for tensor in held]
             self._saved_kinds = kinds
-        elif {(type(buffer), buffer.layout) for buffer in held} == {(torch.Tensor, torch.strided)}:
-            torch._foreach_copy_(self._saved, held)  # pyright: ignore[reportPrivateUsage]
-        else:  # A subclass may not implement the batched copy.
-            for saved, tensor in zip(self._saved, held, strict=True):
-                saved.copy_(tensor)
+        else:
+            copy_all(self._saved, held)
 
     def saved(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
         """Return each buffer (its local shard, for a DTensor) with its saved copy. Empty before the first ``save``."""
@@ -142,10 +139,9 @@ class ModelBuffers:
     @torch.no_grad()
     def restore(self) -> None:
         """Restore the values that ``save`` stored."""
-        for saved, place in zip(self._saved, self._all, strict=False):
-            tensor = place.tensor()
-            if tensor is not None and _alike(saved, tensor):
-                tensor.copy_(saved)
+        pairs = zip(self._saved, _bound_to(self._all), strict=False)
+        alike = [(saved, tensor) for saved, tensor in pairs if tensor is not None and _alike(saved, tensor)]
+        copy_all([tensor for _, tensor in alike], [saved for saved, _ in alike])
 
     @torch.no_grad()
     def post(self, communicator: Communicator, factor: float) -> tuple[Operation, ...]:

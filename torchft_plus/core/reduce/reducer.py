@@ -17,11 +17,12 @@ from __future__ import annotations
 import functools
 import hashlib
 import math
+import sys
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from enum import Enum, auto
-from operator import attrgetter, is_
+from operator import is_
 from typing import Any, Literal, NamedTuple, TypedDict
 
 import torch
@@ -52,6 +53,7 @@ from torchft_plus.core.reduce.local_tensors import (
     GradientList,
     by_kind,
     gradient_entry,
+    gradient_of,
     local_part,
     may_be_averaged,
     set_gradient,
@@ -72,7 +74,6 @@ from torchft_plus.core.reduce.staging import (
 from torchft_plus.core.reduce.streams import streams_for
 
 logger = get_logger("core.reduce.reducer", former="reduce.reducer")
-_gradient_of = attrgetter("grad")
 
 
 class WireOptions(TypedDict):
@@ -403,7 +404,7 @@ class GradientReducer:
             elif self._overlaps() and self._has_peers() and not order.is_complete():
                 self._due = missing[order.buckets[order.posted]]  # The next bucket cannot be full earlier.
             else:
-                self._due = len(self._parameters)  # No hook can post, so the count can wait.
+                self._due = sys.maxsize  # No hook can post, so the count can wait.
 
     def flush(self) -> None:
         """Post all buckets at the end of a backward, unless more backwards are expected in this step."""
@@ -687,7 +688,7 @@ class GradientReducer:
                 for bucket in self._order.buckets
             ]
             run = Unpacking(parts).run
-        self._planned = _PlannedWrite(list(map(_gradient_of, self._tensors)), run)
+        self._planned = _PlannedWrite(list(map(gradient_of, self._tensors)), run)
 
     def _had_all(self, bucket: int) -> bool:
         """Return whether this replica has contributed every gradient of ``bucket``, and still has them."""
@@ -699,7 +700,7 @@ class GradientReducer:
         """Return the planned write if it is still valid, and forget it."""
         planned = self._planned
         self._forget_results()
-        if planned is None or not all(map(is_, map(_gradient_of, self._tensors), planned.gradients)):
+        if planned is None or not all(map(is_, map(gradient_of, self._tensors), planned.gradients)):
             return None
         return planned.run
 

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import compress
 from operator import attrgetter
 
 import torch
@@ -18,12 +19,14 @@ from torchft_plus.core.reduce.codec import Codec
 from torchft_plus.core.reduce.compressed import CompressedReduction
 from torchft_plus.core.reduce.finite import Extent, Measures, measure
 from torchft_plus.core.reduce.layout import Bucket
+from torchft_plus.core.reduce.local_tensors import masks_by_kind
 
 SMALL_ELEMENTS = 8192
 """On a CPU, a second pass over a tensor of this size costs about as much as one call from Python."""
 SMALL_DEVICE_BYTES = 8 << 20
 """The same on an accelerator, where the call launches a kernel."""
 _dtype_of = attrgetter("dtype")
+_class_of = attrgetter("__class__", "layout")
 
 
 class StagedBucket:
@@ -256,6 +259,18 @@ class Unpacking:
         scale_in_place(self._whole.values(), factor)
         for targets, sources in self._batches.values():
             torch._foreach_copy_(targets, sources)
+
+
+def copy_all(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
+    """Copy each source to its target, with one batched call for each dtype and device."""
+    if set(map(_class_of, [*targets, *sources])) != {(torch.Tensor, torch.strided)}:
+        for target, source in zip(
+            targets, sources, strict=True
+        ):  # A subclass may not implement the batched copy.
+            target.copy_(source)
+        return
+    for is_alike in masks_by_kind(targets):
+        torch._foreach_copy_([*compress(targets, is_alike)], [*compress(sources, is_alike)])
 
 
 def scale_in_place(kinds: Iterable[list[torch.Tensor]], factor: float) -> None:

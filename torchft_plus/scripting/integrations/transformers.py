@@ -53,7 +53,7 @@ from torchft_plus.scripting.integrations.hf.checkpoint_folder import PROGRESS_FI
 from torchft_plus.scripting.integrations.hf.evaluation_loss import evaluating
 from torchft_plus.scripting.integrations.hf.token_weights import TokenWeights
 from torchft_plus.scripting.integrations.hf.trainer_callbacks import Callbacks, WriterRole
-from torchft_plus.scripting.integrations.hf.trainer_data import TrainerLoaders
+from torchft_plus.scripting.integrations.hf.trainer_data import TrainerLoaders, on_device
 from torchft_plus.scripting.integrations.hf.trainer_entry import stock_entry
 from torchft_plus.scripting.integrations.hf.trainer_evaluation import sharing_evaluations
 from torchft_plus.scripting.integrations.hf.trainer_hub import HubUploads
@@ -462,7 +462,7 @@ class FaultTolerantMixin(HubUploads):
 
     def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int, device: Any) -> Any:
         if self._constant_steps is not None:
-            return super().get_batch_samples(epoch_iterator, num_batches, device)
+            return super().get_batch_samples(on_device(epoch_iterator, self.accelerator), num_batches, device)
         loader = self._training_loader()
         batches = []
         for batch in self._batches:
@@ -474,7 +474,7 @@ class FaultTolerantMixin(HubUploads):
             self._follow_run()
         if self._job.holds_state:
             short_steps.note_step(self._job, len(batches))
-        batches, items = super().get_batch_samples(iter(batches), len(batches), device)
+        batches, items = super().get_batch_samples(on_device(batches, self.accelerator), len(batches), device)
         if batches:
             self._set_weight(1.0)
             self._loss = 0.0

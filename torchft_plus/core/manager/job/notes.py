@@ -6,7 +6,7 @@ decision that follows from them needs no collective of its own, and is the same 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
@@ -66,6 +66,19 @@ class Notes:
         """Include a loss, which is already multiplied by its ``weight``, in the mean that the console shows."""
         self._append(LOSS_SUM.removeprefix(NOTE_PREFIX), weighted)
         self._append(LOSS_WEIGHT.removeprefix(NOTE_PREFIX), weight)
+
+    def read_from_gpu(self, queue: Callable[[list[torch.Tensor]], Callable[[], list[float]]]) -> None:
+        """Read the pending values that are on a GPU, all with one wait. See ``examine_ahead`` for ``queue``."""
+        unread = {
+            (name, place): number.reshape(())
+            for name, numbers in self._pending.items()
+            for place, number in enumerate(numbers)
+            if type(number) is torch.Tensor and number.is_cuda and number.numel() == 1
+        }
+        if unread:
+            wait = queue(list(unread.values()))
+            for (name, place), number in zip(unread, wait(), strict=True):
+                self._pending[name][place] = number
 
     def encode(self, observed: Mapping[str, float]) -> dict[str, float]:
         """Return the scalars that carry the pending values, and the notes of the observers."""

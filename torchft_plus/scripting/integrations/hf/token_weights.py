@@ -80,6 +80,8 @@ class TokenWeights:
         self._warn = warn
         self._tokens: float | None = None
         """The group's tokens in the running accumulation, or None if Trainer does not count them over the ranks."""
+        self._counted: tuple[object, float] = None, 0.0
+        """The last ``num_items_in_batch``, and its value. Reading that waits for the device, and an accumulation has only one."""
         self._groups = 1
         self._factor = WorldSizeFactor(trainer)
         self._form: LossForm | None = None
@@ -94,7 +96,9 @@ class TokenWeights:
         self._groups = groups
         if items is None or not self._trainer.args.average_tokens_across_devices:
             return training_step(items)
-        self._tokens = float(items)
+        if items is not self._counted[0]:
+            self._counted = items, float(items)
+        _, self._tokens = self._counted
         items = (items if self._tokens else items + 1) * groups  # Another group has tokens, so the loss is 0.
         if self._form is not None:
             return training_step(items)

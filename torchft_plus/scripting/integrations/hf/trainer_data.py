@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+from accelerate.utils import send_to_device
 from torch.utils.data import BatchSampler, DistributedSampler
 
 from torchft_plus.core.config.batch import resolve_batch
@@ -16,6 +17,13 @@ from torchft_plus.core.process.patching import replaced
 from torchft_plus.scripting.integrations.common.unsplit import UnsplitData, stays_unsplit
 from torchft_plus.scripting.integrations.hf.virtual_loaders import VirtualLoaders, can_split
 from torchft_plus.scripting.loaders.positions.place import home_rank
+
+
+def on_device(batches: Iterable[Any], accelerator: Any) -> Iterator[Any]:
+    """Yield ``batches`` on the GPU, as Accelerate's loader would. A copy in ``training_step`` would wait for the last backward."""
+    moves = accelerator.device_placement and accelerator.device.type != "cpu"
+    for batch in batches:
+        yield send_to_device(batch, accelerator.device, accelerator.non_blocking) if moves else batch
 
 
 class TrainerLoaders:

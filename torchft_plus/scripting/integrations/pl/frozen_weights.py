@@ -11,6 +11,7 @@ import torch
 
 from torchft_plus.core.manager.training.outcome import UnsupportedLoopError
 from torchft_plus.core.reduce.local_tensors import local_part
+from torchft_plus.core.reduce.readback import read_scalars
 
 _PROBED_TENSORS = 16
 _PROBED_VALUES = 256
@@ -70,8 +71,11 @@ class FrozenWeights:
 
     @torch.no_grad()
     def check_sample(self) -> None:
-        """Note whether the sample has changed since the step began. This waits for the device."""
-        self.changes = self.changes or not all(map(torch.equal, self._sample, self._probe()))
+        """Note whether the sample has changed since the step began. This waits once for the device."""
+        if not self.changes:
+            pairs = list(zip(self._sample, self._probe(), strict=False))
+            is_resized = any(before.shape != now.shape for before, now in pairs)
+            self.changes = is_resized or any(read_scalars([(before != now).any() for before, now in pairs]))
 
     def _probe(self) -> list[torch.Tensor]:
         return [local_part(parameter).flatten()[:_PROBED_VALUES] for parameter in self._probed]
