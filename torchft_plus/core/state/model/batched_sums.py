@@ -25,7 +25,6 @@ _BLOCK = 256
 _COLUMNS = 32
 """A program of the kernel sums one of ``_COLUMNS`` parts of ``_ROWS`` chunks, ``_BLOCK`` words at a time."""
 _STACKED_BYTES = 16 << 20
-"""Without the kernel, small tensors of equal size are copied into matrices of at most this size."""
 
 
 def chunks_in(size_bytes: int) -> int:
@@ -33,11 +32,17 @@ def chunks_in(size_bytes: int) -> int:
     return -(-size_bytes // CHUNK_BYTES)
 
 
-def batched_sums(data: Sequence[torch.Tensor], lane: int = 0) -> torch.Tensor:
-    """Return the concatenated ``chunk_sums`` of one or more 1-D uint8 tensors, computed on their device's current stream."""
+def batched_sums(
+    data: Sequence[torch.Tensor], lane: int = 0, stacked_bytes: int = _STACKED_BYTES
+) -> torch.Tensor:
+    """Return the concatenated ``chunk_sums`` of one or more 1-D uint8 tensors, computed on their device's current stream.
+
+    Without the kernel, small tensors of equal size are copied into matrices of at most ``stacked_bytes``, which must be at
+    least ``CHUNK_BYTES``. That takes three times as much memory.
+    """
     device = data[0].device
     if not has_kernel(device):
-        return _sums_by_torch(data, lane)
+        return _sums_by_torch(data, lane, stacked_bytes)
     aligned = [piece.clone() if piece.data_ptr() % WORD_BYTES else piece for piece in data]
     addresses = [piece.data_ptr() for piece in aligned]
     return SumPlan(device, addresses, [len(piece) for piece in aligned]).run(lane)
@@ -118,7 +123,7 @@ def _kernel() -> dict[tuple[int, int], Callable[..., Any]]:
     return importlib.import_module("torchft_plus.core.state.model.sums_kernel").partial_sums
 
 
-def _sums_by_torch(data: Sequence[torch.Tensor], lane: int) -> torch.Tensor:
+def _sums_by_torch(data: Sequence[torch.Tensor], lane: int, stacked_bytes: int) -> torch.Tensor:
     """``batched_sums`` with three operations for each size of small tensors, and a few for each other tensor."""
     sums: dict[int, torch.Tensor] = {}
     places_by_size: dict[int, list[int]] = {}
@@ -129,10 +134,11 @@ def _sums_by_torch(data: Sequence[torch.Tensor], lane: int) -> torch.Tensor:
             sums[place] = chunk_sums(piece, lane)
     table = factors(data[0].device, lane)
     for size_bytes, places in places_by_size.items():
-        rows = _STACKED_BYTES // size_bytes
+        rows = stacked_bytes // size_bytes
         for first in range(0, len(places), rows):
             some = places[first : first + rows]
             words = torch.stack([data[place] for place in some]).view(torch.int32)
             products = torch.mul(words, table[: size_bytes // WORD_BYTES])
             sums.update(zip(some, products.sum(1).split(1), strict=True))
+            del words, products  # The next matrix reuses their memory.
     return torch.cat([sums[place] for place in range(len(data))])

@@ -31,6 +31,8 @@ _BATCH_RANGES = 1024
 """An accelerator sums this much at a time, while the host collects the next ranges."""
 _BATCH_COPIED_BYTES = 4 << 20
 """A batch also ends once this much of it needs a copy on the accelerator, because it is on the host or unaligned."""
+_STACKED_BYTES = 3 << 20
+"""Small, because a donor computes its checksums while its step may be at the peak of its memory."""
 _MOST_THREADS = 4
 _LEAST_BYTES_A_THREAD = 16 << 20
 
@@ -86,7 +88,7 @@ class _DeviceSums:
             self._queue_batch()
 
     def _queue_batch(self) -> None:
-        self._sums.append(torch.stack([batched_sums(self._batch, lane) for lane in (0, 1)]))
+        self._sums.append(torch.stack([batched_sums(self._batch, lane, _STACKED_BYTES) for lane in (0, 1)]))
         self._batch = []
         self._batch_bytes = 0
         self._copied_bytes = 0
