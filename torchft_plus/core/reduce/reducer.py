@@ -190,7 +190,7 @@ class GradientReducer:
         self._codec = codec
         self._exact = exact
         self._error_feedback = error_feedback
-        self.check_finite = check_finite
+        self.check_finite: bool | Literal["sample"] = check_finite
         self._after_backward: AfterBackward = after_backward
         self.contribution = Contribution()
         """What the training loop has decided about this rank's part."""
