@@ -66,7 +66,7 @@ PRIVATE_NAMES = (
         "Many tensors are copied in one call, and nested batches are taken apart.",
         if_wrong="A step or a recovery would fail.",
         files="scripting/loaders/checks/resume_sample.py scripting/loaders/positions/committed.py"
-        " scripting/integrations/hf/snapshot.py scripting/integrations/pl/steps.py core/reduce/model_buffers.py"
+        " scripting/integrations/hf/snapshot.py scripting/integrations/pl/steps.py"
         " core/reduce/staging.py core/reduce/within_group.py scripting/watch/value_flow.py core/state/model/copies.py"
         " core/state/model/module_hooks.py core/state/model/segments.py core/state/model/staging.py"
         " titan/training/experts.py core/reduce/finite.py",
