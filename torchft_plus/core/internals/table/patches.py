@@ -824,6 +824,7 @@ SCOPED_PATCHES = (
             Names(
                 "torch.distributed.checkpoint.staging:DefaultStager", has="_stage", uses="_state_dict_stager"
             ),
+            Names("torch.distributed.checkpoint._state_dict_stager:StateDictStager", has="close"),
         ),
     ),
     Entry(
