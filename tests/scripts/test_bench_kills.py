@@ -65,14 +65,15 @@ def test_the_readme_has_the_figures_of_the_dead_nic() -> None:
 
 
 def test_the_readme_has_the_other_measured_figures() -> None:
-    recovery, state, titan = (
-        json.loads((ROOT / f"docs/benchmarks/{name}.json").read_text())
-        for name in ("recovery", "state", "titan")
+    recovery, state = (
+        json.loads((ROOT / f"docs/benchmarks/{name}.json").read_text()) for name in ("recovery", "state")
     )
     kills = {one["variant"]: one["kills"] for one in recovery["variants"]}
     stalls = [median(kill["stall_s"] for kill in kills[name]) for name in ("plus", "torchft-tuned-allreduce")]
     assert _in_readme("Stall") == [f"{stall_s:.2f}" for stall_s in stalls]
     rates = {one["mode"]: one["gb_s"] for one in state["transfer"]}
     assert _in_readme("Transfer") == [f"{rates[mode]:.1f}" for mode in ("ours", "ours_gloo", "pg")]
-    (constant,) = (row for row in titan["rows"] if "constant" in row["job"])
-    assert _in_readme("TorchTitan's step") == [f"{constant['wall_ratio']['median']:.2f}"]
+    on_gpu = re.search(r"micro-batches \| ([\d., ]+) \|", (ROOT / "docs/benchmarks.md").read_text())[1].split(
+        ", "
+    )
+    assert _in_readme("TorchTitan's step") == [min(on_gpu), max(on_gpu)]
