@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import repeat
 from operator import is_, is_not
 from typing import Any
@@ -97,13 +97,9 @@ class AccumulationSums(ABC):
         """Return the buffers that all groups have in common after a step."""
         return [buffer for reducer in self._reducers for buffer in reducer.reduced_buffers()]
 
-    def queue_results(self, scalars: Sequence[torch.Tensor]) -> Callable[[], list[float]]:
-        """Queue the examination of the complete gradients. See ``examine_ahead``."""
-        return examine_ahead(self._reducers, scalars)
-
     def await_gpu(self, scalars: Sequence[torch.Tensor]) -> list[float]:
         """Wait once for the current stream, and return the values of ``scalars``, which are on its GPU."""
-        return self.queue_results(scalars)()
+        return examine_ahead(self._reducers, scalars)()
 
     def accumulation_dropped(self) -> None:  # noqa: B027
         """Call when the result of an accumulation that does not count has been examined."""
