@@ -66,7 +66,7 @@ def machine() -> Rows:
             yield name, value
 
 
-def report(size_mb: int, backends: list[str]) -> Rows:
+def report(size_mb: int, backends: Sequence[str]) -> Rows:
     yield from machine()
     yield from run(single_gpu, 1, size_mb, "")
     for backend in backends:
