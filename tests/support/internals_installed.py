@@ -53,6 +53,9 @@ def renamed(owner, name):
                 value = vars(base)[name]
                 delattr(base, name)
                 undo.callback(setattr, base, name, value)
+            elif name in vars(base).get("_config", ()):  # torch's config modules keep their settings there.
+                undo.enter_context(mock.patch.dict(base._config))
+                del base._config[name]
             if isinstance(fields := getattr(base, "__annotations__", None), dict) and name in fields:
                 undo.enter_context(mock.patch.dict(fields))
                 del fields[name]
