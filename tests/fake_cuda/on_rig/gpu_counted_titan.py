@@ -11,7 +11,7 @@ from torchtitan.training_engine import TrainingEngine
 
 from torchft_plus.titan.__main__ import main
 
-COUNTERS = ("host_syncs", "launches", "integer_reductions")
+COUNTERS = ("host_syncs", "launches", "integer_reductions", "backwards", "syncs_between")
 fake = Fake()
 build_layers = flavors._build_llama3_layers
 compute = TrainingEngine._non_pp_forward_backward_microbatch
@@ -25,7 +25,10 @@ def counted_all_reduce(tensor, *arguments, **named):
 
 
 def counted_compute(engine, **named):
+    if fake["backwards"]:
+        fake["syncs_between"] += fake["host_syncs"] - fake["early_syncs"]
     loss = compute(engine, **named)
+    fake["backwards"] += 1
     fake["early_syncs"] = fake["host_syncs"]
     return loss
 

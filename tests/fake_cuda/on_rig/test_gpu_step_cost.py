@@ -176,9 +176,11 @@ def test_the_shipped_amd_job_costs_little_more_than_stock_hsdp(tmp_path: Path) -
     ]
     stock = steps_of_ranks("stock", hsdp, ranks)[0]
     assert len(ours) == 4 and not (tmp_path / "misordered").exists()
-    ordinary = 6  # The steps before it have a deep check, or time the first digest.
+    ordinary = 6  # It follows the deep checks of the first steps.
     for steps in ours:
-        assert steps[ordinary]["host_syncs"] == 1
+        # Varlen attention waits three times for each micro-batch. The vote's wait replaces that for the token counts.
+        assert steps[ordinary]["host_syncs"] == stock[ordinary]["host_syncs"] == 7
+        assert (steps[ordinary]["backwards"], steps[ordinary]["syncs_between"]) == (2, 0)
         assert steps[ordinary]["syncs_after_backward"] == 1
         assert steps[ordinary]["integer_reductions"] == stock[ordinary]["integer_reductions"] + 1
         assert sum(step["launches"] for step in steps[3:]) <= 1.1 * sum(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 from abc import abstractmethod
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, SupportsFloat
 
 import torch
@@ -97,6 +97,11 @@ class StockPort(TrainerPort):
 
     @abstractmethod
     def run_step(self, step: int, batches: Iterator[Batch]) -> None: ...
+
+    def preprocess(
+        self, micro_batches: Sequence[Sequence[Batch]], counts: Sequence[torch.Tensor], valid_tokens: float
+    ) -> None:
+        """Do nothing, because before 0.4 each forward prepares its own inputs."""
 
     def warm_up(self, batch: Batch) -> None:
         with (

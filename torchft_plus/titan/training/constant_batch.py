@@ -75,6 +75,8 @@ class ConstantSteps(GradientSteps):
         """The plan of the running attempt, set by ``_start_step``."""
         self._counts: dict[int, torch.Tensor] = {}
         """The token counts of the micro-batches that are computed next, by their ``id``."""
+        self._unprocessed: list[list[Batch]] = []
+        """Those micro-batches, until the first of them is computed. Only then is their divisor known."""
         self._placeholder: Batch | None = None
         """A copy of one real batch, which the stock step gets in every step. None until the first is needed."""
         self._placeholder_contents: Contents | None = None
@@ -233,6 +235,7 @@ class ConstantSteps(GradientSteps):
         """Return the group's valid tokens in ``micro_batches``, and keep each one's counts for ``_forward_backward``."""
         counts = self._counter.count(micro_batches, list(map(self._readers.place_of, micro_batches)))
         self._counts = dict(zip(map(id, micro_batches), counts, strict=True))
+        self._unprocessed = list(micro_batches)
         valid_tokens = counts[:, 0]
         return float(valid_tokens.sum())
 
@@ -242,6 +245,9 @@ class ConstantSteps(GradientSteps):
         virtual_group = micro_batch.virtual_group
         counts = self._counts[id(batches)]
         with self._context.computing():
+            if self._unprocessed:
+                self._port.preprocess(self._unprocessed, list(self._counts.values()), micro_batch.divisor)
+                self._unprocessed = []
             loss = self._port.accumulate(batches, counts, micro_batch.divisor, micro_batch.more_follow)
         self._losses.add_loss(virtual_group, loss, micro_batch.divisor)
         if virtual_group is not None:  # Otherwise the micro-batch does not count in the step.

@@ -147,6 +147,12 @@ class TrainerPort(Protocol):
         """Run the trainer's own ``train_step`` as step number ``step``. It must not modify the batches."""
         ...
 
+    def preprocess(
+        self, micro_batches: Sequence[Sequence[Batch]], counts: Sequence[torch.Tensor], valid_tokens: float
+    ) -> None:
+        """Do for all micro-batches of a round what the stock step does before its first forward."""
+        ...
+
     def accumulate(
         self, batches: Sequence[Batch], counts: torch.Tensor, valid_tokens: float, more_follow: bool
     ) -> torch.Tensor:

@@ -21,6 +21,7 @@ from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.process.patching import replaced
 from torchft_plus.core.reduce.local_tensors import local_part
 from torchft_plus.titan.stock.port import StockPort
+from torchft_plus.titan.stock.weights import are_stock
 from torchft_plus.titan.training.data import Batch
 from torchft_plus.titan.training.port import Events, Loader
 from torchft_plus.titan.training.session import Session
@@ -65,6 +66,11 @@ class Port(StockPort):
         self.micro_batch_tokens = self.tokens_of(None) * self.pipeline_batches
         self.token_copies = self.layout.tp * self.layout.pp
         self.defers_reduction = trainer.config.parallelism.fsdp_defer_gradient_reduction
+        # A user's model may draw random numbers for its inputs, so it gets them under each micro-batch's seed.
+        is_known = self.is_stock and are_stock(self.model_parts)
+        self._preprocesses_ahead = is_known and not training.preprocess_microbatch_groups_lazily
+        self._preprocessed: dict[int, Any] = {}
+        """The model's inputs for the micro-batches that ``accumulate`` has yet to compute, by their ``id``."""
         self._sharded_parameters = [parameter for part in self.model_parts for parameter in part.parameters()]
         """The parameters that receive the reduced gradients. While a reduction is deferred, the models list gathered copies."""
 
@@ -128,6 +134,31 @@ class Port(StockPort):
         self._taken_aux = {}
         self._trainer.stock_train_step(batches)
 
+    def preprocess(
+        self, micro_batches: Sequence[Sequence[Batch]], counts: Sequence[torch.Tensor], valid_tokens: float
+    ) -> None:
+        """Build the model's inputs now, because varlen attention would wait for the device between two micro-batches."""
+        self._preprocessed = {}
+        if not self._preprocesses_ahead:
+            return
+        for batches, row in zip(micro_batches, counts, strict=True):
+            _, routing_counts = self._scaled_counts(batches[0], row, valid_tokens)
+            self._preprocessed[id(batches)] = self._engine._preprocess_microbatch_groups(
+                [list(batches)], global_routing_token_counts=routing_counts
+            )
+
+    def _scaled_counts(
+        self, batch: Any, counts: torch.Tensor, valid_tokens: float
+    ) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the counts for the loss and for the routing, on the device, in proportion to ``valid_tokens``."""
+        counts = counts.clamp(min=1).double()
+        scaled = to_device((counts * valid_tokens / counts[0]).float(), self.device)
+        # ``token_counts_of`` has joined the two. Only their shapes are used here, to take them apart again.
+        for_loss, for_routing = scaled.tensor_split([batch.loss_token_counts.numel()])
+        return for_loss.reshape(batch.loss_token_counts.shape), for_routing.reshape(
+            batch.routing_token_counts.shape
+        )
+
     def accumulate(
         self, batches: Sequence[Any], counts: torch.Tensor, valid_tokens: float, more_follow: bool
     ) -> torch.Tensor:
@@ -137,11 +168,8 @@ class Port(StockPort):
         further objectives are therefore scaled like the valid tokens, and an auxiliary loss sees the expert counts of
         this micro-batch only.
         """
-        # ``token_counts_of`` has joined these two. Only their shapes are used here, to take ``counts`` apart again.
-        loss_counts = batches[0].loss_token_counts
-        routing_counts = batches[0].routing_token_counts
-        counts = counts.clamp(min=1).double()
-        scaled = to_device((counts * valid_tokens / counts[0]).float(), self.device)
+        loss_counts, routing_counts = self._scaled_counts(batches[0], counts, valid_tokens)
+        inputs = self._preprocessed.pop(id(batches), None)
         for loss in self._aux_losses:
             logged = loss.instance_acc.clone()
             loss._reset_accumulators()
@@ -151,6 +179,9 @@ class Port(StockPort):
         defers = more_follow and replayer is None
         with (
             reduction_left_to_next(self._engine) if defers else nullcontext(),
+            nullcontext()
+            if inputs is None
+            else replaced(self._engine, _preprocess_microbatch_groups=lambda *_, **__: inputs),
             # These two have run with the placeholder, and are due once in a step.
             replaced(self._optim, zero_grad=lambda **_: None),
             replaced(self._engine.garbage_collector, run=lambda step: False),
@@ -160,8 +191,8 @@ class Port(StockPort):
         ):
             return self.compute(
                 microbatch_groups=[list(batches)],
-                global_loss_token_counts=scaled[: loss_counts.numel()].reshape(loss_counts.shape),
-                global_routing_token_counts=scaled[loss_counts.numel() :].reshape(routing_counts.shape),
+                global_loss_token_counts=loss_counts,
+                global_routing_token_counts=routing_counts,
             ).loss
 
     def compute(self, *, microbatch_groups: list[list[Any]], **named: Any) -> Any:

@@ -8,13 +8,14 @@ from __future__ import annotations
 import copy
 import dataclasses
 import importlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, ClassVar
 
 import torch
 
 from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.process.patching import replaced
 from torchft_plus.titan.fields import typed_value
 from torchft_plus.titan.metrics.combining import is_extreme
 from torchft_plus.titan.stock.loggers import curve_builders
@@ -59,6 +60,14 @@ class Port05(Port):
         self._flops = 0
         self._others_tokens = 0
         super().run_step(step, batches)
+
+    def preprocess(
+        self, micro_batches: Sequence[Sequence[Batch]], counts: Sequence[torch.Tensor], valid_tokens: float
+    ) -> None:
+        """Also keep the FLOPs, which the engine estimates as it builds the inputs."""
+        with replaced(self._engine, _forward_backward_num_flops=0):
+            super().preprocess(micro_batches, counts, valid_tokens)
+            self._flops += self._engine._forward_backward_num_flops
 
     def compute(self, **named: Any) -> Any:
         result = super().compute(**named)

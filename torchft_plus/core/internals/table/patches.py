@@ -568,9 +568,18 @@ SCOPED_PATCHES = (
         "During a warm-up, a further micro-batch, a save or a load, the trainer's own objects skip"
         " what must happen only once, or get other settings.",
         if_wrong="Gradients would be cleared within a step, or a checkpoint would be skipped or pruned.",
-        files="titan/stock/checkpoints.py titan/stock/mixin.py titan/stock/port.py titan/v04/port.py",
+        files="titan/stock/checkpoints.py titan/stock/mixin.py titan/stock/port.py titan/v04/port.py"
+        " titan/v04/version_0_5.py",
         names=(
             Names("torchtitan.components.optim:Optim", has="zero_grad", since=(0, 4)),
+            Names(
+                "torchtitan.training_engine:TrainingEngine",
+                calls="_preprocess_microbatch_groups",
+                since=(0, 4),
+            ),
+            Names(
+                "torchtitan.training_engine:TrainingEngine", uses="_forward_backward_num_flops", since=(0, 5)
+            ),
             Names(
                 "torchtitan.training_engine:TrainingEngine",
                 uses="sdc_replayer loss garbage_collector",
