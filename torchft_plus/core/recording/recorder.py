@@ -187,16 +187,16 @@ class Recorder:
         batches = self.unseen
         self.unseen = []
         in_accumulation = getattr(self.accumulation_sums, "in_batch", False)
-        is_dropped = (
-            not self.accumulation_counts
-            if in_accumulation
-            else self.manager is not None and self.manager.warming_up
-        )
+        is_dropped = not self.accumulation_counts if in_accumulation else self._is_warming_up()
         if self._note is None or is_dropped:
             return
         self._note.batches += batches
         weight = self.accumulation_sums.unit if in_accumulation else None
         self._losses += [(weight, measures.local(loss).clone()) for loss in losses]
+
+    def _is_warming_up(self) -> bool:
+        """A restarted TorchTitan rank may warm up before it has a Manager, while its trainer is still at step 1."""
+        return not stock_group_size() if self.manager is None else self.manager.warming_up
 
     def _look_for_draws(self) -> None:
         if self._note is not None and stock_group_size():

@@ -10,7 +10,9 @@ import torch
 
 from torchft_plus.core.launch.host.rank_environment import patching_path
 from torchft_plus.core.process import recorder_notes, verify_orders
+from torchft_plus.core.recording import channel
 from torchft_plus.core.recording.measures import print_of
+from torchft_plus.core.recording.recorder import Framework, Recorder, skip
 from torchft_plus.tools.verify import stock_job
 
 SCRIPT = """
@@ -72,3 +74,22 @@ def test_a_print_tells_batches_apart():
     ]
     assert len({print_of({"x": [batch]}) for batch in batches}) == len(batches)
     assert not print_of(object()).exact
+
+
+@pytest.mark.parametrize(("stock_group_size", "noted"), [(1, [1]), (0, [])])
+def test_only_the_stock_job_takes_a_step_without_a_manager(stock_group_size, noted, monkeypatch):
+    """On a GPU, a restarted TorchTitan rank warms up and initializes its optimizer before it has a Manager."""
+    notes = []
+    monkeypatch.setattr(channel, "send", lambda _, **note: notes.append(note))
+    monkeypatch.setenv("WORLD_SIZE", "1")
+    if stock_group_size:
+        monkeypatch.setenv(verify_orders.STOCK_VARIABLE, str(stock_group_size))
+    recorder = Recorder()
+    recorder.recorder_settings = recorder_notes.RecorderSettings(0)
+    recorder.follow_trainer(
+        Framework(lambda _: 0, lambda _: {recorder_notes.TOTAL_STEPS: 9}, skip, skip), None
+    )
+    recorder.unseen = [print_of(torch.ones(4))]
+    recorder.backward_ended([torch.ones(())])
+    recorder.update_begins(torch.optim.SGD(torch.nn.Linear(1, 1).parameters()))
+    assert [note["step"]["step"] for note in notes if "step" in note] == noted
