@@ -39,15 +39,12 @@ from torchft_plus.core.manager.training.outcome import ManagerError, StepPlan
 from torchft_plus.core.manager.training.readers import ReaderState
 from torchft_plus.titan.setup_errors import setting_up
 from torchft_plus.titan.training.context import Context
-from torchft_plus.titan.training.data import Batch, VirtualGroup
+from torchft_plus.titan.training.data import Batch, Place, VirtualGroup
 from torchft_plus.titan.training.reader import VirtualGroupReader
 from torchft_plus.titan.training.split import virtual_groups_of_new_run
 from torchft_plus.titan.training.step_mode import GradientSteps
 
 logger = get_logger("titan.training.constant_batch")
-
-Place = tuple[int, int]
-"""A virtual group, and a position in its data."""
 
 _IDLE_READERS = 2
 """The number of further readers that stay open after their last use, because the same group often fails again."""

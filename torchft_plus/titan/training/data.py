@@ -14,6 +14,8 @@ from typing import Any
 
 Batch = object
 """One item of torchtitan's dataloader. Only the adapter looks inside."""
+Place = tuple[int, int]
+"""A virtual group, and a position in its data."""
 _LAG = " (lag)"
 
 

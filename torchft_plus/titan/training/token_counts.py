@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 import torch
 import torch.distributed as dist
 
 from torchft_plus.core.device.copies import HostCopy, to_device
-from torchft_plus.titan.training.data import Batch
+from torchft_plus.titan.training.data import Batch, Place
 from torchft_plus.titan.training.port import TrainerPort
 
 _UNREAD = -(2**40)
@@ -25,12 +25,12 @@ class TokenCounter:
         self._port = port
         self._unread: torch.Tensor
         """A row that makes the sum negative, so that all ranks count again. Set by the first ``count``."""
-        self._rows_ahead: dict[Hashable, int] = {}
+        self._rows_ahead: dict[Place | None, int] = {}
         """The row of ``_ahead`` for each place of the last ``count_ahead``."""
         self._ahead: HostCopy | None = None
 
     def count(
-        self, micro_batches: Sequence[Sequence[Batch]], places: Sequence[Hashable] = ()
+        self, micro_batches: Sequence[Sequence[Batch]], places: Sequence[Place | None] = ()
     ) -> torch.Tensor:
         """Return a row on the host for each micro-batch.
 
@@ -44,7 +44,7 @@ class TokenCounter:
         self._unread = torch.full_like(rows[0], _UNREAD)
         return self._summed(rows).cpu()
 
-    def count_ahead(self, micro_batches: Mapping[Hashable, Sequence[Batch]]) -> None:
+    def count_ahead(self, micro_batches: Mapping[Place, Sequence[Batch]]) -> None:
         """Queue the sum for the micro-batches at these places. One that this rank has failed to read is short."""
         if self._port.layout.data_group is None or not micro_batches:
             return
