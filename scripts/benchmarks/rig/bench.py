@@ -94,8 +94,7 @@ NOTES = [
     "torchft_plus adds to that.",
     "The step uses a no-op communicator, and its time includes the fake GPU's kernels on tiny tensors. Waits and "
     "launches are counts, which also hold for a real GPU.",
-    "TorchTitan is timed from the end of a step's last backward to the start of the next forward. The stock trainer "
-    "prepares the inputs of all six micro-batches there, and the plugin only those of the first.",
-    "The plugin searches the model and its state in the first steps and around each power of two. Steps 5 to 7 also "
-    "include the sentinel's calibration.",
+    "TorchTitan is timed from the end of a step's last backward to the start of the next forward. Both jobs prepare "
+    "the inputs of all six micro-batches there.",
+    "The plugin searches the model and its state in the first steps and around each power of two.",
 ]

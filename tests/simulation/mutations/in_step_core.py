@@ -220,12 +220,12 @@ def label_is_ignored(m: pytest.MonkeyPatch) -> None:
 def only_the_leader_is_compared(m: pytest.MonkeyPatch) -> None:
     original = decision.judge
 
-    def judge(blocks, names):
+    def judge(blocks, *others):
         bare = [pb.ControlBlock() for _ in blocks]
         for copy, block in zip(bare, blocks, strict=True):
             copy.CopyFrom(block)
             del copy.evidence[1:]
-        return original(bare, names)
+        return original(bare, *others)
 
     m.setattr(divergence_monitor, "judge", judge)
 
