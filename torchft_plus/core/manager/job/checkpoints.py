@@ -26,6 +26,7 @@ from typing import Any
 
 from lighthouse.common.messages import Head
 from lighthouse.core.barrier_service import BarrierAction
+from lighthouse.core.save_comparison import Agreement
 from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.loggers import get_logger
@@ -331,7 +332,10 @@ class Checkpoints:
             yield save
 
         is_only_attempt = request.last and not takes_turns
-        if call.failure and (request.strict or is_only_attempt):
+        is_outvoted = call.comparison is not None and call.comparison.agreement is Agreement.OUTVOTED
+        if is_only_attempt and is_outvoted:
+            self._report_if_outvoted(call)  # The groups of the majority write too.
+        elif call.failure and (request.strict or is_only_attempt):
             raise OSError(call.failure) from call.error
         if takes_turns:
             self._conclude_final_save(call, is_last=request.last)

@@ -183,6 +183,42 @@ def test_a_difference_that_exists_only_around_the_saves_costs_one_of_them(play):
     assert play(script, groups=2) == [(0, [-2.0, -2.0]), (0, [-3.0, -3.0])]
 
 
+def test_such_a_difference_costs_only_one_save_beside_others_that_agree(play):
+    def script(group):
+        for step in (1, 2, 3):
+            group.train_until(step)
+            group.job.saves.run("ordinary", lambda save: None)
+            group.flip_in(1)
+            group.job.saves.run("own average", group.write)
+            group.flip_in(1)
+
+    assert play(script, groups=2) == [(0, [-2.0, -2.0]), (0, [-3.0, -3.0])]
+
+
+def test_a_save_that_is_declined_within_a_step_does_not_let_the_next_one_through(play):
+    """The vote of that step has compared only one slice."""
+
+    def script(group):
+        group.train_until(2)
+        group.manager.start_step()
+        group.flip_in(1)
+        group.job.saves.run("automatic", group.write)
+        group.train_until(3)
+        group.job.saves.run("periodic", group.write)
+
+    assert play(script, groups=2) == []
+
+
+def test_an_outvoted_group_leaves_a_last_save_of_every_group_to_the_majority(play, tmp_path):
+    def script(group):
+        group.train_until(2)
+        group.flip_in(0)
+        group.job.saves.run("", group.write, last=True, every_group=True)
+
+    assert sorted(play(script)) == [(1, [-2.0, -2.0]), (2, [-2.0, -2.0])]
+    assert [one.condemned for one in digests_of(tmp_path).divergences] == [("replica_0",)]
+
+
 def test_a_save_that_only_the_writer_asks_for_is_written_with_a_warning(play, caplog):
     def script(group):
         group.train_until(2)

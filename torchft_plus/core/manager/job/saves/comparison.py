@@ -63,8 +63,11 @@ class SaveGate:
         self._group = group
         self._barriers = barriers
         self._events = events
-        self._objected_at: int | None = None
-        """On rank 0, the step of the last objection. An equal state or a recovery clears it."""
+        self._objections: dict[str, int] = {}
+        """On rank 0, by the key of a declined save, the head whose whole state the next vote compares.
+
+        A recovery removes all entries, and an equal state at a save with the same key removes that one.
+        """
         self._reported_at: int | None = None
         """The step for which ``report_if_outvoted`` has logged a divergence."""
 
@@ -100,7 +103,7 @@ class SaveGate:
 
         def decide() -> tuple[Agreement, str]:
             agreement = comparison.agreement or self._await_agreement(comparison)
-            return agreement, self._judge(agreement, no_step_follows)
+            return agreement, self._judge(comparison.key, agreement, no_step_follows)
 
         agreement, objection = decide() if comparison.local else self._group.from_leader(decide)
         comparison.agreement = Agreement(agreement)
@@ -130,7 +133,7 @@ class SaveGate:
 
     def state_was_replaced(self) -> None:
         """Record that this group fetches the state, so that its next difference is a new one."""
-        self._objected_at = None
+        self._objections.clear()
 
     def _await_agreement(self, comparison: Comparison) -> Agreement:
         deadline = deadlines.OTHER_LEAVERS if self._role.is_leaving else deadlines.OTHER_DIGESTS
@@ -158,23 +161,25 @@ class SaveGate:
         leader = self._runtime.control_thread
         return isinstance(leader, LeaderControlThread) and leader.core is not None and leader.core.is_awaited
 
-    def _judge(self, agreement: Agreement, no_step_follows: bool) -> str:
+    def _judge(self, key: str, agreement: Agreement, no_step_follows: bool) -> str:
         """Return the objection to a save, on rank 0."""
         step = self._status.head.step
         if agreement not in _OBJECTIONS:
-            self._objected_at = None
+            if agreement is not Agreement.ALONE:
+                self._objections.pop(key, None)
             return ""
         if no_step_follows:
             # A state that may be wrong is better than none. The run's verdict says that the replicas differ.
             may_write = agreement is Agreement.DISPUTED
         else:
             # A divergence is settled in the next step. One that has passed that vote exists only around the script's saves.
-            has_passed_vote = self._objected_at is not None and self._objected_at < step
+            has_passed_vote = any(compared < step for compared in self._objections.values())
             may_write = has_passed_vote or (agreement is Agreement.DISPUTED and self._run_would_continue())
         if may_write:
             logger.warning("step %d: a save is written although %s", step, _OBJECTIONS[agreement])
             return ""
-        self._objected_at = step
+        # Within a step, the digests for its vote have already been taken.
+        self._objections.setdefault(key, step + 1 if self._status.is_in_step else step)
         return _OBJECTIONS[agreement]
 
     def _run_would_continue(self) -> bool:
