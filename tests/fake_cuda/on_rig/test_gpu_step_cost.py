@@ -18,6 +18,7 @@ from torch import nn
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import ConstantBatch, Manager, ProcessGroupNCCL
+from torchft_plus.core.device.copies import HostCopy, QueuedCopies
 from torchft_plus.core.reduce.readback import read_scalars
 from torchft_plus.core.state.model.movement import CONTENT_BYTES, _fingerprints
 
@@ -69,14 +70,28 @@ def test_one_wait_reads_all_losses_and_checks_the_gradients() -> None:
         run_ranks(_constant_steps, 2, lighthouse.address(), timeout_s=150)
 
 
+def _queued_copies() -> None:
+    fake = Fake()
+    rows = torch.arange(6).view(2, 3)
+    given = [rows, rows.t(), rows[0].expand(4, 3), rows[0, 0], rows[:0], rows.pin_memory()]
+    fake["host_syncs"] = 0
+    with QueuedCopies():
+        moved = [one.to(torch.device("cuda", 0)) for one in given]
+    copies = list(map(HostCopy, moved))
+    assert all(one.is_cuda for one in moved) and fake["host_syncs"] == fake["bytes_from_pageable"] == 0
+    assert all(copy.read().equal(one) for copy, one in zip(copies, given, strict=True))
+    fake["host_syncs"] = 0
+
+
 def _mixed_scalars(_: Rank) -> None:
+    _queued_copies()
     given = [(0.5, torch.bfloat16), (2**40 + 1, torch.int64), (0.1, torch.float64), (3, torch.bfloat16)]
     values = [torch.full((), value, dtype=dtype, device="cuda") for value, dtype in given]
     assert read_scalars([torch.tensor(7), *values]) == [7, *(value for value, _ in given)]
     assert Fake()["host_syncs"] == 1
 
 
-def test_scalars_of_mixed_dtypes_are_read_exactly() -> None:
+def test_batches_are_copied_without_a_wait_and_scalars_of_mixed_dtypes_are_read_exactly() -> None:
     run_ranks(_mixed_scalars, 1)
 
 

@@ -21,9 +21,13 @@ def _is_plain(tensor: torch.Tensor) -> bool:
 
 def to_device(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
     """Return ``tensor.to(device)``. A tensor that is already pinned must not be changed afterwards."""
-    if device.type == "cuda" and tensor.is_cpu and _is_plain(tensor):
-        return tensor.pin_memory().to(device, non_blocking=True)
-    return tensor.to(device)
+    if not (device.type == "cuda" and tensor.is_cpu and _is_plain(tensor)):
+        return tensor.to(device)
+    if not tensor.is_pinned():
+        tensor = torch.empty_like(tensor, pin_memory=True).copy_(
+            tensor
+        )  # ``pin_memory`` refuses an expanded tensor.
+    return tensor.to(device, non_blocking=True)
 
 
 class QueuedCopies(TorchFunctionMode):

@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from torchft_plus.core.config import RunFile
+from torchft_plus.core.device.environment import slice_devices
 from torchft_plus.core.launch.host.rank_environment import (
     common_environment,
     host_environment,
@@ -57,6 +58,8 @@ def _devices(environment: Mapping[str, str], run: RunFile) -> dict[str, str]:
     """Return the variables that narrow the host's GPUs to those of its first group. Every group there has as many."""
     try:
         of_group = host_environment(environment, run, 0)
+        if run.launch.shared_gpus:
+            of_group |= slice_devices(of_group, 0, 1)  # Each of those ranks sees only one.
     except ValueError:
         return {}  # The start of a group reports that the host has too few.
     return dict(of_group.items() - common_environment(environment, run).items())
