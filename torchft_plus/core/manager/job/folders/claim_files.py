@@ -31,6 +31,12 @@ class ClaimFiles:
         generations = [int(match[1]) for name in names if (match := _GENERATION.fullmatch(name))]
         return [name for name in names if name.endswith(".json")], max([FIRST_GENERATION, *generations])
 
+    def of_launch(self, token: str) -> list[str]:
+        """Return the names of a launch's claims, and of the hidden files that a group has left if it died while it wrote one."""
+        return [
+            name for name in self._storage.names(self._folder) if name.removeprefix(".").startswith(token)
+        ]
+
     def read(self, name: str) -> Claim | None:
         """Return a claim, or None if it is gone or damaged, as after a power failure."""
         data = self._storage.read_record(f"{self._folder}/{name}", _MAX_BYTES)

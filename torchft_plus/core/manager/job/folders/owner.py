@@ -130,15 +130,11 @@ class FolderOwner:
             self._report_loss()
         if not self.is_ousted:
             with self._lock, contextlib.suppress(OSError):
-                siblings = (
-                    self._claimant.siblings.union(self._of_own_token()) if self._releases_launch else ()
-                )
-                self._files.remove([name_of(self._claimant.holder), *siblings])
-
-    def _of_own_token(self) -> list[str]:
-        """Return this launch's claims, also those that were written since the last turn."""
-        names, _ = self._files.listing()
-        return [name for name in names if name.startswith(self._claimant.holder.token)]
+                holder = self._claimant.holder
+                siblings: set[str] = set()
+                if self._releases_launch:  # Further claims may have been written since the last turn.
+                    siblings = self._claimant.siblings.union(self._files.of_launch(holder.token))
+                self._files.remove([name_of(holder), *siblings])
 
     def _settle(self) -> None:
         """Take turns until the launch owns the folder or is ousted."""
