@@ -12,7 +12,6 @@ import pytest
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus.core.manager.job.folders import holders, owner
-from torchft_plus.core.manager.job.folders.claim_files import name_of
 from torchft_plus.core.manager.job.folders.claims import ClaimHolder
 from torchft_plus.core.manager.job.folders.history import Checkpoint, History
 from torchft_plus.core.manager.job.folders.owner import FolderInUse, FolderOwner
@@ -93,7 +92,7 @@ def test_after_a_clean_stop_the_next_launch_does_not_wait_even_if_a_group_had_di
     folder.launch(holder("first", 1))
     assert first.check()
     folder.alive.clear()
-    cut_off = f"{folder.root}/.torchft_plus/owner/.{name_of(holder('first', 1))}.0123.partial"
+    cut_off = f"{folder.root}/.torchft_plus/owner/.{holder('first').token}-replica_2.json.0123.partial"
     folder.storage.write_record(cut_off, b"")
     first.release(whole_launch=True)
     assert folder.storage.names(folder.root) == [] and folder.launch(holder("second"))[1] == 0
