@@ -139,7 +139,8 @@ class Settings(Options):
             raise SettingsError(
                 "MASTER_ADDR and MASTER_PORT are needed to find the other ranks of the group: launch the script with torchrun"
             )
-        name = replica_id or env.get("REPLICA_ID") or f"replica_{uuid.uuid4().hex[:8]}"
+        # Digits at the end of a name are the group's index, and a group that has one waits for group 0.
+        name = replica_id or env.get("REPLICA_ID") or f"replica_{uuid.uuid4().hex[:8]}_unnamed"
         warn_of_keywords(options)
         try:
             chosen = _with_expanded_paths(resolve_options(options, env), env)

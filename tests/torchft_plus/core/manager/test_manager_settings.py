@@ -11,6 +11,7 @@ import pytest
 
 from lighthouse.common.deadlines import ranks as deadlines
 from torchft_plus.core.config.options import Options, variable_of
+from torchft_plus.core.manager.job.peers.writer_role import WriterRole
 from torchft_plus.core.manager.settings import Settings, SettingsError
 
 LOCAL = {"TORCHFT_LIGHTHOUSE": "http://127.0.0.1:29510"}
@@ -25,6 +26,11 @@ def test_a_local_run_stays_on_loopback() -> None:
     assert settings.bind_host == "127.0.0.1"
     assert (settings.group_rank, settings.group_world_size) == (0, 1)
     assert settings.timeouts.heartbeat_timeout_ms == 5_000
+
+
+def test_a_random_name_is_not_taken_for_an_index() -> None:
+    names = {resolve(LOCAL).replica_id for _ in range(50)}
+    assert len(names) == 50 and not any(WriterRole(name).has_index for name in names)
 
 
 def test_arguments_win_over_the_environment() -> None:
