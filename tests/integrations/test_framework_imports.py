@@ -14,3 +14,4 @@ def test_the_reference_lists_rl_names_that_exist():
 
 def test_the_benchmarks_worker_finds_what_it_imports():
     assert importlib.import_module("benchmarks.frameworks.worker").Blocks
+    assert importlib.import_module("benchmarks.gpu.script_worker").Training

@@ -26,6 +26,7 @@ from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.barrier_service import Answer, BarrierAction, BarrierReport, BarrierService
 from lighthouse.core.finishing_groups import FinishingGroups
 from lighthouse.core.interface import JobView, PeerView
+from lighthouse.core.save_comparison import SaveDigests
 from lighthouse.history.event import Event
 from lighthouse.history.run import RunHistory
 from lighthouse.history.summary import Summary
@@ -38,6 +39,7 @@ from torchft_plus.core.launch.policy.restart_policy import RestartPolicy
 from torchft_plus.core.manager.end import exit_report, process_end
 from torchft_plus.core.manager.job import checkpoints
 from torchft_plus.core.manager.job.peers import barriers
+from torchft_plus.core.manager.job.saves import comparison
 from torchft_plus.core.manager.job.services import JobServices
 from torchft_plus.core.state.model.registry import StateRegistry
 from torchft_plus.pb import peer_pb2
@@ -161,6 +163,7 @@ class Process:
         self.world, self.name = world, name
         self.id = messages.Process(name, f"{name}-{life}")
         self.core = SimpleNamespace(head=Head(), quorum=None, catching_up=False, leaving=False, ended=False)
+        self.core.check_may_come = False
         self.weights: Head | None = None
         """The state that it holds, once it has loaded one. While it catches up, ``core.head`` is ahead of that."""
         self.started = False
@@ -180,7 +183,12 @@ class Process:
         self._delay_s = world.job.restart_s if life > 1 else 0
         self._activity = ""
         settings = SimpleNamespace(
-            replica_id=name, group_rank=0, group_world_size=1, busy_timeout_ms=BUSY_TIMEOUT_MS, process=self
+            replica_id=name,
+            group_rank=0,
+            group_world_size=1,
+            busy_timeout_ms=BUSY_TIMEOUT_MS,
+            digest_every=None,
+            process=self,
         )
         runtime = SimpleNamespace(
             settings=settings,
@@ -189,7 +197,8 @@ class Process:
             events=self,
             state=StateRegistry(),
             communicators=SimpleNamespace(current=None),
-            **dict.fromkeys(["touch", "readers", "recorded", "rely_on_peers"]),
+            sentinel=SimpleNamespace(digests_for_save=lambda head: SaveDigests(1, head.step, head.step)),
+            **dict.fromkeys(["control_thread", "touch", "readers", "recorded", "rely_on_peers"]),
         )
         self.job = JobServices(self, runtime, self)
 
@@ -350,7 +359,9 @@ class Process:
                 return False
         while self.wants_step:
             pause()
-        self.last_outcome = SimpleNamespace(refused=False, scalars={})
+        self.last_outcome = SimpleNamespace(
+            refused=False, scalars={}, contributed=True, contributors=len(lighthouse.holders)
+        )
         self.job.step_finished(self.last_outcome)
         return True
 
@@ -683,6 +694,7 @@ class World:
         for owner, name, value in (
             (barriers, "BarrierClient", Link),
             (barriers, "time", clock),
+            (comparison, "time", clock),
             (barriers.logger, "disabled", True),
             (checkpoints.logger, "disabled", True),
             (exit_report, "emit_after_shutdown", lambda own, kind, **more: own.process.emit(kind, **more)),

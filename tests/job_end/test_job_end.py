@@ -280,7 +280,7 @@ BUGS = {
         'elif event.integer("step") and not self._has_begun:',
         SIGNALLED,
         Job("plain"),
-        ((0, "after the loop", "kill"), (1, "last step", "kill"), (0, "model", "slow")),
+        ((0, "after the loop", "kill"), (1, "after the loop", "kill"), (0, "model", "slow")),
     ),
     "stops the other groups at once after a restart from the last step": Bug(
         RestartPolicy,
@@ -399,7 +399,7 @@ BUGS = {
             (0, "checkpoint", "kill"),
             (0, "after the loop", "slow"),
             (1, "start", "slow"),
-            (1, "last step", "kill"),
+            (1, "after the loop", "kill"),
         ),
     ),
     "trusts a group that has joined after the last step": Bug(

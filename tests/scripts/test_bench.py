@@ -77,9 +77,11 @@ def test_the_sentinels_cost_is_paired_by_round_and_its_own_time_is_a_fraction() 
 @pytest.mark.parametrize(
     "path",
     sorted(ROOT.glob("scripts/benchmarks/*/*_members.py"))
-    # tests/integrations imports the worker that needs the training frameworks.
+    # tests/integrations imports the workers that need the training frameworks.
     + sorted(
-        path for path in ROOT.glob("scripts/benchmarks/*/*worker.py") if path.parent.name != "frameworks"
+        path
+        for path in ROOT.glob("scripts/benchmarks/*/*worker.py")
+        if path.parent.name != "frameworks" and path.parts[-2:] != ("gpu", "script_worker.py")
     ),
     ids=lambda path: f"{path.parent.name}.{path.stem}",
 )
