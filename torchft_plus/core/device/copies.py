@@ -24,9 +24,8 @@ def to_device(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
     if not (device.type == "cuda" and tensor.is_cpu and _is_plain(tensor)):
         return tensor.to(device)
     if not tensor.is_pinned():
-        tensor = torch.empty_like(tensor, pin_memory=True).copy_(
-            tensor
-        )  # ``pin_memory`` refuses an expanded tensor.
+        # ``Tensor.pin_memory`` refuses an expanded tensor.
+        tensor = torch.empty_like(tensor, pin_memory=True).copy_(tensor)
     return tensor.to(device, non_blocking=True)
 
 

@@ -333,9 +333,10 @@ class Checkpoints:
 
         is_only_attempt = request.last and not takes_turns
         is_outvoted = call.comparison is not None and call.comparison.agreement is Agreement.OUTVOTED
-        if is_only_attempt and is_outvoted:
-            self._report_if_outvoted(call)  # The groups of the majority write too.
-        elif call.failure and (request.strict or is_only_attempt):
+        is_left_to_majority = is_only_attempt and is_outvoted  # With ``every_group``, those groups write too.
+        if is_left_to_majority:
+            self._report_if_outvoted(call)
+        if call.failure and (request.strict or (is_only_attempt and not is_left_to_majority)):
             raise OSError(call.failure) from call.error
         if takes_turns:
             self._conclude_final_save(call, is_last=request.last)

@@ -4,6 +4,7 @@ import json
 import logging
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from dataclasses import replace
 from datetime import timedelta
 
@@ -209,11 +210,13 @@ def test_a_save_that_is_declined_within_a_step_does_not_let_the_next_one_through
     assert play(script, groups=2) == []
 
 
-def test_an_outvoted_group_leaves_a_last_save_of_every_group_to_the_majority(play, tmp_path):
+@pytest.mark.parametrize("strict", [False, True])
+def test_an_outvoted_group_leaves_a_last_save_of_every_group_to_the_majority(play, tmp_path, strict):
     def script(group):
         group.train_until(2)
         group.flip_in(0)
-        group.job.saves.run("", group.write, last=True, every_group=True)
+        with pytest.raises(OSError, match="majority") if strict and group.index == 0 else nullcontext():
+            group.job.saves.run("", group.write, last=True, every_group=True, strict=strict)
 
     assert sorted(play(script)) == [(1, [-2.0, -2.0]), (2, [-2.0, -2.0])]
     assert [one.condemned for one in digests_of(tmp_path).divergences] == [("replica_0",)]
