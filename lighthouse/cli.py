@@ -54,7 +54,7 @@ from lighthouse.server.storage import (
 )
 from lighthouse.tools import SECURITY, Command
 
-logger = logging.getLogger("lighthouse.cli")
+logger = logging.getLogger(__name__)
 
 PREFIX = "TORCHFT_LIGHTHOUSE_"
 MEMORY = "memory"

@@ -28,7 +28,7 @@ from lighthouse.common.versions import PROTOCOL
 from lighthouse.compat.old_names import client_attribute
 from lighthouse.rpc import SESSION, Login, ServerNotAuthenticated, channel_opener, target_of
 
-logger = logging.getLogger("lighthouse.client")
+logger = logging.getLogger(__name__)
 __getattr__ = client_attribute
 
 FIRST_BACKOFF_MS = 20

@@ -31,7 +31,7 @@ from lighthouse.common.io_queue import IoQueue
 from lighthouse.common.log_file import Gap, QueuedLog, limit_of
 from lighthouse.common.queued_logging import is_vital
 
-logger = logging.getLogger("lighthouse.common.events")
+logger = logging.getLogger(__name__)
 
 ENVIRONMENT_VARIABLE = "TORCHFT_PLUS_EVENTS"
 _encode = json.JSONEncoder(default=str).encode

@@ -14,7 +14,7 @@ from collections.abc import Callable
 
 from lighthouse.common.deadlines.service import LOG_WRITE, LOGS_AT_EXIT
 
-logger = logging.getLogger("lighthouse.common.spool")
+logger = logging.getLogger(__name__)
 
 WAIT_SHARE = 0.02
 """The most of its callers' time that ``wait_briefly`` takes in the long run."""

@@ -16,7 +16,7 @@ from typing import TextIO
 
 from lighthouse.common.io_queue import IoQueue
 
-logger = logging.getLogger("lighthouse.common.queued_logging")
+logger = logging.getLogger(__name__)
 
 _PACKAGES = ("lighthouse", "torchft_plus")
 _RECORD_BYTES = 1024

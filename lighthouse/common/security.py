@@ -25,7 +25,7 @@ from lighthouse.common.deadlines import service
 from lighthouse.common.text_files import decode, read_bounded
 from lighthouse.compat.old_names import with_old_security_names
 
-logger = logging.getLogger("lighthouse.common.security")
+logger = logging.getLogger(__name__)
 
 TOKEN_VARIABLE = "TORCHFT_PLUS_TOKEN"
 VARIABLES = {

@@ -15,7 +15,7 @@ from lighthouse.common.deadlines import service
 from lighthouse.common.security import Security
 from lighthouse.page.source import DashboardSource
 
-logger = logging.getLogger("lighthouse.page.door")
+logger = logging.getLogger(__name__)
 importlib.import_module("concurrent.futures.thread")  # asyncio.to_thread would import it on the event loop.
 
 

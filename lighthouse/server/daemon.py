@@ -78,7 +78,7 @@ from lighthouse.torchft.interface import TorchftEvent, core_config
 from lighthouse.torchft.service import SERVICE as TORCHFT_SERVICE
 from lighthouse.torchft.service import TorchftJob, TorchftService
 
-logger = logging.getLogger("lighthouse.server.daemon")
+logger = logging.getLogger(__name__)
 
 DEFAULT_TICK_MS = 100
 OWNER_CHECK_EVERY_MS = 1_000

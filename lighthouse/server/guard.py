@@ -16,7 +16,7 @@ from lighthouse.common.versions import PROTOCOL, describe_protocol
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import SERVICE
 
-logger = logging.getLogger("lighthouse.server.guard")
+logger = logging.getLogger(__name__)
 
 TORCHFT_HAS_NO_TOKEN = (
     "this Lighthouse requires a token, which torchft's managers cannot send: give them their own Lighthouse without a token "

@@ -22,7 +22,7 @@ from lighthouse.history.run import MOST_GROUPS, RunHistory
 from lighthouse.server.scale_orders import ScaleOrders
 from lighthouse.server.traces import Traces
 
-logger = logging.getLogger("lighthouse.server.histories")
+logger = logging.getLogger(__name__)
 
 HOLD_S = 0.45
 """Events are held this long so that they can be ordered. Senders flush every 0.2 s."""

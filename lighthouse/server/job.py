@@ -31,7 +31,7 @@ from lighthouse.server.storage import Storage
 from lighthouse.server.storage import Superseded as Superseded
 from lighthouse.torchft.interface import Reply
 
-logger = logging.getLogger("lighthouse.server.job")
+logger = logging.getLogger(__name__)
 
 MAX_OUTBOX = 4096
 HEARTBEAT_ANSWER = wire.encode_down(wire.HeartbeatAnswer())

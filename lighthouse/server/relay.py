@@ -21,7 +21,7 @@ from lighthouse.rpc import is_loopback, open_channel, target_of
 from lighthouse.server.election import Claim, Offer
 from lighthouse.server.forwarder import Forwarder
 
-logger = logging.getLogger("lighthouse.server.relay")
+logger = logging.getLogger(__name__)
 
 
 class _Probe:

@@ -28,7 +28,7 @@ from lighthouse.server.election import KEY, RENEW_EVERY_S, WATCH_EVERY_S, Candid
 from lighthouse.server.kv_store import AccessDenied, KeyValueStore
 from lighthouse.server.storage import StorageError, finished_in, finished_out
 
-logger = logging.getLogger("lighthouse.server.shared_storage")
+logger = logging.getLogger(__name__)
 
 _WARN_EVERY_S = 30.0
 RECORD_FORMAT = 1

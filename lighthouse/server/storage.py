@@ -26,7 +26,7 @@ from lighthouse.core.interface import FinishedRun, Record
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.server.folder_lock import folder_lock, has_locks
 
-logger = logging.getLogger("lighthouse.server.storage")
+logger = logging.getLogger(__name__)
 
 SCHEMA_VERSION = 4
 OLDER_VERSION = 2

@@ -17,7 +17,7 @@ from lighthouse.core.interface import CoreConfig
 from lighthouse.server.daemon import DEFAULT_TICK_MS, LighthouseDaemon
 from lighthouse.server.storage import MemoryStorage, SqliteStorage, Storage
 
-logger = logging.getLogger("lighthouse.server.threaded")
+logger = logging.getLogger(__name__)
 
 
 class LighthouseServer:

@@ -13,7 +13,7 @@ from typing import Any
 from lighthouse.common.deadlines import service
 from lighthouse.history.timeline import HEALED, Failure
 
-logger = logging.getLogger("lighthouse.server.traces")
+logger = logging.getLogger(__name__)
 
 _VARIABLES = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
 

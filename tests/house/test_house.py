@@ -18,7 +18,6 @@ PRODUCT = [path for top in ("lighthouse", "torchft_plus") for path in (ROOT / to
 
 FLOORS = [
     "lighthouse",
-    "core.loggers",
     "compat pb core.device core.process",
     "core.internals",
     "core.communicators core.state",

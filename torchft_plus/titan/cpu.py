@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import importlib
 import importlib.util
+import logging
 import os
 import runpy
 import sys
@@ -22,10 +23,9 @@ import torch._utils
 import torch.distributed as dist
 from torch.distributed.fsdp import FSDPModule
 
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.process.patching import replaced
 
-logger = get_logger("titan.cpu")
+logger = logging.getLogger(__name__)
 
 FLASH_MODULES = {"FA3": "flash_attn_interface", "FA4": "flash_attn.cute.interface"}
 """The module that torch imports for each optional FlashAttention implementation."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import ctypes
+import logging
 import os
 import threading
 import time
@@ -12,9 +13,8 @@ import weakref
 from collections.abc import Callable
 
 from lighthouse.common.deadlines import collectives
-from torchft_plus.core.loggers import get_logger
 
-logger = get_logger("core.communicators.deadline", former="communicators.deadline")
+logger = logging.getLogger(__name__)
 
 
 _POLL_S = 0.01

@@ -19,6 +19,7 @@ This module adds what gloo (torch 2.13) lacks:
 from __future__ import annotations
 
 import atexit
+import logging
 import os
 import re
 import threading
@@ -50,9 +51,8 @@ from torchft_plus.core.communicators.local import LocalCommunicator
 from torchft_plus.core.communicators.operation import PostedOperation, check_arguments, check_exchange, ended
 from torchft_plus.core.communicators.posting_order import Place
 from torchft_plus.core.communicators.stopwatch import StallDetector
-from torchft_plus.core.loggers import get_logger
 
-logger = get_logger("core.communicators.gloo", former="communicators.gloo")
+logger = logging.getLogger(__name__)
 
 _BUILD_GRACE_MS = collectives.BUILD_MARGIN.ms
 """gloo enforces the build timeout itself. The outer timeout, longer by this margin, covers a store that hangs."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable
 
@@ -9,10 +10,9 @@ import torch
 from torch.distributed import ReduceOp
 
 from torchft_plus.core.communicators.errors import CommunicatorError
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.process.settings_error import SettingsError
 
-logger = get_logger("core.communicators.operation", former="communicators.operation")
+logger = logging.getLogger(__name__)
 
 _SUPPORTED: tuple[ReduceOp.RedOpType, ...] = (
     ReduceOp.SUM,

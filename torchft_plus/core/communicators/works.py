@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable, Sequence
 from datetime import timedelta
@@ -13,9 +14,8 @@ from torch.distributed import ReduceOp, Work
 from torchft_plus.core.communicators.base import Operation
 from torchft_plus.core.communicators.errors import CommunicatorError
 from torchft_plus.core.device.threads import new_future, run_callbacks, wait_for_stream
-from torchft_plus.core.loggers import get_logger
 
-logger = get_logger("core.communicators.works", former="communicators.works")
+logger = logging.getLogger(__name__)
 
 
 def reduce_op(options: Any) -> ReduceOp.RedOpType:

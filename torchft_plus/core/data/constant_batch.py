@@ -6,6 +6,7 @@ front end with dataloaders of its own builds directly, with its own ``BatchReade
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -20,7 +21,6 @@ from torchft_plus.core.data.policy import batch_policy
 from torchft_plus.core.data.randomness.run_seed import propose_seed
 from torchft_plus.core.data.sources.batch_reader import BatchFeed, BatchReader
 from torchft_plus.core.data.step import Role, StepRunner, StepSetup
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.run_record import CONSTANT_BATCH_SEED
 from torchft_plus.core.manager.job.services import job_of
@@ -32,7 +32,7 @@ from torchft_plus.core.reduce.model_buffers import persistent_buffers
 from torchft_plus.core.reduce.reducer import GradientReducer
 from torchft_plus.pb import peer_pb2 as pb
 
-logger = get_logger("core.data.constant_batch", former="data.constant_batch")
+logger = logging.getLogger(__name__)
 
 
 class ConstantBatch[B]:

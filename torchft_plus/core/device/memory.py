@@ -6,6 +6,7 @@ for the device just the same.
 
 from __future__ import annotations
 
+import logging
 import re
 import threading
 import time
@@ -17,9 +18,8 @@ import torch
 
 from lighthouse.common.deadlines import collectives, ranks
 from torchft_plus.core.device.runtime import Runtime
-from torchft_plus.core.loggers import get_logger
 
-logger = get_logger("core.device.memory")
+logger = logging.getLogger(__name__)
 
 _PLENTY_BYTES = 4 << 30
 _POLL_S = 0.002

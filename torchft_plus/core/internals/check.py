@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import logging
 import re
 from collections.abc import Iterable
 
@@ -10,10 +11,9 @@ from torchft_plus.core.internals import lookup, versions
 from torchft_plus.core.internals.entry import Feature as Feature
 from torchft_plus.core.internals.entry import Names
 from torchft_plus.core.internals.table import TABLE
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.process.settings_error import SettingsError
 
-logger = get_logger("core.internals.check", former="internals.check")
+logger = logging.getLogger(__name__)
 
 _STANDALONE = {"lightning.pytorch": "pytorch_lightning", "lightning.fabric": "lightning_fabric"}
 _SHOWN = 3

@@ -7,6 +7,7 @@ decisions, and restarts the groups that were restarted meanwhile.
 from __future__ import annotations
 
 import json
+import logging
 from collections import deque
 from collections.abc import Callable
 from pathlib import Path
@@ -16,9 +17,8 @@ from lighthouse.common.formats import FormatError, check_format
 from lighthouse.history.run import RunHistory
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.launch.policy.snapshot import Snapshot
-from torchft_plus.core.loggers import get_logger
 
-logger = get_logger("core.launch.handover", former="launch.handover")
+logger = logging.getLogger(__name__)
 
 FILE = "launcher.json"
 FORMAT = 1

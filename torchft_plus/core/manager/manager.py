@@ -6,6 +6,7 @@ It is the public face of its parts: ``Stepper`` runs the steps, ``Runtime`` owns
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
@@ -19,7 +20,6 @@ from lighthouse.common.messages import Head
 from torchft_plus.compat.record_encoding import decode_positions, encode_positions, public_positions
 from torchft_plus.core.communicators.base import Backend
 from torchft_plus.core.internals.check import Feature, require
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.control.leader import LeaderControlThread
 from torchft_plus.core.manager.end import process_end
 from torchft_plus.core.manager.end.rank_end import RankEnd
@@ -64,7 +64,7 @@ from torchft_plus.core.weights.publisher import Publisher
 from torchft_plus.core.weights.tensors import Tensors
 from torchft_plus.pb import peer_pb2 as pb
 
-logger = get_logger("core.manager.manager", former="manager.manager")
+logger = logging.getLogger(__name__)
 
 STATE_DICT_FORMAT = 1
 _WINDOW_POLL_S = 0.01

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Mapping
 from pathlib import Path
@@ -12,9 +13,8 @@ from lighthouse.common.events import EventLog, event_line
 from lighthouse.history.event import parse_event, source_of
 from lighthouse.history.model_reservations import RANK_KINDS, Announcer
 from lighthouse.history.record import RunRecord
-from torchft_plus.core.loggers import get_logger
 
-logger = get_logger("core.manager.rank_events", former="manager.rank_events")
+logger = logging.getLogger(__name__)
 
 
 class RankEvents(EventLog):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import socket
 from collections.abc import Callable, Sequence
@@ -16,7 +17,6 @@ from lighthouse.common.unauthenticated import raise_descriptor_limit
 from torchft_plus.compat.old_names import limit_steps
 from torchft_plus.core.communicators.base import Backend, carries_state
 from torchft_plus.core.device.threads import note_training_thread
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager import surviving_rank
 from torchft_plus.core.manager.control.communicator_builder import CommunicatorBuilder, serve_store
 from torchft_plus.core.manager.control.control_thread import ControlThread, RankControlThread
@@ -47,7 +47,7 @@ from torchft_plus.core.state.model.registry import StateRegistry, follow_checks
 from torchft_plus.core.state.transport.pieces import PieceTransport
 from torchft_plus.pb import peer_pb2 as pb
 
-logger = get_logger("core.manager.runtime", former="manager.runtime")
+logger = logging.getLogger(__name__)
 
 
 class StateParts(NamedTuple):

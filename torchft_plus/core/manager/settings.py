@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import logging
 import multiprocessing
 import os
 import socket
@@ -28,12 +29,11 @@ from torchft_plus.core.config.options import (
     resolve_options,
 )
 from torchft_plus.core.config.paths import Expander
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.start.other_groups import ONLY_GROUP, sign_of_other_groups
 from torchft_plus.core.process import succession, version
 from torchft_plus.core.process.settings_error import SettingsError as SettingsError
 
-logger = get_logger("core.manager.settings", former="manager.settings")
+logger = logging.getLogger(__name__)
 
 _LOOK_UP_S = 0.5
 

@@ -11,6 +11,7 @@ A training loop makes three calls, and computes its gradients between the first 
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
@@ -20,7 +21,6 @@ from typing import Any, Protocol
 
 import torch
 
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.exits.exits import Exits
 from torchft_plus.core.manager.job.notes import with_loss
 from torchft_plus.core.manager.job.services import JobServices
@@ -44,7 +44,7 @@ from torchft_plus.core.state.joiner.fetch import FetchReport
 from torchft_plus.core.state.model.registry import attributes_of
 from torchft_plus.pb import peer_pb2 as pb
 
-logger = get_logger("core.manager.stepper", former="manager.manager")
+logger = logging.getLogger(__name__)
 
 
 class _Manager(Protocol):

@@ -17,6 +17,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import json
+import logging
 import os
 import re
 import select
@@ -35,13 +36,12 @@ from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.messages import Head
 from torchft_plus.core.communicators.gloo_sockets import break_connections, open_descriptors
 from torchft_plus.core.internals.check import Feature, require
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.end import process_end
 from torchft_plus.core.process import exit_report, standby
 from torchft_plus.core.state.joiner import kept
 from torchft_plus.core.state.model.registry import StateRegistry
 
-logger = get_logger("core.manager.survivor", former="manager.survivor")
+logger = logging.getLogger(__name__)
 
 
 class _Incarnation:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import sys
 import threading
@@ -12,9 +13,8 @@ from typing import Any
 
 from lighthouse.common import ownership
 from lighthouse.common.events import ENVIRONMENT_VARIABLE
-from torchft_plus.core.loggers import get_logger
 
-logger = get_logger("core.process.flight_recorder", former="process.flight_recorder")
+logger = logging.getLogger(__name__)
 
 _ENTRY_KEY = b"profiling_name"
 """A key of every entry. A dump is a pickle, so it is searched for this key and never loaded (P9)."""

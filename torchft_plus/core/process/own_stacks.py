@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import faulthandler
 import json
+import logging
 import os
 import signal
 import socket
@@ -24,10 +25,9 @@ from lighthouse.common.deadlines import service
 from lighthouse.common.events import EventLog
 from lighthouse.history.stack_text import describe, event_fields
 from lighthouse.history.stacks import PYTHON, RUNNING, RankName, Stack, StackActivity, frame_of, stack_of
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.process import flight_recorder
 
-logger = get_logger("core.process.own_stacks", former="process.own_stacks")
+logger = logging.getLogger(__name__)
 
 VARIABLE = "TORCHFT_PLUS_STACKS"
 """Set by the launcher: the name of the agent's socket in the abstract namespace."""

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import os
 
 from lighthouse.common.events import EventLog
-from torchft_plus.core.loggers import get_logger
 
-logger = get_logger("core.process.scaling", former="process.scaling")
+logger = logging.getLogger(__name__)
 
 STARTING_GROUPS_VARIABLE = "TORCHFT_PLUS_STARTING_GROUPS"
 """``launch.replicas``. It is empty unless the run file provides for another number of groups."""

@@ -9,15 +9,15 @@ If all groups die, the standbys exit, and new processes load the newest checkpoi
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import threading
 
 from lighthouse.common import exit_status
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.process import loaded_program
 from torchft_plus.core.process.checkpoint_backup import backup_of_run
 
-logger = get_logger("core.process.standby", former="process.standby")
+logger = logging.getLogger(__name__)
 
 VARIABLE = "TORCHFT_PLUS_STANDBY"
 """``launch.standby_memory``: "full" or "none"."""

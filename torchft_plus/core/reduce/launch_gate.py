@@ -8,6 +8,7 @@ end of the step, where the script launches nothing until the vote.
 
 from __future__ import annotations
 
+import logging
 import math
 from enum import Enum, auto
 from typing import Any, Literal
@@ -18,9 +19,8 @@ from torch.distributed import distributed_c10d
 from lighthouse.common.deadlines import collectives
 from torchft_plus.core.communicators.base import Communicator
 from torchft_plus.core.communicators.stopwatch import wait_excluding_pauses
-from torchft_plus.core.loggers import get_logger
 
-logger = get_logger("core.reduce.launch_gate", former="reduce.launch_gate")
+logger = logging.getLogger(__name__)
 
 AfterBackward = Literal["auto", "always", "never"]
 

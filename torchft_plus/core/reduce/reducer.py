@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
+import logging
 import math
 import sys
 import threading
@@ -32,7 +33,6 @@ from torch.nn import Parameter
 from torchft_plus.compat.old_names import with_old_names
 from torchft_plus.core.communicators.base import Communicator, Operation
 from torchft_plus.core.config import conflicts
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.process.allocator import keep_freed_blocks
 from torchft_plus.core.reduce.backward import current_task
 from torchft_plus.core.reduce.bucket_order import BucketOrder
@@ -73,7 +73,7 @@ from torchft_plus.core.reduce.staging import (
 )
 from torchft_plus.core.reduce.streams import streams_for
 
-logger = get_logger("core.reduce.reducer", former="reduce.reducer")
+logger = logging.getLogger(__name__)
 
 
 class WireOptions(TypedDict):

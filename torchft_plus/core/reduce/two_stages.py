@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
@@ -11,9 +12,8 @@ from torchft_plus.core.communicators.base import Communicator, Operation
 from torchft_plus.core.communicators.errors import CommunicatorError
 from torchft_plus.core.communicators.operation import PostedOperation
 from torchft_plus.core.device.threads import become_helper
-from torchft_plus.core.loggers import get_logger
 
-logger = get_logger("core.reduce.two_stages", former="reduce.two_stages")
+logger = logging.getLogger(__name__)
 
 _worker = ThreadPoolExecutor(max_workers=1, thread_name_prefix="two-stage-reduction")
 """Runs the computation after each stage, in the order in which the stages end. Shut down at process exit."""

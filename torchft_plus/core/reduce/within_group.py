@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import json
+import logging
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -20,10 +21,9 @@ from torchft_plus.core.communicators.base import Communicator, CommunicatorSpec,
 from torchft_plus.core.communicators.errors import CommunicatorError
 from torchft_plus.core.communicators.gloo import GlooBackend
 from torchft_plus.core.communicators.stopwatch import Stopwatch
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.reduce.layout import Bucket, TensorSpec, plan
 
-logger = get_logger("core.reduce.within_group", former="reduce.within_group")
+logger = logging.getLogger(__name__)
 
 _POLL_S = 0.002
 _LOOK_S = 0.1

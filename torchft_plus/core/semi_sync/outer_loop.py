@@ -13,6 +13,7 @@ weights. A group that is still downloading them then contributes only from a lat
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -20,7 +21,6 @@ from typing import Any, Protocol
 
 import torch
 
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.training.outcome import Left, StepOutcome, StepPlan, was_successor
 from torchft_plus.core.reduce.codec import Codec
 from torchft_plus.core.reduce.launch_gate import AfterBackward, LaunchGate
@@ -33,7 +33,7 @@ from torchft_plus.core.semi_sync.pace import WindowPace
 from torchft_plus.core.semi_sync.schedule import Forecast, Schedule, TimedWindow, forecast
 from torchft_plus.core.state.model.registry import StateRegistry
 
-logger = get_logger("core.semi_sync.outer_loop", former="semi_sync.outer_loop")
+logger = logging.getLogger(__name__)
 
 
 class WindowManager(Protocol):

@@ -11,6 +11,7 @@ Neither waits for an accelerator. ``before_update`` waits for the host's digests
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections import deque
 from collections.abc import Callable, Generator
@@ -21,7 +22,6 @@ from torch.optim import Optimizer
 from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.messages import Head
 from lighthouse.core.save_comparison import SaveDigests
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.sentinel.decision import LAYOUT, WHOLE_STATE, label_of
 from torchft_plus.core.sentinel.hasher import Hasher
 from torchft_plus.core.sentinel.moved import moved_digest
@@ -40,7 +40,7 @@ from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.model.registry import StateRegistry
 from torchft_plus.pb import peer_pb2 as pb
 
-logger = get_logger("core.sentinel.sentinel", former="sentinel.sentinel")
+logger = logging.getLogger(__name__)
 
 KEPT_DIGESTS = 4
 """Each block repeats this many digests, so that one that was ready late is still compared."""

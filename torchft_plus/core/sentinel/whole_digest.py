@@ -6,6 +6,7 @@ differ in them, so no other digest includes them.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from itertools import groupby
 
@@ -13,7 +14,6 @@ import torch
 import xxhash
 
 from lighthouse.common.messages import Head
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.sentinel.decision import LAYOUT
 from torchft_plus.core.sentinel.options import compared_optimizers, option_values
 from torchft_plus.core.sentinel.shared import SharedState
@@ -22,7 +22,7 @@ from torchft_plus.core.state.model.batched_sums import batched_sums, chunks_in
 from torchft_plus.core.state.model.digest import combine, digests_from_sums, host_digest
 from torchft_plus.core.state.model.registry import StateRegistry, attributes_of
 
-logger = get_logger("core.sentinel.whole", former="sentinel.whole")
+logger = logging.getLogger(__name__)
 
 ATTRIBUTES = "attributes of the modules"
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import threading
 import time
 from collections.abc import Callable
@@ -14,10 +15,9 @@ from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.security import Security
 from lighthouse.core.weights import REPORT_EVERY_MS
 from lighthouse.pb import lighthouse_pb2 as pb
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.weights.manifest import Version
 
-logger = get_logger("core.weights.link", former="weights.link")
+logger = logging.getLogger(__name__)
 
 RETRY_PAUSE_S = 0.2
 

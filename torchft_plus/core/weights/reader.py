@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import logging
 import math
 import os
 import secrets
@@ -31,7 +32,6 @@ from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from lighthouse.pb import lighthouse_pb2 as pb
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.state.errors import StateError, UnsupportedStateError
 from torchft_plus.core.state.model.memory import is_expanded, local_tensor
 from torchft_plus.core.weights.download import Download, Incomplete
@@ -48,7 +48,7 @@ from torchft_plus.core.weights.manifest import (
 from torchft_plus.core.weights.server import Part, PartStore, WeightServer, allocate
 from torchft_plus.core.weights.tensors import Tensors, named_tensors
 
-logger = get_logger("core.weights.reader", former="weights.reader")
+logger = logging.getLogger(__name__)
 
 WORKER_VARIABLE = "TORCHFT_PLUS_WORKER"
 _POLL_S = 1.0

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import logging
 import math
 import os
 import shutil
@@ -31,7 +32,6 @@ from lighthouse.common.event_schema import Refusal
 from lighthouse.common.formats import FormatError
 from lighthouse.common.messages import Head
 from lighthouse.core.ids import COUNTER_BITS
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.folders import holders
 from torchft_plus.core.manager.job.folders.owner import FolderInUse, FolderOwner, owner_for
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
@@ -64,7 +64,7 @@ from torchft_plus.scripting.checkpoints.folder_load import Search
 from torchft_plus.scripting.checkpoints.folder_save import on_all_ranks
 from torchft_plus.scripting.checkpoints.folder_writer import FolderWriter, Target
 
-logger = get_logger("scripting.autosave.autosave", former="manager.job.autosaves.autosave")
+logger = logging.getLogger(__name__)
 
 _NAME = AUTOSAVE
 _KEEP = 2

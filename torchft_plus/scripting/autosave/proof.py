@@ -6,6 +6,7 @@ it, whose finding travels with the step. All groups therefore refuse together, b
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 from collections.abc import Callable, Iterable, Sequence
@@ -19,7 +20,6 @@ import xxhash
 from lighthouse.common.messages import Head
 from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.programs import changed_parts, some
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.services import JobServices
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.manager.start import fixed_settings
@@ -49,7 +49,7 @@ from torchft_plus.scripting.autosave.identity import (
 from torchft_plus.scripting.autosave.new_settings import apply_built
 from torchft_plus.scripting.autosave.record import Record
 
-logger = get_logger("scripting.autosave.proof", former="manager.job.autosaves.proof")
+logger = logging.getLogger(__name__)
 
 _NOTE = "autosave proof"
 _LARGEST_CHOSEN_SEED = 1 << 27

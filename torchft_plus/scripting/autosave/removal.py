@@ -7,6 +7,7 @@ the one that finds all markers removes the folder. If any rank's status is in do
 from __future__ import annotations
 
 import atexit
+import logging
 import threading
 from concurrent.futures import Future
 from dataclasses import dataclass
@@ -14,7 +15,6 @@ from dataclasses import dataclass
 from lighthouse.common.formats import FormatError
 from lighthouse.common.messages import Head
 from lighthouse.core.ids import COUNTER_BITS
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.end import exit_report, process_end
 from torchft_plus.core.manager.job.saves.backlog import start_reading
 from torchft_plus.core.process.autosave_layout import OWNER, RECORD
@@ -22,7 +22,7 @@ from torchft_plus.scripting.autosave.last_run import read_epoch
 from torchft_plus.scripting.autosave.record import write_json
 from torchft_plus.scripting.checkpoints.folder import RankFolder
 
-logger = get_logger("scripting.autosave.removal", former="manager.job.autosaves.removal")
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)

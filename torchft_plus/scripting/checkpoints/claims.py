@@ -7,13 +7,13 @@ affected.
 from __future__ import annotations
 
 import contextlib
+import logging
 import re
 from dataclasses import replace
 from functools import partial
 
 from lighthouse.common import exit_status
 from lighthouse.common.deadlines import storage as deadlines
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.folders import holders
 from torchft_plus.core.manager.job.folders.claim_files import ClaimFiles
 from torchft_plus.core.manager.job.folders.claims import ClaimHolder
@@ -24,7 +24,7 @@ from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.process import exit_report
 from torchft_plus.scripting.checkpoints.folder import RankFolder
 
-logger = get_logger("scripting.checkpoints.claims")
+logger = logging.getLogger(__name__)
 
 _MAX_CLAIMS = 8
 """Each has a thread. A second launch of the same script already meets the first few."""

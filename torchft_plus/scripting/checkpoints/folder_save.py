@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import logging
 from collections.abc import Callable, Collection
 from typing import Any
 
 from lighthouse.common.messages import Head
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.saves.storage import LocalStorage
 from torchft_plus.scripting.checkpoints.files import Contents
 from torchft_plus.scripting.checkpoints.folder import RankFolder, outdated
 
-logger = get_logger("scripting.checkpoints.folder_save", former="manager.job.saves.folder_save")
+logger = logging.getLogger(__name__)
 
 Exchange = Callable[[object], list[Any]]
 

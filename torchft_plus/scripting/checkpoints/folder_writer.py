@@ -6,6 +6,7 @@ The copy stays on the GPU if there is room. Without memory for a copy, training 
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import threading
 from collections.abc import Callable
@@ -13,7 +14,6 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 
 from torchft_plus.core.device.threads import become_helper
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.checkpoints import RunningSave
 from torchft_plus.core.manager.job.saves.storage import LocalStorage
 from torchft_plus.core.manager.job.services import JobServices
@@ -27,7 +27,7 @@ from torchft_plus.scripting.checkpoints.files import Contents
 from torchft_plus.scripting.checkpoints.folder import RankFolder
 from torchft_plus.scripting.checkpoints.folder_save import Exchange
 
-logger = get_logger("scripting.checkpoints.folder_writer", former="manager.job.saves.folder_writer")
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)

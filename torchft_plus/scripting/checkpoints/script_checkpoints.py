@@ -7,6 +7,7 @@ checkpoint after its restart.
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import sys
 from collections.abc import Callable, Collection, Mapping
@@ -16,7 +17,6 @@ from functools import partial
 
 from lighthouse.common.messages import Head
 from lighthouse.common.ownership import OWN_FOLDER
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.checkpoints import RunningSave
 from torchft_plus.core.manager.job.folders.history_file import write_history
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
@@ -37,7 +37,7 @@ from torchft_plus.scripting.checkpoints.folder_writer import FolderWriter, Targe
 from torchft_plus.scripting.checkpoints.rollback import Rollback, describe_discarded, discard, further_in
 from torchft_plus.scripting.checkpoints.unrequested_saves import Heir
 
-logger = get_logger("scripting.checkpoints.script_checkpoints", former="manager.job.saves.script_checkpoints")
+logger = logging.getLogger(__name__)
 
 _MISUSE = "Call save_checkpoint on every rank, not only where is_writer() is True"
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import logging
 import os
 from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -20,7 +21,6 @@ from torch.utils.data import RandomSampler
 from lighthouse.common import strict_paths
 from torchft_plus.core.config.batch import BatchMode, resolve_batch
 from torchft_plus.core.internals.check import Feature, require
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.checkpoints import RunningSave
 from torchft_plus.core.manager.job.resuming.named_start import named_start_of
 from torchft_plus.core.manager.job.saves.storage_errors import is_failure
@@ -55,7 +55,7 @@ from torchft_plus.scripting.loaders.step_loader import services_of
 from torchft_plus.scripting.torchft_api.ddp import DistributedDataParallel
 from torchft_plus.scripting.torchft_api.manager import Manager
 
-logger = get_logger("scripting.integrations.accelerate", former="integrations.accelerate")
+logger = logging.getLogger(__name__)
 
 _Accelerator: Any = accelerate.Accelerator
 _PREFIX = "checkpoint_"

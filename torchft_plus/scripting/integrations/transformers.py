@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import json
+import logging
 import math
 import os
 from collections.abc import Callable, Generator, Iterator
@@ -23,7 +24,6 @@ from lighthouse.common.ownership import OWN_FOLDER
 from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.config.batch import BatchMode, resolve_batch
 from torchft_plus.core.internals.check import Feature, require
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.checkpoints import RunningSave
 from torchft_plus.core.manager.job.resuming.loading import CheckpointMismatch
 from torchft_plus.core.manager.job.resuming.named_start import named_start_of
@@ -65,7 +65,7 @@ from torchft_plus.scripting.integrations.hf.virtual_loaders import ShuffleSeed, 
 from torchft_plus.scripting.loaders.step_loader import StepLoader
 from torchft_plus.scripting.torchft_api.manager import GracefulExit, Manager
 
-logger = get_logger("scripting.integrations.transformers", former="integrations.transformers")
+logger = logging.getLogger(__name__)
 
 _STATE_FILE = "trainer_state.json"
 _PREFIX = "checkpoint-"

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass
 
 from lighthouse.common.reservations import Code, Reservation, warning_fields
 from torchft_plus.core.data.checks.terms import JobTerms
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.training.outcome import RegistrationError
@@ -17,7 +17,7 @@ from torchft_plus.core.state.model.registry import attributes_of
 from torchft_plus.scripting.loaders.sources.epoch_source import EpochSource
 from torchft_plus.scripting.watch.objects import ScriptState
 
-logger = get_logger("scripting.loaders.epochs", former="data.epochs")
+logger = logging.getLogger(__name__)
 
 
 class DataLoopError(RegistrationError):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import logging
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
@@ -16,7 +17,6 @@ from torchft_plus.core.data.policy import batch_policy
 from torchft_plus.core.data.randomness.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.core.data.sources.closing import close_with
 from torchft_plus.core.data.step import Step, StepSetup
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.peers.group_index import group_in_run
 from torchft_plus.core.manager.job.resuming.held_values import HeldValues
@@ -49,7 +49,7 @@ from torchft_plus.scripting.loaders.sources.epoch_source import (
 from torchft_plus.scripting.loaders.sources.function_source import LoaderFunction
 from torchft_plus.scripting.loaders.sources.source import Read
 
-logger = get_logger("scripting.loaders.step_loader", former="data.step_loader")
+logger = logging.getLogger(__name__)
 
 _MAX_SPLITS = 16
 """An accumulation has at most this many micro-batch indices, because each adds to the messages of every step."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Generator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from types import TracebackType
@@ -10,7 +11,6 @@ from typing import Any
 import torch
 from torch import nn
 
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.exits.exits import Exits
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.training.outcome import StepOutcome
@@ -33,7 +33,7 @@ from torchft_plus.scripting.windows.rate_schedule import OuterRateSchedule, Rate
 from torchft_plus.scripting.windows.saved_optimizer import SavedOptimizer
 from torchft_plus.scripting.windows.script_saves import ScriptSaves
 
-logger = get_logger("scripting.torchft_api.local_sgd", former="torchft_api.local_sgd")
+logger = logging.getLogger(__name__)
 
 STATE_DICT_FORMAT = 1
 

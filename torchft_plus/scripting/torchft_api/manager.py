@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable, Iterable
 from datetime import timedelta
@@ -15,7 +16,6 @@ from torch.distributed import ReduceOp
 from lighthouse.common.security import Security
 from torchft_plus.compat.old_names import with_old_names
 from torchft_plus.core.communicators.works import InnerWork, SwallowingWork
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.own_timeout import OwnTimeout
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager as NativeManager
@@ -42,7 +42,7 @@ from torchft_plus.scripting.watch.ranks import ScriptRanks
 from torchft_plus.scripting.watch.training_loop import TrainingLoop
 from torchft_plus.scripting.watch.transient_buffers import TransientBuffers
 
-logger = get_logger("scripting.torchft_api.manager", former="torchft_api.manager")
+logger = logging.getLogger(__name__)
 
 TIMEOUT_SEC_ENV = "TORCHFT_TIMEOUT_SEC"
 GracefulExit = Left

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import threading
 import urllib.request
 import uuid
@@ -13,10 +14,9 @@ from typing import Any
 from torch.distributed import TCPStore
 
 from lighthouse.common.deadlines import state as deadlines
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.scripting.torchft_api.process_group.wrappers import ProcessGroup
 
-logger = get_logger("scripting.torchft_api.parameter_server", former="torchft_api.parameter_server")
+logger = logging.getLogger(__name__)
 
 _SESSION_PATH = "/new_session"
 _ANSWER_LIMIT_BYTES = 65_536

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Mapping
 
 from lighthouse.common.reservations import Code, Reservation
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
@@ -17,7 +17,7 @@ from torchft_plus.core.state.model.registry import attributes_of
 from torchft_plus.scripting.watch.marks import marks_of
 from torchft_plus.scripting.watch.tensor_inventory import Declarations
 
-logger = get_logger("scripting.watch.forward_changes", former="script.forward_changes")
+logger = logging.getLogger(__name__)
 
 _NOTE = "forward values "
 _MOST_VALUES = 2048

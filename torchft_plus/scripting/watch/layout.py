@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -9,7 +10,6 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.group.ranks import Layout
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.training.outcome import StepOutcome, UnsupportedLoopError
@@ -17,7 +17,7 @@ from torchft_plus.scripting.watch.exchange_watch import ExchangeWatch
 from torchft_plus.scripting.watch.rank_layout import Start
 from torchft_plus.scripting.watch.tensor_inventory import DECLARE, HeldParameter, TensorInventory
 
-logger = get_logger("scripting.watch.layout", former="script.layout")
+logger = logging.getLogger(__name__)
 
 
 class LayoutDetection:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import sys
 from collections import Counter
@@ -13,7 +14,6 @@ from types import FrameType
 import torch
 
 from lighthouse.common.reservations import Reservation, warning_fields
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.notes import against_first
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.manager import Manager
@@ -23,7 +23,7 @@ from torchft_plus.core.reduce.backward import at_end_of_task, untraced
 from torchft_plus.core.reduce.fingerprints import content, of_gradients, read
 from torchft_plus.core.reduce.local_tensors import local_part
 
-logger = get_logger("scripting.watch.loop_checks", former="script.loop_checks")
+logger = logging.getLogger(__name__)
 
 IN_BACKWARD = (
     "in a gradient hook, where the gradient is not averaged yet and the step may still be refused: remove the hook "

@@ -10,6 +10,7 @@ group's ranks are replicas: the parts of one model rightly talk only to each oth
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 import sys
@@ -26,7 +27,6 @@ from torch.distributed.tensor import DTensor
 
 from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.internals.check import Feature, require
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
@@ -43,7 +43,7 @@ from torchft_plus.scripting.watch.stock_size import ONE_GROUP, stock_groups
 from torchft_plus.scripting.watch.tensor_inventory import Declarations
 from torchft_plus.scripting.watch.value_flow import ValueFlow, divisors_in, graph_of, sources_in
 
-logger = get_logger("scripting.watch.loss_collectives", former="script.loss_collectives")
+logger = logging.getLogger(__name__)
 
 _CERTAIN = "the loss depends on a collective that covers only one group"
 _POSSIBLE = "the loss may depend on a collective that covers only one group"

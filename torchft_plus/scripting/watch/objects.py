@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import itertools
+import logging
 import threading
 from collections.abc import Callable, Container, Sequence
 from typing import Any
@@ -13,7 +14,6 @@ import torch
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.training.outcome import ManagerError
@@ -29,7 +29,7 @@ from torchft_plus.scripting.watch.stock_titan import require_checkpointer
 from torchft_plus.scripting.watch.tensor_inventory import Declarations
 from torchft_plus.scripting.watch.training_loop import WrappedModel
 
-logger = get_logger("scripting.watch.objects", former="script.objects")
+logger = logging.getLogger(__name__)
 
 LoadState = Callable[[Any], None]
 SaveState = Callable[[], Any]

@@ -5,11 +5,11 @@ A buffer is averaged if its module's parameters are, and a group's weight is the
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 
 import xxhash
 
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.notes import against_first
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.manager import Manager
@@ -21,7 +21,7 @@ from torchft_plus.scripting.watch.layout import LayoutDetection
 from torchft_plus.scripting.watch.rank_layout import Start
 from torchft_plus.scripting.watch.tensor_inventory import PER_RANK, Declarations, TensorInventory
 
-logger = get_logger("scripting.watch.ranks", former="script.ranks")
+logger = logging.getLogger(__name__)
 
 
 class ScriptRanks(StepObserver):

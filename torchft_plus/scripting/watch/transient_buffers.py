@@ -8,6 +8,7 @@ their checksums in a few steps.
 from __future__ import annotations
 
 import json
+import logging
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
@@ -16,7 +17,6 @@ import torch
 import xxhash
 
 from lighthouse.common.reservations import Code, Reservation, warning_fields
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
@@ -41,7 +41,7 @@ from torchft_plus.scripting.watch.tensor_inventory import Declarations
 from torchft_plus.scripting.watch.watched_buffer import Kind, WatchedBuffer
 from torchft_plus.scripting.watch.written_buffers import WrittenBuffers
 
-logger = get_logger("scripting.watch.transient_buffers", former="script.transient_buffers")
+logger = logging.getLogger(__name__)
 
 _ASKS = "compare buffers"
 _HOLDS = "buffer "

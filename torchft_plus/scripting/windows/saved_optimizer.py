@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import logging
 from collections.abc import Generator
 from contextlib import contextmanager
 from typing import Any
@@ -10,13 +11,12 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.model.manifest import TensorSpec
 from torchft_plus.core.state.model.sources import Captured, CapturedTensor, OptimizerSource, StateSource
 from torchft_plus.core.state.model.values import DecodeTensor, Json
 
-logger = get_logger("scripting.windows.saved_optimizer", former="state.model.saved_optimizer")
+logger = logging.getLogger(__name__)
 
 
 class SavedOptimizer(StateSource):

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from torchft_plus.core.loggers import get_logger
+import logging
+
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.semi_sync.outer_loop import OuterLoop
 
-logger = get_logger("scripting.windows.script_saves", former="semi_sync.script_saves")
+logger = logging.getLogger(__name__)
 
 
 class ScriptSaves(StepObserver):

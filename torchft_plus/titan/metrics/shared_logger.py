@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import logging
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -10,10 +11,9 @@ from numbers import Integral, Real
 from typing import Any, Protocol
 
 from lighthouse.common.deadlines import storage as deadlines
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.titan.metrics.handover import Handover, Row, Term
 
-logger = get_logger("titan.metrics.curve")
+logger = logging.getLogger(__name__)
 
 KEPT_ROWS = 1000
 _SAVED_ROWS = 64

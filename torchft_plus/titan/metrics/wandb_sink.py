@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import importlib
+import logging
 import os
 import zlib
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.titan.metrics.handover import Row, Term
 from torchft_plus.titan.metrics.shared_logger import CLOSE_TIMEOUT_S
 from torchft_plus.titan.metrics.wandb_files import WriterFiles
 
-logger = get_logger("titan.metrics.wandb_sink")
+logger = logging.getLogger(__name__)
 
 _FLUSH_EVERY_S = 0.1
 """By default wandb buffers its file for 15 s, which may be more steps than a checkpoint holds."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import importlib
+import logging
 import os
 import shutil
 from collections.abc import Callable, Generator, Iterator
@@ -18,14 +19,13 @@ from typing import Any
 
 import torch
 
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.fields import with_members
 from torchft_plus.titan.training.data import GroupPlace, VirtualGroup
 from torchft_plus.titan.training.profiling import Profiler
 from torchft_plus.titan.training.session import Session
 
-logger = get_logger("titan.stock.outputs")
+logger = logging.getLogger(__name__)
 
 
 def start_structured_log(plugin: TitanConfig, settings: Any) -> None:

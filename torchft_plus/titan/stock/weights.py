@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Generator, Iterable
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -9,10 +10,9 @@ from typing import Any
 
 import torch
 
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.process.patching import replaced
 
-logger = get_logger("titan.stock.weights")
+logger = logging.getLogger(__name__)
 
 _DRAWS = ("_no_grad_normal_", "_no_grad_trunc_normal_", "_no_grad_uniform_")
 """All random initializers of ``torch.nn.init`` end in these. torchtitan keeps the public ones in its configs."""

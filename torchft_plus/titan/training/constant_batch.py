@@ -13,6 +13,7 @@ accumulates. The quorum assigns single micro-batches, so several groups may read
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import closing, nullcontext
@@ -32,7 +33,6 @@ from torchft_plus.core.data.randomness.run_seed import script_seed
 from torchft_plus.core.data.randomness.seeding import generators_kept
 from torchft_plus.core.data.sources.batch_reader import BatchReader
 from torchft_plus.core.data.sources.held import held
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.run_record import VIRTUAL_GROUPS
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.training.outcome import ManagerError, StepPlan
@@ -44,7 +44,7 @@ from torchft_plus.titan.training.reader import VirtualGroupReader
 from torchft_plus.titan.training.split import virtual_groups_of_new_run
 from torchft_plus.titan.training.step_mode import GradientSteps
 
-logger = get_logger("titan.training.constant_batch")
+logger = logging.getLogger(__name__)
 
 _IDLE_READERS = 2
 """The number of further readers that stay open after their last use, because the same group often fails again."""

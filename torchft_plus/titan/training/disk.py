@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import os
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
@@ -23,7 +24,6 @@ from lighthouse.common.ownership import OWN_FOLDER
 from lighthouse.history.output import SEED_CHECKPOINT
 from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.core.config.urls import without_password
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.checkpoints import RunningSave
 from torchft_plus.core.manager.job.folders.owner import FolderInUse
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
@@ -47,7 +47,7 @@ from torchft_plus.titan.training.folder_keeper import FolderKeeper, StepWrite
 from torchft_plus.titan.training.port import CheckpointPort
 from torchft_plus.titan.training.step_folder import ASIDE, StepFolder, Steps
 
-logger = get_logger("titan.training.disk")
+logger = logging.getLogger(__name__)
 
 _MAX_TRIES = 100
 """A load falls back over at most this many checkpoints."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import threading
 import time
 import uuid
@@ -14,7 +15,6 @@ from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.event_schema import Refusal
 from lighthouse.common.formats import FormatError
 from lighthouse.common.ownership import OWN_FOLDER
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.folders import holders
 from torchft_plus.core.manager.job.folders.history import History
 from torchft_plus.core.manager.job.folders.owner import FolderInUse, FolderOwner, owner_for
@@ -24,7 +24,7 @@ from torchft_plus.core.manager.settings import Settings
 from torchft_plus.titan.training.port import CheckpointPort
 from torchft_plus.titan.training.step_folder import StepFolder, Steps
 
-logger = get_logger("titan.training.folder_keeper")
+logger = logging.getLogger(__name__)
 
 _POLL_S = 0.2
 _TURN = "leaver-"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, replace
@@ -10,7 +11,6 @@ from typing import Any
 import torch.distributed as dist
 
 from lighthouse.common.reservations import Code, Reservation, warning_fields
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.training.outcome import StepOutcome
 from torchft_plus.titan.metrics.handover import Handover, Term
@@ -25,7 +25,7 @@ from torchft_plus.titan.metrics.run_statistics import (
 from torchft_plus.titan.metrics.throughput import Throughput
 from torchft_plus.titan.training.context import Context
 
-logger = get_logger("titan.training.metrics")
+logger = logging.getLogger(__name__)
 
 
 class FaultToleranceMetrics:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Callable
 from typing import Any
 
 from lighthouse.common.deadlines import storage as deadlines
-from torchft_plus.core.loggers import get_logger
 
-logger = get_logger("titan.training.save_process")
+logger = logging.getLogger(__name__)
 
 
 def replace_if_dead(exchange: Callable[[object], list[Any]]) -> None:

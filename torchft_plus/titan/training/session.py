@@ -6,6 +6,7 @@ the adapter's ``TrainerPort``. A ``StepMode`` defines how a step is coordinated 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
@@ -22,7 +23,6 @@ from lighthouse.common.messages import Head
 from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.core.data.streams.reader_state import to_json, to_stored
 from torchft_plus.core.internals.check import Feature, require
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager import surviving_rank
 from torchft_plus.core.manager.job.exits.exits import Exits, evaluations_of
 from torchft_plus.core.manager.job.run_record import SavedProgress
@@ -57,7 +57,7 @@ from torchft_plus.titan.training.step_mode import GradientSteps, StepMode
 from torchft_plus.titan.training.stock_copies import StockCopies
 from torchft_plus.titan.training.validation import Validations
 
-logger = get_logger("titan.training.session")
+logger = logging.getLogger(__name__)
 
 
 class Session:

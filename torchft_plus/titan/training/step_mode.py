@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -16,7 +17,6 @@ from lighthouse.common.messages import Head
 from lighthouse.common.reservations import Code, Reservation, warning_fields
 from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.core.device.copies import HostCopy
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.group.ranks import Layout
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.training.outcome import StepOutcome, StepPlan
@@ -35,7 +35,7 @@ from torchft_plus.titan.training.reader import VirtualGroupReader
 from torchft_plus.titan.training.smaller_batches import TokenBudget, scaled_rates
 from torchft_plus.titan.training.token_counts import TokenCounter
 
-logger = get_logger("titan.training.step_mode")
+logger = logging.getLogger(__name__)
 
 
 class StepMode(Protocol):

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Callable
 from dataclasses import asdict
 
 from lighthouse.common.reservations import Code, Reservation
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.exits.exits import evaluations_of
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.titan.metrics.combining import Part, combined
@@ -16,7 +16,7 @@ from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import VirtualGroup
 from torchft_plus.titan.training.metrics import report_loss
 
-logger = get_logger("titan.training.validation")
+logger = logging.getLogger(__name__)
 
 
 class Validations:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -11,10 +12,9 @@ from lighthouse.common.kubernetes import RUN_UID, RUN_VARIABLE
 from torchft_plus.core.config import ConfigError
 from torchft_plus.core.launch.backends.kubernetes_run import KubernetesRun
 from torchft_plus.core.launch.verdict import Verdict
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.tools.runs.run import RunEnded
 
-logger = get_logger("tools.runs.kubernetes_launcher")
+logger = logging.getLogger(__name__)
 
 
 def launch(

@@ -41,9 +41,8 @@ from torchft_plus.core.communicators.nccl.variables import (
 from torchft_plus.core.device.environment import TORCH_DEFAULTS, WITHOUT_RAS, watchdog_floor_s
 from torchft_plus.core.device.runtime import DeviceError, is_rocm, runtime
 from torchft_plus.core.device.threads import note_training_thread
-from torchft_plus.core.loggers import get_logger
 
-logger = get_logger("core.communicators.nccl.backend", former="communicators.nccl.backend")
+logger = logging.getLogger(__name__)
 
 stopped_at_exit: weakref.WeakSet[Any] = weakref.WeakSet()
 """The communicators that launch kernels, including those on torch's own backend. Each has ``retire`` and ``quiet``."""

@@ -9,6 +9,7 @@ A task goes from ``_queued`` (by ``_start``) through ``_posting`` to ``_running`
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections import deque
@@ -34,9 +35,8 @@ from torchft_plus.core.communicators.stopwatch import StallDetector, Stopwatch, 
 from torchft_plus.core.device.memory import first_use_limit_s, note_kernel_source
 from torchft_plus.core.device.runtime import DeviceError
 from torchft_plus.core.device.threads import become_helper
-from torchft_plus.core.loggers import get_logger
 
-logger = get_logger("core.communicators.nccl.communicator", former="communicators.nccl.communicator")
+logger = logging.getLogger(__name__)
 
 _LOOK_S = 0.02
 _POLL_S = 0.001

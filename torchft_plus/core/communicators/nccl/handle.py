@@ -8,6 +8,7 @@ to 2.30.7 otherwise keep a dangling pointer.
 from __future__ import annotations
 
 import enum
+import logging
 import threading
 import time
 from collections.abc import Callable, Generator, Sequence
@@ -19,9 +20,8 @@ from torchft_plus.core.communicators.deadline import run_in_background
 from torchft_plus.core.communicators.nccl.api import IN_PROGRESS, SUCCESS, NcclError
 from torchft_plus.core.communicators.nccl.settings import NcclSettings
 from torchft_plus.core.communicators.stopwatch import wait_excluding_pauses
-from torchft_plus.core.loggers import get_logger
 
-logger = get_logger("core.communicators.nccl.handle", former="communicators.nccl.handle")
+logger = logging.getLogger(__name__)
 
 _LOCK_SLICE_S = 0.01
 

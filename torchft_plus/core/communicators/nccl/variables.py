@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import re
 from collections.abc import Mapping, MutableMapping
@@ -13,9 +14,8 @@ from torchft_plus.core.communicators.nccl.api import FEATURES, Nccl
 from torchft_plus.core.communicators.nccl.settings import DEFAULT_MAX_CTAS
 from torchft_plus.core.device.environment import RCCL_DEFAULTS, TORCH_DEFAULTS, WITHOUT_RAS, WITHOUT_REVOKE
 from torchft_plus.core.device.runtime import Priority, is_rocm
-from torchft_plus.core.loggers import get_logger
 
-logger = get_logger("core.communicators.nccl.variables", former="communicators.nccl.variables")
+logger = logging.getLogger(__name__)
 
 _OPT_IN = frozenset({"shrink", "grow"})
 """Features that are off by default, because they have not been measured on real hardware."""

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 
 from lighthouse.common.reservations import Code, Reservation, warning_fields
-from torchft_plus.core.loggers import get_logger
 
-logger = get_logger("core.data.checks.reservations", former="data.checks.reservations")
+logger = logging.getLogger(__name__)
 
 
 class DataReservations:

@@ -6,17 +6,17 @@ be slow or may refuse requests for a while.
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.manager.training.outcome import ManagerError
 
-logger = get_logger("core.data.sources.opening", former="data.sources.opening")
+logger = logging.getLogger(__name__)
 
 _FIRST_PAUSE_S = 0.25
 _MAX_DOUBLINGS = 7

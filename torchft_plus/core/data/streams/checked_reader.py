@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from enum import Enum, auto
@@ -22,12 +23,11 @@ from torchft_plus.core.data.checks.batch_digest import LABEL_BITS, contents_of
 from torchft_plus.core.data.sources.closing import close_reader, keeps_workers, one_pass, stop_workers
 from torchft_plus.core.data.streams.hugging_face import HuggingFaceStreams
 from torchft_plus.core.data.streams.reader_state import FORMAT, from_json, to_json
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.training.readers import ReaderState
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.model.digest import MASK
 
-logger = get_logger("core.data.streams.checked_reader", former="data.streams.checked_reader")
+logger = logging.getLogger(__name__)
 
 CHECKED_BATCHES = 32
 """A loader state is used only after this many batches have followed it, or four for each worker if that is more."""

@@ -16,6 +16,7 @@ from __future__ import annotations
 import copy
 import functools
 import itertools
+import logging
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
@@ -25,9 +26,7 @@ import pyarrow as pa
 from datasets import Dataset, IterableDataset
 from datasets.iterable_dataset import BufferShuffledExamplesIterable, ExamplesIterable
 
-from torchft_plus.core.loggers import get_logger
-
-logger = get_logger("core.data.streams.exact_shuffle", former="data.streams.exact_shuffle")
+logger = logging.getLogger(__name__)
 
 _COLUMN = "__torchft_plus_anchor__"
 _PLACEHOLDER = -1

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import functools
 import json
+import logging
 from collections.abc import Sequence
 from typing import Any, cast
 
 import torch
 
 from lighthouse.common.formats import check_format
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.model.memory import dtype_by_name, dtype_name
 from torchft_plus.core.state.model.values import Json, decode, encode, parse_json, reference
 
-logger = get_logger("core.data.streams.reader_state", former="data.streams.reader_state")
+logger = logging.getLogger(__name__)
 
 FORMAT = 2
 """Format version of everything that readers store. Format 1 has no version field and no fingerprints."""

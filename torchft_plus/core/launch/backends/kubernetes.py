@@ -7,6 +7,7 @@ the calls that it returns.
 from __future__ import annotations
 
 import contextlib
+import logging
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -38,9 +39,8 @@ from torchft_plus.core.launch.backends.kubernetes_watch import Receiver, Watch
 from torchft_plus.core.launch.cluster.fleet import Loss
 from torchft_plus.core.launch.policy.host_status import Allocation, HostStatus, Offer, Protection
 from torchft_plus.core.launch.run_state import groups_to_admit
-from torchft_plus.core.loggers import get_logger
 
-logger = get_logger("core.launch.backends.kubernetes", former="launch.backends.kubernetes")
+logger = logging.getLogger(__name__)
 
 _TURN_EVERY_S = 1.0
 _TURN_PAUSE_S = 0.05

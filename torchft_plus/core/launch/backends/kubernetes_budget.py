@@ -6,15 +6,15 @@ host, and asks for all of their pods, or all but one. The manifests set neither 
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Collection, Mapping
 from typing import Any
 
 from lighthouse.common.kubernetes import KubernetesApi
 from torchft_plus.core.launch.policy.host_status import Protection
-from torchft_plus.core.loggers import get_logger
 
-logger = get_logger("core.launch.backends.kubernetes_budget")
+logger = logging.getLogger(__name__)
 
 _JOB_NAME = "batch.kubernetes.io/job-name"
 _REWRITE_EVERY_S = 60.0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import socket
 import time
@@ -25,9 +26,8 @@ from torchft_plus.core.launch.backends.kubernetes_objects import (
     read_pod,
 )
 from torchft_plus.core.launch.backends.kubernetes_watch import list_all
-from torchft_plus.core.loggers import get_logger
 
-logger = get_logger("core.launch.backends.kubernetes_run")
+logger = logging.getLogger(__name__)
 
 _RETRY_PAUSE_S = 2.0
 _LAUNCHER_RETRIES = 100

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -12,9 +13,8 @@ from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.kubernetes import KubernetesApi
 from lighthouse.common.web_api import ApiError
 from torchft_plus.core.launch.backends.kubernetes_objects import Json
-from torchft_plus.core.loggers import get_logger
 
-logger = get_logger("core.launch.backends.kubernetes_watch")
+logger = logging.getLogger(__name__)
 
 _PAGE_ITEMS = 500
 _FIRST_BACKOFF_S = 0.5

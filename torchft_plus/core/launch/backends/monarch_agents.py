@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import importlib
+import logging
 import math
 import os
 import queue
@@ -23,9 +24,8 @@ from torchft_plus.core.launch.backends.monarch_steps import WorkerStep, step_of
 from torchft_plus.core.launch.cluster.fleet import Loss
 from torchft_plus.core.launch.host.departure import DUPLICATE
 from torchft_plus.core.launch.host.main import proves_end
-from torchft_plus.core.loggers import get_logger
 
-logger = get_logger("core.launch.backends.monarch", former="launch.backends.monarch")
+logger = logging.getLogger(__name__)
 
 _NAME = "torchft_plus_starter"
 """The name of our processes and actors, which Monarch repeats when it reports their failures."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -10,9 +11,8 @@ from typing import Protocol
 from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.core.config import ConfigError
 from torchft_plus.core.launch.policy.host_status import Allocation, HostPhase, HostStatus
-from torchft_plus.core.loggers import get_logger
 
-logger = get_logger("core.launch.backends.scheduler_thread")
+logger = logging.getLogger(__name__)
 
 _ERROR_BACKOFF_S = 30.0
 _RELEASED = HostStatus(HostPhase.RELEASED)

@@ -6,6 +6,7 @@ backs, so that the next launcher finds it again.
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 from collections.abc import Collection, Mapping
@@ -21,9 +22,8 @@ from torchft_plus.core.launch.backends.slurm_status import (
     node_statuses,
 )
 from torchft_plus.core.launch.policy.host_status import Allocation, Cause, HostPhase, HostStatus
-from torchft_plus.core.loggers import get_logger
 
-logger = get_logger("core.launch.backends.slurm_growth", former="launch.backends.slurm_growth")
+logger = logging.getLogger(__name__)
 
 _INHERITED = {
     "Partition": "--partition",

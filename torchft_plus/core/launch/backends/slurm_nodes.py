@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import os
 import re
 import socket
@@ -35,9 +36,8 @@ from torchft_plus.core.launch.backends.base import AgentCommand, Backend
 from torchft_plus.core.launch.backends.slurm_commands import without_job
 from torchft_plus.core.launch.cluster.fleet import Loss
 from torchft_plus.core.launch.policy.host_status import HostPhase, HostStatus
-from torchft_plus.core.loggers import get_logger
 
-logger = get_logger("core.launch.backends.slurm_nodes", former="launch.backends.slurm_nodes")
+logger = logging.getLogger(__name__)
 
 FOLDER_VARIABLE = "TORCHFT_PLUS_NODES"
 STARTED = "torchft-plus: the step has started"

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import itertools
+import logging
 import os
 import select
 import signal
@@ -43,11 +44,10 @@ from torchft_plus.core.launch.host.departure import DUPLICATE, LEFT, ORPHANED, R
 from torchft_plus.core.launch.host.notices import NoticeWatch
 from torchft_plus.core.launch.host.output import copying_to_stdout
 from torchft_plus.core.launch.host.uplink import Uplink
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.process import version
 from torchft_plus.pb import host_pb2 as pb
 
-logger = get_logger("core.launch.host.main", former="launch.host.main")
+logger = logging.getLogger(__name__)
 
 REPORT_EVERY_S = 0.25
 SILENCE_S = deadlines.SILENT_LAUNCHER.s

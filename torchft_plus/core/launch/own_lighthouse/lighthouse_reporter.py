@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -18,11 +19,8 @@ from lighthouse.common.messages import Process
 from lighthouse.common.security import Security
 from lighthouse.history.event import Event, line_of
 from lighthouse.pb import lighthouse_pb2 as pb
-from torchft_plus.core.loggers import get_logger
 
-logger = get_logger(
-    "core.launch.own_lighthouse.lighthouse_reporter", former="launch.own_lighthouse.lighthouse_reporter"
-)
+logger = logging.getLogger(__name__)
 
 _BACKOFF_S = 0.05
 _LONGEST_ATTEMPT_S = 8 * deadlines.LIGHTHOUSE_CALL.s

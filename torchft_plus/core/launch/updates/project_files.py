@@ -5,6 +5,7 @@ A project root is the nearest folder that has ``.git``, ``pyproject.toml`` or ``
 
 from __future__ import annotations
 
+import logging
 import os
 import sysconfig
 from collections import deque
@@ -15,10 +16,9 @@ from pathlib import Path
 import lighthouse
 from lighthouse.common import strict_paths
 from torchft_plus.core.launch.updates.version_site import CONFIGURATION, SUFFIXES, located
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.process.code_origin import INSTALL_FOLDERS
 
-logger = get_logger("core.launch.updates.project_files", former="launch.updates.project_files")
+logger = logging.getLogger(__name__)
 
 MOST_BYTES = 1 << 20
 """The size of the largest configuration file."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable
 from dataclasses import asdict, replace
@@ -23,9 +24,8 @@ from torchft_plus.core.launch.policy.interface import PolicyEvent, Prepare, Rank
 from torchft_plus.core.launch.policy.restart_policy import RestartPolicy
 from torchft_plus.core.launch.policy.rollout import Action, GroupState, Report, Rollout
 from torchft_plus.core.launch.updates import versions
-from torchft_plus.core.loggers import get_logger
 
-logger = get_logger("core.launch.updates.updater", former="launch.updates.updater")
+logger = logging.getLogger(__name__)
 
 _LOOK_S = 0.25
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import hmac
+import logging
 import secrets
 import socket
 import threading
@@ -22,13 +23,12 @@ from lighthouse.core.ids import quorum_number
 from torchft_plus.core.communicators.base import Backend, Communicator, CommunicatorSpec
 from torchft_plus.core.communicators.errors import CommunicatorError
 from torchft_plus.core.communicators.rendezvous import MeshRendezvous
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.control.link_tester import LinkTester
 from torchft_plus.core.manager.control.system import SYSTEM, System
 from torchft_plus.core.manager.settings import SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
 
-logger = get_logger("core.manager.agent.builder", former="manager.agent.builder")
+logger = logging.getLogger(__name__)
 
 
 def serve_store(host: str, timeout_ms: int) -> tuple[TCPStore, str]:

@@ -7,6 +7,7 @@ other rank, ``RankControlThread`` only maintains the link to the leader. A contr
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -22,7 +23,6 @@ from lighthouse.common.messages import FINISHED, Progress
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S
 from lighthouse.common.unauthenticated import RejectedCallers
 from lighthouse.common.wire import MAX_NUMBER
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.control.dispatcher import Dispatcher
 from torchft_plus.core.manager.control.event_relay import FLUSH_EVERY_S, UnsentEvents
 from torchft_plus.core.manager.control.frame_connection import PeerRefused
@@ -32,7 +32,7 @@ from torchft_plus.core.manager.protocol.attempt import sample_interval_ms
 from torchft_plus.core.manager.settings import Settings, SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
 
-logger = get_logger("core.manager.agent.agent", former="manager.agent.agent")
+logger = logging.getLogger(__name__)
 
 RENDEZVOUS_POLL_MS = 100
 """The interval at which the leader writes its address to the group's store, and unconnected ranks read it."""

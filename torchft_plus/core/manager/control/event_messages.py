@@ -5,11 +5,10 @@ from __future__ import annotations
 import logging
 
 from lighthouse.core.ids import quorum_number
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.protocol.effects import Emit
 from torchft_plus.core.manager.protocol.short_lists import first_few
 
-logger = get_logger("core.manager.agent.event_messages", former="manager.agent.event_messages")
+logger = logging.getLogger(__name__)
 
 _MAX_NAMES = 8
 _MESSAGES = {

@@ -6,6 +6,7 @@ The proof includes the dialled address, so a rogue server cannot relay a client'
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 import socket
 import ssl
@@ -24,11 +25,10 @@ from lighthouse.common.security import (
 )
 from lighthouse.common.unauthenticated import RejectedCallers, max_unauthenticated
 from lighthouse.common.versions import PROTOCOL, describe_protocol
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.control.frame_connection import FrameConnection, PeerRefused
 from torchft_plus.core.manager.control.tls_handshake import reporting_server_context
 
-logger = get_logger("core.manager.agent.handshake", former="manager.agent.handshake")
+logger = logging.getLogger(__name__)
 
 GREETING = b"torchft_plus/%d" % PROTOCOL
 """The client speaks first, as in TLS, so that each side can tell when only one of them has a certificate.

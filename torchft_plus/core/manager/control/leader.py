@@ -13,6 +13,7 @@ All of these run on the thread's event loop, so the core needs no lock.
 from __future__ import annotations
 
 import asyncio
+import logging
 import multiprocessing
 import os
 from collections.abc import Callable, Coroutine
@@ -54,7 +55,6 @@ from lighthouse.common.reservations import Code, Reservation, warning_fields
 from lighthouse.common.security import TOKEN_VARIABLE
 from lighthouse.common.wire import Limits, Order
 from lighthouse.rpc import is_loopback
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.control.alarm import Alarm
 from torchft_plus.core.manager.control.control_thread import RENDEZVOUS_POLL_MS, ControlThread
 from torchft_plus.core.manager.control.dispatcher import Dispatcher
@@ -84,7 +84,7 @@ from torchft_plus.core.manager.settings import Settings, SharedTimeouts
 from torchft_plus.core.process.launch_id import launch_id
 from torchft_plus.pb import peer_pb2 as pb
 
-logger = get_logger("core.manager.agent.leader", former="manager.agent.leader")
+logger = logging.getLogger(__name__)
 
 _CONFIGURING_POLL_S = 0.02
 _STANDING_BY = Position(0, Head(), progress=Progress(phase=STANDBY))

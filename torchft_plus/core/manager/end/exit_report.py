@@ -13,6 +13,7 @@ from __future__ import annotations
 import dis
 import functools
 import inspect
+import logging
 import multiprocessing
 import os
 import signal
@@ -25,13 +26,12 @@ from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, tell_even
 from lighthouse.common import exit_status, wire
 from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.messages import Process
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.end import process_end
 from torchft_plus.core.manager.rank_events import RankEvents
 from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.process import succession
 
-logger = get_logger("core.manager.end.exit_report", former="manager.end.exit_report")
+logger = logging.getLogger(__name__)
 
 
 class _Reporter:

@@ -5,15 +5,16 @@
 
 from __future__ import annotations
 
+import logging
+
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, report_exit
 from lighthouse.common.deadlines import service
 from lighthouse.common.messages import Finish, Process
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.end import exit_report, process_end
 from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.manager.start.other_groups import ONLY_GROUP
 
-logger = get_logger("core.manager.end.finish_report", former="manager.end.finish_report")
+logger = logging.getLogger(__name__)
 
 
 class _Report:

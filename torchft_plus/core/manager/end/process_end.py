@@ -32,14 +32,13 @@ from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.deadlines.service import LOG_CLOSE
 from lighthouse.common.formats import FormatError
 from lighthouse.common.io_queue import flush_all
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.resuming.loading import CheckpointMismatch
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.manager.training.outcome import RegistrationError
 from torchft_plus.core.process import exit_report, gloo_workers, worker_signals
 from torchft_plus.core.state.errors import UnsupportedStateError
 
-logger = get_logger("core.manager.end.process_end", former="manager.end.process_end")
+logger = logging.getLogger(__name__)
 
 EXIT_EXCEPTION = 1
 """Python's own status after an unhandled exception."""

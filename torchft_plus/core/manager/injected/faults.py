@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import logging
 import math
 import os
 import resource
@@ -24,7 +25,6 @@ import torch
 from lighthouse.common.events import ENVIRONMENT_VARIABLE
 from torchft_plus.core.communicators.base import Backend, Communicator
 from torchft_plus.core.communicators.gloo_sockets import break_connections, connections
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.injected.dead_link import BackendOverLink, Link
 from torchft_plus.core.manager.injected.hangs import Hang
 from torchft_plus.core.manager.job.observers import StepObserver
@@ -36,7 +36,7 @@ from torchft_plus.core.state.donor import session
 from torchft_plus.core.state.model.memory import bytes_of, local_tensor
 from torchft_plus.core.state.model.registry import StateRegistry
 
-logger = get_logger("core.manager.injected.faults", former="manager.injected.faults")
+logger = logging.getLogger(__name__)
 
 LOSS = 0.1
 SLOW_BYTES_PER_S = 250_000

@@ -17,6 +17,7 @@ A save passes through these methods of ``Checkpoints``:
 from __future__ import annotations
 
 import contextlib
+import logging
 import sys
 import threading
 from collections.abc import Callable, Generator, Sequence
@@ -29,7 +30,6 @@ from lighthouse.core.barrier_service import BarrierAction
 from lighthouse.core.save_comparison import Agreement
 from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.core.config.urls import without_password
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.events import JobEvents
 from torchft_plus.core.manager.job.group.replica_group import ReplicaGroup
 from torchft_plus.core.manager.job.peers.barriers import Barriers, key_of_call
@@ -50,7 +50,7 @@ from torchft_plus.core.manager.training.outcome import ManagerError
 from torchft_plus.core.process.settings_error import SettingsError
 from torchft_plus.core.state.errors import ModifiedInStepError, StateError
 
-logger = get_logger("core.manager.job.checkpoints", former="manager.job.checkpoints")
+logger = logging.getLogger(__name__)
 
 _MAX_NAME = 300
 _SKIPPED = "a checkpoint was skipped, because the storage is too slow or does not answer"

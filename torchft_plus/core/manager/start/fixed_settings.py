@@ -11,6 +11,7 @@ import contextlib
 import copy
 import functools
 import json
+import logging
 import os
 import weakref
 from collections import defaultdict
@@ -25,7 +26,6 @@ from torch.optim.lr_scheduler import LRScheduler
 from lighthouse.common import ownership, strict_paths
 from lighthouse.common.formats import check_format
 from lighthouse.common.versions import PROTOCOL
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.protocol.microbatches import common_policy
 from torchft_plus.core.manager.settings import Settings, SettingsError
 from torchft_plus.core.process import version
@@ -33,7 +33,7 @@ from torchft_plus.core.process.heap import instances_of
 from torchft_plus.core.state.model.registry import StateRegistry
 from torchft_plus.pb import peer_pb2 as pb
 
-logger = get_logger("core.manager.start.fixed_settings", former="manager.start.fixed_settings")
+logger = logging.getLogger(__name__)
 
 FORMAT = 1
 _LAYOUT = "layout"

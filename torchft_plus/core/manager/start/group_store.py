@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import errno
 import ipaddress
+import logging
 import os
 import socket
 import threading
@@ -18,10 +19,9 @@ from torch.distributed import DistError, TCPStore
 
 from lighthouse.common.addresses import parse_address
 from lighthouse.common.deadlines import ranks as deadlines
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.settings import Settings
 
-logger = get_logger("core.manager.start.group_store", former="manager.start.group_store")
+logger = logging.getLogger(__name__)
 
 _served: list[TCPStore] = []
 """The store that this process serves, if any. It outlives the Manager, because other ranks may already use it for the next one."""

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 import socket
 from collections.abc import Callable
 
 import xxhash
 
 from torchft_plus.core.device.threads import note_training_thread
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.control.leader import LeaderControlThread
 from torchft_plus.core.manager.job import single_use
 from torchft_plus.core.manager.job.peers.group_index import refuse_split_if_alone
@@ -26,7 +26,7 @@ from torchft_plus.core.process import loaded_program, scaling, standby
 from torchft_plus.core.state.model.registry import attributes_of
 from torchft_plus.pb import peer_pb2 as pb
 
-logger = get_logger("core.manager.start.readiness", former="manager.manager")
+logger = logging.getLogger(__name__)
 
 
 def report_ready(job: JobServices, runtime: Runtime, data_groups: Callable[[], int | None]) -> None:

@@ -6,6 +6,7 @@ failure ends the quorum, because the other side would wait for the rest.
 
 from __future__ import annotations
 
+import logging
 import threading
 import traceback
 from collections.abc import Callable
@@ -14,7 +15,6 @@ from functools import partial
 from torchft_plus.core.communicators.base import Communicator
 from torchft_plus.core.communicators.errors import CommunicatorError
 from torchft_plus.core.device.threads import become_helper
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.control.communicator_builder import CommunicatorBuilder
 from torchft_plus.core.manager.control.mailbox import Mailbox
 from torchft_plus.core.manager.control.system import System
@@ -25,7 +25,7 @@ from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.transport.link import Link
 from torchft_plus.pb import peer_pb2 as pb
 
-logger = get_logger("core.manager.training.carrier", former="manager.training.carrier")
+logger = logging.getLogger(__name__)
 
 _POLL_MS = 1_000
 """The longest wait between two checks for a communicator. A turn of the mailbox ends it earlier."""

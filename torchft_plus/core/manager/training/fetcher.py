@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import socket
 import threading
 from collections.abc import Callable, Sequence
@@ -15,7 +16,6 @@ from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from lighthouse.common.state_ways import COMMUNICATOR, DOWNLOAD, describe_way
 from torchft_plus.core.device.threads import become_helper
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.control.system import SYSTEM, System
 from torchft_plus.core.manager.settings import SharedTimeouts
 from torchft_plus.core.state.errors import DigestError, StalledError, StateError
@@ -24,7 +24,7 @@ from torchft_plus.core.state.model.registry import StateRegistry
 from torchft_plus.core.state.transport.link import Link
 from torchft_plus.core.state.transport.pieces import PieceTransport
 
-logger = get_logger("core.manager.training.fetcher", former="manager.training.fetcher")
+logger = logging.getLogger(__name__)
 
 PROGRESS_EVERY_S = 1.0
 _MAX_PATIENCE = 8

@@ -12,13 +12,13 @@ seconds.
 
 from __future__ import annotations
 
+import logging
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from torch.optim import Optimizer
 
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.control.control_thread import ControlThread
 from torchft_plus.core.manager.settings import SharedTimeouts
 from torchft_plus.core.manager.training.fetcher import Fetcher
@@ -33,7 +33,7 @@ from torchft_plus.core.state.model.movement import describe_moves
 from torchft_plus.core.state.model.registry import StateRegistry
 from torchft_plus.pb import peer_pb2 as pb
 
-logger = get_logger("core.manager.training.healing", former="manager.training.healing")
+logger = logging.getLogger(__name__)
 
 VALUES_SLICE_MS = 50
 """The interval at which a wait for the base's plain values checks whether the fetch has failed."""

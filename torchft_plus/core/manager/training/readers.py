@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 import torch
 
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.control.frame_connection import MAX_FRAME_BYTES
 from torchft_plus.pb import peer_pb2 as pb
 
-logger = get_logger("core.manager.training.readers", former="manager.training.readers")
+logger = logging.getLogger(__name__)
 
 MAX_STATE_BYTES = 1 << 20
 SHORT_SEEK_STEPS = 2

@@ -7,15 +7,15 @@ the wait for a result may be on an autograd thread, or in C++ (torch's Distribut
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable
 
 from torchft_plus.core.device.threads import become_helper
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.control.mailbox import Mailbox
 from torchft_plus.core.manager.control.system import System
 
-logger = get_logger("core.manager.training.retrier", former="manager.training.retrier")
+logger = logging.getLogger(__name__)
 
 POLL_MS = 1_000
 """The interval at which an idle retrier checks that the control thread is alive. A mailbox turn wakes it earlier."""

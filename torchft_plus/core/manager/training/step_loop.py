@@ -12,6 +12,7 @@ ends the step (``_commit``). Each command goes to ``RankCore`` first, and ``_car
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 import sys
 import threading
@@ -20,7 +21,6 @@ from functools import partial
 from typing import NoReturn
 
 from torchft_plus.core.communicators.base import Communicator, Operation
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.control.communicator_builder import CommunicatorBuilder
 from torchft_plus.core.manager.control.control_thread import ControlThread
 from torchft_plus.core.manager.control.mailbox import Mailbox
@@ -59,7 +59,7 @@ from torchft_plus.core.state.joiner import kept
 from torchft_plus.core.state.joiner.catch_up import CatchUp
 from torchft_plus.pb import peer_pb2 as pb
 
-logger = get_logger("core.manager.training.step_loop", former="manager.training.step_loop")
+logger = logging.getLogger(__name__)
 
 _ENDING_COMMANDS = ("join", "left", "fatal")
 """Commands that end a step, or the process, while it is open: only ``finish`` takes them."""

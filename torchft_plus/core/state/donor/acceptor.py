@@ -23,7 +23,6 @@ from lighthouse.common.security import (
 )
 from lighthouse.common.unauthenticated import RejectedCallers, max_unauthenticated
 from torchft_plus.core.device.threads import become_helper
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.state.donor.session import send_body, send_error
 from torchft_plus.core.state.transport.http import (
     CHALLENGE_PATH,
@@ -37,7 +36,7 @@ from torchft_plus.core.state.transport.listener import Listener
 
 _MAX_READERS = 64
 _ACCEPT_PAUSE_S = 0.05
-_log = get_logger("core.state.donor.gate", former="state.donor.gate")
+logger = logging.getLogger(__name__)
 
 
 class Session(Protocol):
@@ -78,7 +77,7 @@ class Acceptor:
         self._readers: set[Stream] = set()
         self._unauthenticated: dict[Stream, None] = {}
         """Connections that have not authenticated yet, oldest first."""
-        self._refusals = RejectedCallers(_log, "a reader of state")
+        self._refusals = RejectedCallers(logger, "a reader of state")
         self._closed = threading.Event()
         self._accept_threads = [
             threading.Thread(target=self._accept, args=(address,), name="state-server", daemon=True)
@@ -140,7 +139,7 @@ class Acceptor:
                 if not self._answer(stream, challenger, session, head):
                     break
         except OSError as error:
-            _log.log(
+            logger.log(
                 logging.INFO if stream in self._readers else logging.DEBUG,
                 "a state reader disconnected: %s",
                 error,

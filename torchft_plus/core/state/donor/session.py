@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 import xxhash
 
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.process.cores import cores_of_rank
 from torchft_plus.core.state.donor.served_snapshot import Hold, ServedSnapshot
 from torchft_plus.core.state.donor.snapshot_memory import Piece
@@ -43,7 +43,7 @@ from torchft_plus.core.state.transport.pieces import (
 from torchft_plus.core.state.transport.width import connections_per_peer
 
 _MAX_READER_CHARACTERS = 64
-_log = get_logger("core.state.donor.session", former="state.donor.session")
+logger = logging.getLogger(__name__)
 
 
 class ReaderSession:
@@ -265,7 +265,7 @@ class ReaderSession:
                 with self._store.changed:
                     piece = snapshot.memory.read(start, _end_of_piece(start, hold), copy=copy)
             except StateError as error:
-                _log.info("a response was cut short: %s", error)
+                logger.info("a response was cut short: %s", error)
                 return
             yield piece
             start = _end_of_piece(start, hold)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections import OrderedDict, deque
@@ -12,7 +13,6 @@ import torch
 from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.messages import Head
 from torchft_plus.core.device.threads import become_helper
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.state.donor.prefaulted import LEAST_BYTES, DataLayout, PrefaultedMemory
 from torchft_plus.core.state.donor.served_snapshot import Pin, ServedSnapshot
 from torchft_plus.core.state.errors import ModifiedInStepError, StateError
@@ -27,7 +27,7 @@ _MAX_COPIES = 2
 """How many snapshots are kept across updates. The oldest is dropped first."""
 _EARLY_CAPTURE_S = 60.0
 """After a snapshot was lost because tensors changed within the step, every boundary is captured for this long."""
-_log = get_logger("core.state.donor.version_store", former="state.donor.version_store")
+logger = logging.getLogger(__name__)
 
 
 class NotServed(StateError):
@@ -263,13 +263,13 @@ class SnapshotStore:
                 head, snapshot, self._registry.signature(), self.changed, self._take_prefaulted(), moves
             )
         except ModifiedInStepError as error:
-            _log.warning("version %s cannot be served: %s", head_name(head), error)
+            logger.warning("version %s cannot be served: %s", head_name(head), error)
             self._begin_early_capture(())
             self._pins.pop(head, None)
             self._record_dropped(head, str(error))
             return
-        except Exception as error:  # noqa: BLE001 - a user's save function; a joiner must not crash its donor
-            _log.exception("the state of version %s cannot be served", head_name(head))
+        except Exception as error:
+            logger.exception("the state of version %s cannot be served", head_name(head))
             self._pins.pop(head, None)
             self._record_dropped(head, f"its state could not be read: {type(error).__name__}: {error}")
             return
@@ -290,7 +290,7 @@ class SnapshotStore:
         self._captures_early_until = self._clock() + _EARLY_CAPTURE_S
         if new or not self._warned_of_early_capture:
             self._warned_of_early_capture = True
-            _log.warning(
+            logger.warning(
                 "the training loop modifies tensors within the step (%d tensors, including %r): while a joiner is expected, they "
                 "are copied at the start of each step",
                 len(known),
@@ -318,7 +318,7 @@ class SnapshotStore:
         try:
             copied_bytes = snapshot.memory.detach()
         except (MemoryError, RuntimeError, TimeoutError) as error:  # torch's allocator raises RuntimeError.
-            _log.warning("version %s cannot be kept: %s", head_name(snapshot.head), error)
+            logger.warning("version %s cannot be kept: %s", head_name(snapshot.head), error)
             self._drop(snapshot, f"it could not be copied before the next update: {error}")
             return 0
         if snapshot.memory.lost:
@@ -446,7 +446,7 @@ class SnapshotStore:
         try:
             return DataLayout.of(with_transient_buffers(self._registry.snapshot(), self._registry).specs())
         except Exception as error:  # noqa: BLE001 - a user's save function; readers get the error later
-            _log.debug("no memory is prefaulted for copies of the state: %s", error)
+            logger.debug("no memory is prefaulted for copies of the state: %s", error)
             return DataLayout(0, ())
 
     def _prefault(self, head: Head, layout: DataLayout) -> None:
@@ -490,14 +490,14 @@ class SnapshotStore:
             helper.start()
         except RuntimeError as error:  # out of threads: the training thread does the work when it has to
             self._helpers.discard(helper)
-            _log.warning("%s failed: %s", what, error)
+            logger.warning("%s failed: %s", what, error)
 
     def _run_helper(self, call: Callable[[], object], what: str) -> None:
         try:
             become_helper("state")
             call()
         except Exception as error:  # noqa: BLE001 - before_update copies the rest and handles its own errors
-            _log.warning("%s failed: %s: %s", what, type(error).__name__, error)
+            logger.warning("%s failed: %s: %s", what, type(error).__name__, error)
         finally:
             with self.changed:
                 self._helpers.discard(threading.current_thread())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -11,7 +12,6 @@ from urllib.parse import quote
 from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.state.model.manifest import PIECE_BYTES, TORN, TRAILER_BYTES, head_name, trailer
 from torchft_plus.core.state.model.staging import ReceiveStaging
 from torchft_plus.core.state.model.values import MAX_JSON_BYTES
@@ -32,7 +32,7 @@ from torchft_plus.core.state.transport.pieces import (
 from torchft_plus.core.state.transport.stripes import pieces_between
 
 _MAX_OFFER_BYTES = 1 << 20
-_log = get_logger("core.state.joiner.donor_connection", former="state.joiner.donor_connection")
+logger = logging.getLogger(__name__)
 
 
 class PieceResult(Enum):
@@ -109,7 +109,7 @@ class DonorConnection(Connection):
             self._channel = transport.accept(self._stream, bytes(self._answer(_MAX_OFFER_BYTES)))
             self._via = f"&via={transport.name}"
         except (DonorRefusal, ProtocolError) as error:
-            _log.warning(
+            logger.warning(
                 "fetching the state from %s over HTTP instead of %s: %s", self._host, transport.name, error
             )
 

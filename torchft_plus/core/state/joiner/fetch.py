@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 import uuid
@@ -14,7 +15,6 @@ from functools import partial
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from torchft_plus.core.device.threads import become_helper, training_stream
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.process.cores import cores_of_rank
 from torchft_plus.core.state.donor.relay import Offer, relay_of
 from torchft_plus.core.state.donor.server import DEFAULT_TRANSFER_STALL_MS
@@ -36,7 +36,7 @@ from torchft_plus.core.state.transport.width import connections_to_donor
 
 _POLL_S = 0.02
 """Interval at which the fetch checks for cancellation and for slow donors."""
-_log = get_logger("core.state.joiner.fetch", former="state.joiner.fetch")
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -520,7 +520,7 @@ class _Fetch:
 
     def note(self, message: str) -> None:
         """Log a problem, and keep it for the report."""
-        _log.warning("fetch of version %s: %s", head_name(self._head), message)
+        logger.warning("fetch of version %s: %s", head_name(self._head), message)
         self._notes.append(message)
 
     def note_once(self, message: str) -> None:
@@ -567,7 +567,7 @@ class _Fetch:
             connection.wait(0, 0, deadline - time.monotonic())
             return connection
         except (OSError, ValueError, StateError) as error:
-            _log.debug("the download is not shared with %s: %s", address, describe(error))
+            logger.debug("the download is not shared with %s: %s", address, describe(error))
             if connection is not None:
                 self.disconnect(connection)
             return None

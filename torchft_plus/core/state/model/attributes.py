@@ -12,6 +12,7 @@ which belong to a virtual rank.
 from __future__ import annotations
 
 import json
+import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import asdict, dataclass, field
@@ -19,14 +20,13 @@ from typing import NamedTuple
 
 import torch
 
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.model.flags import BOOLEANS, Flags
 from torchft_plus.core.state.model.forward_values import ForwardValues, Rows
 from torchft_plus.core.state.model.movement import DEEP_CHECK_STEPS
 from torchft_plus.core.state.model.watched_modules import ABSENT, WatchedModules, is_mode, is_scalar
 
-logger = get_logger("core.state.model.attributes", former="state.model.attributes")
+logger = logging.getLogger(__name__)
 
 _NAMED = 3
 

@@ -7,6 +7,7 @@ On a GPU, one Triton kernel reads each byte once, given a table of addresses. It
 from __future__ import annotations
 
 import importlib
+import logging
 from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Any
@@ -14,10 +15,9 @@ from typing import Any
 import numpy as np
 import torch
 
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.state.model.digest import TABLE_WORDS, WORD_BYTES, chunk_sums, factors
 
-logger = get_logger("core.state.model.batched_sums")
+logger = logging.getLogger(__name__)
 
 CHUNK_BYTES = TABLE_WORDS * WORD_BYTES
 _ROWS = 8

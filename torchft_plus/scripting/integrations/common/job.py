@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -16,7 +17,6 @@ from torch.utils.data import DataLoader
 
 from torchft_plus.core.config.batch import BatchMode, LoaderOptions, resolve_batch
 from torchft_plus.core.config.options import variable_of
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.exits.exits import Exits, evaluations_of
 from torchft_plus.core.manager.job.resuming.held_values import HeldValues
 from torchft_plus.core.manager.job.saves.restore_point import RestorePoint
@@ -55,7 +55,7 @@ from torchft_plus.scripting.watch.loop_checks import SameData
 from torchft_plus.scripting.watch.loss_collectives import LossCollectives, is_whole_job
 from torchft_plus.scripting.watch.stock_size import stock_groups
 
-logger = get_logger("scripting.integrations.common.job", former="integrations.common.job")
+logger = logging.getLogger(__name__)
 
 _STOP = "stop"
 _DECISIONS = "decisions"

@@ -5,16 +5,16 @@ Such a process has the registered state of the run. Its own counters and unregis
 
 from __future__ import annotations
 
+import logging
 import re
 from pathlib import Path
 
 from lighthouse.common.reservations import Code, Reservation
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.scripting.integrations.common.job import Job
 from torchft_plus.scripting.integrations.common.step_counter import StepCounterGuard
 from torchft_plus.scripting.integrations.hf import checkpoint_folder
 
-logger = get_logger("scripting.integrations.common.late_writer", former="integrations.common.late_writer")
+logger = logging.getLogger(__name__)
 
 _LAST_NUMBER = re.compile(r"\d+(?=\D*$)")
 _COUNTS_AS_PROOF = 2

@@ -8,16 +8,16 @@ script leaves the loop, that group ends the run with one more step, which no gro
 from __future__ import annotations
 
 import functools
+import logging
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.training.outcome import UnsupportedLoopError
 from torchft_plus.scripting.torchft_api.manager import Manager
 
-logger = get_logger("scripting.integrations.common.step_counter", former="integrations.common.step_counter")
+logger = logging.getLogger(__name__)
 
 _MISCOUNTS = "miscounts"
 _FINISHED = "finished"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager
 from pathlib import Path
@@ -11,7 +12,6 @@ from typing import Any
 from lighthouse.common.messages import Head
 from lighthouse.common.reservations import Reservation
 from torchft_plus.core.data.randomness.seeding import generator_states, generators_kept, restore_generators
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.checkpoints import RunningSave
 from torchft_plus.core.manager.job.resuming.loading import CheckpointMismatch, recognizing_mismatch
 from torchft_plus.core.manager.job.resuming.procedure import Format, FromPeers, resume
@@ -28,7 +28,7 @@ from torchft_plus.scripting.integrations.common.staging import (
 )
 from torchft_plus.scripting.torchft_api.manager import Manager
 
-logger = get_logger("scripting.integrations.common.storage", former="integrations.common.storage")
+logger = logging.getLogger(__name__)
 
 
 class Storage:

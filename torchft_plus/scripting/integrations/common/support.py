@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import importlib.metadata
+import logging
 from collections.abc import Mapping
 
 from torchft_plus.core.config.version_numbers import numbers
 from torchft_plus.core.internals.versions import OLDEST, TESTED, requirement
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.scripting.watch.stock_size import ONE_GROUP
 
-logger = get_logger("scripting.integrations.common.support", former="integrations.common.support")
+logger = logging.getLogger(__name__)
 
 _INSTEAD = {
     "FSDP1": (

@@ -5,18 +5,18 @@ Equal gradients show that too, but not with dropout, nor while one group compute
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from collections.abc import Mapping
 
 from lighthouse.common.reservations import warning_fields
 from torchft_plus.core.data.checks.batch_digest import digest_of
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.services import JobServices
 from torchft_plus.core.manager.training.outcome import StepOutcome
 from torchft_plus.core.manager.training.step_data import SAME_DATA
 
-logger = get_logger("scripting.loaders.checks.same_batches", former="data.checks.same_batches")
+logger = logging.getLogger(__name__)
 
 _WATCHED_STEPS = 4
 

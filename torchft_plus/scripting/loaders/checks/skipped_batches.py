@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import math
 
 from lighthouse.common.events import EventLog
-from torchft_plus.core.loggers import get_logger
 
-logger = get_logger("scripting.loaders.checks.skipped_batches", former="data.step_loader")
+logger = logging.getLogger(__name__)
 
 
 class SkippedBatches:

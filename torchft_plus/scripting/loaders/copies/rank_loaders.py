@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import logging
 import sys
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
@@ -15,7 +16,6 @@ from torchft_plus.core.data.copies.changes import ChangeReplayer, ScriptChanges
 from torchft_plus.core.data.copies.identity import Identity, Override
 from torchft_plus.core.data.copies.loader_parts import Path, find, parts_near
 from torchft_plus.core.data.randomness.seeding import generators_kept, seed_all
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.scripting.loaders.copies.references import References
 from torchft_plus.scripting.loaders.copies.unread import Unread
@@ -24,7 +24,7 @@ from torchft_plus.scripting.loaders.positions.place import rank_in_group
 from torchft_plus.scripting.loaders.sources.epoch_source import Reading, epoch_takers
 from torchft_plus.scripting.watch.loader_variables import watch_variables
 
-logger = get_logger("scripting.loaders.copies.rank_loaders", former="data.copies.rank_loaders")
+logger = logging.getLogger(__name__)
 
 LoaderFunction = Callable[[int, int], Any]
 """Returns the loader that rank ``rank`` of a DDP job of ``world_size`` ranks would build."""

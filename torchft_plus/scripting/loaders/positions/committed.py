@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Protocol
@@ -11,12 +12,11 @@ from torch.utils._pytree import tree_leaves, tree_map
 
 from lighthouse.common.events import EventLog
 from torchft_plus.core.data.sources.closing import close_with
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.training.readers import Reader, ReaderState
 from torchft_plus.core.manager.training.step_data import DataOfSteps, LoopPhase
 from torchft_plus.scripting.loaders.sources.source import BatchSource, Cursors
 
-logger = get_logger("scripting.loaders.positions.committed", former="data.positions.committed")
+logger = logging.getLogger(__name__)
 
 
 class OwnShares(BatchSource, Protocol):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import inspect
 import itertools
+import logging
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -12,10 +13,9 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from torchft_plus.core.data.sources.closing import close_reader, one_pass, stop_workers
 from torchft_plus.core.data.streams.reader_state import from_json, to_json
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.training.readers import MAX_STATE_BYTES
 
-logger = get_logger("scripting.loaders.streams.dataset_state", former="data.streams.dataset_state")
+logger = logging.getLogger(__name__)
 
 
 def with_state(loader: Any) -> Any:

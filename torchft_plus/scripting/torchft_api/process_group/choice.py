@@ -5,6 +5,7 @@ So a Manager may be created before ``init_process_group`` and ``torch.cuda.set_d
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -16,14 +17,13 @@ import torch.distributed as dist
 from torchft_plus.core.communicators.backends import AUTO, BACKENDS, VARIABLE, choose, needs_gpu, prepare
 from torchft_plus.core.communicators.base import Backend, Communicator, CommunicatorSpec, carries_state
 from torchft_plus.core.device.runtime import is_rocm
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.manager.training.outcome import StepPlan
 from torchft_plus.core.reduce.reduction import AttachedReduction
 from torchft_plus.scripting.torchft_api.process_group.wrappers import ProcessGroup
 
-logger = get_logger("scripting.torchft_api.process_group.choice", former="torchft_api.process_group.choice")
+logger = logging.getLogger(__name__)
 
 _NATIVE = {"gloo": "torch_gloo", "nccl2": "torch_nccl"}
 """Our backend for each prefix of torch's reconfigure handles."""

@@ -6,19 +6,19 @@ until one of them has been asked to leave. They then try a few times to be betwe
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from lighthouse.common.deadlines import storage as deadlines
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.group.rendezvous import Rendezvous
 from torchft_plus.core.manager.job.group.replica_group import ReplicaGroup
 from torchft_plus.core.manager.job.weights import Weights
 from torchft_plus.core.state.joiner.fsdp import reshard_all
 
-logger = get_logger("core.manager.job.exits.evaluation", former="manager.job.exits.evaluation")
+logger = logging.getLogger(__name__)
 
 _ASK_RANKS_EVERY_S = 1.0
 _ATTEMPTS = 4

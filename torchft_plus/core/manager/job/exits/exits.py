@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import signal
 from collections.abc import Callable
 
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.exits.evaluation import Evaluations
 from torchft_plus.core.manager.job.exits.leaving import Leaving
 from torchft_plus.core.manager.job.exits.window_exit import WindowExit
@@ -16,7 +16,7 @@ from torchft_plus.core.manager.training.generators import GlobalGenerators
 from torchft_plus.core.manager.training.outcome import Left, left_after
 from torchft_plus.pb import peer_pb2 as pb
 
-logger = get_logger("core.manager.job.exits.exits", former="manager.manager")
+logger = logging.getLogger(__name__)
 
 
 class Exits:

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
+import logging
 from enum import Enum, auto
 
 from torch.distributed import DistError
 
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.group.rendezvous import Rendezvous
 from torchft_plus.core.manager.job.services import JobServices
 from torchft_plus.core.manager.runtime import Runtime
 from torchft_plus.core.manager.training.outcome import Left, ManagerError
 
-logger = get_logger("core.manager.job.exits.leaving", former="manager.job.exits.leaving")
+logger = logging.getLogger(__name__)
 
 
 class _Duty(Enum):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import logging
 import threading
 import time
 from collections.abc import Callable
@@ -17,14 +18,13 @@ from lighthouse.common import exit_status
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.event_schema import Refusal
 from torchft_plus.core.config.urls import without_password
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.folders import holders
 from torchft_plus.core.manager.job.folders.claim_files import ClaimFiles, name_of
 from torchft_plus.core.manager.job.folders.claims import Claim, Claimant, ClaimHolder, ClaimStatus
 from torchft_plus.core.manager.job.saves.storage import Storage
 from torchft_plus.core.manager.settings import Settings, SettingsError
 
-logger = get_logger("core.manager.job.folders.owner")
+logger = logging.getLogger(__name__)
 
 _HEARTBEAT_EVERY_S = 10.0
 _POLL_S = 0.5

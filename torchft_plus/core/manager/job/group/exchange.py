@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import time
 from collections.abc import Callable
 from typing import Any
@@ -12,14 +13,13 @@ import torch.distributed as dist
 from lighthouse.common.deadlines import START_S
 from lighthouse.common.deadlines import storage as deadlines
 from torchft_plus.core.communicators.errors import CommunicatorError
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.runtime import Runtime
 from torchft_plus.core.manager.start import group_store
 from torchft_plus.core.manager.training.outcome import ManagerError
 from torchft_plus.core.process import group_timeout
 from torchft_plus.core.reduce.within_group import WithinGroup
 
-logger = get_logger("core.manager.job.group.exchange", former="manager.job.group.exchange")
+logger = logging.getLogger(__name__)
 
 _PLACE_KEY = "place of rank 1"
 

@@ -9,6 +9,7 @@ These stages have their own communicator, so ``torch.distributed`` is optional.
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
@@ -19,7 +20,6 @@ import torch
 from torch.nn import Parameter
 
 from lighthouse.common import exit_status
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.group.exchange import GroupExchange
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.runtime import Runtime
@@ -40,7 +40,7 @@ from torchft_plus.core.sentinel.ranks import (
     is_strict,
 )
 
-logger = get_logger("core.manager.job.group.ranks", former="manager.job.group.ranks")
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import logging
 import math
 import threading
 import time
@@ -23,11 +24,10 @@ from lighthouse.core.save_comparison import Agreement
 from lighthouse.core.shared_work import Work, result_fields
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import BOARD, Login, open_channel, target_of
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.end import process_end
 from torchft_plus.core.manager.settings import Settings
 
-logger = get_logger("core.manager.job.peers.board", former="manager.job.peers.board")
+logger = logging.getLogger(__name__)
 
 _RETRY_PAUSE_S = 0.2
 _SLICE_S = 1.0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections import Counter
@@ -34,13 +35,12 @@ from lighthouse.core.barrier_service import (
 )
 from lighthouse.core.save_comparison import Agreement, SaveDigests
 from lighthouse.core.shared_work import Work
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.end import process_end
 from torchft_plus.core.manager.job.peers.barrier_client import BarrierClient
 from torchft_plus.core.manager.job.peers.writer_role import WriterRole
 from torchft_plus.core.manager.settings import Settings, SharedTimeouts
 
-logger = get_logger("core.manager.job.peers.meetings", former="manager.job.peers.meetings")
+logger = logging.getLogger(__name__)
 
 _SHORTEST_POLL_S = 0.005
 _LONGEST_POLL_S = 0.25

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -10,13 +11,12 @@ from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_sta
 from lighthouse.common.formats import FormatError
 from lighthouse.common.security import Security
 from torchft_plus.core.config.strict_table import ConfigError
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.saves.storage_errors import cause_of, is_failure
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.manager.start import identity
 from torchft_plus.core.state.errors import StateError
 
-logger = get_logger("core.manager.job.resuming.loading", former="manager.job.resuming.loading")
+logger = logging.getLogger(__name__)
 
 
 class CheckpointMismatch(StateError):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
@@ -10,13 +11,12 @@ from typing import Any
 
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.resuming.run_checkpoints import RunCheckpoints
 from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
 from torchft_plus.core.manager.job.saves.storage_errors import is_failure
 from torchft_plus.core.manager.training.outcome import ManagerError
 
-logger = get_logger("core.manager.job.resuming.procedure", former="manager.job.autosaves.autosave")
+logger = logging.getLogger(__name__)
 
 _STORAGE = "the storage of the checkpoints"
 

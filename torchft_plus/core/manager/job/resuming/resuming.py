@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import contextmanager
 
 from torchft_plus.core.config.urls import without_password
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.events import JobEvents
 from torchft_plus.core.manager.job.group.replica_group import ReplicaGroup
 from torchft_plus.core.manager.job.peers.barriers import Barriers
@@ -17,7 +17,7 @@ from torchft_plus.core.manager.job.resuming.run_checkpoints import RunCheckpoint
 from torchft_plus.core.manager.job.status import RankStatus
 from torchft_plus.core.manager.settings import Settings
 
-logger = get_logger("core.manager.job.services", former="manager.job.services")
+logger = logging.getLogger(__name__)
 
 
 class Resuming:

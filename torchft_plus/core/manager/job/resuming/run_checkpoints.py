@@ -13,6 +13,7 @@ may fail, or another job may reuse its path. So a listed checkpoint is resumed f
 from __future__ import annotations
 
 import json
+import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -24,12 +25,11 @@ from lighthouse.common.formats import check_format
 from lighthouse.common.messages import Head
 from lighthouse.common.ownership import write_own
 from torchft_plus.core.config.urls import without_password
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.saves.storage_errors import is_failure
 from torchft_plus.core.process.own_saves import OWN_SAVES_VARIABLE, run_name
 from torchft_plus.core.state.errors import StateError
 
-logger = get_logger("core.manager.job.resuming.ledger", former="manager.job.resuming.named_start")
+logger = logging.getLogger(__name__)
 
 FORMAT = 1
 _MAX_BYTES = 1 << 20

@@ -6,13 +6,13 @@ about to write waits, until another one confirms its digest or none is left that
 
 from __future__ import annotations
 
+import logging
 import time
 from dataclasses import dataclass
 
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.deadlines.ranks import SLOWEST_GROUP
 from lighthouse.core.save_comparison import Agreement, SaveDigests
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.control.leader import LeaderControlThread
 from torchft_plus.core.manager.job.events import JobEvents
 from torchft_plus.core.manager.job.group.replica_group import ReplicaGroup
@@ -22,7 +22,7 @@ from torchft_plus.core.manager.job.status import RankStatus
 from torchft_plus.core.manager.runtime import Runtime
 from torchft_plus.core.state.model.digest import combine
 
-logger = get_logger("core.manager.job.saves.comparison")
+logger = logging.getLogger(__name__)
 
 _OBJECTIONS = {
     Agreement.OUTVOTED: "this group's state differs from the majority's",

@@ -7,6 +7,7 @@ checkpoint when the quorum changes. If one is lost, the groups agree on a step a
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
@@ -15,7 +16,6 @@ from functools import partial
 
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
-from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.events import JobEvents
 from torchft_plus.core.manager.job.notes import Notes
 from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
@@ -24,7 +24,7 @@ from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.process.checkpoint_backup import CheckpointBackup, RemovedCheckpoints, backup_of_run
 from torchft_plus.core.process.verify_orders import AUTOSAVE
 
-logger = get_logger("core.manager.job.saves.saved_files", former="manager.job.saves.saved_files")
+logger = logging.getLogger(__name__)
 
 _NOTE = "saved files"
 _LOST = (0, "")
