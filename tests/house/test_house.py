@@ -35,7 +35,7 @@ FLOORS = [
     "scripting.integrations",
     "scripting.rl",
     "scripting.autopatch",
-    "tools.runs tools.render tools.simulator tools.gpu_check tools.startup",
+    "tools.runs tools.render tools.gpu_check tools.startup",
     "tools.goodput",
     "tools.verify",
     "tools.commands",

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 from scripted import SHORT, Scripted
+from simulator.faults import Faults
+from simulator.network import LIGHTHOUSE_ADDRESS
 
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.manager.control.leader import LeaderControlThread
 from torchft_plus.core.manager.control.mesh import Mesh
 from torchft_plus.core.manager.protocol.topology import TreeShape
 from torchft_plus.pb import peer_pb2 as pb
-from torchft_plus.tools.simulator.faults import Faults
-from torchft_plus.tools.simulator.network import LIGHTHOUSE_ADDRESS
 
 CONSTANT = pb.BatchPolicy(shards=2, top_up=True)
 STEPS = {"compute_ms": (350, 350)}
@@ -110,7 +110,7 @@ def an_older_quorum_is_reported_first_after_a_lost_store(m: pytest.MonkeyPatch) 
 
 def a_joiner_hangs_in_its_replay(m: pytest.MonkeyPatch) -> None:
     """The group must end itself, so that it is restarted long before ``busy_timeout_ms`` (M16)."""
-    m.setattr("torchft_plus.tools.simulator.doubles.replica.HANG_SHARE", 1.0)
+    m.setattr("simulator.doubles.replica.HANG_SHARE", 1.0)
     changes = {"transfer_ms": (300, 300), "compute_ms": (50, 50), "chaos_ms": 2_000}
     run = Scripted(timeouts=SHORT, equal_start=False, wrong_replay_chance=1.0, **changes)
     assert run.run().incarnations > 2 and run.world.hits["a replay hangs"]

@@ -7,12 +7,13 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any
 
+from simulator.group import Processes
+from simulator.simulation import Simulation
+from simulator.trainer import Trainer
+from simulator.world import Settings
+
 from lighthouse.common.messages import Process
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.tools.simulator.group import Processes
-from torchft_plus.tools.simulator.simulation import Simulation
-from torchft_plus.tools.simulator.trainer import Trainer
-from torchft_plus.tools.simulator.world import Settings
 
 SHORT = Timeouts(1_000, 60_000, 400)
 

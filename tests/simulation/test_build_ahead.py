@@ -7,15 +7,15 @@ from typing import Any
 
 import pytest
 from scripted import Scripted
+from simulator.faults import PROFILES
+from simulator.group import Group
+from simulator.seeds import settings_of
+from simulator.simulation import Simulation
 from support.seeding import FIRST_SEED
 
 from lighthouse.common.messages import Quorum
 from torchft_plus.core.manager.control.preparation import Preparation
 from torchft_plus.core.manager.protocol.topology import TreeShape
-from torchft_plus.tools.simulator.faults import PROFILES
-from torchft_plus.tools.simulator.group import Group
-from torchft_plus.tools.simulator.seeds import settings_of
-from torchft_plus.tools.simulator.simulation import Simulation
 
 pytestmark = pytest.mark.timeout(900)
 

@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-
-from torchft_plus.tools.simulator.event_loop import EventLoop
-from torchft_plus.tools.simulator.network import Life
-from torchft_plus.tools.simulator.world import Settings, Violation, World
+from simulator.event_loop import EventLoop
+from simulator.network import Life
+from simulator.world import Settings, Violation, World
 
 
 async def program() -> list[object]:

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import pytest
+from simulator.group import Processes
+from simulator.simulation import Simulation
+from simulator.threads import sleep
+from simulator.trainer import Trainer
+from simulator.world import Settings
 
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.manager.control.group_link import LeaderHub
 from torchft_plus.core.manager.training.outcome import Left, ManagerError
 from torchft_plus.core.manager.training.step_loop import StepLoop
-from torchft_plus.tools.simulator.group import Processes
-from torchft_plus.tools.simulator.simulation import Simulation
-from torchft_plus.tools.simulator.threads import sleep
-from torchft_plus.tools.simulator.trainer import Trainer
-from torchft_plus.tools.simulator.world import Settings
 
 TIMEOUTS = Timeouts(1_000, 4_000, 1_000)
 

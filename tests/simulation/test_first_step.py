@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import schedules
 from scripted import SHORT, Scripted
+from simulator.doubles.donors import Directory
 from test_slow_groups import run
 
 from torchft_plus.pb import peer_pb2 as pb
-from torchft_plus.tools.simulator.doubles.donors import Directory
 
 START = {
     "batch": pb.BatchPolicy(shards=6, top_up=True),

@@ -6,9 +6,8 @@ from typing import Any
 
 import pytest
 from scripted import SHORT, Scripted
-
-from torchft_plus.tools.simulator.doubles.donors import Directory
-from torchft_plus.tools.simulator.doubles.replica import Replica
+from simulator.doubles.donors import Directory
+from simulator.doubles.replica import Replica
 
 
 def test_a_joiner_that_gets_the_state_after_its_eviction_may_lose_a_gradient(

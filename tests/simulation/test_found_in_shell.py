@@ -6,14 +6,14 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from simulator.doubles.donors import Directory
+from simulator.doubles.replica import CatchUp
+from simulator.simulation import Simulation
+from simulator.threads import sleep
+from simulator.world import Settings
 
 from lighthouse.common.messages import Process
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.tools.simulator.doubles.donors import Directory
-from torchft_plus.tools.simulator.doubles.replica import CatchUp
-from torchft_plus.tools.simulator.simulation import Simulation
-from torchft_plus.tools.simulator.threads import sleep
-from torchft_plus.tools.simulator.world import Settings
 
 
 def quiet(groups: int, seed: int = 0, **changes: Any) -> Simulation:

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 from scripted import Scripted
+from simulator.fabric import LinkFault, Symptom
 
 from lighthouse.common.timeouts import DEFAULT_TIMEOUT_MS
-from torchft_plus.tools.simulator.fabric import LinkFault, Symptom
 
 MINUTE_MS = 60_000
 STEP_MS = 7_000

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 from scripted import SHORT, Scripted
+from simulator.group import Group
 
 from lighthouse.common.events import EventLog
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.manager.control.leader import LeaderControlThread
 from torchft_plus.core.manager.protocol.step_core import StepCore
 from torchft_plus.pb import peer_pb2 as pb
-from torchft_plus.tools.simulator.group import Group
 
 
 def _give_settings(monkeypatch: pytest.MonkeyPatch, **changes: Any) -> None:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
+from simulator.seeds import settings_of
+from simulator.simulation import Simulation
 
 from torchft_plus.core.manager.protocol import voting
 from torchft_plus.pb import peer_pb2 as pb
-from torchft_plus.tools.simulator.seeds import settings_of
-from torchft_plus.tools.simulator.simulation import Simulation
 
 
 def play(seeds: range) -> Counter[str]:

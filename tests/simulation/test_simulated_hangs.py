@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from schedules import CONSTANT, STEPS
 from scripted import SHORT, Scripted
+from simulator.trainer import HANG_PLACES
 
 from torchft_plus.pb import peer_pb2 as pb
-from torchft_plus.tools.simulator.trainer import HANG_PLACES
 
 
 @pytest.mark.parametrize("rank", [0, 1])

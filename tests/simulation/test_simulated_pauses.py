@@ -5,9 +5,9 @@ import itertools
 import pytest
 from schedules import CONSTANT, STEPS
 from scripted import SHORT, Scripted
+from simulator.pauses import Cause, Scope, pause
 
 from torchft_plus.pb import peer_pb2 as pb
-from torchft_plus.tools.simulator.pauses import Cause, Scope, pause
 
 MOMENTS = ("start", "step", "save", "recovery")
 LENGTHS_S = (8, 45, 150)

@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 from scripted import Scripted
+from simulator.script import Script
+from simulator.world import Violation
 
 from lighthouse.common.messages import Process
 from torchft_plus.core.manager.protocol.rank_core import RankCore
 from torchft_plus.core.manager.protocol.succession import Succession
 from torchft_plus.core.manager.protocol.topology import TreeShape
 from torchft_plus.pb import peer_pb2 as pb
-from torchft_plus.tools.simulator.script import Script
-from torchft_plus.tools.simulator.world import Violation
 
 MODES: dict[str, dict[str, Any]] = {
     "elastic": {"ranks": 2},

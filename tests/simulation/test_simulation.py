@@ -8,12 +8,12 @@ import sys
 from collections import Counter
 
 import pytest
+from simulator.faults import PROFILES
+from simulator.seeds import explain, run_seed, settings_of
+from simulator.simulation import Simulation
 from support.seeding import FIRST_SEED
 
 from torchft_plus.core.manager.protocol.topology import DEFAULT_SHAPE
-from torchft_plus.tools.simulator.faults import PROFILES
-from torchft_plus.tools.simulator.seeds import explain, run_seed, settings_of
-from torchft_plus.tools.simulator.simulation import Simulation
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -109,8 +109,8 @@ def test_every_fault_takes_effect_and_every_rare_situation_occurs() -> None:
 def test_a_run_depends_only_on_its_seed() -> None:
     """In particular, it must not depend on set order, which differs between processes."""
     code = (
-        "from torchft_plus.tools.simulator.seeds import settings_of\n"
-        "from torchft_plus.tools.simulator.simulation import Simulation\n"
+        "from simulator.seeds import settings_of\n"
+        "from simulator.simulation import Simulation\n"
         "for seed in range(40, 42):\n"
         "    run = Simulation(settings_of(seed), trace=True)\n"
         "    print(run.run(), hash_of(run.world.trace_lines()))\n"
@@ -146,7 +146,7 @@ def test_a_failure_includes_the_command_to_reproduce_it(monkeypatch: pytest.Monk
             run_seed(seed)
     text = str(failure.value)
     assert text.startswith("M3")
-    assert "replay: python -m torchft_plus.simulator --seed" in text
+    assert "replay: PYTHONPATH=tests python -m simulator --seed" in text
     assert "--- lighthouse" in text and "formed" in text
     assert text.count("\n") > 20
 

@@ -6,14 +6,14 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from simulator.doubles.collective import Seat
+from simulator.doubles.donors import Directory
+from simulator.group import Group
+from simulator.simulation import Simulation
+from simulator.world import Settings
 
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.manager.protocol.topology import DEFAULT_SHAPE, TreeShape
-from torchft_plus.tools.simulator.doubles.collective import Seat
-from torchft_plus.tools.simulator.doubles.donors import Directory
-from torchft_plus.tools.simulator.group import Group
-from torchft_plus.tools.simulator.simulation import Simulation
-from torchft_plus.tools.simulator.world import Settings
 
 CHAIN = TreeShape(2, 1)
 
@@ -40,7 +40,7 @@ def test_slow_reductions_commit_in_one_quorum(tree: TreeShape, shape: dict[str, 
 def test_a_stalled_reduction_is_aborted_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Seat, "progress", lambda self: min(self.life.now_ms, 600))
     monkeypatch.setattr(
-        "torchft_plus.tools.simulator.doubles.collective.Collective._slowness_ms",
+        "simulator.doubles.collective.Collective._slowness_ms",
         lambda self, seat, index: 0 if self._world.now_ms > 1_000 else 10**6,
     )
     run = quiet(2, chaos_ms=2_000)

@@ -6,13 +6,13 @@ from collections import defaultdict
 from typing import Any
 
 import pytest
+from simulator.simulation import Simulation
+from simulator.world import Settings
 
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.manager.protocol.effects import Outbox
 from torchft_plus.core.manager.protocol.topology import DEFAULT_SHAPE, TreeShape
 from torchft_plus.pb import peer_pb2 as pb
-from torchft_plus.tools.simulator.simulation import Simulation
-from torchft_plus.tools.simulator.world import Settings
 
 
 def run(monkeypatch: pytest.MonkeyPatch, **changes: Any) -> dict[int, list[dict[str, Any]]]:

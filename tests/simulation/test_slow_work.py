@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 from scripted import Scripted
+from simulator.threads import sleep
+from simulator.trainer import Trainer
 
 from torchft_plus.core.manager.control.compiler import Compiler
 from torchft_plus.pb import peer_pb2 as pb
-from torchft_plus.tools.simulator.threads import sleep
-from torchft_plus.tools.simulator.trainer import Trainer
 
 pytestmark = pytest.mark.slow
 

@@ -1,9 +1,8 @@
 """Rule M23 under faults: no spike is applied, and no sound host is blamed."""
 
 import pytest
-
-from torchft_plus.tools.simulator.seeds import settings_of
-from torchft_plus.tools.simulator.simulation import Simulation
+from simulator.seeds import settings_of
+from simulator.simulation import Simulation
 
 
 @pytest.mark.parametrize("profile", ["shards", "windows", "network"])

@@ -6,17 +6,17 @@ from dataclasses import replace
 
 import pytest
 from scripted import SHORT, Scripted
+from simulator.doubles.donors import Directory, Server
+from simulator.doubles.replica import Replica
+from simulator.faults import PROFILES
+from simulator.group import Group
+from simulator.seeds import settings_of
+from simulator.simulation import Simulation
 from support.seeding import FIRST_SEED
 
 from torchft_plus.core.manager.protocol.topology import TreeShape
 from torchft_plus.core.state.errors import DigestError
 from torchft_plus.pb import peer_pb2 as pb
-from torchft_plus.tools.simulator.doubles.donors import Directory, Server
-from torchft_plus.tools.simulator.doubles.replica import Replica
-from torchft_plus.tools.simulator.faults import PROFILES
-from torchft_plus.tools.simulator.group import Group
-from torchft_plus.tools.simulator.seeds import settings_of
-from torchft_plus.tools.simulator.simulation import Simulation
 
 pytestmark = pytest.mark.timeout(900)
 

@@ -15,7 +15,6 @@ SKIPPED = (
     "torchft_plus/pb/",
     # These two run in virtual time.
     "torchft_plus/tools/goodput/",
-    "torchft_plus/tools/simulator/",
     "torchft_plus/tools/gpu_check/",  # It is no part of a run.
 )
 _DURATION = re.compile(

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 OURS = ("torchft_plus", "lighthouse")
-_SKIPPED = re.compile(r"/pb/|/simulator/|/internals/table/")
+_SKIPPED = re.compile(r"/pb/|/internals/table/")
 """Generated code, code that never meets a user's process, and the table itself."""
 
 METHODS = {

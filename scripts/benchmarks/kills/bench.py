@@ -14,7 +14,7 @@ from benchmarks.goodput.jobs import CHECKPOINT_EVERY
 from benchmarks.harness.bench import Result, Table, option, table_of
 from benchmarks.kills.figures import measured, modelled, normal_step_s
 from benchmarks.kills.job import ROWS, Job, start_jobs
-from torchft_plus.tools.goodput import rounds
+from torchft_plus.tools.goodput.recovery import recovery_of
 
 CALM_STEPS = 3
 """Each kill comes at a random time within this many steps, after as many without a failure."""
@@ -49,7 +49,7 @@ def measure(options: Namespace) -> Result:
         "restart_s": options.restart_seconds,
         "checkpoint_every": CHECKPOINT_EVERY,
     }
-    recovery = asdict(rounds.measure(options.groups, trials=1, seed=options.seed))
+    recovery = asdict(recovery_of(options.groups))
     return {
         "settings": settings,
         "kills": kills,

@@ -7,7 +7,7 @@ from statistics import mean
 
 from benchmarks.harness.bench import Result
 from torchft_plus.tools.goodput.failures import Failure
-from torchft_plus.tools.goodput.rounds import Recovery
+from torchft_plus.tools.goodput.recovery import Recovery
 from torchft_plus.tools.goodput.scenario import Scenario
 from torchft_plus.tools.goodput.study import run_policy
 

@@ -12,7 +12,7 @@ from benchmarks.harness.children import ROOT, run_worker
 from benchmarks.real_size.models import BUILD_S, DOWNLOAD_GB_S, FAKE_GB_S, MICRO_BATCHES, MODELS, RATES
 from benchmarks.rig.bench import ON_RIG
 from torchft_plus.tools.goodput.failures import failures_of
-from torchft_plus.tools.goodput.rounds import Recovery
+from torchft_plus.tools.goodput.recovery import Recovery
 from torchft_plus.tools.goodput.scenario import Scenario
 from torchft_plus.tools.goodput.study import run_policy
 

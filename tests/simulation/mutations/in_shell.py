@@ -7,6 +7,11 @@ from dataclasses import replace
 
 import pytest
 import schedules
+from simulator.content import State
+from simulator.doubles import sentinel
+from simulator.doubles.donors import Server
+from simulator.lighthouse_host import Disk
+from simulator.trainer import Trainer
 
 from lighthouse.client import LighthouseClient
 from lighthouse.common import wire
@@ -24,11 +29,6 @@ from torchft_plus.core.reduce.recorded import RecordedOperations
 from torchft_plus.core.reduce.recorded_work import RecordedWork
 from torchft_plus.core.semi_sync.schedule import Schedule
 from torchft_plus.core.state.joiner import donor_choice
-from torchft_plus.tools.simulator.content import State
-from torchft_plus.tools.simulator.doubles import sentinel
-from torchft_plus.tools.simulator.doubles.donors import Server
-from torchft_plus.tools.simulator.lighthouse_host import Disk
-from torchft_plus.tools.simulator.trainer import Trainer
 
 
 @mutation("M1: a gradient counts only at the head it was computed at", "network")

@@ -7,9 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-
-from torchft_plus.tools.simulator.seeds import settings_of
-from torchft_plus.tools.simulator.simulation import Simulation
+from simulator.seeds import settings_of
+from simulator.simulation import Simulation
 
 SEEDS_FILE = Path(__file__).with_name("seeds.json")
 """The seed that finds each bug without a schedule. A change of the simulator or of Python may shift them."""

@@ -19,6 +19,7 @@ from lighthouse.tools import Command
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.front_ends import TORCHTITAN
 from torchft_plus.tools.goodput.plot import draw_png, draw_svg
+from torchft_plus.tools.goodput.recovery import TRIALS
 from torchft_plus.tools.goodput.report import as_json, as_text
 from torchft_plus.tools.goodput.run_batch import batch_of
 from torchft_plus.tools.goodput.scenario import BATCHES, POLICIES, PRESETS, Scenario
@@ -76,8 +77,8 @@ def _parser() -> Parser:
     parser.add_argument(
         "--trials",
         type=int,
-        default=6,
-        help="failures simulated with the real protocol code to measure recovery time; default: 6",
+        default=TRIALS,
+        help="how many measured failures of each kind give our recovery times; default: all %(default)s",
     )
     parser.add_argument("--out", type=Path, default=None, help="folder for table, JSON and plot")
     parser.add_argument(

@@ -25,7 +25,7 @@ from random import Random
 from torchft_plus.core.manager.protocol.proof import REPEATS
 from torchft_plus.tools.goodput.elastic import NEVER, Elastic
 from torchft_plus.tools.goodput.failures import Failure
-from torchft_plus.tools.goodput.rounds import Recovery
+from torchft_plus.tools.goodput.recovery import Recovery
 from torchft_plus.tools.goodput.scenario import Scenario
 
 

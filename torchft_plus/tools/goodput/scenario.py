@@ -13,7 +13,7 @@ from torchft_plus.tools.goodput.sharing import Sharing
 POLICIES = ("ours", "torchft", "torchft-tuned", "checkpoint", "elastic", "cloud-async", "controller")
 BATCHES = ("constant", "elastic", "wait")
 MAX_REPLICAS = 64
-"""Simulating a recovery involves every pair of groups, so its cost is quadratic."""
+"""The largest quorum whose recovery times are measured. The cost of simulating one is quadratic."""
 MAX_FAILURES = 1_000_000
 """The limit on the expected number of failures in one run."""
 

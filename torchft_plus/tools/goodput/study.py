@@ -9,8 +9,8 @@ from torchft_plus.tools.goodput.checkpoint import run_checkpoint
 from torchft_plus.tools.goodput.failures import Failure, failures_of
 from torchft_plus.tools.goodput.ledger import Account
 from torchft_plus.tools.goodput.ours import Ours
+from torchft_plus.tools.goodput.recovery import TRIALS, Recovery, recovery_of
 from torchft_plus.tools.goodput.rollback import WAYS, run_rollback
-from torchft_plus.tools.goodput.rounds import Recovery, measure
 from torchft_plus.tools.goodput.scenario import Scenario
 from torchft_plus.tools.goodput.torchft import DEFAULT, TUNED, Torchft
 
@@ -32,20 +32,17 @@ def run_study(
     seeds: int,
     *,
     first_seed: int = 0,
-    trials: int = 6,
+    trials: int = TRIALS,
     follow: Callable[[range], Iterable[int]] = iter,
 ) -> Study:
     """Run every seed under every policy; all policies meet the same failures.
 
     Args:
-        trials: deaths of each kind that are played through the real cores (only if "ours" is asked for).
+        trials: the measured deaths of each kind from which "ours" draws its recovery times.
         follow: wraps the iteration over the seeds, for example in a progress bar.
-
-    Raises:
-        AssertionError: the real cores broke a promise in a trial.
     """
     wanted = "ours" in policies
-    recovery = measure(scenario.replicas, trials, first_seed) if wanted else Recovery((), (), ())
+    recovery = recovery_of(scenario.replicas, trials) if wanted else Recovery((), (), ())
     accounts: dict[str, list[Account]] = {policy: [] for policy in policies}
     for seed in follow(range(first_seed, first_seed + seeds)):
         failures = failures_of(scenario, seed)

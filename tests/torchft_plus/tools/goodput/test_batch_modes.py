@@ -18,7 +18,7 @@ from torchft_plus.core.manager.protocol.microbatches import assign
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.tools.goodput.absence import absence_of
 from torchft_plus.tools.goodput.failures import Failure, failures_of
-from torchft_plus.tools.goodput.rounds import Recovery
+from torchft_plus.tools.goodput.recovery import Recovery
 from torchft_plus.tools.goodput.run_batch import batch_of
 from torchft_plus.tools.goodput.scenario import Scenario
 from torchft_plus.tools.goodput.sharing import Sharing

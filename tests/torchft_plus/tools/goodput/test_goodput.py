@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
+from statistics import mean
 from typing import Any
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from simulator.recovery_trials import measure
+from simulator.simulation import Simulation
+from simulator.world import Settings
 
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.tools.goodput.failures import Failure, failures_of
 from torchft_plus.tools.goodput.ledger import Account
-from torchft_plus.tools.goodput.rounds import Recovery, measure
-from torchft_plus.tools.goodput.scenario import POLICIES, Scenario
+from torchft_plus.tools.goodput.recovery import MEASURED, TRIALS, Recovery, recovery_of
+from torchft_plus.tools.goodput.scenario import MAX_REPLICAS, POLICIES, Scenario
 from torchft_plus.tools.goodput.study import run_policy, run_study
-from torchft_plus.tools.simulator.simulation import Simulation
-from torchft_plus.tools.simulator.world import Settings
 
 PLAIN = Scenario(
     replicas=4,
@@ -168,8 +170,31 @@ def test_failures_are_drawn_at_the_configured_rate() -> None:
     assert regular[1].at_s - regular[0].at_s == pytest.approx(360.0)
 
 
-def test_recovery_is_played_through_the_real_cores() -> None:
-    recovery = measure(3, 2, 0)
+@pytest.mark.parametrize(
+    "groups",
+    [
+        pytest.param(
+            groups, marks=[pytest.mark.long] if groups > 16 else [pytest.mark.slow] if groups > 4 else []
+        )
+        for groups in MEASURED
+        if groups > 1
+    ],
+)
+def test_the_stored_recovery_times_are_those_of_the_real_cores(groups: int) -> None:
+    """A change of the protocol shifts the seeds' schedules, so the margins cover the spread between trials."""
+    played = measure(groups, trials=1, seed=0)
+    stored = MEASURED[groups]
+    assert played.death_s == pytest.approx([mean(stored.death_s)], abs=0.015)
+    assert played.silent_s == pytest.approx([mean(stored.silent_s)], abs=0.15)
+    assert played.join_s == pytest.approx([mean(stored.join_s)] * 2, abs=0.01)
+
+
+def test_each_number_of_groups_has_recovery_times() -> None:
+    assert max(MEASURED) == MAX_REPLICAS
+    assert recovery_of(1) == Recovery((), (), ())
+    assert recovery_of(17) == recovery_of(16, trials=100) == MEASURED[16]
+    assert {len(recovery_of(groups).join_s) for groups in range(2, MAX_REPLICAS + 1)} == {2 * TRIALS}
+    recovery = recovery_of(3, trials=2)
     assert all(0 < seconds < 1.0 for seconds in [*recovery.death_s, *recovery.join_s])
     assert all(4.0 < seconds < 7.0 for seconds in recovery.silent_s), "the heartbeat limit is 5 s"
     assert len(recovery.death_s) == len(recovery.silent_s) == 2 and len(recovery.join_s) == 4
@@ -199,7 +224,7 @@ def test_the_arithmetic_agrees_with_the_whole_protocol() -> None:
         apply_share=0.0,
     )
     failures = [Failure(at_s, group) for at_s, group in ((10.1, 0), (30.3, 1), (31.7, 2), (70.2, 1))]
-    expected = run_policy("ours", scenario, failures, measure(3, 3, 0), 0)
+    expected = run_policy("ours", scenario, failures, recovery_of(3), 0)
     simulated, contributions = play_every_step(scenario, failures)
     assert simulated.cluster.steps.lost_gradients == 0 and simulated.cluster.quorums.total_losses == 0
     assert contributions == pytest.approx(expected.goodput * 600, rel=0.03)

@@ -10,8 +10,8 @@ import pytest
 
 from torchft_plus.tools.goodput.failures import Failure, failures_of
 from torchft_plus.tools.goodput.ledger import Account
+from torchft_plus.tools.goodput.recovery import Recovery
 from torchft_plus.tools.goodput.rollback import WAYS
-from torchft_plus.tools.goodput.rounds import Recovery
 from torchft_plus.tools.goodput.scenario import Scenario
 from torchft_plus.tools.goodput.study import run_policy
 

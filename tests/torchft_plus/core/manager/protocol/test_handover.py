@@ -3,13 +3,13 @@
 from dataclasses import replace
 
 import pytest
+from simulator.seeds import settings_of
+from simulator.simulation import Simulation
 
 from torchft_plus.core.manager.protocol.handover import await_readers
 from torchft_plus.core.manager.protocol.microbatches import cover
 from torchft_plus.core.manager.protocol.proof import Finding, InSyncMember, Order, Outcome, Trust, order_proof
 from torchft_plus.pb import peer_pb2 as pb
-from torchft_plus.tools.simulator.seeds import settings_of
-from torchft_plus.tools.simulator.simulation import Simulation
 
 
 def next_step(shares, opened, by_speed=True, opens_ahead=True, **options):
