@@ -32,16 +32,16 @@ FLOORS = [
     "scripting.loaders",
     "scripting.windows",
     "scripting.torchft_api scripting.preload",
-    "scripting.integrations",
-    "scripting.rl",
-    "scripting.autopatch",
-    "tools.runs tools.render tools.gpu_check tools.startup",
+    "integrations",
+    "rl",
+    "tools.autopatch preload",
+    "tools.runs tools.render gpu_check tools.startup",
     "tools.goodput",
     "tools.verify",
     "tools.commands",
     "cli",
-    "checkpointing coordination data ddp futures integrations local_sgd manager optim otel parameter_server",
-    "process_group rl state weights work",
+    "checkpointing coordination data ddp futures local_sgd manager optim otel parameter_server",
+    "process_group state weights work",
     "__init__ __main__",
 ]
 """A package may import only packages on lower floors."""
@@ -98,7 +98,8 @@ def test_the_support_for_scripts_does_not_import_torchtitans_plugin(imports: dic
         (one, other)
         for one, others in imports.items()
         for other in others
-        if _room(one).startswith("scripting.") and _room(other) == "titan"
+        if _room(one).startswith(("scripting.", "integrations", "rl", "tools.autopatch"))
+        and _room(other) == "titan"
     ] == []
 
 
@@ -191,7 +192,7 @@ def test_no_decision_takes_a_storage_error_for_a_missing_file(product):
         # These ask an os.DirEntry, which raises.
         "core/launch/updates/project_files.py": 1,
         "lighthouse/common/strict_paths.py": 1,
-        "scripting/integrations/common/staging.py": 1,
+        "integrations/common/staging.py": 1,
     }
 
 

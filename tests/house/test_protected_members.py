@@ -1,6 +1,6 @@
 """A front end (titan/ or scripting/) uses core/ only through members without an underscore.
 
-pyright allows a subclass the protected members of its base, and does not check scripting/integrations at all.
+pyright allows a subclass the protected members of its base, and does not check integrations at all.
 """
 
 import ast

@@ -15,11 +15,11 @@ from torch.utils.data import DataLoader
 
 import torchft_plus
 from torchft_plus.core.manager.job.events import JobEvents
-from torchft_plus.scripting.autopatch import accelerate_state, hf_trainer, lightning_trainer
-from torchft_plus.scripting.integrations import accelerate as our_accelerate
-from torchft_plus.scripting.integrations import fabric as our_fabric
-from torchft_plus.scripting.integrations import lightning as our_lightning
-from torchft_plus.scripting.integrations import transformers as our_transformers
+from torchft_plus.integrations import accelerate as our_accelerate
+from torchft_plus.integrations import fabric as our_fabric
+from torchft_plus.integrations import lightning as our_lightning
+from torchft_plus.integrations import transformers as our_transformers
+from torchft_plus.tools.autopatch import accelerate_state, hf_trainer, lightning_trainer
 
 OPTIONS = json.loads(sys.argv[2])
 FOLDER, HABIT = Path(OPTIONS["folder"]), OPTIONS["habit"]

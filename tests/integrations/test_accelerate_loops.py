@@ -40,7 +40,7 @@ def start(monkeypatch, tmp_path):
     def start(**options):
         end()
         monkeypatch.setattr(
-            "torchft_plus.scripting.integrations.common.job._trained", {}
+            "torchft_plus.integrations.common.job._trained", {}
         )  # A port may be given out again.
         lighthouse = LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1)
         ends.append(lighthouse.shutdown)

@@ -13,7 +13,7 @@ from support import forks
 from support.ports import free_port
 from support.summaries import codes_of
 
-from torchft_plus.scripting.autopatch import job_size
+from torchft_plus.tools.autopatch import job_size
 
 SCRIPT = Path(__file__).with_name("code_around_trainer.py")
 

@@ -6,7 +6,7 @@ import pytest
 from deepspeed.runtime.zero.config import DeepSpeedZeroConfig
 
 from torchft_plus import SettingsError
-from torchft_plus.scripting.integrations.deepspeed_config import for_one_group
+from torchft_plus.integrations.deepspeed_config import for_one_group
 
 CONFIG = {
     "train_micro_batch_size_per_gpu": 4,

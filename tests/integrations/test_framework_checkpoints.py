@@ -24,11 +24,11 @@ from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import GracefulExit, Manager, SettingsError, StateError
 from torchft_plus.core.manager.job.resuming import loading
 from torchft_plus.integrations.accelerate import Accelerator
+from torchft_plus.integrations.common.staging import Staging
+from torchft_plus.integrations.common.storage import Storage
 from torchft_plus.integrations.fabric import FaultTolerantStrategy as FabricStrategy
 from torchft_plus.integrations.lightning import FaultTolerantStrategy
 from torchft_plus.integrations.transformers import Trainer
-from torchft_plus.scripting.integrations.common.staging import Staging
-from torchft_plus.scripting.integrations.common.storage import Storage
 
 DATA = [{"x": x, "labels": x.sum(0, keepdim=True)} for x in torch.linspace(-1, 1, 256).view(64, 4)]
 

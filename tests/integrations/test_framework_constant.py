@@ -22,9 +22,9 @@ from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import DataLoopError, Manager, SettingsError, UnsupportedLoopError
 from torchft_plus.integrations.accelerate import Accelerator
 from torchft_plus.integrations.transformers import Trainer
-from torchft_plus.scripting.autopatch import accelerate_state
 from torchft_plus.scripting.loaders.sources.epoch_source import Reading
 from torchft_plus.scripting.loaders.sources.function_source import FunctionSource
+from torchft_plus.tools.autopatch import accelerate_state
 
 DATA = [
     {"x": torch.tensor([n + 1.0, 1.0]), "labels": torch.tensor([1] * n + [-100] * (3 - n))} for n in range(4)

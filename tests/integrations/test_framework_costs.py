@@ -9,8 +9,8 @@ import transformers
 from forked_groups import rows, run, weights
 from support.seeding import FIRST_SEED
 
-from torchft_plus.scripting.integrations.hf import short_steps
-from torchft_plus.scripting.integrations.hf.trainer_evaluation import sharing_evaluations, split_samples
+from torchft_plus.integrations.hf import short_steps
+from torchft_plus.integrations.hf.trainer_evaluation import sharing_evaluations, split_samples
 from torchft_plus.state import StateError, StateRegistry
 
 LONG = pytest.mark.long

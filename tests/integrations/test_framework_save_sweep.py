@@ -22,10 +22,10 @@ from torch.utils.data import DataLoader
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager
 from torchft_plus.integrations.accelerate import Accelerator
+from torchft_plus.integrations.common import storage
+from torchft_plus.integrations.common.staging import Staging
 from torchft_plus.integrations.lightning import FaultTolerantModelParallelStrategy, FaultTolerantStrategy
 from torchft_plus.integrations.transformers import Trainer
-from torchft_plus.scripting.integrations.common import storage
-from torchft_plus.scripting.integrations.common.staging import Staging
 
 DATA = [{"x": x, "labels": x.sum(0, keepdim=True)} for x in torch.linspace(-1, 1, 256).view(64, 4)]
 

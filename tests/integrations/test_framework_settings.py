@@ -16,9 +16,9 @@ from trl.trainer.utils import RepeatSampler
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, SettingsError
 from torchft_plus.integrations.accelerate import Accelerator
+from torchft_plus.integrations.common import support
 from torchft_plus.integrations.lightning import FaultTolerantStrategy
 from torchft_plus.integrations.transformers import FaultTolerantMixin, Trainer
-from torchft_plus.scripting.integrations.common import support
 
 
 class Stream(IterableDataset):

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from torchft_plus import SettingsError
-from torchft_plus.scripting.integrations.common.staging import (
+from torchft_plus.integrations.common.staging import (
     Staging,
     complete_update,
     files_in,
@@ -16,7 +16,7 @@ from torchft_plus.scripting.integrations.common.staging import (
     local_path,
     standing_in,
 )
-from torchft_plus.scripting.integrations.hf import checkpoint_folder
+from torchft_plus.integrations.hf import checkpoint_folder
 
 NAMES = ("model", "optimizer", "shards/0", "shards/1")
 

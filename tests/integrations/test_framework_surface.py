@@ -7,7 +7,7 @@ import pytest
 from compat.public_surface import python_breaks, python_names
 from support.releases import ROOT, stored_since
 
-from torchft_plus.scripting.integrations import accelerate, lightning
+from torchft_plus.integrations import accelerate, lightning
 
 HAS_GRPO = not version("trl").startswith("0.")
 """The oldest TRL cannot import its own GRPOTrainer with transformers 5."""

@@ -26,7 +26,7 @@ def test_groups_of_two_ranks_train_like_one_process(framework, tmp_path):
     (tmp_path / "run.toml").write_text(
         "[fault_tolerance]\nenable = true\n"
         f"[launch]\nreplicas = 2\nranks_per_replica = 2\ngpus_per_rank = {int(gpu)}\nmax_restarts = 0\n"
-        f'preload = ["torchft_plus.scripting.integrations.{framework}"]\nfolder = "{tmp_path / "run"}"\ncommand = {command}\n'
+        f'preload = ["torchft_plus.integrations.{framework}"]\nfolder = "{tmp_path / "run"}"\ncommand = {command}\n'
     )
     ended = forks.run(
         [sys.executable, forks.LAUNCHER, "run", "run.toml"],

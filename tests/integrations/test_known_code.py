@@ -5,8 +5,8 @@ import functools
 import pytest
 import transformers
 
+from torchft_plus.integrations.common.known_code import split_rule
 from torchft_plus.integrations.transformers import FaultTolerantMixin
-from torchft_plus.scripting.integrations.common.known_code import split_rule
 
 
 class Empty(FaultTolerantMixin, transformers.Trainer):

@@ -13,8 +13,8 @@ from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, SettingsError
 from torchft_plus.core.manager.job.events import JobEvents
 from torchft_plus.core.manager.training.outcome import UnsupportedLoopError
+from torchft_plus.integrations.common.public_sizes import PublicSizes
 from torchft_plus.integrations.lightning import FaultTolerantStrategy
-from torchft_plus.scripting.integrations.common.public_sizes import PublicSizes
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("lightning_data")]
 IN_CI = ["weighted", "stream", "teacher", "one_cycle", "wrapped_stream", "wrapped_stream_that_advances"]

@@ -22,7 +22,7 @@ from support.forks import FRAMEWORKS
 from support.seeding import FIRST_SEED
 
 from torchft_plus.core.manager.settings import SettingsError
-from torchft_plus.scripting.rl import openrlhf
+from torchft_plus.rl import openrlhf
 
 STEPS = 24
 

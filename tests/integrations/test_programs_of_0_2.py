@@ -6,8 +6,8 @@ from test_framework_constant import Model, clamp, make_trainer, manager, with_gr
 from torch.nn.utils import clip_grad_value_
 
 from torchft_plus import Head, UnsupportedLoopError
+from torchft_plus.integrations.common import one_turn_code
 from torchft_plus.integrations.transformers import Trainer
-from torchft_plus.scripting.integrations.common import one_turn_code
 
 
 class Clamping(Trainer):

@@ -15,7 +15,7 @@ SKIPPED = (
     "torchft_plus/pb/",
     # These two run in virtual time.
     "torchft_plus/tools/goodput/",
-    "torchft_plus/tools/gpu_check/",  # It is no part of a run.
+    "torchft_plus/gpu_check/",  # It is no part of a run.
 )
 _DURATION = re.compile(
     r"[A-Z_0-9]*(?<!_PER)(_S|_MS|_NS|SECONDS|MINUTES|HOURS)|(?!.*BYTES)[A-Z_0-9]*(TIMEOUT|DEADLINE)"

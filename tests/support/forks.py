@@ -47,7 +47,7 @@ FRAMEWORKS = (
     *STOCK_FRAMEWORKS,
     *COMMANDS,
     "torchft_plus.scripting.preload",
-    *(f"torchft_plus.scripting.integrations.{one}" for one in ("transformers", "accelerate", "lightning")),
+    *(f"torchft_plus.integrations.{one}" for one in ("transformers", "accelerate", "lightning")),
 )
 _STAGES = (TORCH, PLAIN, TITAN, STOCK_FRAMEWORKS, FRAMEWORKS)
 

@@ -9,8 +9,8 @@ import pytest
 
 from torchft_plus.core.manager.job.saves.storage import sync
 from torchft_plus.core.process.checkpoint_backup import CheckpointBackup
-from torchft_plus.scripting.integrations.common.staging import Staging
-from torchft_plus.scripting.integrations.hf import checkpoint_folder
+from torchft_plus.integrations.common.staging import Staging
+from torchft_plus.integrations.hf import checkpoint_folder
 
 
 @contextlib.contextmanager

@@ -13,7 +13,7 @@ from torchft_plus.core.data.copies.loader_parts import find, parts_near, summary
 from torchft_plus.core.data.copies.shallow_snapshot import ChangeKind, ShallowSnapshot
 from torchft_plus.core.data.sources.held import held
 from torchft_plus.core.data.streams import hugging_face
-from torchft_plus.scripting.integrations.common import one_turn_code, public_sizes
+from torchft_plus.integrations.common import one_turn_code, public_sizes
 from torchft_plus.scripting.loaders.randomness.private_generators import private_generators_of
 from torchft_plus.scripting.watch import marks
 from torchft_plus.scripting.watch.skipped_collectives import guarded_gather

@@ -23,8 +23,8 @@ _BELOW = {
     " data.randomness.seeding data.sources.background_opener data.sources.closing data.sources.held"
     " data.sources.opening data.streams.checked_reader data.streams.exact_shuffle data.streams.hugging_face"
     " data.streams.reader_state",
-    "scripting": "autopatch integrations preload rl torchft_api",
-    "tools": "commands goodput gpu_check render simulator verify",
+    "scripting": "torchft_api",
+    "tools": "autopatch commands goodput render simulator verify",
 }
 """For each part, the paths that have only gained its name."""
 _HOMES = {
@@ -38,7 +38,7 @@ _HOMES = {
         for name in ("nested_store", "nested_torchrun", "training_process")
     },
     "autopatch.recording": "core.recording",
-    "autopatch.recording.trainers": "scripting.autopatch.trainer_recording",
+    "autopatch.recording.trainers": "tools.autopatch.trainer_recording",
     "autopatch.startup": "tools.startup",
     "compat.prefixed_checkpoints": "scripting.torchft_api.prefixed_checkpoints",
     "compat.stock_trainer": "scripting.torchft_api.stock_trainer",
@@ -65,16 +65,7 @@ _HOMES = {
     "state.model.schedulers": "scripting.watch.scheduler_state",
 }
 """The longest path that a module begins with decides."""
-_THIN = {
-    *("data", "manager", "state", "weights", "integrations", "rl", "rl.openrlhf", "rl.torchrl", "rl.trl"),
-    *(
-        "integrations.accelerate",
-        "integrations.fabric",
-        "integrations.lightning",
-        "integrations.transformers",
-    ),
-    *(f"rl.torchrl.{name}" for name in ("learner", "moments", "scheme", "trainer")),
-}
+_THIN = {"data", "manager", "state", "weights"}
 """The paths that have a file of their own."""
 
 

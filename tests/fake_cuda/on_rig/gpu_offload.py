@@ -11,7 +11,7 @@ from torch import nn
 from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
 from torch.utils.data import DataLoader
 
-from torchft_plus.scripting.integrations.common.job import Job
+from torchft_plus.integrations.common.job import Job
 
 STEPS, RANKS, BATCH, KILL_AT = 10, 4, 2, 3
 DATA = torch.randn(STEPS * RANKS * BATCH, 5, generator=torch.Generator().manual_seed(1))

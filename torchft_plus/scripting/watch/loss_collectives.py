@@ -56,8 +56,8 @@ _FORWARDERS = (
     "lightning_",
     "pytorch_lightning.",
     "torchft_plus.scripting.watch.",
-    "torchft_plus.scripting.integrations.accelerate",
-    "torchft_plus.scripting.integrations.fabric",
+    "torchft_plus.integrations.accelerate",
+    "torchft_plus.integrations.fabric",
 )
 """These modules run collectives for their callers."""
 _PARALLELISM = (

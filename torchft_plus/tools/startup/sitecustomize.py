@@ -12,18 +12,18 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-_HF_TRAINER = "scripting.autopatch.hf_trainer"
-_LIGHTNING_TRAINER = "scripting.autopatch.lightning_trainer"
+_HF_TRAINER = "tools.autopatch.hf_trainer"
+_LIGHTNING_TRAINER = "tools.autopatch.lightning_trainer"
 _NESTED_TORCHRUN = "core.process.nested_torchrun"
 _NESTED_STORE = "core.process.nested_store"
 _PATCHES = {
     "transformers.trainer": _HF_TRAINER,
-    "transformers.training_args": "scripting.autopatch.going_first",
-    "accelerate.state": "scripting.autopatch.accelerate_state",
+    "transformers.training_args": "tools.autopatch.going_first",
+    "accelerate.state": "tools.autopatch.accelerate_state",
     "lightning.pytorch.trainer.trainer": _LIGHTNING_TRAINER,
     "pytorch_lightning.trainer.trainer": _LIGHTNING_TRAINER,
-    "swift.trainers.arguments": "scripting.autopatch.job_size",
-    "axolotl.utils.trainer": "scripting.autopatch.job_size",
+    "swift.trainers.arguments": "tools.autopatch.job_size",
+    "axolotl.utils.trainer": "tools.autopatch.job_size",
     "torch.distributed.launcher.api": _NESTED_TORCHRUN,
     "torch.distributed.rendezvous": _NESTED_STORE,
 }
@@ -39,9 +39,9 @@ _RECORDED = {
     "torchtitan.train": "titan.recording",
     "torchtitan.trainer": "titan.recording",
     "torchtitan.training_engine": "titan.recording",
-    "transformers.trainer": "scripting.autopatch.trainer_recording",
-    "lightning.pytorch.trainer.trainer": "scripting.autopatch.trainer_recording",
-    "pytorch_lightning.trainer.trainer": "scripting.autopatch.trainer_recording",
+    "transformers.trainer": "tools.autopatch.trainer_recording",
+    "lightning.pytorch.trainer.trainer": "tools.autopatch.trainer_recording",
+    "pytorch_lightning.trainer.trainer": "tools.autopatch.trainer_recording",
 }
 """Like ``_PATCHES``, for the modules that ``verify`` watches."""
 _RECORDER = os.environ.get("TORCHFT_PLUS_RECORDER", "")

@@ -11,7 +11,7 @@ from torch import nn
 from torchft_plus import DistributedDataParallel, Manager, Optimizer
 from torchft_plus.core.manager.training.outcome import RegistrationError
 from torchft_plus.core.state.errors import StateError
-from torchft_plus.scripting.integrations.common.job import Job
+from torchft_plus.integrations.common.job import Job
 
 
 @pytest.mark.each_row_once

@@ -14,7 +14,7 @@ from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, ProcessGroupGloo, prepare
 from torchft_plus.core.data.randomness import run_seed
 from torchft_plus.core.data.randomness.seeding import generators_kept, seed_all, seed_of
-from torchft_plus.scripting.integrations.common.job import Job
+from torchft_plus.integrations.common.job import Job
 
 SEED_POSITION = "#rng seed"
 

@@ -20,7 +20,7 @@ from torchft_plus import (
     prepare,
 )
 from torchft_plus.core.manager.settings import SettingsError
-from torchft_plus.scripting.integrations.common.job import Job
+from torchft_plus.integrations.common.job import Job
 from torchft_plus.scripting.loaders.positions.layout import Layout
 
 

@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader
 from torchft_plus import ManagerError, prepare
 from torchft_plus.core.config.options import variable_of
 from torchft_plus.core.manager.job.services import job_of
-from torchft_plus.scripting.integrations.common.job import Job
+from torchft_plus.integrations.common.job import Job
 
 
 class Detached(lr_scheduler.LRScheduler):

@@ -8,7 +8,7 @@ GUESSES = (
         " other code could notice.",
         if_wrong="Unknown code only costs time. **Library code that treats micro-batches differently by their place could"
         " train another model after a failure.**",
-        files="scripting/integrations/common/known_code.py core/process/code_origin.py",
+        files="integrations/common/known_code.py core/process/code_origin.py",
         marks="closures walk",
     ),
     Entry(
@@ -22,7 +22,7 @@ GUESSES = (
     Entry(
         "Names in the bytecode of a training step show whether it changes gradients or calls the Manager.",
         if_wrong="A false finding makes the groups wait for each other. Code that is missed is refused when it runs.",
-        files="scripting/integrations/common/one_turn_code.py",
+        files="integrations/common/one_turn_code.py",
         marks="bytecode closures walk",
     ),
     Entry(
@@ -48,7 +48,7 @@ GUESSES = (
         if_wrong="State that is missed does not reach a restarted group. Digests detect that if it affects the"
         " optimizer's step. **If it affects only gradients, the model can silently change**, unless a proof or an"
         " audit sees it.",
-        files="scripting/rl/torchrl/learner.py core/state/model/classes.py core/state/model/memory.py"
+        files="rl/torchrl/learner.py core/state/model/classes.py core/state/model/memory.py"
         " core/state/model/module_hooks.py core/state/model/sources.py core/state/model/values.py",
         marks="walk heap tensors",
     ),
@@ -81,21 +81,21 @@ GUESSES = (
         "Trainer's first batch shows whether the loss is divided by the number of tokens, and whether it is"
         " multiplied by the world size.",
         if_wrong="**The gradient has the wrong scale.** Most unclear cases give a warning or are refused.",
-        files="scripting/integrations/hf/token_weights.py scripting/integrations/hf/world_size_factor.py",
+        files="integrations/hf/token_weights.py integrations/hf/world_size_factor.py",
         marks="tensors autograd frames walk",
     ),
     Entry(
         "With `--patch-trainers`, the calling frame decides whether a size or a rank means the job or the group, and its"
         " bytecode shows whether a rank is only compared.",
         if_wrong="**Code computes with the wrong size or rank**, or the verdict has a needless reservation.",
-        files="scripting/integrations/common/public_sizes.py",
+        files="integrations/common/public_sizes.py",
         marks="frames bytecode",
     ),
     Entry(
         "Trainer's own code shows how an older version ends a stream within a step, and over which steps it"
         " averages the final loss.",
         if_wrong="A reservation is missing or needless, or the reported `train_loss` differs after a resume.",
-        files="scripting/integrations/hf/short_steps.py scripting/integrations/transformers.py",
+        files="integrations/hf/short_steps.py integrations/transformers.py",
         marks="source bytecode",
     ),
     Entry(
@@ -109,13 +109,13 @@ GUESSES = (
         "A writer that has missed steps is assumed to have stale counters, unless its script uses the run's step.",
         if_wrong="A checkpoint is renamed needlessly, with a reservation. **A script that reads the run's step but"
         " keeps its own counter can silently save under a wrong step number.**",
-        files="scripting/integrations/common/late_writer.py",
+        files="integrations/common/late_writer.py",
         marks="writer",
     ),
     Entry(
         "Samples of the frozen parameters show whether the script updates them while it computes a batch.",
         if_wrong="**A group that stands in updates them twice.**",
-        files="scripting/integrations/pl/frozen_weights.py",
+        files="integrations/pl/frozen_weights.py",
         marks="frozen",
     ),
     Entry(
@@ -131,7 +131,7 @@ GUESSES = (
         " reservation if it sees that.",
         files="core/data/copies/changes.py core/data/copies/loader_parts.py scripting/loaders/copies/rank_loaders.py"
         " scripting/watch/loader_variables.py scripting/loaders/copies/references.py"
-        " scripting/integrations/pl/loaders.py",
+        " integrations/pl/loaders.py",
         marks="walk bytecode closures heap",
     ),
     Entry(
@@ -289,7 +289,7 @@ GUESSES = (
     Entry(
         "`verify` takes the precision from the autograd graph, and the settings to compare from their names.",
         if_wrong="Its tolerance is too wide or too narrow, or a setting is not compared.",
-        files="core/recording/measures.py scripting/autopatch/trainer_recording.py",
+        files="core/recording/measures.py tools/autopatch/trainer_recording.py",
         marks="autograd walk",
     ),
     Entry(

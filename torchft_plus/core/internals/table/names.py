@@ -7,7 +7,7 @@ PRIVATE_NAMES = (
         "Version counters, views and hooks show whether a tensor has changed.",
         if_wrong="A snapshot or a step would fail.",
         files="core/data/copies/shallow_snapshot.py scripting/loaders/positions/committed.py"
-        " scripting/integrations/hf/token_weights.py core/manager/surviving_rank.py core/reduce/accumulation_sums.py"
+        " integrations/hf/token_weights.py core/manager/surviving_rank.py core/reduce/accumulation_sums.py"
         " core/reduce/fingerprints.py core/reduce/late_changes.py scripting/watch/layout.py"
         " scripting/watch/loss_collectives.py scripting/watch/value_flow.py core/state/model/composite.py"
         " core/state/model/hooks.py scripting/watch/marks.py core/state/model/movement.py",
@@ -24,7 +24,7 @@ PRIVATE_NAMES = (
     Entry(
         "A module's tables of tensors and hooks show what its state consists of.",
         if_wrong="A recovery would fail, or miss a part of the state.",
-        files="scripting/loaders/randomness/private_generators.py scripting/integrations/hf/deepspeed.py"
+        files="scripting/loaders/randomness/private_generators.py integrations/hf/deepspeed.py"
         " core/reduce/model_buffers.py core/state/model/watched_modules.py core/state/model/hooks.py"
         " scripting/watch/marks.py core/state/model/module_hooks.py core/state/model/sources.py"
         " core/weights/tensors.py",
@@ -66,7 +66,7 @@ PRIVATE_NAMES = (
         "Many tensors are copied in one call, and nested batches are taken apart.",
         if_wrong="A step or a recovery would fail.",
         files="scripting/loaders/checks/resume_sample.py scripting/loaders/positions/committed.py"
-        " scripting/integrations/hf/snapshot.py scripting/integrations/pl/steps.py"
+        " integrations/hf/snapshot.py integrations/pl/steps.py"
         " core/reduce/staging.py core/reduce/within_group.py scripting/watch/value_flow.py core/state/model/copies.py"
         " core/state/model/module_hooks.py core/state/model/segments.py core/state/model/staging.py"
         " titan/training/experts.py core/reduce/finite.py",
@@ -83,8 +83,7 @@ PRIVATE_NAMES = (
     Entry(
         "The autograd engine tells when a backward ends, and what its nodes take.",
         if_wrong="No step would finish.",
-        files="core/recording/measures.py scripting/integrations/hf/world_size_factor.py"
-        " core/reduce/backward.py",
+        files="core/recording/measures.py integrations/hf/world_size_factor.py core/reduce/backward.py",
         names=(
             Names("torch._C", has="_current_graph_task_id _current_autograd_node"),
             Names("torch.autograd:Variable", has="_execution_engine"),
@@ -244,7 +243,7 @@ PRIVATE_NAMES = (
         if_wrong="Two virtual ranks would read from the same workers.",
         files="core/data/copies/shallow_snapshot.py core/data/copies/loader_parts.py scripting/loaders/copies/rank_loaders.py"
         " scripting/loaders/copies/unread.py core/data/sources/closing.py scripting/loaders/streams/dataset_state.py"
-        " scripting/integrations/pl/loaders.py",
+        " integrations/pl/loaders.py",
         names=(
             Names("torch.utils.data.dataloader:DataLoader", uses="_iterator"),
             Names("torch.utils.data.dataloader:_MultiProcessingDataLoaderIter", has="_shutdown_workers"),
@@ -328,8 +327,8 @@ PRIVATE_NAMES = (
     Entry(
         "Our mixin overrides or calls the stages of Trainer's loop.",
         if_wrong="Our part of a stage would not run, so a group would train, load or save alone.",
-        files="scripting/integrations/hf/trainer_data.py scripting/integrations/hf/trainer_interruption.py"
-        " scripting/integrations/transformers.py",
+        files="integrations/hf/trainer_data.py integrations/hf/trainer_interruption.py"
+        " integrations/transformers.py",
         names=(
             Names(
                 "transformers.trainer:Trainer",
@@ -344,8 +343,8 @@ PRIVATE_NAMES = (
     Entry(
         "Trainer's running loss travels with the state.",
         if_wrong="The first recovery would fail.",
-        files="scripting/integrations/hf/trainer_interruption.py scripting/integrations/hf/trainer_loss.py"
-        " scripting/integrations/transformers.py",
+        files="integrations/hf/trainer_interruption.py integrations/hf/trainer_loss.py"
+        " integrations/transformers.py",
         names=(
             Names("transformers.trainer:Trainer", uses="_tr_loss _total_loss_scalar _globalstep_last_logged"),
             Names("transformers.trainer:Trainer", uses="_initial_global_step", since=(5, 27)),
@@ -355,21 +354,21 @@ PRIVATE_NAMES = (
     Entry(
         "Only the writer uploads to the Hub.",
         if_wrong="Every group would upload.",
-        files="scripting/integrations/hf/trainer_hub.py",
+        files="integrations/hf/trainer_hub.py",
         names=(Names("transformers.trainer:Trainer", calls="_push_from_checkpoint _finish_current_push"),),
         checked_by=(Feature.HUB,),
     ),
     Entry(
         "Accelerate lists its optimizers.",
         if_wrong="A save would fail.",
-        files="scripting/integrations/accelerate.py scripting/integrations/common/sharding.py",
+        files="integrations/accelerate.py integrations/common/sharding.py",
         names=(Names("accelerate.accelerator:Accelerator", uses="_optimizers"),),
         checked_by=(Feature.TRAINER, Feature.ACCELERATE),
     ),
     Entry(
         "What Accelerate has prepared is replicated and registered.",
         if_wrong="A sharded model would not be replicated, or `prepare` would fail.",
-        files="scripting/integrations/accelerate.py",
+        files="integrations/accelerate.py",
         names=(
             Names(
                 "accelerate.accelerator:Accelerator",
@@ -382,7 +381,7 @@ PRIVATE_NAMES = (
     Entry(
         "DeepSpeed's record of offloaded gradients is cleared.",
         if_wrong="A group that stands in would count a gradient twice.",
-        files="scripting/integrations/hf/zero_partitions.py",
+        files="integrations/hf/zero_partitions.py",
         names=(
             Names(
                 "deepspeed.runtime.zero.stage_1_and_2:DeepSpeedZeroOptimizer",
@@ -395,12 +394,12 @@ PRIVATE_NAMES = (
     Entry(
         "Our strategy runs further micro-batches through Lightning's hooks, and sets its loops to the run's step.",
         if_wrong="A recovery would fail, or leave the loop at another step than the run's.",
-        files="scripting/autopatch/lightning_trainer.py scripting/integrations/lightning.py"
-        " scripting/integrations/pl/checkpoints.py scripting/integrations/pl/entry.py"
-        " scripting/integrations/pl/interruption.py scripting/integrations/pl/loaders.py"
-        " scripting/integrations/pl/logs.py scripting/integrations/pl/manual.py scripting/integrations/pl/plateau.py"
-        " scripting/integrations/pl/progress.py scripting/integrations/pl/steps.py"
-        " scripting/integrations/pl/strategy.py",
+        files="tools/autopatch/lightning_trainer.py integrations/lightning.py"
+        " integrations/pl/checkpoints.py integrations/pl/entry.py"
+        " integrations/pl/interruption.py integrations/pl/loaders.py"
+        " integrations/pl/logs.py integrations/pl/manual.py integrations/pl/plateau.py"
+        " integrations/pl/progress.py integrations/pl/steps.py"
+        " integrations/pl/strategy.py",
         names=(
             Names(
                 "lightning.pytorch.trainer.trainer:Trainer",
@@ -458,7 +457,7 @@ PRIVATE_NAMES = (
     Entry(
         "All groups use one version of a logger's folder, and the CSV file is written at every step.",
         if_wrong="The start would fail, or a failure would lose rows of the log.",
-        files="scripting/integrations/pl/log_versions.py scripting/integrations/pl/logs.py",
+        files="integrations/pl/log_versions.py integrations/pl/logs.py",
         names=(
             Names("lightning.fabric.loggers.csv_logs:CSVLogger", uses="_version _flush_logs_every_n_steps"),
             Names("lightning.fabric.loggers.tensorboard:TensorBoardLogger", uses="_version"),
@@ -468,14 +467,14 @@ PRIVATE_NAMES = (
     Entry(
         "Weights are restored within a batch without disturbing autograd.",
         if_wrong="The first recovery would fail.",
-        files="scripting/integrations/pl/manual.py",
+        files="integrations/pl/manual.py",
         names=(Names("torch.autograd", has="_unsafe_preserve_version_counter"),),
         checked_by=(Feature.MANUAL_OPTIMIZATION,),
     ),
     Entry(
         "A save counts only when the plugin's thread has finished it.",
         if_wrong="The first save would fail.",
-        files="scripting/integrations/pl/checkpoints.py",
+        files="integrations/pl/checkpoints.py",
         names=(
             Names(
                 "lightning.pytorch.plugins.io.async_plugin:AsyncCheckpointIO",
@@ -488,7 +487,7 @@ PRIVATE_NAMES = (
     Entry(
         "The settings of `ModelParallelStrategy` are read.",
         if_wrong="The start or the first save would fail.",
-        files="scripting/integrations/lightning.py",
+        files="integrations/lightning.py",
         names=(
             Names(
                 "lightning.pytorch.strategies.model_parallel:ModelParallelStrategy",
@@ -500,9 +499,9 @@ PRIVATE_NAMES = (
     Entry(
         "Our strategy starts, builds loaders and saves as Fabric's own does.",
         if_wrong="The start, a stand-in or a save would fail.",
-        files="scripting/integrations/fabric.py scripting/integrations/lightning.py"
-        " scripting/integrations/pl/fabric_checkpoints.py scripting/integrations/pl/loaders.py"
-        " scripting/integrations/pl/strategy.py",
+        files="integrations/fabric.py integrations/lightning.py"
+        " integrations/pl/fabric_checkpoints.py integrations/pl/loaders.py"
+        " integrations/pl/strategy.py",
         names=(
             Names(
                 "lightning.fabric.strategies.ddp:DDPStrategy", has="_configure_launcher", uses="_ddp_kwargs"
@@ -516,7 +515,7 @@ PRIVATE_NAMES = (
     Entry(
         "GRPO's prompts are split among the groups, and a restarted group generates new completions.",
         if_wrong="Groups would train on the same prompts, or on stale completions.",
-        files="scripting/rl/trl.py",
+        files="rl/trl.py",
         names=(
             Names(
                 "trl.trainer.grpo_trainer:GRPOTrainer",
@@ -529,7 +528,7 @@ PRIVATE_NAMES = (
     Entry(
         "TorchRL's collectors pull the published weights.",
         if_wrong="They would keep their first weights.",
-        files="scripting/rl/torchrl/scheme.py",
+        files="rl/torchrl/scheme.py",
         names=(
             Names(
                 "torchrl.weight_update.weight_sync_schemes:WeightSyncScheme",
@@ -541,13 +540,13 @@ PRIVATE_NAMES = (
     Entry(
         "A TorchRL loss clamps its temperature when that is read, so every group reads it.",
         if_wrong="The groups' temperatures can differ, which the digests detect.",
-        files="scripting/rl/torchrl/learner.py",
+        files="rl/torchrl/learner.py",
         names=(Names("torchrl.objectives.sac:SACLoss", has="_alpha"),),
     ),
     Entry(
         "OpenRLHF builds no process group with its vLLM engines.",
         if_wrong="It would build one that does not survive a failure.",
-        files="scripting/rl/openrlhf.py",
+        files="rl/openrlhf.py",
         names=(Names("openrlhf.trainer.ray.ppo_actor:ActorPPOTrainer", calls="_init_vllm_sync_group"),),
         checked_by=(Feature.OPENRLHF,),
     ),
@@ -561,7 +560,7 @@ PRIVATE_NAMES = (
         "The command line lists its own options, the GPU check looks for contexts, and NIXL is used through its"
         " bindings.",
         if_wrong="The command or the transport fails at its start.",
-        files="tools/commands/run_arguments.py tools/gpu_check/rates.py lighthouse/common/command_line.py"
+        files="tools/commands/run_arguments.py gpu_check/rates.py lighthouse/common/command_line.py"
         " core/state/transport/nixl.py",
         names=(Names("argparse:ArgumentParser", uses="_actions _option_string_actions"),),
         marks="_C _cuda_hasPrimaryContext _bindings",
@@ -572,7 +571,7 @@ INTERFACES = (
     Entry(
         "Our mixin overrides these public methods, and reads these settings.",
         if_wrong="Our part of them would not run.",
-        files="scripting/integrations/hf/trainer_hub.py scripting/integrations/transformers.py",
+        files="integrations/hf/trainer_hub.py integrations/transformers.py",
         names=(
             Names(
                 "transformers.trainer:Trainer",
@@ -586,7 +585,7 @@ INTERFACES = (
     Entry(
         "Our `Accelerator` overrides these public methods, and reads these settings.",
         if_wrong="Our part of them would not run.",
-        files="scripting/integrations/accelerate.py",
+        files="integrations/accelerate.py",
         names=(
             Names(
                 "accelerate.accelerator:Accelerator",

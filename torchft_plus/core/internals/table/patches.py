@@ -271,8 +271,8 @@ LASTING_PATCHES = (
         "The trainer object and its accelerator get methods that run the step through the Manager, and that count"
         " tokens and operations for the whole job.",
         if_wrong="Gradients would not be averaged over the groups, or the counts would cover one group.",
-        files="scripting/integrations/hf/trainer_steps.py scripting/integrations/hf/trainer_totals.py"
-        " scripting/integrations/transformers.py",
+        files="integrations/hf/trainer_steps.py integrations/hf/trainer_totals.py"
+        " integrations/transformers.py",
         names=(
             Names(
                 "transformers.trainer:Trainer",
@@ -287,14 +287,14 @@ LASTING_PATCHES = (
     Entry(
         "Accelerate's shard of a stream gets a subclass that passes the stream's state on.",
         if_wrong="A recovery reads the stream again to find its place.",
-        files="scripting/integrations/hf/virtual_loaders.py",
+        files="integrations/hf/virtual_loaders.py",
         marks="__class__",
     ),
     Entry(
         "If the groups have chosen different output folders, the framework's setting is changed to the first"
         " writer's.",
         if_wrong="A later writer puts its output into another folder.",
-        files="scripting/integrations/common/shared_folders.py",
+        files="integrations/common/shared_folders.py",
         marks="_replace()",
     ),
     Entry(
@@ -302,13 +302,13 @@ LASTING_PATCHES = (
         " follows the run's step.",
         if_wrong="A restarted group with its own counter trains on after the others have finished, or the run ends with"
         " one needless step that no group applies.",
-        files="scripting/integrations/common/step_counter.py",
+        files="integrations/common/step_counter.py",
         marks="_notice_script_calls() frames walk",
     ),
     Entry(
         "The DeepSpeed engine steps only after the vote, and saves only in the writer's group.",
         if_wrong="Each group would apply its own gradient.",
-        files="scripting/integrations/hf/deepspeed.py",
+        files="integrations/hf/deepspeed.py",
         names=(
             Names(
                 "deepspeed.runtime.engine:DeepSpeedEngine",
@@ -322,9 +322,9 @@ LASTING_PATCHES = (
         "The trainer's own connectors and loops ask our strategy which checkpoint to load, which data to read,"
         " and when to leave a validation.",
         if_wrong="A restarted group would load or read something other than the run's.",
-        files="scripting/integrations/pl/checkpoints.py scripting/integrations/pl/interruption.py"
-        " scripting/integrations/pl/loaders.py scripting/integrations/pl/plateau.py"
-        " scripting/integrations/pl/strategy.py",
+        files="integrations/pl/checkpoints.py integrations/pl/interruption.py"
+        " integrations/pl/loaders.py integrations/pl/plateau.py"
+        " integrations/pl/strategy.py",
         names=(
             Names(
                 "lightning.pytorch.trainer.connectors.checkpoint_connector:_CheckpointConnector",
@@ -344,14 +344,14 @@ LASTING_PATCHES = (
     Entry(
         "`ModelCheckpoint` asks our strategy whether a name is taken. Other strategies are not affected.",
         if_wrong="Groups would disagree about suffixes such as `-v1`.",
-        files="scripting/integrations/pl/file_names.py",
+        files="integrations/pl/file_names.py",
         names=(Names("lightning.pytorch.callbacks.model_checkpoint:ModelCheckpoint", calls="file_exists"),),
         checked_by=(Feature.LIGHTNING,),
     ),
     Entry(
         "The Fabric object prepares loaders for virtual ranks, and its `rank_zero_first` covers all groups.",
         if_wrong="All groups would read the same samples.",
-        files="scripting/integrations/fabric.py",
+        files="integrations/fabric.py",
         names=(Names("lightning.fabric.fabric:Fabric", calls="_setup_dataloader", has="rank_zero_first"),),
         checked_by=(Feature.FABRIC,),
     ),
@@ -359,7 +359,7 @@ LASTING_PATCHES = (
         "A TorchRL trainer gets our collector, optimization step and source of batches. Its hooks are searched"
         " for target updates and for unsupported features.",
         if_wrong="Target networks would be updated for steps that were not committed.",
-        files="scripting/rl/torchrl/trainer.py",
+        files="rl/torchrl/trainer.py",
         names=(
             Names(
                 "torchrl.trainers.trainers:Trainer",
@@ -383,7 +383,7 @@ LASTING_PATCHES = (
         "Every Trainer of transformers gets our mixin. Every Trainer of Lightning gets our strategy, and counts"
         " the groups as nodes.",
         if_wrong="Each group would train alone.",
-        files="scripting/autopatch/hf_trainer.py scripting/autopatch/lightning_trainer.py",
+        files="tools/autopatch/hf_trainer.py tools/autopatch/lightning_trainer.py",
         names=(
             Names("transformers.trainer", has="Trainer"),
             Names(
@@ -399,7 +399,7 @@ LASTING_PATCHES = (
     Entry(
         "Accelerate's sizes describe the whole job, and `main_process_first` covers all groups.",
         if_wrong="A script would derive its batch or its schedule from one group's size.",
-        files="scripting/autopatch/accelerate_state.py scripting/autopatch/going_first.py",
+        files="tools/autopatch/accelerate_state.py tools/autopatch/going_first.py",
         names=(
             Names(
                 "accelerate.state:PartialState",
@@ -415,7 +415,7 @@ LASTING_PATCHES = (
         "ms-swift's default accumulation and axolotl's number of steps are computed with the size of the whole"
         " job.",
         if_wrong="The batch or the schedule would differ from the stock job's.",
-        files="scripting/autopatch/job_size.py",
+        files="tools/autopatch/job_size.py",
         names=(
             Names("swift.trainers.arguments", has="get_dist_setting", since=(0,)),
             Names("axolotl.utils.trainer", has="calculate_total_num_steps", since=(0,)),
@@ -438,7 +438,7 @@ LASTING_PATCHES = (
         " record both jobs. A stock job that is cut short does not save, and an audit hook kills a writer in its"
         " save.",
         if_wrong="`verify` fails at its start, or reports a quantity as not compared.",
-        files="core/recording/loops.py scripting/autopatch/trainer_recording.py titan/recording.py"
+        files="core/recording/loops.py tools/autopatch/trainer_recording.py titan/recording.py"
         " core/manager/injected/verify_observer.py",
         names=(
             Names("torch", has="_disable_dynamo"),
@@ -486,7 +486,7 @@ SCOPED_PATCHES = (
     Entry(
         "In the same blocks, Accelerate has the virtual rank, and prepares the loader for it.",
         if_wrong="All groups would read the same samples.",
-        files="scripting/integrations/hf/trainer_data.py scripting/integrations/hf/virtual_loaders.py",
+        files="integrations/hf/trainer_data.py integrations/hf/virtual_loaders.py",
         names=(
             Names(
                 "accelerate.accelerator:Accelerator", has="process_index num_processes prepare_data_loader"
@@ -498,14 +498,14 @@ SCOPED_PATCHES = (
     Entry(
         "In the same blocks, Trainer's arguments have the virtual rank.",
         if_wrong="All groups would read the same samples.",
-        files="scripting/integrations/hf/trainer_data.py",
+        files="integrations/hf/trainer_data.py",
         names=(Names("transformers.training_args:TrainingArguments", has="process_index world_size"),),
         checked_by=(Feature.TRAINER,),
     ),
     Entry(
         "In the same blocks, Fabric has the virtual rank.",
         if_wrong="All groups would read the same samples.",
-        files="scripting/integrations/pl/loaders.py",
+        files="integrations/pl/loaders.py",
         names=(Names("lightning.fabric.fabric:Fabric", has="global_rank world_size"),),
         checked_by=(Feature.FABRIC,),
     ),
@@ -710,7 +710,7 @@ SCOPED_PATCHES = (
         "During a save or a callback, Trainer sees the state of the saved step, and `should_save` is true only in"
         " the writer's group.",
         if_wrong="Several groups would write the same files.",
-        files="scripting/integrations/hf/trainer_callbacks.py scripting/integrations/transformers.py",
+        files="integrations/hf/trainer_callbacks.py integrations/transformers.py",
         names=(
             Names("transformers.trainer:Trainer", calls="_save_checkpoint", uses="state control"),
             Names("transformers.training_args:TrainingArguments", has="should_save"),
@@ -721,7 +721,7 @@ SCOPED_PATCHES = (
         "During an evaluation, Trainer's loop records each batch, so that the groups can share the work and"
         " compute the stock job's mean.",
         if_wrong="The evaluation loss would differ from the stock job's, and with it perhaps the best checkpoint.",
-        files="scripting/integrations/hf/evaluation_loss.py scripting/integrations/hf/trainer_evaluation.py",
+        files="integrations/hf/evaluation_loss.py integrations/hf/trainer_evaluation.py",
         names=(
             Names(
                 "transformers.trainer:Trainer",
@@ -737,7 +737,7 @@ SCOPED_PATCHES = (
     Entry(
         "During Trainer's first batch, the world size notes who reads it.",
         if_wrong="A loss that is multiplied by it would have too small a gradient.",
-        files="scripting/integrations/hf/world_size_factor.py",
+        files="integrations/hf/world_size_factor.py",
         names=(
             Names("transformers.trainer:Trainer", has="get_tp_size"),
             Names("transformers.training_args:TrainingArguments", has="world_size"),
@@ -750,7 +750,7 @@ SCOPED_PATCHES = (
     Entry(
         "While a step's gradients are incomplete, `Tensor.grad` may note which functions read it.",
         if_wrong="A script that uses a partial gradient would go unnoticed.",
-        files="scripting/integrations/hf/gradient_reads.py",
+        files="integrations/hf/gradient_reads.py",
         names=(Names("torch:Tensor", has="grad"),),
         checked_by=(Feature.TRAINER, Feature.ACCELERATE),
         marks="frames",
@@ -758,14 +758,14 @@ SCOPED_PATCHES = (
     Entry(
         "During `save_state`, the accelerator has the stock job's count of batches.",
         if_wrong="A stock job that loads the checkpoint would begin in the middle of an accumulation.",
-        files="scripting/integrations/accelerate.py",
+        files="integrations/accelerate.py",
         names=(Names("accelerate.accelerator:Accelerator", uses="step"),),
         checked_by=(Feature.ACCELERATE,),
     ),
     Entry(
         "During a save, Accelerate's FSDP functions fail on all ranks if they fail on one.",
         if_wrong="If rank 0 fails to write, the other ranks would wait for it in their next collective.",
-        files="scripting/integrations/common/sharding.py",
+        files="integrations/common/sharding.py",
         names=(Names("accelerate.accelerator", has="save_fsdp_model save_fsdp_optimizer"),),
         checked_by=(Feature.ACCELERATE,),
         marks="failing_together()",
@@ -773,7 +773,7 @@ SCOPED_PATCHES = (
     Entry(
         "The same holds for the FSDP functions that Trainer has imported.",
         if_wrong="If rank 0 fails to write, the other ranks would wait for it in their next collective.",
-        files="scripting/integrations/common/sharding.py",
+        files="integrations/common/sharding.py",
         names=(Names("transformers.trainer", has="save_fsdp_model save_fsdp_optimizer"),),
         checked_by=(Feature.TRAINER,),
         marks="failing_together()",
@@ -782,7 +782,7 @@ SCOPED_PATCHES = (
         "While DeepSpeed's engine is created, saved or stepped, it is replicated, waits for no failed rank, and"
         " gets the averaged gradients.",
         if_wrong="Each group would train alone, or lose its gradients.",
-        files="scripting/integrations/hf/deepspeed.py scripting/integrations/hf/zero_partitions.py",
+        files="integrations/hf/deepspeed.py integrations/hf/zero_partitions.py",
         names=(
             Names("deepspeed", has="initialize"),
             Names("deepspeed.comm", has="barrier"),
@@ -793,7 +793,7 @@ SCOPED_PATCHES = (
     Entry(
         "While Trainer resumes, we load the DeepSpeed engine's checkpoint for it.",
         if_wrong="The load would fail.",
-        files="scripting/integrations/hf/deepspeed.py",
+        files="integrations/hf/deepspeed.py",
         names=(Names("transformers.trainer", has="deepspeed_load_checkpoint"),),
         checked_by=(Feature.TRAINER_DEEPSPEED,),
     ),
@@ -801,8 +801,7 @@ SCOPED_PATCHES = (
         "During a step, `log` keeps its values until the vote. During a validation, the group may leave between"
         " two batches, and repeats the validation when it resumes.",
         if_wrong="Logged values would be one group's, or a resumed job would skip a validation.",
-        files="scripting/integrations/pl/interruption.py scripting/integrations/pl/logs.py"
-        " scripting/integrations/pl/manual.py",
+        files="integrations/pl/interruption.py integrations/pl/logs.py integrations/pl/manual.py",
         names=(
             Names(
                 "lightning.pytorch.trainer.connectors.logger_connector.result:_ResultCollection", has="log"

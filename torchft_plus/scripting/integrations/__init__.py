@@ -1,1 +1,0 @@
-"""Hugging Face's Trainer, Accelerate, Lightning and Fabric."""

@@ -1,1 +1,0 @@
-"""Adapters for reinforcement learning frameworks. Each module imports its own framework."""
