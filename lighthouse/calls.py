@@ -14,7 +14,7 @@ import grpc
 
 from lighthouse.common import wire
 from lighthouse.common.addresses import candidates, parse_address
-from lighthouse.common.deadlines import service
+from lighthouse.common.deadlines import STATUS_CALL_S
 from lighthouse.common.messages import Finish, Process
 from lighthouse.common.security import Security
 from lighthouse.pb import lighthouse_pb2 as pb
@@ -32,8 +32,10 @@ from lighthouse.rpc import (
 )
 from lighthouse.tls_probe import tls_mismatch
 
+_ORDER_CALL_S = 10.0
+"""The wait for the Lighthouse's reply to a command."""
 _PAUSE_S = 0.1
-_SCALE_S = service.SCALE_CALL.s
+_SCALE_S = 30.0
 """The timeout of a call that the Lighthouse forwards to the launcher. It exceeds the Lighthouse's own wait for the answer."""
 
 
@@ -49,7 +51,7 @@ def fetch_status(
     address: str,
     job_id: str | None = None,
     *,
-    timeout_s: float = service.STATUS_CALL.s,
+    timeout_s: float = STATUS_CALL_S,
     security: Security | None = None,
     wait: bool = True,
 ) -> pb.StatusReply:
@@ -70,7 +72,7 @@ def report_exit(
     job_id: str,
     process: Process,
     *,
-    timeout_s: float = service.STATUS_CALL.s,
+    timeout_s: float = STATUS_CALL_S,
     security: Security | None = None,
     wait: bool = True,
     finish: Finish | None = None,
@@ -152,7 +154,7 @@ def fetch_report(
     job_id: str = "",
     *,
     security: Security | None = None,
-    timeout_s: float = service.ORDER_CALL.s,
+    timeout_s: float = _ORDER_CALL_S,
 ) -> dict[str, Any]:
     """Return a job's report (docs/monitoring.md). ``job_id`` may be empty if the Lighthouse has only one job."""
     request = pb.StatusRequest(job_id=job_id).SerializeToString()
@@ -166,7 +168,7 @@ def give_order(
     """Send "drain" to one group or "stop" to all, and return the Lighthouse's confirmation message."""
     request = pb.ActRequest(job_id=job_id, action=order, replica_id=replica_id).SerializeToString()
     return pb.ActReply.FromString(
-        _call(address, ACT, request, service.ORDER_CALL.s, security or Security(), wait=False)
+        _call(address, ACT, request, _ORDER_CALL_S, security or Security(), wait=False)
     ).sentence
 
 

@@ -30,7 +30,7 @@ from lighthouse.common.command_line import (
     version,
     whole,
 )
-from lighthouse.common.deadlines import service
+from lighthouse.common.deadlines import IDLE_LEASE_TERM_S, LEASE_TERM_S
 from lighthouse.common.events import EventLog
 from lighthouse.common.queued_logging import say, vital_thread
 from lighthouse.common.security import Security
@@ -253,8 +253,8 @@ async def _run(
 def _offer_of(daemon: LighthouseDaemon, http_bind: str) -> Offer:
     host = parse_address(daemon.address)[0]
     has_dashboard_there = bool(http_bind) and (is_wildcard(http_bind) or parse_address(http_bind)[0] == host)
-    term = service.IDLE_LEASE_TERM if daemon.is_idle else service.LEASE_TERM
-    return Offer(daemon.address, daemon.http_port if has_dashboard_there else 0, term.s)
+    term_s = IDLE_LEASE_TERM_S if daemon.is_idle else LEASE_TERM_S
+    return Offer(daemon.address, daemon.http_port if has_dashboard_there else 0, term_s)
 
 
 def _http_bind(options: argparse.Namespace) -> str:

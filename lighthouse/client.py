@@ -18,7 +18,6 @@ import grpc
 from lighthouse.calls import LighthouseRefused, refusal, why
 from lighthouse.common import wire
 from lighthouse.common.addresses import IN_FILE, candidates, is_address, parse_address
-from lighthouse.common.deadlines import service
 from lighthouse.common.forks import drop_in_children
 from lighthouse.common.io_queue import IoQueue
 from lighthouse.common.messages import Down, Heartbeat, Hello, Process, Progress, Retired, Up
@@ -29,6 +28,11 @@ from lighthouse.compat.old_names import client_attribute
 from lighthouse.rpc import SESSION, Login, ServerNotAuthenticated, channel_opener, target_of
 
 logger = logging.getLogger(__name__)
+
+DIRECT_CALL_S = 0.5
+"""The wait for the active Lighthouse at its own address, for a group that has reached a standby."""
+_ADDRESS_FILE_S = 0.5
+"""The wait for the Lighthouse's address file and the TLS files."""
 __getattr__ = client_attribute
 
 FIRST_BACKOFF_MS = 20
@@ -110,7 +114,7 @@ class _Stream:
         """Connect directly if possible. A broken stream evicts its group, so it should not depend on a standby."""
         direct = self._connect(login.direct_address)
         try:
-            direct_login = Login(direct, self._security, service.DIRECT_CALL.s, protocol=PROTOCOL)
+            direct_login = Login(direct, self._security, DIRECT_CALL_S, protocol=PROTOCOL)
         except (grpc.RpcError, ServerNotAuthenticated):
             direct.close()
             return forwarded, login
@@ -161,7 +165,7 @@ class Dialer:
             self._find_route()
         elif self._reader.is_idle:
             self._reader.submit(self._find_route)
-            self._reader.flush(service.ADDRESS_FILE.s)
+            self._reader.flush(_ADDRESS_FILE_S)
         if isinstance(route := self._route, OSError):
             raise OSError(str(route))
         targets, open_channel = route

@@ -7,7 +7,6 @@ import ssl
 import time
 
 from lighthouse.common.addresses import parse_address
-from lighthouse.common.deadlines import service
 from lighthouse.common.security import (
     SPEAKS_TLS,
     VARIABLES,
@@ -18,13 +17,15 @@ from lighthouse.common.security import (
     is_mismatch,
 )
 
+_TLS_PROBE_S = 2.0
+"""The wait for the diagnosis of a failed connection."""
 _PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
 """The HTTP/2 client preface. The server answers with its settings."""
 _TRIES = 3
 _PAUSE_S = 0.1
 
 
-def tls_mismatch(address: str, security: Security, timeout_s: float = service.TLS_PROBE.s) -> str | None:
+def tls_mismatch(address: str, security: Security, timeout_s: float = _TLS_PROBE_S) -> str | None:
     """Find out whether the TLS settings of the two sides do not fit together. Blocks up to a few ``timeout_s``.
 
     Returns:

@@ -14,9 +14,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from lighthouse.common.deadlines.service import CHALLENGE
-
-LIFETIME_S = round(CHALLENGE.s)
+LIFETIME_S = 60
 """A challenge must be answered within this time."""
 
 

@@ -24,7 +24,7 @@ from pathlib import Path
 from time import time
 from typing import Any
 
-from lighthouse.common.deadlines.service import LOG_CLOSE
+from lighthouse.common.deadlines import LOG_CLOSE_S
 from lighthouse.common.event_link import link_to, route_of
 from lighthouse.common.event_schema import FORMAT, FORMAT_FIELD
 from lighthouse.common.io_queue import IoQueue
@@ -96,7 +96,7 @@ class EventLog:
             self.share = None
         if sink is not None:
             sink.close()
-            _io_queue.flush(0.0 if is_vital() else LOG_CLOSE.s)
+            _io_queue.flush(0.0 if is_vital() else LOG_CLOSE_S)
 
 
 class _Sink:

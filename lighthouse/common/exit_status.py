@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import NoReturn
 
-from lighthouse.common.deadlines.service import LOG_CLOSE
+from lighthouse.common.deadlines import LOG_CLOSE_S
 from lighthouse.common.io_queue import flush_all
 from lighthouse.common.queued_logging import say
 
@@ -28,5 +28,5 @@ NOT_REPRODUCIBLE = 80
 def end_now(message: str, status: int = TRY_AGAIN) -> NoReturn:
     """Print a message and exit without unwinding, because other threads may be stuck in native code."""
     say(f"torchft-plus: {message}")
-    flush_all(LOG_CLOSE.s)
+    flush_all(LOG_CLOSE_S)
     os._exit(status)

@@ -12,10 +12,12 @@ import weakref
 from collections import deque
 from collections.abc import Callable
 
-from lighthouse.common.deadlines.service import LOG_WRITE, LOGS_AT_EXIT
+from lighthouse.common.deadlines import LOGS_AT_EXIT_S
 
 logger = logging.getLogger(__name__)
 
+_LOG_WRITE_S = 0.1
+"""The wait for a log line to be written."""
 WAIT_SHARE = 0.02
 """The most of its callers' time that ``wait_briefly`` takes in the long run."""
 _JOB_BYTES = 256
@@ -52,7 +54,7 @@ class IoQueue:
         """Each job with its size and the time of its submission. The first one is running."""
         self._queued_bytes = self._done = self._flushers = 0
         self._thread: threading.Thread | None = None
-        self._credit_s = LOG_WRITE.s
+        self._credit_s = _LOG_WRITE_S
         self._credited_at_s = time.monotonic()
 
     @property
@@ -86,19 +88,19 @@ class IoQueue:
         Storage that pauses costs ``LOG_WRITE`` once, and slow storage costs ``WAIT_SHARE`` of the time.
         """
         if _exiting.is_set() and threading.current_thread() is threading.main_thread():
-            self.flush(LOGS_AT_EXIT.s)  # This is an exit handler that runs after ours.
+            self.flush(LOGS_AT_EXIT_S)  # This is an exit handler that runs after ours.
             return
         with self._changed:
             if not self._jobs or self._thread is threading.current_thread():
                 return
             now_s = time.monotonic()
             target = self._done + len(self._jobs)
-            self._credit_s = min(LOG_WRITE.s, self._credit_s + WAIT_SHARE * (now_s - self._credited_at_s))
+            self._credit_s = min(_LOG_WRITE_S, self._credit_s + WAIT_SHARE * (now_s - self._credited_at_s))
             self._credited_at_s = now_s
             _, _, oldest_s = self._jobs[0]
             if (limit_s := self._credit_s - (now_s - oldest_s)) > 0:
                 self._changed.wait_for(lambda: self._done >= target, limit_s)
-                self._credit_s -= min(time.monotonic() - now_s, LOG_WRITE.s)
+                self._credit_s -= min(time.monotonic() - now_s, _LOG_WRITE_S)
 
     def flush(self, timeout_s: float) -> bool:
         """Wait for the jobs that are queued now, and return whether they have ended. An idle thread ends too."""
@@ -165,7 +167,7 @@ def flush_all(timeout_s: float) -> bool:
 
 
 def _at_exit() -> None:
-    if flush_all(LOGS_AT_EXIT.s):
+    if flush_all(LOGS_AT_EXIT_S):
         _exiting.set()
 
 

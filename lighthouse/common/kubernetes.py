@@ -9,9 +9,10 @@ from pathlib import Path
 from typing import Any
 
 from lighthouse.common.addresses import join_address
-from lighthouse.common.deadlines import service
 from lighthouse.common.web_api import ApiError, call_json, stream_json
 
+_KUBERNETES_CALL_S = 10.0
+"""The wait for a reply of the Kubernetes API."""
 ACCOUNT_VARIABLE = "TORCHFT_PLUS_SERVICE_ACCOUNT"
 RUN_VARIABLE = "TORCHFT_PLUS_RUN"
 """The run's name. It is set only in the launcher's pod."""
@@ -40,7 +41,7 @@ class KubernetesApi:
         ApiError: This process is not in a pod with a service account.
     """
 
-    def __init__(self, timeout_s: float = service.KUBERNETES_CALL.s) -> None:
+    def __init__(self, timeout_s: float = _KUBERNETES_CALL_S) -> None:
         self._account = Path(os.environ.get(ACCOUNT_VARIABLE, _ACCOUNT))
         self._timeout_s = timeout_s
         try:

@@ -21,7 +21,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from lighthouse.common.deadlines import service
+from lighthouse.common.deadlines import HANDSHAKE_S
 from lighthouse.common.text_files import decode, read_bounded
 from lighthouse.compat.old_names import with_old_security_names
 
@@ -37,7 +37,7 @@ VARIABLES = {
 }
 """Environment variable of each key of ``[security]``; the variable overrides the key."""
 DEFAULT_NAME = "torchft-plus"
-HANDSHAKE_DEADLINE_S = service.HANDSHAKE.s
+HANDSHAKE_DEADLINE_S = HANDSHAKE_S
 """A client that has not completed its handshake by this time is disconnected."""
 
 _TOKEN = re.compile(r"[A-Za-z0-9._~+/=-]{16,512}")

@@ -18,7 +18,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from lighthouse.common.deadlines import storage as deadlines
+from lighthouse.common.deadlines import FIRST_WRITER_S, SILENCES
 from lighthouse.common.messages import Head, Process
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.interface import JobView
@@ -175,7 +175,7 @@ class BarrierService:
     def __init__(self, timeouts: Timeouts) -> None:
         self._timeouts = timeouts
         # A group whose stream is open counts as alive until it has been silent for this long.
-        self._silence_ms = deadlines.SILENCES * max(timeouts.timeout_ms, MIN_ABSENCE_MS)
+        self._silence_ms = SILENCES * max(timeouts.timeout_ms, MIN_ABSENCE_MS)
         # By replica_id, the open stream that has reported last, with that report.
         self._connections: dict[str, _Connection] = {}
         # The ``_KEPT_HEADS`` heads that were reported last, oldest first. None stands for the time before the first
@@ -403,7 +403,7 @@ class BarrierService:
             is_expected = self._failed_writer is None and (view is None or view.quorum is None)
             if self._writer_has_started and FINISHED in report.reached:
                 is_expected = False
-            limit_ms = deadlines.FIRST_WRITER.ms if is_expected else self._timeouts.timeout_ms
+            limit_ms = round(1000 * FIRST_WRITER_S) if is_expected else self._timeouts.timeout_ms
             is_overdue = now_ms - since_ms >= limit_ms
             has_ended = report.process in self._without_writer
             verdict = BarrierAction.NO_WRITER if is_overdue or has_ended else BarrierAction.WAIT

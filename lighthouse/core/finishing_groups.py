@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from lighthouse.common.deadlines import storage as deadlines
+from lighthouse.common.deadlines import FINISHING_GROUPS_MS, SILENCES
 from lighthouse.common.messages import Process
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.barrier_service import MIN_ABSENCE_MS
@@ -28,7 +28,7 @@ class FinishingGroups:
     """The finishing groups of one job. Nothing is stored: after a restart of the Lighthouse, their next reports restore it."""
 
     def __init__(self, timeouts: Timeouts) -> None:
-        self._silence_ms = deadlines.SILENCES * max(timeouts.timeout_ms, MIN_ABSENCE_MS)
+        self._silence_ms = SILENCES * max(timeouts.timeout_ms, MIN_ABSENCE_MS)
         self._absence_ms = max(timeouts.heartbeat_timeout_ms, MIN_ABSENCE_MS)
         self._groups: dict[str, _FinishingGroup] = {}
 
@@ -65,7 +65,7 @@ class FinishingGroups:
         awaited: dict[str, int] = {}
         for name, finishing_group in self._groups.items():
             until_ms = min(
-                finishing_group.alive_until_ms, finishing_group.first_heard_ms + deadlines.FINISHING_GROUPS.ms
+                finishing_group.alive_until_ms, finishing_group.first_heard_ms + FINISHING_GROUPS_MS
             )
             if finishing_group.step >= least_step and name not in asking and now_ms < until_ms:
                 awaited[name] = until_ms

@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.messages import (
     Down,
     Fault,
@@ -23,6 +22,15 @@ from lighthouse.common.messages import (
     QuorumRequest,
 )
 from lighthouse.common.timeouts import Timeouts
+
+_RECONNECT_MS = 100
+"""The wait for a group to reconnect to the Lighthouse. Then it is evicted."""
+_RESTART_GRACE_MS = 3_000
+"""The wait for a group to return after the Lighthouse or all groups were away. Then it is evicted. On Kubernetes it gets
+``timeout_ms`` / 12 more.
+"""
+_BOUNDARY_MS = 200
+"""The wait for members to finish a step before a quorum change."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,11 +52,11 @@ class CoreConfig:
     """How long a round waits for the requests of connected processes, counted from the first quorum request."""
     restart_timeout_ms: int = 60_000
     """How long to wait for all known replicas after a total loss, before continuing without the missing ones."""
-    reconnect_grace_ms: int = deadlines.RECONNECT.ms
+    reconnect_grace_ms: int = _RECONNECT_MS
     """A process that reconnects within this time after its stream broke is not lost."""
-    restart_grace_ms: int = deadlines.RESTART_GRACE.ms
+    restart_grace_ms: int = _RESTART_GRACE_MS
     """The reconnect grace after the Lighthouse starts or was paused. Must exceed a client's longest backoff."""
-    boundary_grace_ms: int = deadlines.BOUNDARY.ms
+    boundary_grace_ms: int = _BOUNDARY_MS
     """Time from the first quorum request at a step boundary until the remaining members are revoked immediately."""
     alone_at_once: bool = False
     """Form the first quorum as soon as all connected processes have asked, even if ``min_replicas`` is 1."""

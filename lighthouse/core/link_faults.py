@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
-from lighthouse.common.deadlines import ranks as deadlines
+from lighthouse.common.deadlines import LINK_TEST_FLOOR_S
 from lighthouse.common.messages import Fault, GiveUp, Head, Process
 from lighthouse.core.decision_log import DecisionLog
 from lighthouse.core.forming import Plan, Wait, count_groups
@@ -230,7 +230,9 @@ class LinkFaults:
         if attempt == 0 and self._has_suspect(plan):
             attempt = 1  # An earlier search has found that suspect.
         standstill.searches += 1
-        least_wait_ms = max(self._roster.config.timeouts.heartbeat_timeout_ms, deadlines.LINK_TEST_FLOOR.ms)
+        least_wait_ms = max(
+            self._roster.config.timeouts.heartbeat_timeout_ms, round(1000 * LINK_TEST_FLOOR_S)
+        )
         self._decisions.log(f"testing the links between {len(plan.members)} groups")
         return SearchRun(self._tests, plan.members, plan.holders, standstill.doubted, attempt, least_wait_ms)
 

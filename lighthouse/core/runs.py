@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import NamedTuple
 
-from lighthouse.common.deadlines import service, storage
+from lighthouse.common.deadlines import FINISHING_GROUPS_MS
 from lighthouse.common.messages import Finish, Hello, Identity, Process, Retired
 from lighthouse.core import run_traits
 from lighthouse.core.decision_log import DecisionLog
@@ -20,6 +20,12 @@ from lighthouse.core.peer import Peer
 from lighthouse.core.roster import MAX_REMEMBERED, Roster
 from lighthouse.core.run_traits import Traits
 
+_RERUN_MS = 60_000
+"""The wait for the other groups of a new run, if the first looks like a late restart, or ``join_timeout_ms`` if that is
+longer. Then that group exits with status 0.
+"""
+_LATE_RESTART_MS = 1_800_000
+"""The wait for a scheduler's restart of a group that has missed the end. Then it begins a new run."""
 MAX_STORED_LAUNCHES = 256
 _MAX_RIVALS = 64
 _HAS_FAILED = "the run has finished, but this group's script failed after training: see its earlier error"
@@ -121,7 +127,7 @@ class Runs:
     def late_groups(self, now_ms: int) -> tuple[str, ...]:
         """Return the launches and restart keys of the groups that have missed the end, and so need no checkpoint."""
         late = [] if self.finished is None else list(self.finished.missed)
-        has_just_stopped = self._has_stopped() and now_ms < self._stopped_ms + service.LATE_RESTART.ms
+        has_just_stopped = self._has_stopped() and now_ms < self._stopped_ms + _LATE_RESTART_MS
         if not has_just_stopped:
             return tuple(late)
         if self._is_over() or any(group.stage is _Stage.CLOSING for group in self._groups.values()):
@@ -353,7 +359,7 @@ class Runs:
                 self._dismiss_if_alone(group, stopped[0].step)
         elif closing := [group.process.replica_id for group in stopped if group.stage is _Stage.CLOSING]:
             is_wanted = any(peer.connected and not peer.leaving for peer in self._roster.peers.values())
-            if is_wanted and not timer.poll(self._stopped_ms + storage.FINISHING_GROUPS.ms):
+            if is_wanted and not timer.poll(self._stopped_ms + FINISHING_GROUPS_MS):
                 self.waiting = f"for {', '.join(sorted(closing)[:8])} to exit after training"
 
     def _finish_run(self, step: int) -> None:
@@ -390,7 +396,7 @@ class Runs:
 
         A scheduler's restart looks like the first group of a rerun, except that no other group follows it.
         """
-        limit_ms = max(service.RERUN.ms, self._roster.config.join_timeout_ms)
+        limit_ms = max(_RERUN_MS, self._roster.config.join_timeout_ms)
         if not self._roster.timer.poll(group.arrived_ms + limit_ms):
             self.waiting = (
                 f"for the other groups of a new run, at most {limit_ms} ms: the last run has finished"
@@ -516,7 +522,7 @@ class Runs:
         if earlier is None or not earlier.is_unsupervised or earlier.stage is not _Stage.UNFINISHED:
             return False
         is_same = new.traits == earlier.traits or self._is_restart(new.process, new.identity)
-        return is_same and new.arrived_ms < self._stopped_ms + service.LATE_RESTART.ms
+        return is_same and new.arrived_ms < self._stopped_ms + _LATE_RESTART_MS
 
     def _is_next_run(self, new: _Group) -> bool:
         """Whether ``new`` replaces a run that has not finished, and of which no group is connected."""

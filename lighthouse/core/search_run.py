@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from functools import partial
 
-from lighthouse.common.deadlines import ranks as deadlines
+from lighthouse.common.deadlines import SLOWEST_GROUP
 from lighthouse.common.messages import Process
 from lighthouse.core.link_search import Finding, Groups, Results, search
 from lighthouse.core.link_tests import MOST_BUILD_FACTOR, Experiment, LinkTests
@@ -98,7 +98,7 @@ class SearchRun:
                 self._slowest_pass_ms = max(self._slowest_pass_ms or 0, test.ended_ms - test.began_ms)
         limit_ms = None
         if self._is_first and self._slowest_pass_ms is not None:
-            limit_ms = max(self._least_wait_ms, deadlines.SLOWEST_GROUP * self._slowest_pass_ms)
+            limit_ms = max(self._least_wait_ms, SLOWEST_GROUP * self._slowest_pass_ms)
         for test in self._round.values():
             self._tests.follow(test, limit_ms)
 

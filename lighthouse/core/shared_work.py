@@ -6,7 +6,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from lighthouse.common.deadlines import storage as deadlines
+LATE_GROUP_MS = 2_000
+"""The wait for a group to begin its part of an evaluation."""
 
 Result = float | str
 
@@ -61,7 +62,7 @@ class SharedWork:
         missing = [part for part in range(self._parts) if part not in self.results]
         own = [part for part in missing if self._owners.get(part) == group]
         abandoned = [part for part in missing if part in self._owners and self._owners[part] not in working]
-        are_others_late = now_ms - self._began_ms >= deadlines.LATE_GROUP.ms
+        are_others_late = now_ms - self._began_ms >= LATE_GROUP_MS
         may_take_new = group not in self._owners.values() or are_others_late
         new = [part for part in missing if part not in self._owners and may_take_new]
         part = next(iter(own + new + abandoned), None)

@@ -11,7 +11,7 @@ import logging
 from typing import Any
 
 from lighthouse.common.addresses import join_address, open_listener, parse_address
-from lighthouse.common.deadlines import service
+from lighthouse.common.deadlines import MONITORING_S
 from lighthouse.common.security import Security
 from lighthouse.page.source import DashboardSource
 
@@ -41,7 +41,7 @@ class DashboardListener:
     async def close(self) -> None:
         """End all connections."""
         self._task.cancel()
-        await asyncio.wait([self._task], timeout=service.MONITORING.s)
+        await asyncio.wait([self._task], timeout=MONITORING_S)
         self._socket.close()
 
     async def _serve(self, host: str, source: DashboardSource, security: Security) -> None:

@@ -12,7 +12,6 @@ from typing import Any
 
 from aiohttp import web
 
-from lighthouse.common.deadlines import service
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S, Security, server_context
 from lighthouse.page.access import Right, right_of
 from lighthouse.page.document import document
@@ -20,6 +19,8 @@ from lighthouse.page.metrics import CONTENT_TYPE, exposition
 from lighthouse.page.source import DashboardSource
 from lighthouse.rpc import is_loopback
 
+_PAGE_REQUESTS_S = 0.1
+"""The wait for open requests when the dashboard stops."""
 EVERY_S = 0.2
 PAUSE = 20
 """A report is cached for this many times its build time, so that the dashboard cannot delay quorums."""
@@ -54,7 +55,7 @@ async def serve(listener: socket.socket, host: str, source: DashboardSource, sec
         application,
         access_log=None,
         handler_cancellation=True,
-        shutdown_timeout=service.PAGE_REQUESTS.s,
+        shutdown_timeout=_PAGE_REQUESTS_S,
         keepalive_timeout=HANDSHAKE_DEADLINE_S,
     )
     await runner.setup()

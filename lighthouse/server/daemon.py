@@ -25,7 +25,7 @@ import grpc.aio
 
 from lighthouse.common import wire
 from lighthouse.common.addresses import is_name, join_address, parse_address, route_to
-from lighthouse.common.deadlines import service
+from lighthouse.common.deadlines import HANDSHAKE_S, STORE_S
 from lighthouse.common.events import EventLog
 from lighthouse.common.io_queue import IoQueue
 from lighthouse.common.messages import (
@@ -80,15 +80,19 @@ from lighthouse.torchft.service import TorchftJob, TorchftService
 
 logger = logging.getLogger(__name__)
 
+FIRST_GROUP_MS = 30_000
+"""The wait for a group, in an elected Lighthouse that has none."""
 DEFAULT_TICK_MS = 100
 OWNER_CHECK_EVERY_MS = 1_000
 """The maximum interval between checks that no other Lighthouse has taken over the store."""
 RESERVED_DESCRIPTORS = 64
 MAX_HELD_BATCHES = 64
 """The events of a process are held back until it is admitted, because it may belong to another run."""
-OPENING_DEADLINE_S = service.HANDSHAKE.s
-DRAIN_DEADLINE_S = service.STREAM_END.s
-STOP_GRACE_S = service.SERVER_STOP.s
+OPENING_DEADLINE_S = HANDSHAKE_S
+DRAIN_DEADLINE_S = 1.0
+"""The wait for the last messages of a stream that ends."""
+STOP_GRACE_S = 0.5
+"""The wait for open calls when the Lighthouse stops."""
 SETTLE_PAUSE = 2
 """The pause between a job's decisions, as a multiple of the last decision's CPU time (0.5 ms with 128 members).
 
@@ -499,7 +503,7 @@ class LighthouseDaemon:
             now_ms = self._now_ms()
             if any(job.sessions for job in self._jobs.values()):
                 self._note_use()
-            self.is_idle = self._is_elected and now_ms - self._used_ms >= service.FIRST_GROUP.ms
+            self.is_idle = self._is_elected and now_ms - self._used_ms >= FIRST_GROUP_MS
             is_check_due = not self.is_idle and now_ms - checked_ms >= every_ms
             if is_check_due:
                 checked_ms = now_ms
@@ -618,8 +622,8 @@ class LighthouseDaemon:
                 is_reported = True
                 logger.warning("waiting for the store: training continues, but no new quorum can form")
                 await self._health.set_serving(is_serving=not self._is_elected)
-            if now_ms - self._batch_ms > service.STORE.ms:
-                raise StorageError(f"the store has not answered for {service.STORE.s:g} s")
+            if now_ms - self._batch_ms > round(1000 * STORE_S):
+                raise StorageError(f"the store has not answered for {STORE_S:g} s")
         if is_reported and reached.done():
             logger.info("the store answers again")
             await self._health.set_serving(is_serving=True)

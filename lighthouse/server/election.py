@@ -16,7 +16,7 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 
 from lighthouse.common.addresses import is_address
-from lighthouse.common.deadlines import service
+from lighthouse.common.deadlines import IDLE_LEASE_TERM_S, LEASE_TERM_S
 from lighthouse.server.kv_store import EXPIRES, Etcd, KeyValueStore
 
 KEY = "holder"
@@ -34,7 +34,7 @@ class Offer:
     """Its gRPC address; empty until it listens."""
     http_port: int = 0
     """The dashboard's port on the same host, or 0."""
-    term_s: float = service.LEASE_TERM.s
+    term_s: float = LEASE_TERM_S
     """A standby may take over after this long without a sign of life."""
     is_contested: bool = False
 
@@ -52,7 +52,7 @@ class Claim:
     @property
     def term_s(self) -> float:
         """See ``Offer``."""
-        return service.LEASE_TERM.s if self.offer is None else self.offer.term_s
+        return LEASE_TERM_S if self.offer is None else self.offer.term_s
 
 
 def lease_text(name: str, offer: Offer) -> str:
@@ -82,7 +82,7 @@ def read_claim(text: str) -> Claim:
         and 0 < offer.term_s < math.inf
     )
     # A live holder repairs a damaged claim, so it can be contested like one that has no address yet.
-    return Claim(name, offer if is_usable else Offer(term_s=service.IDLE_LEASE_TERM.s))
+    return Claim(name, offer if is_usable else Offer(term_s=IDLE_LEASE_TERM_S))
 
 
 def _write_claim(kv_store: KeyValueStore, name: str, offer: Offer, current: tuple[str, str]) -> bool:
@@ -155,7 +155,7 @@ class Candidate:
             return True
         # The term may have become shorter since the last read, so a silence is looked into at once.
         is_silent = self._silent_s() >= 2 * WATCH_EVERY_S
-        every_s = self.claim.term_s / 12 if is_silent else service.IDLE_LEASE_TERM.s
+        every_s = self.claim.term_s / 12 if is_silent else IDLE_LEASE_TERM_S
         return self._clock() - self._read_s >= every_s
 
     def _read(self) -> None:

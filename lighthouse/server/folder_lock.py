@@ -15,8 +15,11 @@ from collections.abc import Generator
 from pathlib import Path
 
 from lighthouse.common import ownership
-from lighthouse.common.deadlines.service import STORE_LOCK
 
+_STORE_LOCK_S = 5.0
+"""The wait for the store's lock folder, on a file system without locks. Then the lock is taken over. If its holder still
+writes, the store may be damaged, which ends the Lighthouse.
+"""
 _POLL_S = 0.01
 _UNSUPPORTED = (errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP, errno.EINVAL)
 
@@ -38,7 +41,7 @@ def folder_lock(path: Path) -> Generator[None]:
     A killed holder leaves the folder behind, so it is taken over after ``STORE_LOCK``. SQLite's own dot-file locks never are.
     """
     with contextlib.suppress(OSError):  # A full disk must not stop the Lighthouse.
-        for _ in range(round(STORE_LOCK.s / _POLL_S)):
+        for _ in range(round(_STORE_LOCK_S / _POLL_S)):
             try:
                 path.mkdir()
                 break

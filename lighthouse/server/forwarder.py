@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from functools import partial
 
 from lighthouse.common.addresses import open_listener, parse_address
-from lighthouse.common.deadlines import service
+from lighthouse.common.deadlines import HOLDER_ANSWER_S
 from lighthouse.common.unauthenticated import descriptor_limit
 
 _CHUNK_BYTES = 1 << 16
@@ -86,7 +86,7 @@ async def _forward(
     with contextlib.suppress(OSError):
         # asyncio sets this only on the sockets that it has created.
         writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        async with asyncio.timeout(service.HOLDER_ANSWER.s):
+        async with asyncio.timeout(HOLDER_ANSWER_S):
             target_reader, target_writer = await asyncio.open_connection(*target)
         upward = asyncio.create_task(_copy(reader, target_writer))
         try:

@@ -11,15 +11,19 @@ import time
 from typing import Any, Protocol
 
 from lighthouse.common.addresses import join_address, parse_address
-from lighthouse.common.deadlines import service
 from lighthouse.common.kubernetes import KubernetesApi
 from lighthouse.common.web_api import ApiError, call_json
 
+_LEASE_CALL_S = 2.0
+"""The wait for a call for a Kubernetes Lease."""
+_ETCD_TERM_S = 2.0
+"""The wait for the active Lighthouse's renewal in etcd. Then a standby Lighthouse takes over."""
 SCHEMES = ("etcd://", "etcds://", "kubernetes://")
-_ETCD_CALL_S = service.ETCD_CALL.s
+_ETCD_CALL_S = 0.5
 """Short, because an etcd member without a leader blocks calls even when other members already have one."""
-_ETCD_LOGIN_S = service.ETCD_LOGIN.s
-_ETCD_LEASE_S = round(service.ETCD_TERM.s)
+_ETCD_LOGIN_S = 5.0
+"""The wait for a login at etcd."""
+_ETCD_LEASE_S = round(_ETCD_TERM_S)
 """The shortest lease that etcd grants with its default election timeout."""
 EXPIRES = " leased"
 """The suffix of a claim that may stay unchanged while its holder lives. etcd removes it when it is no longer renewed."""
@@ -162,7 +166,7 @@ class Leases:
     """Stores each key as a Lease in the pod's namespace. The value is an annotation; the version is the resourceVersion."""
 
     def __init__(self, name: str) -> None:
-        self._api = KubernetesApi(timeout_s=service.LEASE_CALL.s)
+        self._api = KubernetesApi(timeout_s=_LEASE_CALL_S)
         self._name = name
         self._path = f"/apis/coordination.k8s.io/v1/namespaces/{self._api.namespace}/leases"
 

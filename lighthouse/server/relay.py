@@ -15,7 +15,7 @@ import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from lighthouse.common.addresses import join_address, parse_address
-from lighthouse.common.deadlines import service
+from lighthouse.common.deadlines import HOLDER_ANSWER_S
 from lighthouse.common.security import Security
 from lighthouse.rpc import is_loopback, open_channel, target_of
 from lighthouse.server.election import Claim, Offer
@@ -58,7 +58,7 @@ class _Probe:
         except OSError:  # The TLS files are being replaced. The holder can still answer through the store.
             return
         stub: Any = health_pb2_grpc.HealthStub(self._channel)
-        self._call = stub.Check.future(self._request, timeout=service.HOLDER_ANSWER.s)
+        self._call = stub.Check.future(self._request, timeout=HOLDER_ANSWER_S)
 
 
 def routes_to(offer: Offer, bind: str, http_bind: str) -> dict[str, str]:
@@ -107,7 +107,7 @@ class Relay:
         if has_answered:
             self._answered_s = time.monotonic()
         # With TLS, the kubelet only checks that the port is open.
-        is_serving = time.monotonic() - self._answered_s < service.HOLDER_ANSWER.s
+        is_serving = time.monotonic() - self._answered_s < HOLDER_ANSWER_S
         self._listen(routes_to(offer, self._bind, self._http_bind) if is_serving else {})
         return has_answered
 

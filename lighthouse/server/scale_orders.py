@@ -7,13 +7,13 @@ import math
 import time
 import uuid
 
-from lighthouse.common.deadlines import service
 from lighthouse.history.event import Event
 from lighthouse.pb import lighthouse_pb2 as pb
 
 MOST_REPLICAS = 1_000_000
-ANSWER_S = service.LAUNCHER_ANSWER.s
-FIRST_CONTACT_S = service.LAUNCHER_CONTACT.s
+ANSWER_S = 15.0
+"""The wait for the launcher to confirm an order."""
+FIRST_CONTACT_S = 4.0
 """How long an order waits if no launcher has asked this Lighthouse for orders yet."""
 _MOST_OPEN = 16
 

@@ -18,7 +18,7 @@ import uuid
 from collections.abc import Callable
 
 from lighthouse.common import wire
-from lighthouse.common.deadlines import service
+from lighthouse.common.deadlines import LEASE_TERM_S, STORE_S
 from lighthouse.common.formats import FormatError, check_format
 from lighthouse.common.messages import Process
 from lighthouse.common.web_api import ApiError
@@ -128,7 +128,7 @@ class SharedStorage:
         """Release the claim, so that a standby takes over at once."""
         self._closing.set()
         if self._renewer is not None:
-            self._renewer.join(2 * service.LEASE_TERM.s)
+            self._renewer.join(2 * LEASE_TERM_S)
 
     def _renew(self, on_lost: Callable[[str], object], offer: Callable[[], Offer]) -> None:
         holder = Holder(self._kv_store, self.candidate_name, time.monotonic)
@@ -153,7 +153,7 @@ class SharedStorage:
             )
 
     def _retrying[T](self, call: Callable[[], T]) -> T:
-        deadline_s = time.monotonic() + service.STORE.s
+        deadline_s = time.monotonic() + STORE_S
         while True:
             try:
                 return call()

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from lighthouse.common import wire
-from lighthouse.common.deadlines import service
+from lighthouse.common.deadlines import STORE_S
 from lighthouse.common.formats import FormatError, check_format
 from lighthouse.common.messages import Process
 from lighthouse.core.interface import FinishedRun, Record
@@ -28,6 +28,8 @@ from lighthouse.server.folder_lock import folder_lock, has_locks
 
 logger = logging.getLogger(__name__)
 
+SLOW_STORE_S = 5.0
+"""The wait for the store to open."""
 SCHEMA_VERSION = 4
 OLDER_VERSION = 2
 """The oldest schema, which has no ``gone`` column and counts epochs in seconds. Version 3 lacks only ``finished``."""
@@ -124,7 +126,7 @@ class SqliteStorage:
         self._path = path
         self._in_use = threading.Lock()
         text = "waiting for the store %s: another process has locked it, or its storage does not answer"
-        notice = threading.Timer(service.SLOW_STORE.s, logger.warning, (text, path))
+        notice = threading.Timer(SLOW_STORE_S, logger.warning, (text, path))
         notice.start()
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -133,7 +135,7 @@ class SqliteStorage:
             # The VFS "unix-none" takes no locks, which the lock folder then replaces.
             self._database = sqlite3.connect(
                 file.as_uri() + ("?vfs=unix-none" if self._lock_folder else ""),
-                timeout=service.STORE.s,
+                timeout=STORE_S,
                 isolation_level=None,
                 check_same_thread=False,
                 uri=True,

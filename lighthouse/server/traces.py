@@ -10,7 +10,7 @@ import logging
 import os
 from typing import Any
 
-from lighthouse.common.deadlines import service
+from lighthouse.common.deadlines import MONITORING_S
 from lighthouse.history.timeline import HEALED, Failure
 
 logger = logging.getLogger(__name__)
@@ -37,7 +37,7 @@ class Traces:
             return
         resource = Resource.create({"service.name": os.environ.get("OTEL_SERVICE_NAME", "torchft-plus")})
         self._provider = TracerProvider(resource=resource, shutdown_on_exit=False)
-        self._provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter(timeout=service.MONITORING.s)))
+        self._provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter(timeout=MONITORING_S)))
 
     def send(self, job_id: str, failure: Failure) -> None:
         """Send the trace of a recovered failure, with one span between each two entries of its timeline."""

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from lighthouse.common.deadlines import service
 from lighthouse.common.timeouts import MIN_TIMEOUT_MS, Timeouts
 from lighthouse.core.interface import CoreConfig
 
 JOB_ID = "torchft"
 """The reserved job ID for torchft's managers, which send no job ID."""
 
-RETURN_GRACE_MS = service.TORCHFT_RETURN.ms
+RETURN_GRACE_MS = 300
 """torchft's managers reconnect 100 ms after a broken connection, so a shorter gap is not a failure."""
 
 

@@ -1,6 +1,5 @@
 """What a release has kept in a checkpoint folder beside the checkpoints still has its effect."""
 
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -8,11 +7,11 @@ import stored_folders as stored
 from stored_state import unpack
 from support.releases import stored_since
 
-from lighthouse.common.deadlines import storage as deadlines
 from torchft_plus.core.manager.job.folders import holders
 from torchft_plus.core.manager.job.folders.claim_files import ClaimFiles
 from torchft_plus.core.manager.job.folders.claims import ClaimHolder
 from torchft_plus.core.manager.job.saves.storage import LocalStorage
+from torchft_plus.core.process import deadlines
 from torchft_plus.titan.metrics.handover import Row
 from torchft_plus.titan.training.checkpoint import KEY, READERS, SavedHead
 from torchft_plus.titan.training.checkpoint_origin import texts_in
@@ -53,7 +52,7 @@ def test_a_launch_and_a_leaving_group_wait_for_the_claims(monkeypatch, caplog):
     second = ClaimHolder("replica_0", "ba9876543210", "second", "localhost:29510")
     monkeypatch.setattr(holders, "holder_of", lambda _: second)
     monkeypatch.setattr(holders, "lighthouse_instance", lambda _: "")
-    monkeypatch.setattr(deadlines, "SILENT_OWNER", replace(deadlines.SILENT_OWNER, s=0.2))
+    monkeypatch.setattr(deadlines, "SILENT_OWNER_S", 0.2)
     keeper = stored.keeper_of("claimed")
     try:
         keeper.owner.acquire()

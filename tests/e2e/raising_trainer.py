@@ -8,9 +8,9 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from lighthouse.common.deadlines import ranks as deadlines
 from torchft_plus import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
 from torchft_plus.core.manager import surviving_rank
+from torchft_plus.core.manager.surviving_rank import RESTART_ORDER_S
 
 RAISED = Path(os.environ["TORCHFT_PLUS_EVENTS"]).with_name("raised")
 
@@ -26,7 +26,7 @@ def main() -> None:
         optimizer.zero_grad()
         if is_culprit and manager.current_step() == 4 and not RAISED.exists():
             RAISED.touch()
-            atexit.register(time.sleep, 1.5 * deadlines.RESTART_ORDER.s)
+            atexit.register(time.sleep, 1.5 * RESTART_ORDER_S)
             raise RuntimeError("a batch is broken")
         dist.barrier()
         model(torch.ones(4)).sum().backward()

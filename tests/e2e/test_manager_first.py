@@ -4,16 +4,15 @@ import json
 import os
 import socket
 import sys
-from dataclasses import replace
 from datetime import timedelta
 
 import manager_first
 import pytest
 from support import forks
 
-from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager
+from torchft_plus.core.process import deadlines
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
@@ -58,7 +57,7 @@ def test_a_manager_created_first_trains_under_torchrun(tmp_path):
 
 def test_a_rank_whose_store_never_starts_names_the_fix(monkeypatch):
     # No signal interrupts the store's call, so pytest's timeout would not end the real wait of 30 minutes.
-    monkeypatch.setattr(deadlines, "RANKS_MEET", replace(deadlines.RANKS_MEET, s=1))
+    monkeypatch.setattr(deadlines, "RANKS_MEET_S", 1)
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         port = unused.getsockname()[1]

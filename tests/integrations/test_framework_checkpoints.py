@@ -6,7 +6,6 @@ import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from dataclasses import replace
 
 import accelerate
 import fsspec
@@ -19,10 +18,11 @@ from lightning.pytorch.plugins.io import AsyncCheckpointIO, TorchCheckpointIO
 from support.ports import free_port
 from torch.utils.data import DataLoader
 
-from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import GracefulExit, Manager, SettingsError, StateError
 from torchft_plus.core.manager.job.resuming import loading
+from torchft_plus.core.manager.job.saves import backlog
+from torchft_plus.core.process import deadlines
 from torchft_plus.integrations.accelerate import Accelerator
 from torchft_plus.integrations.common.staging import Staging
 from torchft_plus.integrations.common.storage import Storage
@@ -309,7 +309,7 @@ def test_lightning_skips_periodic_checkpoints_while_a_background_write_hangs(fit
         if checkpoint["global_step"] == 6:
             threading.Timer(0.3, answers.set).start()
 
-    monkeypatch.setattr(deadlines, "EARLIER_WRITE", replace(deadlines.EARLIER_WRITE, s=0.1))
+    monkeypatch.setattr(backlog, "EARLIER_WRITE_S", 0.1)
     monkeypatch.setattr(TorchCheckpointIO, "save_checkpoint", save)
     monkeypatch.setattr(Model, "on_save_checkpoint", on_save_checkpoint)
     fit(tmp_path, 6, plugins=[AsyncCheckpointIO()])
@@ -321,7 +321,7 @@ def test_lightning_skips_periodic_checkpoints_while_a_background_write_hangs(fit
 @pytest.mark.parametrize("has_peers", [False, True])
 def test_only_a_group_without_peers_waits_for_a_silent_folder(new_manager, monkeypatch, has_peers):
     answers, storage = threading.Event(), Storage(new_manager())
-    monkeypatch.setattr(deadlines, "LISTING", replace(deadlines.LISTING, s=0.1))
+    monkeypatch.setattr(deadlines, "LISTING_S", 0.1)
     monkeypatch.setattr(loading, "peers_hold_state", lambda *_: answers.set() or has_peers)
     chosen = storage.resume(lambda _: None, lambda: answers.wait(60) and ["newest"])
     assert (chosen, storage.from_peers) == (None if has_peers else "newest", has_peers)

@@ -9,12 +9,12 @@ from dataclasses import replace
 import pytest
 from memory_registers import MemoryKeyValueStore
 
-from lighthouse.common.deadlines import service
+from lighthouse.common.deadlines import IDLE_LEASE_TERM_S, LEASE_TERM_S
 from lighthouse.common.web_api import ApiError
 from lighthouse.server.election import KEY, WATCH_EVERY_S, Candidate, Holder, Offer, read_claim
 
-TRAINING = Offer("10.0.0.1:29510", 29511, service.LEASE_TERM.s)
-IDLE = replace(TRAINING, term_s=service.IDLE_LEASE_TERM.s)
+TRAINING = Offer("10.0.0.1:29510", 29511, LEASE_TERM_S)
+IDLE = replace(TRAINING, term_s=IDLE_LEASE_TERM_S)
 PACES = pytest.mark.parametrize("offer", [TRAINING, IDLE], ids=["training", "idle"])
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from core_driver import START, Driver, process
 
-from lighthouse.common.deadlines import storage as deadlines
+from lighthouse.common.deadlines import FINISHING_GROUPS_MS, SILENCES
 from lighthouse.common.messages import FINISHED, Head, Position, Process, Progress
 from lighthouse.core.interface import ExitSeen, FinishingGroupDisconnected, FinishingGroupHeard
 
@@ -71,7 +71,7 @@ def test_the_restart_of_one_finisher_does_not_end_the_wait_for_another() -> None
 def test_a_silent_finisher_is_not_awaited_for_long() -> None:
     driver = after_training()
     restart(driver, "a2")
-    driver.wait(deadlines.SILENCES * driver.config.timeouts.timeout_ms - 1, "a2")
+    driver.wait(SILENCES * driver.config.timeouts.timeout_ms - 1, "a2")
     assert WAITING in driver.waiting
     driver.wait(1)
     assert driver.members == "a2"
@@ -80,7 +80,7 @@ def test_a_silent_finisher_is_not_awaited_for_long() -> None:
 def test_the_wait_for_a_live_finisher_has_a_deadline() -> None:
     driver = after_training()
     restart(driver, "a2")
-    wait_while_b_reports(driver, deadlines.FINISHING_GROUPS.ms - 10_000)
+    wait_while_b_reports(driver, FINISHING_GROUPS_MS - 10_000)
     assert WAITING in driver.waiting
     wait_while_b_reports(driver, 10_000)
     assert driver.members == "a2"

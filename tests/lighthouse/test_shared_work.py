@@ -2,15 +2,14 @@
 
 import sys
 import time
-from dataclasses import replace
 
 import pytest
 
-from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head, Process
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.barrier_service import Answer, BarrierAction, BarrierReport, BarrierService
-from lighthouse.core.shared_work import Work
+from lighthouse.core.shared_work import LATE_GROUP_MS, Work
+from torchft_plus.core.manager.job.peers import shared_work
 from torchft_plus.core.manager.job.peers.shared_work import Parts
 
 
@@ -53,7 +52,7 @@ def test_the_part_of_a_late_group_is_kept_for_a_while():
     groups = Groups()
     groups.ask("a")
     assert groups.ask("a", {0: 1.0}).part is None
-    groups.now_ms = deadlines.LATE_GROUP.ms
+    groups.now_ms = LATE_GROUP_MS
     assert groups.ask("a", {0: 1.0}).part == 1
 
 
@@ -78,7 +77,7 @@ def test_a_group_without_the_board_computes_everything(answer):
 
 def test_a_group_waits_only_once_for_groups_that_hang(monkeypatch):
     groups, pauses = Groups(), []
-    monkeypatch.setattr(deadlines, "OTHER_PARTS", replace(deadlines.OTHER_PARTS, s=0.05))
+    monkeypatch.setattr(shared_work, "OTHER_PARTS_S", 0.05)
     sleep = time.sleep
     monkeypatch.setattr(
         time, "sleep", lambda seconds: pauses.append(len(groups.ask("b").results)) or sleep(0.06)

@@ -7,7 +7,6 @@ import contextlib
 import socket
 import threading
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 
 import grpc
@@ -18,14 +17,14 @@ from memory_registers import MemoryKeyValueStore
 from run_security import OTHER_TOKEN, make_security
 from support.file_calls import until
 
+from lighthouse import client
 from lighthouse.calls import LighthouseRefused, fetch_status
 from lighthouse.common.addresses import open_listener, parse_address
-from lighthouse.common.deadlines import service
 from lighthouse.common.events import EventLog
 from lighthouse.common.security import Security
 from lighthouse.core.interface import CoreConfig, Record
 from lighthouse.rpc import Login, open_channel
-from lighthouse.server import forwarder
+from lighthouse.server import daemon, forwarder
 from lighthouse.server.daemon import LighthouseDaemon
 from lighthouse.server.election import Claim, Offer
 from lighthouse.server.forwarder import Forwarder
@@ -137,7 +136,7 @@ def test_nothing_is_forwarded_to_a_lighthouse_that_has_inherited_the_address(pai
 def test_the_end_of_a_standby_costs_no_group_its_stream(
     pair: Pair, members: list[FakeMember], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(service, "DIRECT_CALL", service.HANDSHAKE)  # The machine may be busy.
+    monkeypatch.setattr(client, "DIRECT_CALL_S", 5.0)  # The machine may be busy.
     with open_channel(pair.daemon.address, pair.security) as channel:
         assert not Login(channel, pair.security, 30, protocol=1).direct_address, "there is no standby yet"
     pair.forward()
@@ -161,7 +160,7 @@ def test_a_replaced_idle_lighthouse_answers_no_group(
     pair: Pair, members: list[FakeMember], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An answer would let the group train on, although the successor may have declared it gone (rule L5)."""
-    monkeypatch.setattr(service, "FIRST_GROUP", replace(service.FIRST_GROUP, s=0.01))
+    monkeypatch.setattr(daemon, "FIRST_GROUP_MS", 10)
     for member in start(members, pair.daemon.address, "ab"):
         member.close()
     until(lambda: pair.daemon.is_idle, 30)

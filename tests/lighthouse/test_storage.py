@@ -10,15 +10,14 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from lighthouse.common import wire
-from lighthouse.common.deadlines import service
 from lighthouse.common.messages import Head, Member, Process, Quorum
 from lighthouse.core.interface import Record
+from lighthouse.server import storage
 from lighthouse.server.storage import (
     RESERVE_BYTES,
     MemoryStorage,
@@ -188,7 +187,7 @@ def test_a_store_always_syncs_and_opens_even_without_its_disk_reserve(
 def test_a_locked_store_is_awaited_with_a_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(service, "SLOW_STORE", replace(service.SLOW_STORE, s=0.01))
+    monkeypatch.setattr(storage, "SLOW_STORE_S", 0.01)
     with ThreadPoolExecutor(1) as pool:
         with closing(sqlite3.connect(tmp_path / "store")) as other:
             other.execute("BEGIN IMMEDIATE")

@@ -10,13 +10,12 @@ import pytest
 
 from lighthouse.calls import fetch_report, tell_events_of
 from lighthouse.common import wire
-from lighthouse.common.deadlines import service
 from lighthouse.common.messages import Process
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus.core.manager.end import closing_verdict, exit_report, process_end
 from torchft_plus.core.manager.settings import Settings
 
-EVENTS_SETTLE = service.EVENTS_SETTLE
+EVENTS_SETTLE_S = closing_verdict.EVENTS_SETTLE_S
 SHORT_STEPS = {"text": "short", "reservation": "steps were short", "code": "short_steps"}
 
 
@@ -62,11 +61,11 @@ def run():
 @pytest.fixture
 def limit(monkeypatch):
     def set_limit(seconds):
-        for name in ("VERDICT", "EARLY_VERDICT", "STATUS_CALL"):
-            monkeypatch.setattr(service, name, replace(getattr(service, name), s=seconds))
+        for name in ("_VERDICT_S", "_EARLY_VERDICT_S", "STATUS_CALL_S"):
+            monkeypatch.setattr(closing_verdict, name, seconds)
 
     set_limit(60)
-    monkeypatch.setattr(service, "EVENTS_SETTLE", replace(EVENTS_SETTLE, s=0))
+    monkeypatch.setattr(closing_verdict, "EVENTS_SETTLE_S", 0)
     return set_limit
 
 
@@ -132,7 +131,7 @@ def test_the_verdict_of_a_stopped_run_knows_the_save_that_follows_the_leave(run,
         run.tell(name, "left")
     run.until(lambda report: report["state"] == "ended")
     run.tell("a", "saved", step=1, commit=1, name="step-1", resumable=True)
-    monkeypatch.setattr(service, "EVENTS_SETTLE", EVENTS_SETTLE)
+    monkeypatch.setattr(closing_verdict, "EVENTS_SETTLE_S", EVENTS_SETTLE_S)
     assert printed(run.address, has_finished=False)[-2:] == [
         "The checkpoint of step 1 is on disk, so no step is lost.",
         "Verdict: the run did not finish.",

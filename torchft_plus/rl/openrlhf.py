@@ -13,11 +13,11 @@ from typing import Any
 import torch
 from torch import nn
 
-from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.messages import Head
 from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.manager.training.outcome import UnsupportedLoopError
+from torchft_plus.core.process import deadlines
 from torchft_plus.core.weights.reader import WeightReader
 from torchft_plus.integrations.common.support import check_version
 from torchft_plus.integrations.hf.zero_partitions import ZeroPartitions
@@ -33,7 +33,7 @@ UNSUPPORTED_OPTIONS = (
     "ds.deepcompile",
     "vllm.enable_sleep",
 )
-_PULL_S = deadlines.WEIGHTS_NEEDED.s
+_PULL_S = deadlines.WEIGHTS_NEEDED_S
 
 
 class ReplicatedEngine:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
 from typing import Any
 
-from lighthouse.common.deadlines.ranks import LINK_TEST_FLOOR
+from lighthouse.common.deadlines import LINK_TEST_FLOOR_S
 from lighthouse.common.messages import Head, Process
 from simulator.fabric import Fabric
 from simulator.network import Network
@@ -39,7 +39,9 @@ class LivenessOracle:
         self._fabric = fabric
         self._quorums = quorums
         settings = self._world.settings
-        self.bound_ms = BOUND_TIMEOUTS * settings.timeouts.timeout_ms + BOUND_FLOORS * LINK_TEST_FLOOR.ms
+        self.bound_ms = BOUND_TIMEOUTS * settings.timeouts.timeout_ms + BOUND_FLOORS * round(
+            1000 * LINK_TEST_FLOOR_S
+        )
         self.give_up_ms = min(settings.busy_timeout_ms, settings.timeouts.outage_limit_ms)
         self.outlook = Outlook.UNKNOWN
         self.longest_ms = 0

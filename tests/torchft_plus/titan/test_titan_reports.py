@@ -10,7 +10,6 @@ import pytest
 import torch
 from in_process import CONSTANT, DILOCO, STOCK, digest, refuse, sigterm
 
-from lighthouse.common.deadlines import storage as deadlines
 from torchft_plus.core.manager.job.peers import shared_work
 from torchft_plus.titan.metrics.combining import Part, combined
 from torchft_plus.titan.stock import outputs
@@ -95,7 +94,7 @@ def test_the_ranks_count_by_their_valid_tokens_even_if_one_has_none(job, monkeyp
 
 
 def test_two_groups_compute_each_batch_of_the_stock_job_once(job, monkeypatch):
-    monkeypatch.setattr(deadlines, "OTHER_PARTS", replace(deadlines.OTHER_PARTS, s=60))
+    monkeypatch.setattr(shared_work, "OTHER_PARTS_S", 60)
     expected = stock_batches(job, range(2), of=2)
     flags = (CONSTANT, FROZEN, "--fault_tolerance.min_replica_size=2")
     groups = [

@@ -23,12 +23,12 @@ from support.save_sweep import NEW, OLD, OLDEST, TIMEOUT, Sweep, WrongCheckpoint
 from torch.distributed.checkpoint import FileSystemWriter, _async_process_executor, state_dict_saver
 from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
 
-from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, prepare
 from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.core.manager.job.folders.claim_files import ClaimFiles, name_of
 from torchft_plus.core.manager.job.folders.claims import Claim, ClaimHolder
+from torchft_plus.core.manager.job.saves import backlog
 from torchft_plus.core.manager.job.saves.storage import LocalStorage
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.process import worker_signals
@@ -398,7 +398,7 @@ def test_the_other_group_waits_while_the_first_save_pins_its_memory(tmp_path, mo
 @pytest.mark.slow
 @pytest.mark.parametrize(("silent", "ending"), [("write", "stop"), ("listing", "last step")])
 def test_silent_storage_costs_only_periodic_asynchronous_saves(tmp_path, writer, monkeypatch, silent, ending):
-    monkeypatch.setattr(deadlines, "EARLIER_WRITE", replace(deadlines.EARLIER_WRITE, s=0.5))
+    monkeypatch.setattr(backlog, "EARLIER_WRITE_S", 0.5)
     stock = stock_checkpointer(tmp_path, torch.nn.Linear(4, 1), torch.zeros(4), async_mode="async")
     port = StockCheckpoints(stock, write_timeout_s=60)
     disk, answers, staged_in = disk_of(writer, port), threading.Event(), []

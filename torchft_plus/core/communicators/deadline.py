@@ -12,13 +12,17 @@ import time
 import weakref
 from collections.abc import Callable
 
-from lighthouse.common.deadlines import collectives
-
 logger = logging.getLogger(__name__)
+
+_ABANDONED_CALLS_S = 0.2
+"""The wait for abandoned library calls, at exit."""
 
 
 _POLL_S = 0.01
-_DESTRUCTORS_S = round(collectives.DESTRUCTORS.s)
+_DESTRUCTORS_S = 300
+"""The wait for C++ destructors after Python has ended, if an abandoned library call is still blocked. Then SIGALRM ends the
+process.
+"""
 _abandoned: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
 os.register_at_fork(after_in_child=_abandoned.clear)
 
@@ -111,7 +115,7 @@ def _park_abandoned_threads() -> None:
     that the process may take once Python has finalized.
     """
     threads = list(_abandoned)
-    end_s = time.monotonic() + collectives.ABANDONED_CALLS.s
+    end_s = time.monotonic() + _ABANDONED_CALLS_S
     for thread in threads:
         thread.join(max(0.0, end_s - time.monotonic()))
     if any(thread.is_alive() for thread in threads):

@@ -34,7 +34,6 @@ import torch
 from torch._C._distributed_c10d import AllgatherOptions
 from torch.distributed import AllreduceOptions, AllToAllOptions, HashStore, ProcessGroupGloo, ReduceOp, Store
 
-from lighthouse.common.deadlines import collectives
 from torchft_plus.core.communicators.base import Communicator, CommunicatorSpec
 from torchft_plus.core.communicators.bind import bind_address
 from torchft_plus.core.communicators.deadline import (
@@ -51,10 +50,15 @@ from torchft_plus.core.communicators.local import LocalCommunicator
 from torchft_plus.core.communicators.operation import PostedOperation, check_arguments, check_exchange, ended
 from torchft_plus.core.communicators.posting_order import Place
 from torchft_plus.core.communicators.stopwatch import StallDetector
+from torchft_plus.core.process import deadlines
 
 logger = logging.getLogger(__name__)
 
-_BUILD_GRACE_MS = collectives.BUILD_MARGIN.ms
+_LAST_RESULTS_S = 0.05
+"""The wait for results from a gloo peer that has closed its connection."""
+GLOO_ABORT_S = 5
+"""The wait for gloo to end the operations of an aborted communicator, in addition to ``timeout_ms``."""
+_BUILD_GRACE_MS = deadlines.BUILD_MARGIN_MS
 """gloo enforces the build timeout itself. The outer timeout, longer by this margin, covers a store that hangs."""
 _MAX_POLL_S = 0.01
 _NEVER = timedelta(days=365)
@@ -216,7 +220,6 @@ class GlooCommunicator(Communicator):
         gloo's wait cannot be interrupted on every system, so another thread waits.
         """
         works: deque[Any] = deque()
-        limit = collectives.EXCHANGE
         resources = self._group
 
         def wait_for_all() -> None:
@@ -225,7 +228,7 @@ class GlooCommunicator(Communicator):
             try:
                 # After a disconnection the watcher may have left, and would not end this wait.
                 while works and not resources.disconnected.is_set():
-                    works.popleft().wait(timedelta(seconds=limit.s))
+                    works.popleft().wait(timedelta(seconds=deadlines.EXCHANGE_S))
                 if works:
                     raise Cancelled("the communicator is retired")
             finally:
@@ -237,7 +240,12 @@ class GlooCommunicator(Communicator):
         try:
             works.extend(group.recv([tensor], rank, _EXCHANGE_TAG) for tensor, rank in receives)
             works.extend(group.send([tensor], rank, _EXCHANGE_TAG) for tensor, rank in sends)
-            call_within(limit.ms, wait_for_all, "gloo exchange", cancelled=resources.disconnected)
+            call_within(
+                round(1000 * deadlines.EXCHANGE_S),
+                wait_for_all,
+                "gloo exchange",
+                cancelled=resources.disconnected,
+            )
             return
         except RuntimeError as failure:
             if self.error is None:
@@ -342,7 +350,7 @@ def _watch(
             communicator._check_deadline(stall_detector)  # pyright: ignore[reportPrivateUsage]
         del communicator  # Do not keep the communicator alive while this thread waits.
     # A peer that has its results may exit while this rank still reads its own.
-    group.disconnected.wait(collectives.LAST_RESULTS.s)
+    group.disconnected.wait(_LAST_RESULTS_S)
     communicator = communicator_reference()
     if communicator is not None and not group.disconnected.is_set():
         peer = group.sockets.broken_peer()
@@ -419,7 +427,7 @@ class _GlooResources:
             logger.debug("cannot wake gloo's threads: %s", error)
             waits = None
         # A thread that wakes at its own timeout goes on with the queued operations, and writes to their tensors.
-        limit_s = self.spec.timeout_ms / 1000 + collectives.GLOO_ABORT.s
+        limit_s = self.spec.timeout_ms / 1000 + GLOO_ABORT_S
         # Looks are counted instead of time, so that a pause of the whole process does not use up the limit.
         for look in range(round(limit_s / _MAX_POLL_S)):
             if waits is not None:
@@ -470,7 +478,7 @@ def _retire_all() -> None:
         groups = list(_live_groups)
     for group in groups:
         group.retire()
-    deadline = time.monotonic() + collectives.GLOO_EXIT.s
+    deadline = time.monotonic() + deadlines.GLOO_EXIT_S
     for group in groups:
         group.destroyed.wait(max(0.0, deadline - time.monotonic()))
 

@@ -23,8 +23,10 @@ from typing import Any
 
 import torch
 
-from lighthouse.common.deadlines import collectives
-
+_GLOO_OWN_TIMEOUT_S = 5
+"""The wait for gloo's own timeout to end an aborted operation, if it is due that soon."""
+_GLOO_CLOSE_S = 0.001
+"""The wait for a message that nobody sends, after an abort."""
 _UNUSED_TAG = 0x57A7F
 _WORD = struct.Struct("P")
 _TIMESPEC = struct.Struct("ll")
@@ -46,7 +48,7 @@ def close_connections(group: Any) -> None:
     """
     # gloo closes them when any wait times out.
     with contextlib.suppress(RuntimeError):
-        group.recv_anysource([torch.empty(1)], _UNUSED_TAG).wait(timedelta(seconds=collectives.GLOO_CLOSE.s))
+        group.recv_anysource([torch.empty(1)], _UNUSED_TAG).wait(timedelta(seconds=_GLOO_CLOSE_S))
 
 
 class ForgottenWaits:
@@ -113,7 +115,7 @@ def _long_sleep(thread: str) -> _Sleep | None:
     now_s = time.clock_gettime(
         time.CLOCK_REALTIME if operation & _FUTEX_CLOCK_REALTIME else time.CLOCK_MONOTONIC
     )
-    if seconds - now_s < collectives.GLOO_OWN_TIMEOUT.s:
+    if seconds - now_s < _GLOO_OWN_TIMEOUT_S:
         return None
     return _Sleep(thread, address, (seconds, nanoseconds))
 

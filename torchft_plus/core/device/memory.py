@@ -16,11 +16,13 @@ from typing import Protocol
 
 import torch
 
-from lighthouse.common.deadlines import collectives, ranks
+from lighthouse.common.deadlines import LINK_TEST_FLOOR_S
 from torchft_plus.core.device.runtime import Runtime
 
 logger = logging.getLogger(__name__)
 
+FREE_MEMORY_S = 10
+"""The wait for an old communicator or torch's cache to be freed, if GPU memory is short."""
 _PLENTY_BYTES = 4 << 30
 _POLL_S = 0.002
 _OUT_OF_MEMORY = re.compile(r"out of memory|Failed to (CUDA|HIP) \w*alloc")
@@ -43,7 +45,7 @@ _emptying = threading.Lock()
 
 def first_use_limit_s(timeout_ms: int, is_test: bool) -> float:
     """Return how long a communicator with this timeout may make room, so that the Manager's shorter limits do not pass."""
-    return min(timeout_ms / 8000, ranks.LINK_TEST_FLOOR.s / 4) if is_test else timeout_ms / 8000
+    return min(timeout_ms / 8000, LINK_TEST_FLOOR_S / 4) if is_test else timeout_ms / 8000
 
 
 def note_kernel_source(source: KernelSource) -> None:
@@ -74,7 +76,7 @@ class LibraryMemory:
         """Empty torch's cache if memory is short. Give up after ``limit_s`` or ``FREE_MEMORY``, or once ``cancelled``."""
         if not self.is_short():
             return
-        end_s = time.monotonic() + min(limit_s, collectives.FREE_MEMORY.s)
+        end_s = time.monotonic() + min(limit_s, FREE_MEMORY_S)
 
         def wait_until(condition: Callable[[], bool]) -> bool:
             while not condition():

@@ -6,10 +6,11 @@ import os
 import threading
 from collections.abc import Collection, Sequence
 
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.history.resumable import Written
 from torchft_plus.core.config import urls
 
+LAST_LOOK_S = 3.0
+"""The wait for the folder of the checkpoints, before the verdict of an unfinished run."""
 _STORE_VARIABLES = ("AWS_", "AZURE_", "FSSPEC_", "GCSFS_", "GOOGLE_", "S3FS_", "STORAGE_EMULATOR_")
 
 
@@ -32,7 +33,7 @@ def gone_checkpoints(
     gone: list[str] = []
     thread = threading.Thread(target=lambda: gone.extend(_look(paths, is_local)), daemon=True)
     thread.start()
-    thread.join(deadlines.LAST_LOOK.s)
+    thread.join(LAST_LOOK_S)
     return [] if thread.is_alive() else gone
 
 

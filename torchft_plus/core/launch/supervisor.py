@@ -22,7 +22,6 @@ from typing import Protocol
 
 from lighthouse.common import ownership
 from lighthouse.common.addresses import candidates, is_wildcard, join_address, parse_address, publish
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.queued_logging import vital_thread
 from lighthouse.common.security import Security
 from lighthouse.history.event import Event
@@ -31,6 +30,7 @@ from lighthouse.history.summary import Summary
 from lighthouse.history.suspects import LINK_TESTS, failing_ranks
 from lighthouse.tools import ADDRESS_FILE
 from torchft_plus.core.config import RunFile
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.backends.choice import make_fleet
 from torchft_plus.core.launch.clock import LoopClock
 from torchft_plus.core.launch.cluster.backup_sweeper import BackupSweeper
@@ -317,7 +317,7 @@ class Supervisor:
             self._poll(self._clock.now_s())
             if text := self._start_watch.waiting(["the Lighthouse"], self._clock.now_s()):
                 self._observer.say(text)
-            if self._lighthouse_process.reap() or self._clock.now_s() >= began_s + deadlines.LISTEN.s:
+            if self._lighthouse_process.reap() or self._clock.now_s() >= began_s + deadlines.LISTEN_S:
                 output = " ".join(self._lighthouse_process.last_lines(3)) or "its log is empty"
                 raise LighthouseFailed(f"The Lighthouse did not start: {output}")
         self._hosts.excuse_agents(self._clock.now_s() - began_s, self._clock.now_s())
@@ -482,7 +482,7 @@ class Supervisor:
             self._lighthouse_process.signal(signal.SIGKILL)
         else:
             return
-        self._probe.excused_until_s = now_s + deadlines.LISTEN.s
+        self._probe.excused_until_s = now_s + deadlines.LISTEN_S
 
     # --- the policy's decisions -----------------------------------------------------------------------------
 
@@ -749,7 +749,7 @@ class Supervisor:
         is_closed = False
         for name, seconds in (
             ("SIGTERM", self._run.launch.stop_grace_s),
-            ("SIGKILL", 2 * deadlines.CLEAN_UP.s),
+            ("SIGKILL", 2 * deadlines.CLEAN_UP_S),
         ):
             if self._lighthouse_process is not None:
                 self._lighthouse_process.signal(signal.Signals[name])

@@ -11,7 +11,6 @@ from typing import NamedTuple
 from torch import Tensor
 
 from lighthouse.common.addresses import join_address
-from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.events import EventLog
 from lighthouse.common.unauthenticated import raise_descriptor_limit
 from torchft_plus.compat.old_names import limit_steps
@@ -37,7 +36,7 @@ from torchft_plus.core.manager.training.healing import Healing
 from torchft_plus.core.manager.training.outcome import RegistrationError
 from torchft_plus.core.manager.training.readers import Readers
 from torchft_plus.core.manager.training.step_loop import StepLoop
-from torchft_plus.core.process import own_stacks, standby, succession
+from torchft_plus.core.process import deadlines, own_stacks, standby, succession
 from torchft_plus.core.reduce.recorded import RecordedOperations
 from torchft_plus.core.sentinel.sentinel import Sentinel
 from torchft_plus.core.sentinel.whole_digest import WholeDigest
@@ -268,10 +267,10 @@ class Runtime:
         communicator = self.communicators.current()
         if communicator is not None:
             communicator.abort("the process is exiting")
-        self.control_thread.close(deadlines.COMPONENT_ENDS.ms, gracefully=reason is None)
+        self.control_thread.close(deadlines.COMPONENT_ENDS_MS, gracefully=reason is None)
         if isinstance(self.control_thread, LeaderControlThread):
-            self.control_thread.report_end(deadlines.COMPONENT_ENDS.ms)
-        self._close(deadlines.COMPONENT_ENDS.ms)
+            self.control_thread.report_end(deadlines.COMPONENT_ENDS_MS)
+        self._close(deadlines.COMPONENT_ENDS_MS)
         if surviving_rank.is_unwinding():
             surviving_rank.keep_shard(self._state, self.loop.core.head)
 
@@ -279,10 +278,10 @@ class Runtime:
         self.loop.close(timeout_ms)
         self.control_thread.close(timeout_ms)
         self.fetcher.close(timeout_ms)
-        self.readers.close(min(timeout_ms, deadlines.COMPONENT_ENDS.ms))
+        self.readers.close(min(timeout_ms, deadlines.COMPONENT_ENDS_MS))
         self.communicators.close(timeout_ms)
         # The sending thread may be blocked on the communicator until that is retired.
-        self.loop.transport.close(min(timeout_ms, deadlines.COMPONENT_ENDS.ms))
+        self.loop.transport.close(min(timeout_ms, deadlines.COMPONENT_ENDS_MS))
         self.server.close()
         self._backend.release()
         self.events.close()

@@ -15,8 +15,7 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from lighthouse.common.addresses import NAME_RULE, candidates, is_name, parse_address, route_to
-from lighthouse.common.deadlines import ranks as deadlines
-from lighthouse.common.deadlines.launcher import STOP_GRACE
+from lighthouse.common.deadlines import START_S
 from lighthouse.common.security import Security, SecurityError
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.compat.keys import warn_of_keywords
@@ -30,11 +29,13 @@ from torchft_plus.core.config.options import (
 )
 from torchft_plus.core.config.paths import Expander
 from torchft_plus.core.manager.start.other_groups import ONLY_GROUP, sign_of_other_groups
-from torchft_plus.core.process import succession, version
+from torchft_plus.core.process import deadlines, succession, version
 from torchft_plus.core.process.settings_error import SettingsError as SettingsError
 
 logger = logging.getLogger(__name__)
 
+NAME_RESOLVES_MS = round(1000 * START_S)
+"""The wait for the Lighthouse's host name to resolve. Then the Manager raises an error."""
 _LOOK_UP_S = 0.5
 
 
@@ -77,7 +78,7 @@ class Settings(Options):
     """The running incarnation of this group that the launcher wants this one to replace, or empty."""
     default_autosave: str = ""
     """The launcher's folder for autosaves, which applies unless ``autosave`` is set."""
-    stop_grace_ms: int = round(1000 * STOP_GRACE.default_s)
+    stop_grace_ms: int = deadlines.DEFAULT_STOP_GRACE_MS
     """The launcher's ``stop_grace_s``, which decides whether a leaving group finishes its window."""
 
     @classmethod
@@ -235,7 +236,7 @@ def _integer(env: Mapping[str, str], name: str, default: int) -> int:
 def _bind_host(wanted: str | None, lighthouse_address: str) -> str:
     """Return the numeric address to listen on. It is empty if none is ``wanted`` and there is no Lighthouse address."""
     if not wanted:
-        return _own_host(lighthouse_address, deadlines.NAME_RESOLVES.ms) if lighthouse_address else ""
+        return _own_host(lighthouse_address, NAME_RESOLVES_MS) if lighthouse_address else ""
     try:
         return numeric(wanted)
     except ValueError as error:

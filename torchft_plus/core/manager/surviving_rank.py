@@ -32,7 +32,6 @@ import torch
 import torch.distributed as dist
 
 from lighthouse.common import exit_status
-from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.messages import Head
 from torchft_plus.core.communicators.gloo_sockets import break_connections, open_descriptors
 from torchft_plus.core.internals.check import Feature, require
@@ -42,6 +41,20 @@ from torchft_plus.core.state.joiner import kept
 from torchft_plus.core.state.model.registry import StateRegistry
 
 logger = logging.getLogger(__name__)
+
+RESTART_ORDER_S = 2.0
+"""The wait for the order to restart a single rank, after an exception. Then the rank exits. The launcher detects a death
+within milliseconds, so if no order arrives, the exception is this rank's own.
+"""
+_RESTART_ORDER_AFTER_A_DEATH_S = 30.0
+"""The wait for the order to restart a single rank, after another rank has failed. Then the rank exits. A rank that raises
+breaks its connections at once, but the order follows only its exit: after ``RESTART_ORDER_S``, its exit handlers, and the
+release of its memory.
+"""
+_UNWIND_S = 60.0
+"""The wait for a rank that has outlived its group to unwind. Then the rank exits. The launcher's own deadline expires first."""
+RELEASE_MODEL_S = 5.0
+"""The wait for the threads of a surviving rank to release its model."""
 
 
 class _Incarnation:
@@ -53,10 +66,8 @@ class _Incarnation:
         self.lost = ""
         """Why the group has ended; empty until the control thread detects it."""
         self.deadline = threading.Timer(
-            deadlines.UNWIND.s,
-            lambda: exit_status.end_now(
-                f"{self.lost}, and this rank did not unwind in {deadlines.UNWIND.s:g} s"
-            ),
+            _UNWIND_S,
+            lambda: exit_status.end_now(f"{self.lost}, and this rank did not unwind in {_UNWIND_S:g} s"),
         )
         self.deadline.daemon = True
 
@@ -97,8 +108,8 @@ def run[T](program: Callable[[], T]) -> T:
             process_end.end_managers(reason)
             _break_connections(incarnation)
             peer_failed = bool(incarnation.lost) or _is_connection_error(error)
-            limit = deadlines.RESTART_ORDER_AFTER_A_DEATH if peer_failed else deadlines.RESTART_ORDER
-            if not _wait_for_order(limit.s):
+            limit_s = _RESTART_ORDER_AFTER_A_DEATH_S if peer_failed else RESTART_ORDER_S
+            if not _wait_for_order(limit_s):
                 if incarnation.lost:
                     exit_status.end_now(
                         f"{incarnation.lost}; exiting so that the launcher restarts the group"
@@ -190,7 +201,7 @@ def _release(clear_dtensor_caches: Callable[[], None]) -> None:
 
 def _collect_old_model() -> None:
     """Collect until the model is gone. A helper thread may hold it a little longer, and TorchTitan disables the collector."""
-    end_s = time.monotonic() + deadlines.RELEASE_MODEL.s
+    end_s = time.monotonic() + RELEASE_MODEL_S
     gc.collect()
     while _old_optimizers and time.monotonic() < end_s:
         time.sleep(_COLLECT_EVERY_S)

@@ -14,7 +14,7 @@ import re
 import time
 from pathlib import Path
 
-from lighthouse.common.deadlines import collectives as deadlines
+from torchft_plus.core.process import deadlines
 
 _NAME = "pt_gloo_runloop"
 _LOOK_S = 0.005
@@ -28,7 +28,7 @@ def await_idle_at_exit() -> None:
 
 def await_idle() -> None:
     """Wait until all workers have slept through a pause in which the GIL was free, so that none of them wants it."""
-    end_s = time.monotonic() + deadlines.GLOO_EXIT.s
+    end_s = time.monotonic() + deadlines.GLOO_EXIT_S
     before = _workers()
     while before and time.monotonic() < end_s:
         time.sleep(_LOOK_S)

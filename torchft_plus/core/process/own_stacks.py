@@ -21,7 +21,6 @@ import traceback
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from lighthouse.common.deadlines import service
 from lighthouse.common.events import EventLog
 from lighthouse.history.stack_text import describe, event_fields
 from lighthouse.history.stacks import PYTHON, RUNNING, RankName, Stack, StackActivity, frame_of, stack_of
@@ -29,6 +28,8 @@ from torchft_plus.core.process import flight_recorder
 
 logger = logging.getLogger(__name__)
 
+_STACKS_LINK_S = 1.0
+"""The wait for a rank's connection to its agent for stacks."""
 VARIABLE = "TORCHFT_PLUS_STACKS"
 """Set by the launcher: the name of the agent's socket in the abstract namespace."""
 SIGNAL = getattr(signal, "SIGRTMAX", 3) - 3
@@ -61,7 +62,7 @@ def serve(replica_id: str, rank: int) -> None:
     if name and _own.serving_pid != os.getpid():
         link = socket.socket(socket.AF_UNIX)
         try:
-            link.settimeout(service.STACKS_LINK.s)
+            link.settimeout(_STACKS_LINK_S)
             link.connect(f"\0{name}")
             link.settimeout(None)
         except OSError as error:

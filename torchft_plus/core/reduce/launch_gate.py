@@ -16,11 +16,13 @@ from typing import Any, Literal
 import torch
 from torch.distributed import distributed_c10d
 
-from lighthouse.common.deadlines import collectives
 from torchft_plus.core.communicators.base import Communicator
 from torchft_plus.core.communicators.stopwatch import wait_excluding_pauses
 
 logger = logging.getLogger(__name__)
+
+_LAUNCH_S = 2
+"""The wait for NCCL to launch our collective before the script's next one."""
 
 AfterBackward = Literal["auto", "always", "never"]
 
@@ -92,8 +94,8 @@ class LaunchGate:
         communicator = self._settled
         if self._script is _Script.SILENT or communicator is None or not self._can_order(communicator):
             return
-        if not wait_excluding_pauses(communicator.wait_for_launches, collectives.LAUNCH.s):
-            logger.warning("NCCL has not launched a collective within %g s; continuing", collectives.LAUNCH.s)
+        if not wait_excluding_pauses(communicator.wait_for_launches, _LAUNCH_S):
+            logger.warning("NCCL has not launched a collective within %g s; continuing", _LAUNCH_S)
             self._settled = None
 
     def _can_order(self, communicator: Communicator | None) -> bool:

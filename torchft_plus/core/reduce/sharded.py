@@ -33,12 +33,12 @@ from typing import Any
 import torch
 from torch.distributed import ReduceOp
 
-from lighthouse.common.deadlines import collectives
 from torchft_plus.core.communicators.base import Communicator, Operation
 from torchft_plus.core.communicators.errors import CommunicatorError
 from torchft_plus.core.communicators.operation import PostedOperation
 from torchft_plus.core.communicators.posting_order import Place
 from torchft_plus.core.device.threads import become_helper, wait_for_stream
+from torchft_plus.core.process import deadlines
 from torchft_plus.core.reduce.layout import Bucket
 from torchft_plus.core.reduce.scale import contribution_factor
 from torchft_plus.core.reduce.staging import StagedBucket
@@ -241,7 +241,7 @@ class GroupShards:
         """End the helper thread. Close the group's collectives first, which ends a wait."""
         self._jobs.put(None)
         if self._thread is not None:
-            self._thread.join(collectives.CLOSE.s)
+            self._thread.join(deadlines.CLOSE_S)
 
     # --- the helper thread -------------------------------------------------------------------------------------------
 

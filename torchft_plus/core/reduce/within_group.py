@@ -15,12 +15,12 @@ from typing import Any, NoReturn, cast
 import torch
 from torch.distributed import DistError, PrefixStore, ReduceOp, Store
 
-from lighthouse.common.deadlines import collectives
 from torchft_plus.core.communicators.backends import backend, gpu_backend
 from torchft_plus.core.communicators.base import Communicator, CommunicatorSpec, Operation
 from torchft_plus.core.communicators.errors import CommunicatorError
 from torchft_plus.core.communicators.gloo import GlooBackend
 from torchft_plus.core.communicators.stopwatch import Stopwatch
+from torchft_plus.core.process import deadlines
 from torchft_plus.core.reduce.layout import Bucket, TensorSpec, plan
 
 logger = logging.getLogger(__name__)
@@ -136,7 +136,7 @@ class WithinGroup:
         self._communicators = {}
         for device, communicator in communicators.items():
             if wait:
-                _ending(communicator.allreduce(torch.zeros(1, device=device))).wait(collectives.CLOSE.s)
+                _ending(communicator.allreduce(torch.zeros(1, device=device))).wait(deadlines.CLOSE_S)
             communicator.retire()
 
     def _wait_for(self, keys: Mapping[int, str]) -> None:

@@ -19,9 +19,9 @@ from contextlib import contextmanager
 
 from torch.optim import Optimizer
 
-from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.messages import Head
 from lighthouse.core.save_comparison import SaveDigests
+from torchft_plus.core.process import deadlines
 from torchft_plus.core.sentinel.decision import LAYOUT, WHOLE_STATE, label_of
 from torchft_plus.core.sentinel.hasher import Hasher
 from torchft_plus.core.sentinel.moved import moved_digest
@@ -44,7 +44,7 @@ logger = logging.getLogger(__name__)
 
 KEPT_DIGESTS = 4
 """Each block repeats this many digests, so that one that was ready late is still compared."""
-DRAIN_S = deadlines.DIGEST.s
+DRAIN_S = 1800
 """How long an update waits for a digest in progress. It is long, because a pause of the process counts too."""
 
 
@@ -235,7 +235,7 @@ class Sentinel:
     def close(self) -> None:
         """End the thread that digests in the background."""
         self._is_closed = True
-        self._hasher.close(deadlines.THREADS.s)
+        self._hasher.close(deadlines.THREADS_S)
 
     # --- digesting a slice ---
 

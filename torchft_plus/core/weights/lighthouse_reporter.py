@@ -11,10 +11,10 @@ from dataclasses import asdict
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, exchange_weights
 from lighthouse.common.addresses import candidates
-from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.security import Security
 from lighthouse.core.weights import REPORT_EVERY_MS
 from lighthouse.pb import lighthouse_pb2 as pb
+from torchft_plus.core.process import deadlines
 from torchft_plus.core.weights.manifest import Version
 
 logger = logging.getLogger(__name__)
@@ -94,7 +94,7 @@ class LighthouseReporter:
         """Say goodbye, waiting at most a second. Without a goodbye, the Lighthouse notices the silence."""
         self._closed = True
         self._wake.set()
-        self._thread.join(2 * deadlines.GOODBYE.s)
+        self._thread.join(2 * deadlines.GOODBYE_S)
 
     def _run(self) -> None:
         self._wake.wait()
@@ -115,5 +115,5 @@ class LighthouseReporter:
             request.leaving = True
             with contextlib.suppress(LighthouseUnreachable, LighthouseRefused, ValueError):
                 exchange_weights(
-                    self._answered, request, timeout_s=deadlines.GOODBYE.s, security=self._security
+                    self._answered, request, timeout_s=deadlines.GOODBYE_S, security=self._security
                 )

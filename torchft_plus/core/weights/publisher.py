@@ -12,12 +12,12 @@ import torch
 import xxhash
 
 from lighthouse.common.addresses import NAME_RULE, is_name
-from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from lighthouse.pb import lighthouse_pb2 as pb
 from torchft_plus.core.device.threads import become_helper, record_event
 from torchft_plus.core.internals.check import Feature, require
+from torchft_plus.core.process import deadlines
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.weights.lighthouse_reporter import LighthouseReporter, held
 from torchft_plus.core.weights.manifest import Manifest, Version, digest_of, identity
@@ -89,7 +89,7 @@ class Publisher:
         self._store = PartStore()
         self._server = WeightServer(self._store, learner.host, learner.security)
         self._reporter = LighthouseReporter(
-            learner.lighthouse_address, learner.security, deadlines.WEIGHTS_SOURCE.s, self._report
+            learner.lighthouse_address, learner.security, deadlines.WEIGHTS_SOURCE_S, self._report
         )
 
     @property

@@ -28,10 +28,10 @@ from lighthouse.common.addresses import (
     parse_address,
     route_to,
 )
-from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from lighthouse.pb import lighthouse_pb2 as pb
+from torchft_plus.core.process import deadlines
 from torchft_plus.core.state.errors import StateError, UnsupportedStateError
 from torchft_plus.core.state.model.memory import is_expanded, local_tensor
 from torchft_plus.core.weights.download import Download, Incomplete
@@ -137,7 +137,7 @@ class WeightReader:
         worker: str | None = None,
         security: Security | None = None,
         serve: bool = True,
-        timeout_s: float = deadlines.WEIGHTS_SOURCE.s,
+        timeout_s: float = deadlines.WEIGHTS_SOURCE_S,
     ) -> None:
         self.name, self._target, self._pid = name, target, os.getpid()
         self._lighthouse = lighthouse_addr or os.environ.get("TORCHFT_LIGHTHOUSE", "")

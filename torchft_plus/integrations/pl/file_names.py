@@ -18,10 +18,10 @@ from typing import Any
 
 from fsspec.core import url_to_fs
 
-from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
 from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
 from torchft_plus.core.manager.job.saves.storage import RemoteStorage
+from torchft_plus.core.process import deadlines
 from torchft_plus.core.process.launch_id import launch_id
 
 STAMP_KEY = "launch_stamp"
@@ -95,7 +95,7 @@ class FileNames:
 
         if self._reading is None or self._reading.done():
             self._reading = start_reading(read)
-            if ends_within(self._reading, deadlines.LISTING.s) and self._reading.exception() is None:
+            if ends_within(self._reading, deadlines.LISTING_S) and self._reading.exception() is None:
                 return self._reading.result()
         return self._existed(path)
 

@@ -7,8 +7,8 @@ from typing import Any, NoReturn
 from torchrl.collectors import Collector
 from torchrl.weight_update import WeightSyncScheme
 
-from lighthouse.common.deadlines import state as deadlines
 from torchft_plus.core.internals.check import Feature, require
+from torchft_plus.core.process import deadlines
 from torchft_plus.core.weights.manifest import Version
 from torchft_plus.core.weights.reader import WeightReader
 from torchft_plus.rl.torchrl.moments import policy_tensors
@@ -31,7 +31,7 @@ class CommittedWeights(WeightSyncScheme):
     """
 
     def __init__(
-        self, name: str = "policy", *, first_wait_s: float = deadlines.WEIGHTS_NEEDED.s, **options: Any
+        self, name: str = "policy", *, first_wait_s: float = deadlines.WEIGHTS_NEEDED_S, **options: Any
     ) -> None:
         require(Feature.TORCHRL_WEIGHTS)
         super().__init__()

@@ -27,7 +27,6 @@ from typing import Any
 import torch
 
 from lighthouse.common import exit_status
-from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.event_schema import Refusal
 from lighthouse.common.formats import FormatError
 from lighthouse.common.messages import Head
@@ -44,7 +43,7 @@ from torchft_plus.core.manager.job.services import JobServices, RunsJob, job_of
 from torchft_plus.core.manager.settings import Settings, SettingsError
 from torchft_plus.core.manager.start import fixed_settings
 from torchft_plus.core.manager.training.outcome import Ended, StepOutcome, StepPlan
-from torchft_plus.core.process import exit_report
+from torchft_plus.core.process import deadlines, exit_report
 from torchft_plus.core.process.autosave_layout import RECORD, SUBFOLDER
 from torchft_plus.core.process.verify_orders import AUTOSAVE, own_autosave
 from torchft_plus.core.reduce.reduction import AttachedReduction
@@ -206,7 +205,7 @@ class Autosave(StepObserver):
         positions = self._job.writer.progress()["positions"]
         writing = start_reading(lambda: self._update_record(positions, sample=sample))
         if self._job.status.has_ended:
-            ends_within(writing, deadlines.LISTING.s)
+            ends_within(writing, deadlines.LISTING_S)
 
     # --- loading ---
 
@@ -572,7 +571,7 @@ class Autosave(StepObserver):
         if self._owner.is_ousted:
             return True
         with contextlib.suppress(RuntimeError):  # No thread can start while Python exits.
-            ends_within(start_reading(self._owner.check), deadlines.RELEASE_OF_FOLDER.s)
+            ends_within(start_reading(self._owner.check), deadlines.RELEASE_OF_FOLDER_S)
         return self._owner.is_ousted
 
     def close(self, wait: bool) -> None:

@@ -13,13 +13,14 @@ import time
 import uuid
 from concurrent.futures import Future
 
-from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
 from torchft_plus.core.manager.job.saves.backlog import start_reading
 from torchft_plus.core.manager.job.services import JobServices
 from torchft_plus.scripting.autosave.record import write_json
 from torchft_plus.scripting.checkpoints.folder import RankFolder
 
+AUTOSAVE_MARKER_S = 120.0
+"""The wait for a file of the writer to appear in another group's view of the autosave folder."""
 _NOTE = "autosave marker"
 _PREFIX = "marker-"
 _LOOKS = 24
@@ -70,7 +71,7 @@ class Sharing:
                 if folder.storage.is_file(f"{folder.root}/{name}"):
                     return
                 is_absent = True
-            time.sleep(deadlines.AUTOSAVE_MARKER.s / _LOOKS)
+            time.sleep(AUTOSAVE_MARKER_S / _LOOKS)
             if self._is_over:
                 return
         if is_absent:

@@ -13,7 +13,6 @@ from dataclasses import replace
 from functools import partial
 
 from lighthouse.common import exit_status
-from lighthouse.common.deadlines import storage as deadlines
 from torchft_plus.core.manager.job.folders import holders
 from torchft_plus.core.manager.job.folders.claim_files import ClaimFiles
 from torchft_plus.core.manager.job.folders.claims import ClaimHolder
@@ -21,7 +20,7 @@ from torchft_plus.core.manager.job.folders.owner import FolderOwner, owner_for
 from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
 from torchft_plus.core.manager.job.saves.storage_errors import SaveDeclined
 from torchft_plus.core.manager.settings import Settings
-from torchft_plus.core.process import exit_report
+from torchft_plus.core.process import deadlines, exit_report
 from torchft_plus.scripting.checkpoints.folder import RankFolder
 
 logger = logging.getLogger(__name__)
@@ -77,7 +76,7 @@ class Claims:
         """Claim a folder that the script resumes from and saves in. The process ends if another live launch has it."""
         self.before_save(folder, prunes=False, resumes=True)
         if (owner := self._owners.get(folder.root)) is not None:
-            ends_within(start_reading(owner.check), deadlines.SILENT_OWNER.s)
+            ends_within(start_reading(owner.check), deadlines.SILENT_OWNER_S)
 
     def before_save(self, folder: RankFolder, prunes: bool, resumes: bool) -> None:
         """Claim ``folder`` if this launch's files can collide with another's there. Call in every group."""

@@ -22,10 +22,10 @@ from datetime import timedelta
 from torch.distributed import DistError, TCPStore
 
 from lighthouse.common.addresses import join_address, parse_address, route_to
-from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.security import Security
 from torchft_plus.core.manager.settings import Settings, SettingsError
 from torchft_plus.core.manager.start import group_store
+from torchft_plus.core.process import deadlines
 
 
 def with_own_lighthouse(settings: Settings) -> Settings:
@@ -75,7 +75,7 @@ def _agree(settings: Settings, store: TCPStore, listens_at: str) -> tuple[int, s
     store.set(f"{prefix}/{rank}", "" if rank else json.dumps(_serve(settings, listens_at)))
     try:
         with group_store.naming_the_wait(settings, "the other ranks of its group to create their Managers"):
-            store.wait([f"{prefix}/{peer}" for peer in ranks], timedelta(seconds=deadlines.RANKS_MEET.s))
+            store.wait([f"{prefix}/{peer}" for peer in ranks], timedelta(seconds=deadlines.RANKS_MEET_S))
     except DistError as error:
         raise SettingsError(
             f"rank {rank} has no Lighthouse address, but not all ranks of its group have joined it in running without"

@@ -11,13 +11,14 @@ from typing import Any
 import grpc
 
 import lighthouse.server.threaded
-from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.security import Security
 from lighthouse.pb import torchft_pb2 as pb
 from lighthouse.rpc import Login, open_channel, target_of
 from torchft_plus.scripting.torchft_api.absent import absent
 
-DEFAULT_JOIN_TIMEOUT_MS = deadlines.FIRST_QUORUM.ms
+_CLIENT_HEARTBEAT_S = 5
+"""The wait for ``LighthouseClient.heartbeat`` (``timeout``)."""
+DEFAULT_JOIN_TIMEOUT_MS = 100
 """torchft's default. ``torchft-plus lighthouse`` waits longer for the first quorum, unless given the expected replicas."""
 
 
@@ -154,9 +155,7 @@ class LighthouseClient:
             answer.quorum_id, [_member(participant) for participant in answer.participants], created
         )
 
-    def heartbeat(
-        self, replica_id: str, timeout: timedelta = timedelta(seconds=deadlines.CLIENT_HEARTBEAT.s)
-    ) -> None:
+    def heartbeat(self, replica_id: str, timeout: timedelta = timedelta(seconds=_CLIENT_HEARTBEAT_S)) -> None:
         """Report that this replica is alive.
 
         Args:

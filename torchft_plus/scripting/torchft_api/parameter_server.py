@@ -13,11 +13,13 @@ from typing import Any
 
 from torch.distributed import TCPStore
 
-from lighthouse.common.deadlines import state as deadlines
+from lighthouse.common.deadlines import START_S
 from torchft_plus.scripting.torchft_api.process_group.wrappers import ProcessGroup
 
 logger = logging.getLogger(__name__)
 
+_PARAMETER_SERVER_S = START_S
+"""The wait for a ``ParameterServer`` to open a session."""
 _SESSION_PATH = "/new_session"
 _ANSWER_LIMIT_BYTES = 65_536
 
@@ -75,7 +77,7 @@ class ParameterServer(ABC):
             OSError: the server cannot be reached.
             CommunicatorError: the server did not join the rendezvous.
         """
-        with urllib.request.urlopen(address, timeout=deadlines.PARAMETER_SERVER.s) as answer:
+        with urllib.request.urlopen(address, timeout=_PARAMETER_SERVER_S) as answer:
             session = json.loads(answer.read(_ANSWER_LIMIT_BYTES))
         pg = cls.new_process_group()
         pg.configure(session["store_addr"], f"client of {session['session_id']}", rank=1, world_size=2)

@@ -10,7 +10,6 @@ from collections.abc import Callable, Mapping, Sequence
 from numbers import Integral, Real
 from typing import Any, Protocol
 
-from lighthouse.common.deadlines import storage as deadlines
 from torchft_plus.titan.metrics.handover import Handover, Row, Term
 
 logger = logging.getLogger(__name__)
@@ -18,7 +17,8 @@ logger = logging.getLogger(__name__)
 KEPT_ROWS = 1000
 _SAVED_ROWS = 64
 """A checkpoint holds this many rows, because the sink may lag behind. wandb sends its rows only every 15 s."""
-CLOSE_TIMEOUT_S = deadlines.LAST_METRICS.s
+CLOSE_TIMEOUT_S = 60.0
+"""The wait for TensorBoard or W&B to take TorchTitan's last metrics."""
 _RETRY_PAUSE_S = 30.0
 
 

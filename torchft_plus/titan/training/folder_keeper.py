@@ -11,7 +11,6 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import replace
 
-from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.event_schema import Refusal
 from lighthouse.common.formats import FormatError
 from lighthouse.common.ownership import OWN_FOLDER
@@ -21,6 +20,7 @@ from torchft_plus.core.manager.job.folders.owner import FolderInUse, FolderOwner
 from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
 from torchft_plus.core.manager.job.saves.storage_errors import SaveDeclined
 from torchft_plus.core.manager.settings import Settings
+from torchft_plus.core.process import deadlines
 from torchft_plus.titan.training.port import CheckpointPort
 from torchft_plus.titan.training.step_folder import StepFolder, Steps
 
@@ -166,9 +166,9 @@ class FolderKeeper:
     def close(self, whole_launch: bool) -> None:
         """Give up the folder. See ``FolderOwner.release``."""
         if self._storing is not None:
-            ends_within(self._storing, deadlines.RELEASE_OF_FOLDER.s)
+            ends_within(self._storing, deadlines.RELEASE_OF_FOLDER_S)
         if whole_launch and not self.owner.is_ousted:
-            ends_within(start_reading(self._remove_turns), deadlines.RELEASE_OF_FOLDER.s)
+            ends_within(start_reading(self._remove_turns), deadlines.RELEASE_OF_FOLDER_S)
         self.owner.release(whole_launch)
 
     def _remove_turns(self) -> None:

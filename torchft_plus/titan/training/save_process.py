@@ -7,9 +7,10 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from lighthouse.common.deadlines import storage as deadlines
-
 logger = logging.getLogger(__name__)
+
+_CHECKPOINT_PROCESS_S = 5.0
+"""The wait for a killed checkpoint process of TorchTitan to exit."""
 
 
 def replace_if_dead(exchange: Callable[[object], list[Any]]) -> None:
@@ -24,5 +25,5 @@ def replace_if_dead(exchange: Callable[[object], list[Any]]) -> None:
         return
     logger.warning("a process that writes this group's checkpoints has died, so new ones are started")
     process.kill()
-    process.join(deadlines.CHECKPOINT_PROCESS.s)
+    process.join(_CHECKPOINT_PROCESS_S)
     executor._CHECKPOINT_PROCESS = None

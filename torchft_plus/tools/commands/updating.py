@@ -12,7 +12,6 @@ from typing import Any
 
 from lighthouse.common import ownership, strict_paths
 from lighthouse.common.command_line import FAILED, GOOD, Parser, UsageError, seconds
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.tools import ADDRESS_FILE, Command
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.config.strict_table import as_toml
@@ -25,7 +24,8 @@ Restart the groups one at a time on the present code and run file, or on another
 If it fails, the update is reverted. Training continues. The run needs launch.copy_code."""
 _STATUSES = "exit status: 0 all groups run the new version, 1 reverted or unfinished, 2 refused"
 _MAY_CHANGE = ("command", "expand_command", "module", "env", "preload")
-_ANSWER_S = deadlines.UPDATE_ANSWER.s
+_ANSWER_S = 90.0
+"""The wait for the launcher's answer to ``torchft-plus update``."""
 _POLL_S = 0.1
 
 

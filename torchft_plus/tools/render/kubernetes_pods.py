@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 from typing import Any
 
-from lighthouse.common.deadlines import launcher as deadlines
+from lighthouse.common.deadlines import START_S
 from lighthouse.common.kubernetes import (
     ADMITTED_FILE,
     DIGEST_LABEL,
@@ -20,6 +20,12 @@ from torchft_plus.tools.render import LAUNCHER_PORT
 from torchft_plus.tools.render.kubernetes_values import Object, Values
 from torchft_plus.tools.render.pod_patch import apply_patches
 
+_HOST_POD_S = START_S
+"""The wait for the unreachable node of a host's pod, unless the others train without its group. Then Kubernetes replaces the
+pod.
+"""
+_SERVICE_POD_S = 15.0
+"""The wait for the unreachable node of a pod that runs no host. Then Kubernetes replaces the pod."""
 DATA = "/data"
 MAX_INT32 = 2**31 - 1
 _COMMAND = ["python", "-m", "torchft_plus"]
@@ -179,13 +185,13 @@ def _pod(
         "volumeMounts": [{"name": name, "mountPath": path} for name, (path, _) in volumes.items()],
     }
     # A host may hold the only state. The launcher deletes its pod earlier if the run does not need it.
-    patience = deadlines.HOST_POD if component == "host" else deadlines.SERVICE_POD
+    patience_s = _HOST_POD_S if component == "host" else _SERVICE_POD_S
     tolerations = [
         {
             "key": f"node.kubernetes.io/{key}",
             "operator": "Exists",
             "effect": "NoExecute",
-            "tolerationSeconds": round(patience.s),
+            "tolerationSeconds": round(patience_s),
         }
         for key in ("unreachable", "not-ready")
     ]

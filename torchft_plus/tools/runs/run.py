@@ -20,7 +20,6 @@ from rich.text import Text
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_status
 from lighthouse.common import ownership, strict_paths
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.log_file import LIMIT_VARIABLE
 from lighthouse.common.security import TOKEN_VARIABLE, Security, without_security
 from lighthouse.history.summary import ExitCode, Summary
@@ -30,7 +29,7 @@ from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.backends import BACKENDS, BackendTraits
 from torchft_plus.core.config.front_ends import TORCHTITAN
 from torchft_plus.core.config.paths import escape
-from torchft_plus.core.launch import open_mounts
+from torchft_plus.core.launch import deadlines, open_mounts
 from torchft_plus.core.launch.cluster.exit_cause import ends_with_our_message
 from torchft_plus.core.launch.display.launcher_page import LauncherPage
 from torchft_plus.core.launch.display.view import View
@@ -101,7 +100,7 @@ def make_security(run: RunFile, folder: Path, environment: Mapping[str, str]) ->
             fetch_status(
                 address,
                 run.fault_tolerance.job_id,
-                timeout_s=deadlines.LIGHTHOUSE_CALL.s,
+                timeout_s=deadlines.LIGHTHOUSE_CALL_S,
                 security=security,
                 wait=False,
             )

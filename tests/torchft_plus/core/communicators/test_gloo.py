@@ -11,7 +11,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 
 import pytest
 import torch
@@ -21,7 +20,6 @@ from torch._C._distributed_c10d import HashStore, Store
 from torch.distributed import ReduceOp
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from lighthouse.common.deadlines import collectives
 from torchft_plus.core.communicators import backends, gloo, gloo_waits
 from torchft_plus.core.communicators.base import CommunicatorSpec
 from torchft_plus.core.communicators.errors import CommunicatorError, CommunicatorTimeout
@@ -391,7 +389,7 @@ def _abort_without_gloos_symbols(rank: Rank) -> tuple[list[bool], str]:
         raise AttributeError("undefined symbol")
 
     gloo_waits._library = missing
-    collectives.GLOO_ABORT = replace(collectives.GLOO_ABORT, s=0)
+    gloo.GLOO_ABORT_S = 0
     communicators = _threads_as_ranks(2, timeout_ms=200, managed=True)
     for communicator in communicators:
         communicator.renewed_s = time.monotonic() + 3_600

@@ -4,19 +4,18 @@ import contextlib
 import errno
 import os
 import threading
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 from test_summary import commit, event
 
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.messages import Head
 from lighthouse.history.run import RunHistory
 from lighthouse.history.summary import End
 from lighthouse.history.summary_text import summary_lines
 from torchft_plus.core.config import urls
+from torchft_plus.core.launch import gone_checkpoints
 from torchft_plus.core.launch.supervisor import Supervisor
 from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint, newest_usable
 from torchft_plus.core.manager.job.resuming.run_checkpoints import RunCheckpoints, StartingGroup
@@ -79,7 +78,7 @@ def test_storage_that_does_not_answer_proves_no_loss(tmp_path, monkeypatch, stor
 
     over = threading.Event()
     with monkeypatch.context() as patch:
-        patch.setattr(deadlines, "LAST_LOOK", replace(deadlines.LAST_LOOK, s=0.1))
+        patch.setattr(gone_checkpoints, "LAST_LOOK_S", 0.1)
         patch.setattr(os, "listdir", listdir)
         text = verdict(run_that_saved(tmp_path))
         over.set()
@@ -168,7 +167,7 @@ def test_a_checkpoint_in_an_object_store(tmp_path, monkeypatch, existing, troubl
         MemoryFileSystem().pipe_file(f"{folder}/step-{step}/.metadata", b"")
     if trouble in ("denied", "silent"):
         monkeypatch.setattr(MemoryFileSystem, "ls", ls)
-        monkeypatch.setattr(deadlines, "LAST_LOOK", replace(deadlines.LAST_LOOK, s=0.1))
+        monkeypatch.setattr(gone_checkpoints, "LAST_LOOK_S", 0.1)
     env = {"AWS_PROFILE": "other"} if trouble == "configured for the ranks" else {}
     text = verdict(run_that_saved(folder), is_local=False, env=env)
     over.set()

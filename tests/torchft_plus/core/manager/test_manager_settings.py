@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import socket
-from dataclasses import fields, replace
+from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from lighthouse.common.deadlines import ranks as deadlines
 from torchft_plus.core.config.options import Options, variable_of
+from torchft_plus.core.manager import settings as settings_module
 from torchft_plus.core.manager.job.peers.writer_role import WriterRole
 from torchft_plus.core.manager.settings import Settings, SettingsError
 
@@ -103,7 +103,7 @@ def test_a_host_name_that_does_not_resolve_yet_is_awaited(monkeypatch: pytest.Mo
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
     environment = {"TORCHFT_LIGHTHOUSE": "lighthouse:1"}
     assert Settings.resolve(min_replica_size=1, environment=environment).bind_host == "127.0.0.1"
-    monkeypatch.setattr(deadlines, "NAME_RESOLVES", replace(deadlines.NAME_RESOLVES, s=1))
+    monkeypatch.setattr(settings_module, "NAME_RESOLVES_MS", 1000)
     with pytest.raises(ConnectionError, match="did not resolve within 1000 ms"):
         Settings.resolve(min_replica_size=1, environment=environment)
 

@@ -1,13 +1,11 @@
 """A rank that outlives its group frees the old model before its program builds the next."""
 
-import dataclasses
 import gc
 import weakref
 
 import pytest
 import torch
 
-from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.messages import Head
 from torchft_plus.core.manager import surviving_rank
 from torchft_plus.core.state.joiner import kept
@@ -51,7 +49,7 @@ def test_a_model_that_a_thread_holds_at_the_first_collection_is_freed(monkeypatc
 
 
 def test_a_model_that_the_program_keeps_gets_one_warning(monkeypatch, caplog):
-    monkeypatch.setattr(deadlines, "RELEASE_MODEL", dataclasses.replace(deadlines.RELEASE_MODEL, s=0.01))
+    monkeypatch.setattr(surviving_rank, "RELEASE_MODEL_S", 0.01)
     trainer = ended_trainer()
     surviving_rank._release(lambda: None)
     surviving_rank._release(lambda: None)

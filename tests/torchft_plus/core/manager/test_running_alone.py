@@ -120,8 +120,8 @@ def test_a_script_runs_under_torchrun(tmp_path):
 def test_no_rank_runs_alone_unless_all_do(tmp_path):
     group = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2"}
     (tmp_path / "impatient.py").write_text(
-        "import dataclasses, runpy; from lighthouse.common.deadlines import ranks;"
-        f"ranks.RANKS_MEET = dataclasses.replace(ranks.RANKS_MEET, s=2); runpy.run_path({str(SCRIPT)!r}, run_name='__main__')"
+        "import runpy; from torchft_plus.core.process import deadlines;"
+        f"deadlines.RANKS_MEET_S = 2; runpy.run_path({str(SCRIPT)!r}, run_name='__main__')"
     )
     ranks = (
         run(tmp_path, "impatient.py", RANK="0", **group),

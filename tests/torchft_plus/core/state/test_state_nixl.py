@@ -5,15 +5,14 @@ from __future__ import annotations
 import os
 import signal
 import threading
-from dataclasses import replace
 
 import pytest
 from state_network import Proxy, big_registry, donor_processes
 from state_replicas import apply, fetch, head_at, serve
 
-from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.security import Security
 from torchft_plus.core.state.joiner.donor_connection import DonorConnection
+from torchft_plus.core.state.transport import nixl
 from torchft_plus.core.state.transport.pieces import piece_transport
 from torchft_plus.state import StateError, StateServer
 
@@ -100,7 +99,7 @@ def test_a_cancel_lets_a_posted_read_finish(monkeypatch: pytest.MonkeyPatch) -> 
             return nixl_transport._nixl.NIXL_IN_PROG
         return result
 
-    monkeypatch.setattr(deadlines, "CANCELLED_READ", replace(deadlines.CANCELLED_READ, s=30))
+    monkeypatch.setattr(nixl, "CANCELLED_READ_S", 30)
     monkeypatch.setattr(DonorConnection, "abort", lambda one: (abort(one), aborted.set()))
     monkeypatch.setattr(nixl_transport._Agent, "call", cancel_within_read)
     joiner, _ = big_registry(96, filled=False)

@@ -6,7 +6,6 @@ import json
 import os
 import subprocess
 import threading
-from dataclasses import replace
 from types import SimpleNamespace
 from unittest import mock
 
@@ -16,13 +15,13 @@ from fsspec.core import url_to_fs
 from support.checkpoint_jobs import lone_job, lone_manager, plain_weights, run_all, steps_in
 
 from lighthouse.common import exit_status
-from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.core.ids import COUNTER_BITS
 from torchft_plus import SettingsError, prepare
 from torchft_plus.core.config.options import DEFAULT_AUTOSAVE_VARIABLE, Options
 from torchft_plus.core.manager.job.folders import holders, owner
 from torchft_plus.core.manager.job.services import job_of
-from torchft_plus.scripting.autosave import autosave, removal
+from torchft_plus.core.process import deadlines
+from torchft_plus.scripting.autosave import autosave, removal, sharing
 from torchft_plus.scripting.autosave.autosave import autosave_of
 from torchft_plus.scripting.autosave.launcher import clean_up
 from torchft_plus.scripting.checkpoints import folder_save
@@ -54,7 +53,7 @@ def endings(monkeypatch):
 def silent(monkeypatch):
     """Every owner seems to be paused."""
     monkeypatch.setattr(owner, "_HEARTBEAT_EVERY_S", 1000)
-    monkeypatch.setattr(deadlines, "SILENT_OWNER", replace(deadlines.SILENT_OWNER, s=0.1))
+    monkeypatch.setattr(deadlines, "SILENT_OWNER_S", 0.1)
 
 
 def reports_of(job):
@@ -362,7 +361,7 @@ def test_a_group_that_does_not_see_the_writers_folder_warns(folder, monkeypatch,
             settle()
         return reports
 
-    monkeypatch.setattr(deadlines, "AUTOSAVE_MARKER", replace(deadlines.AUTOSAVE_MARKER, s=0.1))
+    monkeypatch.setattr(sharing, "AUTOSAVE_MARKER_S", 0.1)
     if not is_shared:
         monkeypatch.setattr(autosave, "RankFolder", own_disk)
     results = run_all(script, groups=2)

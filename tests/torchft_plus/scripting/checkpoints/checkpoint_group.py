@@ -6,13 +6,12 @@ import signal
 import sys
 import threading
 import time
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
 from support.checkpoint_jobs import Job, manager_of
 
-from lighthouse.common.deadlines import storage as deadlines
+from torchft_plus.core.manager.job.saves import backlog
 
 
 def run_group(folder, address, group, mode):
@@ -30,7 +29,7 @@ def run_group(folder, address, group, mode):
 
     script_ended = threading.Event()
     if mode.startswith("skipped"):
-        deadlines.EARLIER_WRITE = replace(deadlines.EARLIER_WRITE, s=0.1)
+        backlog.EARLIER_WRITE_S = 0.1
     os.fsync = fsync
     job = Job(manager_of(SimpleNamespace(address=lambda: address), group))
     if mode == "paused":

@@ -2,16 +2,14 @@
 
 import errno
 import threading
-from dataclasses import replace
 from unittest import mock
 
 import pytest
 from support.checkpoint_jobs import lone_job, plain_weights, run_all, steps_in
 
 from lighthouse.common import exit_status
-from lighthouse.common.deadlines import storage as deadlines
 from torchft_plus.core.manager.job.folders import holders, owner
-from torchft_plus.core.process import exit_report
+from torchft_plus.core.process import deadlines, exit_report
 from torchft_plus.scripting.checkpoints import folder_save
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
@@ -93,7 +91,7 @@ def test_a_dead_owner_on_another_host_needs_no_person(tmp_path, endings, monkeyp
         text = claim.read_text()
     claim.parent.mkdir(parents=True)
     claim.write_text(text)
-    monkeypatch.setattr(deadlines, "SILENT_OWNER", replace(deadlines.SILENT_OWNER, s=0.2))
+    monkeypatch.setattr(deadlines, "SILENT_OWNER_S", 0.2)
     with lone_job() as job:
         job.manager.load_checkpoint(tmp_path)
         job.train(4, tmp_path, keep=1)

@@ -8,7 +8,6 @@ import shutil
 import threading
 import weakref
 from contextlib import ExitStack, suppress
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -28,14 +27,15 @@ from support.checkpoint_jobs import (
 )
 from support.small_loops import net
 
-from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.formats import FormatError
 from lighthouse.common.messages import Head
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import DiLoCo, GracefulExit, LocalSGD, ManagerError, SettingsError, StateError, prepare
 from torchft_plus.core.manager.job.resuming import loading
 from torchft_plus.core.manager.job.resuming.loading import peers_hold_state
+from torchft_plus.core.manager.job.saves import backlog
 from torchft_plus.core.manager.job.saves.storage import LocalStorage
+from torchft_plus.core.process import deadlines
 from torchft_plus.core.state.donor.snapshot_memory import SnapshotMemory
 from torchft_plus.core.state.model import manifest
 
@@ -334,8 +334,8 @@ def test_a_start_beside_a_newer_checkpoint_without_its_file_is_reported(saved, e
 
 @pytest.fixture
 def impatient(monkeypatch):
-    for name, seconds in {"EARLIER_WRITE": 0.1, "LISTING": 1}.items():
-        monkeypatch.setattr(deadlines, name, replace(getattr(deadlines, name), s=seconds))
+    monkeypatch.setattr(backlog, "EARLIER_WRITE_S", 0.1)
+    monkeypatch.setattr(deadlines, "LISTING_S", 1)
 
 
 @pytest.mark.parametrize("folder", ["damaged", "silent", "empty", "named and damaged"])

@@ -11,8 +11,8 @@ from typing import Any
 
 import torch
 
-from lighthouse.common.deadlines import collectives
 from torchft_plus.core.device.runtime import is_rocm, torch_library
+from torchft_plus.core.process import deadlines
 
 SUCCESS = 0
 IN_PROGRESS = 7
@@ -163,6 +163,6 @@ def release_id(unique_id: bytes) -> None:
     else:
         return
     with contextlib.suppress(OSError), socket.socket(family) as connection:
-        connection.settimeout(collectives.CLOSE.s)
+        connection.settimeout(deadlines.CLOSE_S)
         connection.connect(address)
         connection.sendall(unique_id[:8] + struct.pack("=i", 1))  # 1 is ncclSocketTypeBootstrap.

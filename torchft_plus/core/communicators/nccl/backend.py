@@ -14,7 +14,6 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from lighthouse.common.deadlines import collectives
 from torchft_plus.core.communicators.base import Communicator, CommunicatorSpec
 from torchft_plus.core.communicators.deadline import Cancelled, DeadlineExceeded, call_within
 from torchft_plus.core.communicators.errors import CommunicatorError, CommunicatorTimeout
@@ -41,6 +40,7 @@ from torchft_plus.core.communicators.nccl.variables import (
 from torchft_plus.core.device.environment import TORCH_DEFAULTS, WITHOUT_RAS, watchdog_floor_s
 from torchft_plus.core.device.runtime import DeviceError, is_rocm, runtime
 from torchft_plus.core.device.threads import note_training_thread
+from torchft_plus.core.process import deadlines
 
 logger = logging.getLogger(__name__)
 
@@ -144,7 +144,7 @@ class NcclBackend:
         subject = f"the {self.name} communicator of {purpose}"
         try:
             communicator = call_within(
-                build.timeout_ms + collectives.BUILD_MARGIN.ms,
+                build.timeout_ms + deadlines.BUILD_MARGIN_MS,
                 build.run,
                 "nccl build",
                 self._discard,
@@ -283,7 +283,7 @@ def _stop_all() -> None:
     for communicator in communicators:
         communicator.retire()
     for communicator in communicators:
-        communicator.quiet.wait(collectives.CLOSE.s)
+        communicator.quiet.wait(deadlines.CLOSE_S)
 
 
 os.register_at_fork(after_in_child=stopped_at_exit.clear)

@@ -13,7 +13,6 @@ from contextlib import suppress
 from ctypes import byref, c_int
 from functools import partial
 
-from lighthouse.common.deadlines import collectives
 from torchft_plus.core.communicators.base import CommunicatorSpec
 from torchft_plus.core.communicators.errors import CommunicatorError, CommunicatorTimeout
 from torchft_plus.core.communicators.nccl.api import SHRINK_ABORT, Config, NcclError, UniqueId, release_id
@@ -22,6 +21,7 @@ from torchft_plus.core.communicators.nccl.handle import Handle, free
 from torchft_plus.core.communicators.nccl.plan import BuildPlan, choose
 from torchft_plus.core.communicators.nccl.settings import NcclSettings
 from torchft_plus.core.communicators.rendezvous import StoreRendezvous
+from torchft_plus.core.device.memory import FREE_MEMORY_S
 from torchft_plus.pb.peer_pb2 import NcclOffer
 
 _POLL_S = 0.001
@@ -101,7 +101,7 @@ class Build:
         if not self._settings.memory.is_short():
             return
         # The peers are waiting in the library, so most of the time limit must remain.
-        end_s = time.monotonic() + min(self.timeout_ms / 3000, collectives.FREE_MEMORY.s)
+        end_s = time.monotonic() + min(self.timeout_ms / 3000, FREE_MEMORY_S)
         free(self._settings, self._unused, after_grace=False)
         halfway_s = (time.monotonic() + end_s) / 2
         self._until(

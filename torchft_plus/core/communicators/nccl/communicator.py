@@ -20,7 +20,6 @@ from dataclasses import dataclass
 import torch
 from torch.distributed import ReduceOp
 
-from lighthouse.common.deadlines import collectives
 from torchft_plus.core.communicators.base import Communicator, CommunicatorSpec
 from torchft_plus.core.communicators.errors import CommunicatorTimeout
 from torchft_plus.core.communicators.nccl.api import NcclError
@@ -35,6 +34,7 @@ from torchft_plus.core.communicators.stopwatch import StallDetector, Stopwatch, 
 from torchft_plus.core.device.memory import first_use_limit_s, note_kernel_source
 from torchft_plus.core.device.runtime import DeviceError
 from torchft_plus.core.device.threads import become_helper
+from torchft_plus.core.process import deadlines
 
 logger = logging.getLogger(__name__)
 
@@ -129,7 +129,7 @@ class NcclCommunicator(Communicator):
         calls = [call for tensor, rank in sends for call in self._calls.send(tensor, rank)]
         calls += [call for tensor, rank in receives for call in self._calls.recv(tensor, rank)]
         has_ended = threading.Event()
-        end_s = time.monotonic() + collectives.EXCHANGE.s
+        end_s = time.monotonic() + deadlines.EXCHANGE_S
         operation = self._start(calls)
         operation.add_done_callback(has_ended.set)
         while not has_ended.wait(_LOOK_S):

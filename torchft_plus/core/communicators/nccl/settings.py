@@ -8,11 +8,13 @@ from dataclasses import dataclass, field
 
 import torch
 
-from lighthouse.common.deadlines import collectives
 from torchft_plus.core.communicators.nccl.api import Nccl
 from torchft_plus.core.device.memory import LibraryMemory
 from torchft_plus.core.device.runtime import Priority, Runtime
+from torchft_plus.core.process import deadlines
 
+_STUCK_KERNEL_MS = 1_800_000
+"""The wait for a kernel that still runs after its abort. Then the rank exits with status 75."""
 DEFAULT_MAX_CTAS = 8
 
 
@@ -31,11 +33,11 @@ class NcclSettings:
     """The priority of each communicator's stream."""
     shares_queues: bool = False
     """See ``Communicator.shares_queues``."""
-    grace_ms: int = collectives.REVOKE.ms
+    grace_ms: int = round(1000 * deadlines.REVOKE_S)
     """How long to wait for peers to stop their kernels when there is no barrier, and for a library call to return."""
-    abort_timeout_ms: int = collectives.KERNELS_STOP.ms
+    abort_timeout_ms: int = round(1000 * deadlines.KERNELS_STOP_S)
     """Operations of a failed communicator fail when their kernels end, or after this time."""
-    stuck_timeout_ms: int = collectives.STUCK_KERNEL.ms
+    stuck_timeout_ms: int = _STUCK_KERNEL_MS
     """The process exits if a kernel outlives its abort by this time. Until then, it may just be held up by a paused rank."""
     unused_events: deque[int] = field(default_factory=deque[int])
     """Events for reuse. Destroying one needs the device context, which the thread that fails a communicator must not wait for."""

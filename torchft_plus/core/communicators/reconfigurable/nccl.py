@@ -14,7 +14,6 @@ import torch
 import torch.distributed as dist
 from torch._C import _distributed_c10d
 
-from lighthouse.common.deadlines import collectives
 from torchft_plus.core.communicators.base import Communicator, CommunicatorSpec
 from torchft_plus.core.communicators.deadline import Cancelled, DeadlineExceeded, call_within
 from torchft_plus.core.communicators.dispatch import as_process_group
@@ -27,6 +26,7 @@ from torchft_plus.core.communicators.reconfigurable.nccl_communicator import Tor
 from torchft_plus.core.device.memory import LibraryMemory
 from torchft_plus.core.device.runtime import Priority, runtime
 from torchft_plus.core.device.threads import note_training_thread
+from torchft_plus.core.process import deadlines
 
 _NEVER = timedelta(days=7)
 """torch's own timeout for an operation. It cannot be renewed while data moves, so the communicator keeps the deadline."""
@@ -86,7 +86,7 @@ class TorchNcclBackend:
                 spec, group, self._device, self._priority, self._shares_queues, self._memory
             )
 
-        timeout_ms = (spec.build_timeout_ms or spec.timeout_ms) + collectives.BUILD_MARGIN.ms
+        timeout_ms = (spec.build_timeout_ms or spec.timeout_ms) + deadlines.BUILD_MARGIN_MS
         try:
             return call_within(timeout_ms, build, "nccl build", TorchNcclCommunicator.retire, spec.cancelled)
         except RuntimeError as error:

@@ -18,7 +18,6 @@ import torch
 from torch._C._distributed_c10d import AllgatherOptions
 from torch.distributed import AllreduceOptions, AllToAllOptions, ReduceOp
 
-from lighthouse.common.deadlines import collectives
 from torchft_plus.core.communicators.base import Communicator, CommunicatorSpec
 from torchft_plus.core.communicators.deadline import run_in_background
 from torchft_plus.core.communicators.errors import CommunicatorTimeout
@@ -30,6 +29,7 @@ from torchft_plus.core.communicators.works import OperationWork
 from torchft_plus.core.device.memory import LibraryMemory, first_use_limit_s, note_kernel_source
 from torchft_plus.core.device.runtime import Priority, runtime
 from torchft_plus.core.device.threads import become_helper
+from torchft_plus.core.process import deadlines
 
 _LOOK_S = 0.02
 _ARITHMETIC = (ReduceOp.SUM, ReduceOp.PRODUCT, ReduceOp.MIN, ReduceOp.MAX)
@@ -215,18 +215,18 @@ class TorchNcclCommunicator(Communicator):
             if stall_detector.look(since_s, timeout_ms / 1000):
                 self._break(CommunicatorTimeout(f"an operation did not end within {timeout_ms} ms"))
         run_in_background(timeout_ms, self._revoke_and_free, "nccl abort")
-        if not wait_excluding_pauses(self.quiet.wait, collectives.KERNELS_STOP.s):
+        if not wait_excluding_pauses(self.quiet.wait, deadlines.KERNELS_STOP_S):
             self._fail_pending()  # The task keeps the tensors until its kernel has ended.
 
     def _revoke_and_free(self) -> None:
         torch.cuda.set_device(self._device)
         runtime().enter_thread(self._device.index)
         # A call that waits for a dead peer to connect returns only after the revoke.
-        if wait_excluding_pauses(partial(self._posting.acquire, True), collectives.REVOKE.s):
+        if wait_excluding_pauses(partial(self._posting.acquire, True), deadlines.REVOKE_S):
             self._posting.release()
         self._backend.abort()
         if wait_excluding_pauses(self.quiet.wait, self.spec.timeout_ms / 1000):
-            wait_excluding_pauses(time.sleep, collectives.REVOKE.s)
+            wait_excluding_pauses(time.sleep, deadlines.REVOKE_S)
             self._backend.shutdown()  # torch frees the communicator, and warns that it had failed.
             self._group = self._backend = None
             runtime().destroy_stream(self._stream.cuda_stream)

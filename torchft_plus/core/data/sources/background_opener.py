@@ -11,9 +11,10 @@ from collections.abc import Callable, Collection, Mapping
 
 import torch
 
-from lighthouse.common.deadlines.data import QUICK_OPENING
 from torchft_plus.core.data.sources.opening import Openings, pause_s
 
+_QUICK_OPENING_S = 0.2
+"""The wait for a group without work to open the data that it is about to get."""
 MAX_LAG = 4
 """A reader that is more micro-batches than this behind when it has opened is advanced once more before it is ready."""
 
@@ -73,7 +74,7 @@ class BackgroundOpener:
     def linger(self) -> None:
         """Wait briefly for a helper thread that has just started, so that a quick opening takes no further step."""
         if self._thread is not None:
-            self._thread.join(max(0.0, self._start_s + QUICK_OPENING.s - time.monotonic()))
+            self._thread.join(max(0.0, self._start_s + _QUICK_OPENING_S - time.monotonic()))
 
     def join(self) -> None:
         """Wait for the helper thread, and leave its results to the next ``advance``."""

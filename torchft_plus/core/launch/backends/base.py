@@ -15,11 +15,11 @@ from functools import partial
 from pathlib import Path
 
 from lighthouse.common.addresses import BIND_VARIABLE, is_interface, numeric
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.io_queue import IoQueue
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.config.paths import escape
 from torchft_plus.core.config.urls import without_password
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.background_io import submit_io
 from torchft_plus.core.launch.cluster.fleet import Loss
 from torchft_plus.core.launch.policy.host_status import Allocation, HostStatus, Offer, Protection
@@ -213,7 +213,7 @@ class CommandBackend(Backend, ABC):
         return Loss(host, reason, self.proves_death(process.returncode))
 
     def close(self, keep_agents: bool) -> None:
-        self._io_queue.flush(deadlines.RELEASE_HOSTS.s)
+        self._io_queue.flush(deadlines.RELEASE_HOSTS_S)
         started = [] if keep_agents else [future for future, _ in self._running.values()]
         processes = [future.result() for future in started if future.done() and not future.exception()]
         self._running.clear()
@@ -221,10 +221,10 @@ class CommandBackend(Backend, ABC):
             process.terminate()
         for process in processes:
             try:
-                process.wait(deadlines.CLEAN_UP.s)
+                process.wait(deadlines.CLEAN_UP_S)
             except subprocess.TimeoutExpired:
                 process.kill()
-                process.wait(deadlines.CLEAN_UP.s)
+                process.wait(deadlines.CLEAN_UP_S)
 
 
 def start_detached(

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.kubernetes import DIGEST_LABEL, ON_DEMAND_LABEL
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.policy.host_status import HostPhase, HostStatus
 
 Json = dict[str, Any]
@@ -275,7 +275,7 @@ def delete_pod(paths: Paths, name: str, uid: str, note: str = "", *, has_exited:
     """Return the call that deletes exactly this pod. Unless its agent ``has_exited``, that gets the time to save."""
     body: Json = {"preconditions": {"uid": uid}}
     if has_exited:
-        body["gracePeriodSeconds"] = round(deadlines.OTHER_CONTAINERS.s)
+        body["gracePeriodSeconds"] = round(deadlines.OTHER_CONTAINERS_S)
     return Write("DELETE", f"{paths.pods}/{name}", body, "delete a pod", note)
 
 

@@ -7,10 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.history.units import first_few
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.backends.kubernetes_objects import Paths, Pod, Write, delete_pod
 from torchft_plus.core.launch.cluster.fleet import Loss
+
+_UNACCEPTED_POD_S = 60.0
+"""The wait for a Kubernetes node to take a host's new pod. Then the launcher deletes the pod."""
 
 
 class HostPods:
@@ -86,9 +89,7 @@ class HostPods:
         would stay there for ``HOST_POD``.
         """
         overdue = {
-            uid
-            for uid, since_s in self._unaccepted_since_s.items()
-            if now_s - since_s > deadlines.UNACCEPTED_POD.s
+            uid for uid, since_s in self._unaccepted_since_s.items() if now_s - since_s > _UNACCEPTED_POD_S
         }
         writes: list[Write] = []
         for uid in sorted(overdue.union(self._given_up.values()).difference(self._lingering)):
@@ -97,7 +98,7 @@ class HostPods:
                 note = f"Deleted the pod {pod.name}. If its node is faulty, run: kubectl cordon {pod.node}"
                 writes.append(delete_pod(self._paths, pod.name, uid, note))
         for pod in map(self._pods.__getitem__, sorted(self._lingering)):
-            is_about_to_go = pod.is_deleted and pod.grace_s <= deadlines.OTHER_CONTAINERS.s
+            is_about_to_go = pod.is_deleted and pod.grace_s <= deadlines.OTHER_CONTAINERS_S
             # The agent of an unknown host is dismissed, and so would each of its successors be.
             if pod.host in hosts and not is_about_to_go:
                 note = f"Deleted the pod {pod.name}, which other containers kept running after its agent had exited."

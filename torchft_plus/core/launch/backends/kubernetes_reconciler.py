@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
-from lighthouse.common.deadlines import launcher as deadlines
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.backends.kubernetes_events import EventQueries, Subject
 from torchft_plus.core.launch.backends.kubernetes_objects import (
     HELD_ANNOTATION,
@@ -283,7 +283,7 @@ class Reconciler:
         if job_set.uid in self._in_need_of_repair:
             return self._awaited(host, f"{reason}: {_APPLY}", now_s)
         # The launcher cannot create it, so its further requests for these hosts fail.
-        is_recent = now_s - self._absent_since_s.setdefault(host, now_s) < deadlines.CANCELLED_HOSTS.s
+        is_recent = now_s - self._absent_since_s.setdefault(host, now_s) < deadlines.CANCELLED_HOSTS_S
         is_cancelled = is_recent or not self._can_switch(job_set)
         return HostStatus(HostPhase.GONE, reason, cause=Cause.CANCELLED if is_cancelled else Cause.FAILED)
 

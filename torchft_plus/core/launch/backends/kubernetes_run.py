@@ -10,10 +10,10 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
 
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.kubernetes import DIGEST_VARIABLE, KubernetesApi
 from lighthouse.common.web_api import ApiError
 from torchft_plus.core.config import ConfigError
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.backends.kubernetes_objects import (
     RUN_LABEL,
     JobSet,
@@ -192,7 +192,7 @@ def persist[Result](call: Callable[[], Result]) -> Result:
             return call()
         except ApiError as error:
             # The time counts from the first failure, because the calls for a large run may take longer by themselves.
-            deadline_s = deadline_s or time.monotonic() + deadlines.RELEASE_HOSTS.s
+            deadline_s = deadline_s or time.monotonic() + deadlines.RELEASE_HOSTS_S
             if error.status in (403, 404) or time.monotonic() >= deadline_s:
                 raise
         time.sleep(_RETRY_PAUSE_S)

@@ -9,13 +9,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from urllib.parse import quote
 
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.kubernetes import KubernetesApi
 from lighthouse.common.web_api import ApiError
 from torchft_plus.core.launch.backends.kubernetes_objects import Json
 
 logger = logging.getLogger(__name__)
 
+_SILENT_WATCH_S = 40.0
+"""The wait for data on a watch of Kubernetes objects."""
 _PAGE_ITEMS = 500
 _FIRST_BACKOFF_S = 0.5
 _LONGEST_BACKOFF_S = 30.0
@@ -138,7 +139,7 @@ class Watch[Item]:
 
     def _watch(self) -> None:
         # The server ends a healthy watch before the deadline, so silence means that the connection is dead.
-        silence_s = deadlines.SILENT_WATCH.s
+        silence_s = _SILENT_WATCH_S
         query = f"watch=true&allowWatchBookmarks=true&timeoutSeconds={round(0.75 * silence_s)}"
         for event in self._api.stream(f"{self._path}&{query}&resourceVersion={self._version}", silence_s):
             if self._closing.is_set():

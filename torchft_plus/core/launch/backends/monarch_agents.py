@@ -18,7 +18,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from lighthouse.common.deadlines import launcher as deadlines
+from lighthouse.common.deadlines import START_S
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.backends.base import AgentCommand
 from torchft_plus.core.launch.backends.monarch_steps import WorkerStep, step_of
 from torchft_plus.core.launch.cluster.fleet import Loss
@@ -27,6 +28,8 @@ from torchft_plus.core.launch.host.main import proves_end
 
 logger = logging.getLogger(__name__)
 
+_MONARCH_CALL_S = START_S
+"""The wait for Monarch to start an agent."""
 _NAME = "torchft_plus_starter"
 """The name of our processes and actors, which Monarch repeats when it reports their failures."""
 POLL_S = 0.5
@@ -112,12 +115,12 @@ class MeshAgents:
         """Start no more agents. Unless they are kept, end those that have not connected, and so miss the order to exit."""
         if keep_agents:
             self._awaited.clear()
-        self._give_up_s = min(self._give_up_s, time.monotonic() + deadlines.CLEAN_UP.s)
+        self._give_up_s = min(self._give_up_s, time.monotonic() + deadlines.CLEAN_UP_S)
         self._is_over.set()
 
     def join(self) -> None:
         """Wait for the threads, after ``stop``."""
-        end_s = self._give_up_s + deadlines.RELEASE_HOSTS.s
+        end_s = self._give_up_s + deadlines.RELEASE_HOSTS_S
         for thread in list(self._threads.values()):
             thread.join(max(0.0, end_s - time.monotonic()))
 
@@ -132,7 +135,7 @@ class MeshAgents:
                 self._run_starter(process.spawn(_NAME, self._actors.AgentStarter), host, command)
             finally:
                 with contextlib.suppress(Exception):  # A mesh that has failed may fail to stop.
-                    process.stop().get(deadlines.RELEASE_HOSTS.s)  # In one wait, since a timeout cancels it.
+                    process.stop().get(deadlines.RELEASE_HOSTS_S)  # In one wait, since a timeout cancels it.
                     self._faults.uncover(host)
         except Exception as error:  # noqa: BLE001 - Monarch's errors have no common class.
             self._report_failure(host, brief(error))
@@ -204,7 +207,7 @@ class MeshAgents:
 
     def _result(self, future: Any) -> Any:
         """Wait for one of Monarch's futures, but only briefly after ``stop``."""
-        end_s = time.monotonic() + deadlines.MONARCH_CALL.s
+        end_s = time.monotonic() + _MONARCH_CALL_S
         return result_of(future, lambda: min(end_s, self._give_up_s))
 
 

@@ -16,8 +16,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.core.config import ConfigError
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.backends.monarch_agents import (
     POLL_S,
     FaultFilter,
@@ -32,6 +32,8 @@ from torchft_plus.core.launch.backends.slurm_commands import query, without_job
 from torchft_plus.core.launch.backends.slurm_status import ListedJob, host_statuses
 from torchft_plus.core.launch.policy.host_status import Allocation, Cause, HostPhase, HostStatus
 
+_OTHER_NODE_S = 60.0
+"""The wait for SLURM to start a group's new Monarch job on other nodes than the one that has failed."""
 _PORTS = 1000
 _numbers = itertools.count()
 """Counts the submissions of this process, since all its runs share Monarch's connections."""
@@ -235,7 +237,7 @@ class SlurmSubmission(Submission):
             self._started = listed
             self._status = HostStatus(HostPhase.STARTING, f"{self._subject} starts Monarch's workers")
             self._thread.start()
-        elif self._avoided and time.monotonic() - self._submitted_s > deadlines.OTHER_NODE.s:
+        elif self._avoided and time.monotonic() - self._submitted_s > _OTHER_NODE_S:
             self._give_up_avoiding()
         is_usable = self._status.phase is HostPhase.RUNNING
         is_waiting = self._status.phase is HostPhase.QUEUED
@@ -251,7 +253,7 @@ class SlurmSubmission(Submission):
                 ("scancel", "--quiet", self.id),
                 without_job(self._context.environment),
                 self.id,
-                deadlines.RELEASE_HOSTS.s,
+                deadlines.RELEASE_HOSTS_S,
             )
             self.id = ""
 
@@ -287,7 +289,7 @@ def with_excluded(arguments: Sequence[str], nodes: Sequence[str]) -> list[str]:
 
 def _listens(node: str, port: int) -> bool:
     try:
-        socket.create_connection((node, port), deadlines.CLEAN_UP.s).close()
+        socket.create_connection((node, port), deadlines.CLEAN_UP_S).close()
     except OSError:
         return False
     return True

@@ -6,8 +6,8 @@ import threading
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.core.config import ConfigError, RunFile
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.backends.base import AgentCommand, Backend, BackendContext, numbered_hosts
 from torchft_plus.core.launch.backends.monarch_agents import FaultFilter, logger
 from torchft_plus.core.launch.backends.monarch_function import JobFunction, is_a
@@ -95,7 +95,7 @@ class JobsBackend(Backend):
         """End the jobs even with ``keep_agents``, because no launcher can adopt them."""
         self._thread.close()
         self._scheduler.close()
-        self._context.guard.close(deadlines.RELEASE_HOSTS.s)
+        self._context.guard.close(deadlines.RELEASE_HOSTS_S)
         self._context.faults.close()
 
 
@@ -179,7 +179,7 @@ class JobScheduler:
         # On a thread, because Monarch sets no time limit on its scheduler's answer.
         ending = threading.Thread(target=_end_all, args=(submissions,), name="ending jobs", daemon=True)
         ending.start()
-        ending.join(deadlines.RELEASE_HOSTS.s)
+        ending.join(deadlines.RELEASE_HOSTS_S)
         if ending.is_alive():
             logger.warning("The scheduler is slow to end the run's jobs: check that none of them stays.")
 

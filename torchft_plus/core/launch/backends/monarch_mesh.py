@@ -7,8 +7,8 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.core.config import ConfigError
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.backends.base import AgentCommand, Backend, BackendContext
 from torchft_plus.core.launch.backends.monarch_agents import FaultFilter, MeshAgents, brief, logger
 from torchft_plus.core.launch.backends.monarch_steps import REMEDY, WorkerStep, dies_with_one_host
@@ -123,7 +123,7 @@ class SlurmWatch:
 
     def _ask(self, *words: str) -> str:
         try:
-            return query(("scontrol", *words), self._environment, "", deadlines.SLURM_COMMAND.s) + "\n"
+            return query(("scontrol", *words), self._environment, "", deadlines.SLURM_COMMAND_S) + "\n"
         except ConfigError:
             return ""
 

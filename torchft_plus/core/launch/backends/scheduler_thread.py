@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
-from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.core.config import ConfigError
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.policy.host_status import Allocation, HostPhase, HostStatus
 
 logger = logging.getLogger(__name__)
@@ -99,7 +99,7 @@ class SchedulerThread:
         """Stop the thread. The caller cancels what is left."""
         self._is_closing.set()
         self._has_changed.set()
-        self._thread.join(deadlines.RELEASE_HOSTS.s)
+        self._thread.join(deadlines.RELEASE_HOSTS_S)
 
     def _set_desired(self, allocation: Allocation, desired: _DesiredState) -> None:
         with self._lock:

@@ -16,8 +16,8 @@ from pathlib import Path
 
 from lighthouse.common import strict_paths
 from lighthouse.common.addresses import route_to
-from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.core.config import ConfigError
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.backends.base import (
     AgentCommand,
     Backend,
@@ -169,7 +169,7 @@ def _neighbour(nodes: Sequence[str], environment: Mapping[str, str]) -> str:
     """Return the address of a node, or an empty string if none is known."""
     with contextlib.suppress(ConfigError):  # PrivateData=nodes denies this.
         words = ("scontrol", "--all", "--oneliner", "show", "node", nodes[0])
-        if address := re.search(r"NodeAddr=(\S+)", query(words, environment, "", deadlines.SLURM_COMMAND.s)):
+        if address := re.search(r"NodeAddr=(\S+)", query(words, environment, "", deadlines.SLURM_COMMAND_S)):
             return address[1]
     # The launcher may run on the first node, whose own name may stand for its loopback interface.
     for node in nodes[:2]:

@@ -11,8 +11,8 @@ import os
 import re
 from collections.abc import Collection, Mapping
 
-from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.core.config import ConfigError
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.backends.slurm_commands import query
 from torchft_plus.core.launch.backends.slurm_status import (
     ListedJob,
@@ -153,7 +153,7 @@ class RunJobs:
 
     def cancel_extra_jobs(self) -> None:
         """Give all additional nodes back, without waiting long for SLURM."""
-        limit_s = deadlines.RELEASE_HOSTS.s
+        limit_s = deadlines.RELEASE_HOSTS_S
         try:
             if self._has_submitted:
                 self._listed = list_jobs(self._environment, limit_s)
@@ -175,4 +175,4 @@ class RunJobs:
         return self._options
 
     def _query(self, *words: str) -> str:
-        return query(words, self._environment, self._job, deadlines.SLURM_COMMAND.s)
+        return query(words, self._environment, self._job, deadlines.SLURM_COMMAND_S)

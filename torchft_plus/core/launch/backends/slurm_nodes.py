@@ -30,7 +30,6 @@ from functools import partial
 from pathlib import Path
 
 from lighthouse.common import ownership, strict_paths
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.io_queue import IoQueue
 from torchft_plus.core.launch.backends.base import AgentCommand, Backend
 from torchft_plus.core.launch.backends.slurm_commands import without_job
@@ -39,6 +38,8 @@ from torchft_plus.core.launch.policy.host_status import HostPhase, HostStatus
 
 logger = logging.getLogger(__name__)
 
+_NODE_STEP_S = 5.0
+"""The wait for a node's step in a run of one SLURM job to read an order, after two of its looks were due."""
 FOLDER_VARIABLE = "TORCHFT_PLUS_NODES"
 STARTED = "torchft-plus: the step has started"
 """The batch script waits for this line from each step."""
@@ -124,7 +125,7 @@ class SlurmNodesBackend(Backend):
             self.neighbour = neighbour
         self._folder = folder
         self._io_queue = IoQueue("agent orders")
-        self._patience_s = 2 * order_pause_s(len(self.hosts)) + deadlines.NODE_STEP.s
+        self._patience_s = 2 * order_pause_s(len(self.hosts)) + _NODE_STEP_S
         self._look_at_s = 0.0
         self._repeats: dict[str, _Repeat] = {}
         self._losses: deque[Loss] = deque()

@@ -11,7 +11,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from lighthouse.common.deadlines import launcher as deadlines
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.backends.slurm_commands import query, without_job
 from torchft_plus.core.launch.policy.host_status import Cause, HostPhase, HostStatus
 
@@ -93,7 +93,7 @@ def list_jobs(environment: Mapping[str, str], limit_s: float | None = None) -> d
     """
     words = ("squeue", "--noheader", "--all", "--me", "--states=all", f"--Format={_FIELDS}")
     variables = without_job(environment) | {"SLURM_TIME_FORMAT": "%s"}
-    return parse_jobs(query(words, variables, "", limit_s or deadlines.SLURM_COMMAND.s))
+    return parse_jobs(query(words, variables, "", limit_s or deadlines.SLURM_COMMAND_S))
 
 
 def parse_jobs(listing: str) -> dict[str, ListedJob]:

@@ -15,11 +15,11 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 
 from lighthouse.common.addresses import join_address, parse_address
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S, Security
 from lighthouse.rpc import SERVER_OPTIONS, server_credentials
 from lighthouse.server.guard import Context, TokenGuard
 from torchft_plus.core.config import ConfigError
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.host.uplink import SERVICE
 from torchft_plus.pb import host_pb2 as pb
 
@@ -68,7 +68,7 @@ class AgentServer:
         )
         self._thread.start()
         try:
-            self.port = port.result(deadlines.LISTEN.s)
+            self.port = port.result(deadlines.LISTEN_S)
         except RuntimeError as error:
             raise ConfigError(
                 f"launch.bind is {bind!r}, but the launcher cannot listen there: choose another address."
@@ -84,7 +84,7 @@ class AgentServer:
         """End all streams, and the thread."""
         if not self._stop.done():
             self._stop.set_result(None)
-            self._thread.join(deadlines.CLEAN_UP.s)
+            self._thread.join(deadlines.CLEAN_UP_S)
 
     async def _serve(self, bind: str, security: Security, port: concurrent.futures.Future[int]) -> None:
         guard = TokenGuard(security, SERVICE)
@@ -107,7 +107,7 @@ class AgentServer:
         await server.start()
         port.set_result(number)
         await asyncio.wrap_future(self._stop)
-        grace_s = deadlines.CLEAN_UP.s / 5
+        grace_s = deadlines.CLEAN_UP_S / 5
         await server.stop(grace_s)
         # The calls that were still open are ending now. gRPC prints a traceback for each that asyncio.run cancels.
         if calls := asyncio.all_tasks() - {asyncio.current_task()}:

@@ -8,12 +8,14 @@ from concurrent.futures import Future, wait
 from functools import partial
 from pathlib import Path
 
-from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.events import EventLog
 from lighthouse.common.io_queue import IoQueue
 from torchft_plus.core.launch.background_io import submit_io
+from torchft_plus.core.process import deadlines
 from torchft_plus.core.process.checkpoint_backup import FOLDER, CheckpointBackup
 
+_LAST_SWEEP_S = 60.0
+"""The wait for the removal of lost hosts' links to checkpoints, at the end."""
 _EVERY_S = 2.0
 
 
@@ -60,8 +62,8 @@ class BackupSweeper:
         listing = submit_io(self._io_queue, self._list)
         sweeping = submit_io(self._io_queue, sweep_all)
         # Storage that hangs gets the long limit only if it is known to hold links.
-        if wait([listing], deadlines.CHECKPOINT_BACKUP.s).done or self._ended:
-            wait([sweeping], deadlines.LAST_SWEEP.s)
+        if wait([listing], deadlines.CHECKPOINT_BACKUP_S).done or self._ended:
+            wait([sweeping], _LAST_SWEEP_S)
 
     def _sweep(self, incarnations: Collection[str]) -> set[str]:
         """Remove the links of these incarnations, and return those that still have some."""

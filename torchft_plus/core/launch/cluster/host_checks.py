@@ -10,7 +10,6 @@ import uuid
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.events import EventLog
 from torchft_plus.core.config.restarts import RestartOptions
 from torchft_plus.core.launch.cluster.fleet import Fleet
@@ -18,6 +17,8 @@ from torchft_plus.core.launch.cluster.incarnations import Incarnations
 from torchft_plus.core.launch.policy.interface import HostLost, HostUp
 from torchft_plus.pb import host_pb2 as pb
 
+_HOST_CHECK_ANSWER_S = 30.0
+"""The wait for an agent's answer to a check."""
 FIRST_BACKOFF_S = 30.0
 LONGEST_BACKOFF_S = 600.0
 
@@ -69,7 +70,7 @@ class HostChecks:
         """Run the command on ``host``."""
         check = self._checks.setdefault(host, _Check(now_s))
         check.id = uuid.uuid4().hex
-        check.due_s = now_s + deadlines.HOST_CHECK_ANSWER.s
+        check.due_s = now_s + _HOST_CHECK_ANSWER_S
         self.repeat(host)
 
     def repeat(self, host: str) -> None:
@@ -102,7 +103,7 @@ class HostChecks:
         """Repeat the failed checks that are due, and the orders without an answer. ``HostWatch`` judges a silent agent."""
         for host, check in [item for item in self._checks.items() if now_s >= item[1].due_s]:
             if check.id:
-                check.due_s = now_s + deadlines.HOST_CHECK_ANSWER.s
+                check.due_s = now_s + _HOST_CHECK_ANSWER_S
                 self.repeat(host)
             else:
                 self.begin(host, now_s)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.events import EventLog
 from lighthouse.history.progress import RunProgress
 from torchft_plus.core.config import RunFile
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.cluster.fleet import Arrival, Fleet, Loss
 from torchft_plus.core.launch.cluster.incarnations import Incarnation, Incarnations
 from torchft_plus.core.launch.cluster.reachability import Silence, SilenceLimits, lost_hosts
@@ -95,7 +95,7 @@ class HostWatch:
             self._is_up[host] = False
             # A process with a pending SIGKILL runs no more of its code.
             certain = part is not None and host not in self._fleet.silences(now_s)
-            reason = f"a rank of {incarnation.replica_id} is still there {deadlines.KILLED_RANK.s:g} s after SIGKILL"
+            reason = f"a rank of {incarnation.replica_id} is still there {deadlines.KILLED_RANK_S:g} s after SIGKILL"
             self._emit(host, "lost", certain=certain, reason=reason, replica_id="")
             self._decide(HostLost(host), now_s)
             self._incarnations.lose(host, certain)

@@ -18,9 +18,14 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
-from lighthouse.common.deadlines import launcher as deadlines
+from lighthouse.common.deadlines import START_S
 from lighthouse.history.progress import RunProgress
 from torchft_plus.core.launch.cluster.incarnations import Incarnation
+
+_LOADING_HOST_S = START_S
+"""The wait for a connected but silent host with ranks, before the first step. Then its group restarts on a spare, or when
+the host is back.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,8 +105,8 @@ def lost_hosts(
             lost[host] = "its agent is unreachable"
         elif silence.is_withdrawn and (silence.has_ended or silence.for_s > silence_limits.paused_s):
             lost[host] = "the scheduler has taken it away"
-        elif not progress.step and silence.for_s > deadlines.LOADING_HOST.s:
-            lost[host] = f"its agent has been silent for {deadlines.LOADING_HOST.s:g} s"
+        elif not progress.step and silence.for_s > _LOADING_HOST_S:
+            lost[host] = f"its agent has been silent for {_LOADING_HOST_S:g} s"
         elif is_out and ((others_train and is_given_up) or silence.for_s > silence_limits.at_most_s):
             lost[host] = f"its agent is unreachable, and {incarnation.replica_id} is out of the quorum"
         elif silence.for_s > silence_limits.at_most_s and not others_train:

@@ -11,11 +11,11 @@ from functools import partial
 from pathlib import Path
 
 from lighthouse.common.addresses import IN_FILE, is_name, join_address, parse_address, publish, route_to
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.security import Security
 from lighthouse.history.clocks import ClockOffset
 from lighthouse.history.event import Event, line_of, parse_event, source_of
 from torchft_plus.core.config import ConfigError, RunFile
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.backends.base import AgentCommand, Backend
 from torchft_plus.core.launch.background_io import BackgroundPoller
 from torchft_plus.core.launch.cluster.agent_server import AgentServer, Stream
@@ -268,7 +268,7 @@ class RemoteFleet:
             if not keep_ranks:
                 began_s = time.monotonic()
                 self._backend.prepare_to_dismiss()
-                self._leave_by_s += time.monotonic() - began_s + deadlines.CLEAN_UP.s
+                self._leave_by_s += time.monotonic() - began_s + deadlines.CLEAN_UP_S
                 for host in self._agents:
                     self.send(host, pb.HostOrder(leave="the run is over"))
         silent = self.silences(now_s)

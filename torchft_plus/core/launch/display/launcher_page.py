@@ -8,13 +8,13 @@ import threading
 import time
 from typing import Any
 
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.security import Security
 from lighthouse.history.report import report_of
 from lighthouse.history.run import RunHistory
 from lighthouse.page.listener import DashboardListener
 from lighthouse.server.daemon import require_guard
 from torchft_plus.core.config import ConfigError
+from torchft_plus.core.launch import deadlines
 
 _EVERY_S = 0.5
 _PAUSE = 20
@@ -40,7 +40,7 @@ class LauncherPage:
         try:
             require_guard(bind, security, insecure=False)
             self._thread.start()
-            opened.result(deadlines.LISTEN.s)
+            opened.result(deadlines.LISTEN_S)
         except (OSError, ValueError) as error:
             raise ConfigError(
                 f"launch.http_bind is {bind!r}, but the launcher cannot listen there: {error}."
@@ -57,7 +57,7 @@ class LauncherPage:
         """Send open pages a last report, and end the thread."""
         self._report = report_of(self._history, self._job_id, time.time())
         self._stop.set_result(None)
-        self._thread.join(deadlines.CLEAN_UP.s)
+        self._thread.join(deadlines.CLEAN_UP_S)
 
     def job_ids(self) -> list[str]:
         return [self._job_id]

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.history.event import Event
 from lighthouse.history.nodes import Nodes
 from lighthouse.history.units import first_few
 from torchft_plus.core.launch.display.scheduler_messages import with_reasons
 
-PATIENCE_S = deadlines.SLOW_START.s
+PATIENCE_S = 30.0
+"""The wait for the Lighthouse, a host or a first Manager."""
 _REMIND_EVERY_S = 300.0
 UNPATCHED = (
     "--patch-trainers covers only transformers.Trainer and Lightning's Trainer, in a Python that keeps the launcher's"

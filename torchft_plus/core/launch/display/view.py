@@ -16,7 +16,7 @@ from rich.live import Live
 from rich.text import Text
 
 from lighthouse.common import exit_status
-from lighthouse.common.deadlines.service import LOGS_AT_EXIT
+from lighthouse.common.deadlines import LOGS_AT_EXIT_S
 from lighthouse.common.io_queue import IoQueue
 from lighthouse.common.state_ways import COMMUNICATOR, describe_way
 from lighthouse.core.ids import quorum_number
@@ -290,7 +290,7 @@ class View:
             self._echo.close()
         for message in self._scheduler_messages.due(math.inf):
             self.say(message)
-        self._printer.flush(LOGS_AT_EXIT.s)
+        self._printer.flush(LOGS_AT_EXIT_S)
         if self._live is not None:
             self._live.stop()
         if self.page is not None:

@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from lighthouse.common import event_link
-from lighthouse.common.deadlines.service import LOGS_AT_EXIT
+from lighthouse.common.deadlines import LOGS_AT_EXIT_S
 from lighthouse.common.events import EventLog, event_line
 from lighthouse.common.io_queue import IoQueue, flush_all
 from lighthouse.common.log_file import Gap, QueuedLog, limit_of
@@ -116,7 +116,7 @@ class EventFollower:
         self._foreign.close()
         for file in self._files.values():
             file.close()
-        flush_all(LOGS_AT_EXIT.s)
+        flush_all(LOGS_AT_EXIT_S)
 
     def _file(self, log: str) -> _File:
         if log not in self._files:

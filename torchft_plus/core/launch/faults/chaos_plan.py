@@ -13,12 +13,11 @@ import random
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.history.event import Event
 from torchft_plus.core.launch.faults.chaos import Injection
 from torchft_plus.core.manager.protocol.spikes import WARM_UP_STEPS
 
-RECOVERY_S = deadlines.CHAOS_RECOVERY.s
+RECOVERY_S = 600.0
 """All groups must be training again within this time after a fault has ended."""
 
 

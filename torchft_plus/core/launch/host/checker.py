@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.core.config import RunFile
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.host.process import ChildProcess
 from torchft_plus.core.launch.host.rank_environment import host_environment, with_own_python
 from torchft_plus.pb import host_pb2 as pb
@@ -30,7 +30,7 @@ class _Running:
     """Why it was killed. The answer waits until it is gone, or for ``_KILL_S``."""
 
 
-_KILL_S = deadlines.CLEAN_UP.s
+_KILL_S = deadlines.CLEAN_UP_S
 
 
 class Checker:

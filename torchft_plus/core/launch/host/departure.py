@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import signal
 
-from lighthouse.common.deadlines import launcher as deadlines
+from torchft_plus.core.launch import deadlines
 
 LEFT = 0
 ORPHANED = 1
@@ -82,7 +82,7 @@ class Departure:
             return self._status() if now_s > self._kill_at_s else None
         may_stay = not self._is_signalled and self._dismissed_status is None
         # A launcher may have returned while the ranks saved.
-        if may_stay and now_s < self._had_ranks_at_s + deadlines.SILENT_LAUNCHER.s:
+        if may_stay and now_s < self._had_ranks_at_s + deadlines.SILENT_LAUNCHER_S:
             return None
         return self._status()
 

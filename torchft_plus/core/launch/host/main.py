@@ -31,12 +31,12 @@ from lighthouse.common.addresses import (
     parse_address,
     publish,
 )
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.io_queue import IoQueue
 from lighthouse.common.kubernetes import ADMITTED_FILE, POD_UID_VARIABLE
 from lighthouse.common.queued_logging import vital_thread
 from lighthouse.common.security import Security
 from torchft_plus.core.config import RunFile
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.clock import LoopClock
 from torchft_plus.core.launch.events.event_follower import EventFollower
 from torchft_plus.core.launch.host.agent import HostAgent, is_start
@@ -50,7 +50,7 @@ from torchft_plus.pb import host_pb2 as pb
 logger = logging.getLogger(__name__)
 
 REPORT_EVERY_S = 0.25
-SILENCE_S = deadlines.SILENT_LAUNCHER.s
+SILENCE_S = deadlines.SILENT_LAUNCHER_S
 """After this much silence from the launcher, the agent reconnects, since the launcher may have moved."""
 KEPT_LINES = 200_000
 """Number of events that are buffered for an unreachable launcher. Older ones are dropped and counted."""
@@ -104,7 +104,7 @@ def proves_end(status: int) -> bool:
 
 def longest_shutdown_s(run: RunFile) -> float:
     """Return how long an agent may take to exit after SIGTERM."""
-    return leave_grace_s(run) + deadlines.KILLED_RANK.s
+    return leave_grace_s(run) + deadlines.KILLED_RANK_S
 
 
 def leave_grace_s(run: RunFile) -> float:
@@ -202,7 +202,7 @@ class _Service:
                 self._exchange(self._clock.now_s(), is_new=False)
 
     def _close(self) -> None:
-        deadline_s = self._clock.now_s() + deadlines.KILLED_RANK.s
+        deadline_s = self._clock.now_s() + deadlines.KILLED_RANK_S
         while not (self._notices.close() & self._agent.close()) and self._clock.now_s() < deadline_s:
             self._wait()
         if self._uplink is not None:

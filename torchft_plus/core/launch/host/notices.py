@@ -9,13 +9,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.events import EventLog
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.host.checker import HOST_VARIABLE
 from torchft_plus.core.launch.host.process import ChildProcess
 from torchft_plus.core.launch.host.rank_environment import common_environment, with_own_python
 
+_NOTICE_COMMAND_S = 10.0
+"""The wait for ``launch.notice_command``, unless ``launch.notice_every_s`` is longer."""
 NO_NOTICE = 1
 
 
@@ -24,7 +25,7 @@ class _Poll:
     child: ChildProcess | None = None
     next_s: float = 0.0
     """When to start the command, or to kill the running one."""
-    limit_s: float = deadlines.NOTICE_COMMAND.s
+    limit_s: float = _NOTICE_COMMAND_S
     has_warned: bool = False
 
 
@@ -92,7 +93,7 @@ class NoticeWatch:
         status = child.exit_status()
         last_line = "".join(child.last_lines(1)).strip()
         if status in (0, NO_NOTICE):
-            poll.limit_s = deadlines.NOTICE_COMMAND.s
+            poll.limit_s = _NOTICE_COMMAND_S
         if status == 0:
             is_time = re.fullmatch(r"[0-9]{1,9}(\.[0-9]+)?", last_line)
             seconds = float(last_line) if is_time else self._options.notice_s

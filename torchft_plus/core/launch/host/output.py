@@ -11,9 +11,9 @@ import threading
 from collections.abc import Generator
 from pathlib import Path
 
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.io_queue import IoQueue
 from lighthouse.common.log_file import QueuedLog
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.host.output_copy import CopyHandler, Lines, OutputCopy
 
 _TAIL_BYTES = 1 << 15
@@ -43,7 +43,7 @@ def copying_to_stdout() -> Generator[None]:
     finally:
         _copies.remove(copy)
         root.handlers = earlier_handlers
-        copy.close(deadlines.CLEAN_UP.s)
+        copy.close(deadlines.CLEAN_UP_S)
 
 
 def write_note(path: Path, limit_bytes: int, text: str) -> None:

@@ -26,17 +26,17 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.events import EventLog
 from lighthouse.history.stacks import HOLDS_GIL, RUNNING, STOPPED, UNREAD, RankName, Stack, merge, printable
 from torchft_plus.core.launch.host.process import ChildProcess, parse_exiting
 from torchft_plus.core.launch.host.stack_formats import parse_faulthandler, parse_py_spy
 from torchft_plus.core.process.own_stacks import SIGNAL, Threads, package_homes, stack_from, traceback_text
 
-ANSWER_S = deadlines.STACK_ANSWER.s
+ANSWER_S = 1.0
 """A rank that has not answered within this time is taken to hold the GIL."""
-_DUMP_S = deadlines.STACK_ANSWER.s
-_PY_SPY_S = deadlines.PY_SPY.s
+_DUMP_S = ANSWER_S
+_PY_SPY_S = 2.5
+"""The wait for py-spy."""
 _DUMP_PAUSE_S = 0.2
 
 

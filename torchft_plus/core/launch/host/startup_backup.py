@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from lighthouse.common.deadlines.storage import CHECKPOINT_BACKUP
 from lighthouse.common.events import EventLog
 from lighthouse.common.io_queue import IoQueue
 from torchft_plus.core.launch.background_io import submit_io
+from torchft_plus.core.process import deadlines
 from torchft_plus.core.process.checkpoint_backup import FOLDER, CheckpointBackup
 
 
@@ -93,7 +93,7 @@ class StartupBackup:
             self._submit(self._backup.remove_if_empty)
 
     def _submit(self, work: Callable[[], None]) -> _Task:
-        self._last = _Task(submit_io(self._io_queue, work), time.monotonic() + CHECKPOINT_BACKUP.s)
+        self._last = _Task(submit_io(self._io_queue, work), time.monotonic() + deadlines.CHECKPOINT_BACKUP_S)
         return self._last
 
     def _close(self, incarnation: str) -> None:

@@ -10,9 +10,9 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from lighthouse.common.addresses import candidates, parse_address, route_to
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S, Security
 from lighthouse.rpc import Login, ServerNotAuthenticated, open_channel, target_of
+from torchft_plus.core.launch import deadlines
 from torchft_plus.pb import host_pb2 as pb
 
 SERVICE = "torchft_plus.v1.Launcher"
@@ -51,7 +51,7 @@ class Uplink:
     def finish(self) -> None:
         """Wait briefly until the launcher has all reports. It ends the stream when it has read the last one."""
         self._to_send.put(None)
-        self._thread.join(deadlines.CLEAN_UP.s / 5)
+        self._thread.join(deadlines.CLEAN_UP_S / 5)
 
     def close(self) -> None:
         """End the stream and its thread."""
@@ -59,7 +59,7 @@ class Uplink:
         self._to_send.put(None)
         if self._channel is not None:
             self._channel.close()
-        self._thread.join(deadlines.CLEAN_UP.s / 10)  # If it is still resolving a name, it exits afterwards.
+        self._thread.join(deadlines.CLEAN_UP_S / 10)  # If it is still resolving a name, it exits afterwards.
 
     def _run(self, address: str, attempt: int, security: Security) -> None:
         try:

@@ -12,10 +12,11 @@ import socket
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.core.launch.host.zygote_process import ZygoteProcess
 from torchft_plus.core.process import imported
 
+_FIRST_STEPS_S = 10.0
+"""The wait for a patched command's first steps."""
 _ATTEMPTS = 2
 
 
@@ -99,5 +100,5 @@ class WarmStarts:
         elif 0 < len(report) < imported.MOST_BYTES and self._second is None and self._attempts_left:
             self._attempts_left -= 1
             self._second = self._make(report)
-            self._second_due_s = now_s + deadlines.FIRST_STEPS.s
+            self._second_due_s = now_s + _FIRST_STEPS_S
         return True

@@ -30,8 +30,8 @@ from importlib.machinery import SourceFileLoader
 from types import ModuleType
 from typing import Any
 
-from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.core.device.environment import driver_is_initialised
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.host import prctl, preloading
 from torchft_plus.core.process import heap, imported, loaded_program, recorder_notes
 from torchft_plus.core.process.pidfd import open_pidfd
@@ -146,7 +146,7 @@ def _fork_orphan() -> None:
     parent = open_pidfd(os.getpid())
     if os.fork():
         os._exit(0)
-    select.select([parent], [], [], deadlines.FORK.s)
+    select.select([parent], [], [], deadlines.FORK_S)
     os.close(parent)
 
 

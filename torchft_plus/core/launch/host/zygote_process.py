@@ -10,14 +10,14 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from lighthouse.common.deadlines import launcher as deadlines
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.host import zygote
 from torchft_plus.core.launch.host.process import ChildProcess
 from torchft_plus.core.process import imported
 
-IMPORT_DEADLINE_S = deadlines.ZYGOTE_IMPORTS.s
+IMPORT_DEADLINE_S = 600.0
 """Imports from a shared file system may take minutes."""
-FORK_DEADLINE_S = deadlines.FORK.s
+FORK_DEADLINE_S = deadlines.FORK_S
 _FIRST_BACKOFF_S = 1.0
 _LONGEST_BACKOFF_S = 60.0
 _FORK_SAFE = {

@@ -14,16 +14,16 @@ from lighthouse.calls import (
     give_order,
     report_exit,
 )
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.messages import Process
 from lighthouse.common.security import Security
 from lighthouse.history.event import Event, line_of
 from lighthouse.pb import lighthouse_pb2 as pb
+from torchft_plus.core.launch import deadlines
 
 logger = logging.getLogger(__name__)
 
 _BACKOFF_S = 0.05
-_LONGEST_ATTEMPT_S = 8 * deadlines.LIGHTHOUSE_CALL.s
+_LONGEST_ATTEMPT_S = 8 * deadlines.LIGHTHOUSE_CALL_S
 _POLL_S = 1.0
 """The longest time between two requests for orders."""
 _KEPT_EVENTS = 4_000
@@ -83,17 +83,17 @@ class LighthouseReporter:
         """Make a last delivery attempt, drop what remains, and stop the thread."""
         self._closing.set()
         self._pending.set()
-        self._thread.join(timeout=deadlines.CLEAN_UP.s)
+        self._thread.join(timeout=deadlines.CLEAN_UP_S)
 
     def _deliver_all(self) -> None:
-        limit_s = deadlines.LIGHTHOUSE_CALL.s
+        limit_s = deadlines.LIGHTHOUSE_CALL_S
         while True:
             self._pending.wait(_POLL_S)
             self._pending.clear()
             is_last = self._closing.is_set()
             try:
-                self._deliver(self._address(), deadlines.LIGHTHOUSE_CALL.s if is_last else limit_s)
-                limit_s = deadlines.LIGHTHOUSE_CALL.s
+                self._deliver(self._address(), deadlines.LIGHTHOUSE_CALL_S if is_last else limit_s)
+                limit_s = deadlines.LIGHTHOUSE_CALL_S
             except LighthouseUnreachable:
                 limit_s = min(2 * limit_s, _LONGEST_ATTEMPT_S)
             if is_last:

@@ -14,12 +14,13 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from lighthouse.common import exit_status
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.history.incarnation_health import IncarnationHealth
 from torchft_plus.core.config.restarts import RestartOptions
 from torchft_plus.core.launch.policy.budgets import doubled
 from torchft_plus.core.launch.policy.crashes import is_crash
 
+_OUTAGE_DELAYS = 6
+"""An error that ends each restart of a group may pass within this many of the longest restart delays."""
 _KILLS = {-signal.SIGKILL, -signal.SIGTERM, 128 + signal.SIGKILL, 128 + signal.SIGTERM}
 _OUTPUT_EXISTS = re.compile(
     r"FileExistsError|File exists|already (exist|contain)|overwrite(?!_cache)"
@@ -63,7 +64,7 @@ def outage_ms(options: RestartOptions) -> int:
     """Return for how long faults may be a passing outage. A user who lowers ``max_restarts`` wants a quick end."""
     if options.max_restarts < RestartOptions().max_restarts:
         return 0
-    return deadlines.OUTAGE_DELAYS * options.restart_delay_max_ms
+    return _OUTAGE_DELAYS * options.restart_delay_max_ms
 
 
 def outage_delay_ms(options: RestartOptions, restarts: int) -> int:

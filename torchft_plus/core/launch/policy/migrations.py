@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.core.launch.policy.budgets import HostState, labels_of
 from torchft_plus.core.launch.policy.groups import ACTIVE, Phase, SupervisedGroup
 from torchft_plus.core.launch.policy.incarnation import Departure, StartStage, Succession
@@ -28,7 +27,7 @@ from torchft_plus.core.launch.policy.interface import (
 )
 from torchft_plus.core.launch.policy.placement import Placement
 
-MOST_OVERTIME_MS = deadlines.NOTICE_OVERTIME.ms
+MOST_OVERTIME_MS = 60_000
 """A host that outlives its notice is used again after the length of that notice, or after this time."""
 
 

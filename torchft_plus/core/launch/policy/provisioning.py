@@ -17,9 +17,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.history.nodes import host_label
 from torchft_plus.core.config.restarts import RestartOptions
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.policy.budgets import doubled
 from torchft_plus.core.launch.policy.host_status import (
     Allocation,
@@ -179,7 +179,8 @@ class Provisioner:
 
     def _delay_ms(self, attempts: _Attempts, status: HostStatus, now_ms: int) -> int:
         if status.cause is Cause.CANCELLED:
-            return deadlines.CANCELLED_HOSTS.ms  # The user may be cancelling all of the run's jobs.
+            # The user may be cancelling all of the run's jobs.
+            return round(1000 * deadlines.CANCELLED_HOSTS_S)
         # A request that vanishes before it is granted may do so every time.
         if status.cause is Cause.LOST and attempts.was_granted:
             return 0

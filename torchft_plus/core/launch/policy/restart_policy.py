@@ -37,8 +37,8 @@ import signal
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from lighthouse.common import exit_status
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.history.units import count_of
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.policy.budgets import Budget, Host, HostState, doubled, labels_of
 from torchft_plus.core.launch.policy.faults import (
     START_ADVICE,
@@ -125,7 +125,7 @@ GROUP_WIDE = (
 """Exit statuses that concern the whole group, so that replacing one rank would not help."""
 _TERMINATED = (-signal.SIGTERM, 128 + signal.SIGTERM)
 """The statuses of a rank that has got SIGTERM before it could handle that."""
-KILL_DEADLINE_MS = deadlines.KILLED_RANK.ms
+KILL_DEADLINE_MS = round(1000 * deadlines.KILLED_RANK_S)
 """How long a killed process may take to disappear (freeing memory takes about 0.2 s per GB)."""
 
 

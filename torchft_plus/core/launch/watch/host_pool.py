@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from lighthouse.common.deadlines import launcher as deadlines
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.cluster.fleet import Arrival, Updates
 from torchft_plus.core.launch.cluster.host_checks import HostChecks
 from torchft_plus.core.launch.cluster.host_watch import HostWatch
@@ -61,8 +61,8 @@ class HostPool:
 
     def excuse_agents(self, unanswered_s: float, now_s: float) -> None:
         """Give the agents time to return, if the launcher has been silent for so long that they may have disconnected."""
-        if unanswered_s > deadlines.SILENT_LAUNCHER.s / 2:
-            self._reconnected_s = now_s + 2 * deadlines.SILENT_LAUNCHER.s
+        if unanswered_s > deadlines.SILENT_LAUNCHER_S / 2:
+            self._reconnected_s = now_s + 2 * deadlines.SILENT_LAUNCHER_S
 
     def watch_silent(self, is_needed: Callable[[Incarnation], bool], now_s: float) -> None:
         """See ``HostWatch``. No host is judged while the agents are excused."""

@@ -7,7 +7,6 @@ import uuid
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.events import EventLog
 from lighthouse.history.event import Event
 from lighthouse.history.progress import RunProgress
@@ -21,7 +20,7 @@ from torchft_plus.pb import host_pb2 as pb
 
 GATHER_PAUSE_S = 0.5
 """Groups that hang together report it at slightly different times. They share the collection that began this recently."""
-DEADLINE_S = deadlines.HOST_STACKS.s
+DEADLINE_S = 6.0
 """Longer than a host takes to read its ranks."""
 _ANSWER_CHARS = 150_000
 """An event must fit into one message to the Lighthouse."""

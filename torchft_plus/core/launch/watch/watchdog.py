@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.history.incarnation_health import IncarnationHealth
 from lighthouse.history.progress import ReplicaProgress
 from lighthouse.history.run import RunHistory
@@ -29,6 +28,8 @@ from torchft_plus.core.launch.policy.restart_policy import RestartPolicy
 from torchft_plus.core.launch.policy.scaling import names_of
 from torchft_plus.pb import host_pb2 as pb
 
+_QUIET_GROUP_S = 10.0
+"""The wait for an event from a group."""
 LOOK_S = 0.1
 LONGEST_LOOK_S = 1.0
 """The time between two looks grows with the number of groups, by a millisecond for each."""
@@ -109,7 +110,7 @@ class Watchdog:
         self._limits = hang_limits(run)
         self._follows_script = run.launch.restarts.hang_timeout_s is None
         self._clocks = HangClocks(self._limits)
-        self._quiet_s = min(run.fault_tolerance.timeout_ms / 2000, deadlines.QUIET_GROUP.s)
+        self._quiet_s = min(run.fault_tolerance.timeout_ms / 2000, _QUIET_GROUP_S)
         """After this time without a sign, the Lighthouse is asked about a group."""
         self._start_ms = START_TIMEOUTS * run.fault_tolerance.timeout_ms
         self._start_signs = 0

@@ -17,7 +17,6 @@ from typing import NoReturn
 from torch.distributed import Store
 
 from lighthouse.common import exit_status
-from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import FINISHED, Progress
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S
@@ -30,6 +29,7 @@ from torchft_plus.core.manager.control.group_link import RankLink
 from torchft_plus.core.manager.control.system import SYSTEM, System
 from torchft_plus.core.manager.protocol.attempt import sample_interval_ms
 from torchft_plus.core.manager.settings import Settings, SharedTimeouts
+from torchft_plus.core.process import deadlines
 from torchft_plus.pb import peer_pb2 as pb
 
 logger = logging.getLogger(__name__)
@@ -85,7 +85,7 @@ class ControlThread(ABC):
         """
         self._thread = self._system.spawn("torchft_plus-agent", self._thread_main)
         settings = self._settings
-        limit_s = deadlines.RANKS_MEET.s
+        limit_s = deadlines.RANKS_MEET_S
         # This loop only warns. The control thread applies the deadline, and sets ``_ready`` if it fails.
         while not self._ready.wait(settings.timeouts.timeout_ms / 2000):
             logger.warning(
@@ -298,7 +298,7 @@ class RankControlThread(ControlThread):
     async def _open(self) -> None:
         """Connect to the leader. The store may hold the previous incarnation's address, or one an outsider wrote."""
         loop = asyncio.get_running_loop()
-        limit_s = deadlines.RANKS_MEET.s
+        limit_s = deadlines.RANKS_MEET_S
         end_s = loop.time() + limit_s
         refusals = RejectedCallers(logger, "a leader")
         problem = "it has not created its Manager"

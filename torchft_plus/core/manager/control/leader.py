@@ -26,7 +26,6 @@ from torch.distributed import Store
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, report_exit, tell_events_of
 from lighthouse.client import LighthouseClient
-from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import (
     STANDBY,
@@ -81,6 +80,7 @@ from torchft_plus.core.manager.protocol.step_core import GroupInfo, StepCore
 from torchft_plus.core.manager.protocol.step_limit import FLOOR_MS
 from torchft_plus.core.manager.protocol.topology import DEFAULT_SHAPE, Topology
 from torchft_plus.core.manager.settings import Settings, SharedTimeouts
+from torchft_plus.core.process import deadlines
 from torchft_plus.core.process.launch_id import launch_id
 from torchft_plus.pb import peer_pb2 as pb
 
@@ -219,7 +219,7 @@ class LeaderControlThread(ControlThread):
                 settings.job_id,
                 rest,
                 repeated=sent,
-                timeout_s=deadlines.LAST_EVENTS.s,
+                timeout_s=deadlines.LAST_EVENTS_S,
                 security=settings.security,
             )
         except (LighthouseUnreachable, LighthouseRefused, ValueError) as error:
@@ -252,14 +252,14 @@ class LeaderControlThread(ControlThread):
         if self._store is None:
             return
         address = await self._hub.listen(settings.bind_host)
-        limit = deadlines.RANKS_MEET
-        for _ in range(limit.ms // RENDEZVOUS_POLL_MS):
+        limit_s = deadlines.RANKS_MEET_S
+        for _ in range(round(1000 * limit_s) // RENDEZVOUS_POLL_MS):
             # The address is written in every turn, because any client of the store can overwrite it.
             self._store.set(settings.leader_key, address)
             missing = await self._hub.wait_complete(RENDEZVOUS_POLL_MS)
             if not missing:
                 return
-        raise TimeoutError(f"group ranks {self._missing_ranks()} did not connect within {limit.s:g} s")
+        raise TimeoutError(f"group ranks {self._missing_ranks()} did not connect within {limit_s:g} s")
 
     def _missing_ranks(self) -> list[int]:
         return self._hub.missing_ranks()

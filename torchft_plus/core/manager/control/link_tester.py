@@ -9,7 +9,7 @@ from functools import partial
 
 from torch.distributed import DistError
 
-from lighthouse.common.deadlines import ranks as deadlines
+from lighthouse.common.deadlines import LINK_TEST_FLOOR_S
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.communicators.base import Backend, Communicator, CommunicatorSpec, Operation
 from torchft_plus.core.communicators.errors import CommunicatorTimeout
@@ -22,7 +22,7 @@ from torchft_plus.pb import peer_pb2 as pb
 
 def reduction_limit_ms(timeouts: Timeouts) -> int:
     """Return how long the all-reduce of a test may move no data."""
-    return max(timeouts.vote_ms, deadlines.LINK_TEST_FLOOR.ms)
+    return max(timeouts.vote_ms, round(1000 * LINK_TEST_FLOOR_S))
 
 
 @dataclass(slots=True)

@@ -14,11 +14,17 @@ from functools import partial
 from typing import Any
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_report
-from lighthouse.common.deadlines import service
+from lighthouse.common.deadlines import STATUS_CALL_S
 from lighthouse.history.progress import Activity
 from torchft_plus.core.manager.end import exit_report, process_end
 from torchft_plus.core.manager.settings import Settings
 
+EVENTS_SETTLE_S = 1.0
+"""The wait for the Lighthouse to add a writer's last events to its history. It holds each for half a second, to order them."""
+_VERDICT_S = 10.0
+"""The wait for the last events of all groups, in a writer that has finished training without a launcher."""
+_EARLY_VERDICT_S = 2.0
+"""The wait for the end of the run, in a writer that leaves early without a launcher."""
 _PAUSE_S = 0.2
 _ENDED = (Activity.LEFT.value, Activity.LOST.value)
 _WITHOUT_PART = (Activity.STARTING.value, Activity.JOINING.value, Activity.SUSPECT.value)
@@ -101,10 +107,10 @@ def _print(settings: Settings, end: WriterEnd) -> None:
 def _last_report(settings: Settings, end: WriterEnd) -> dict[str, Any]:
     """Poll the Lighthouse until its report is final, the run has gone on, or the time is up."""
     # No state in the report shows that the writer's events are complete: a stopped group saves after it has left.
-    time.sleep(service.EVENTS_SETTLE.s)
-    limit = service.VERDICT if end.has_finished else service.EARLY_VERDICT
-    end_s = time.monotonic() + limit.s
-    call_s = min(limit.s, service.STATUS_CALL.s)
+    time.sleep(EVENTS_SETTLE_S)
+    limit_s = _VERDICT_S if end.has_finished else _EARLY_VERDICT_S
+    end_s = time.monotonic() + limit_s
+    call_s = min(limit_s, STATUS_CALL_S)
     while True:
         report = fetch_report(
             settings.lighthouse_address, settings.job_id, security=settings.security, timeout_s=call_s

@@ -24,12 +24,11 @@ from typing import Any, NoReturn
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, tell_events_of
 from lighthouse.common import exit_status, wire
-from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.messages import Process
 from torchft_plus.core.manager.end import process_end
 from torchft_plus.core.manager.rank_events import RankEvents
 from torchft_plus.core.manager.settings import Settings
-from torchft_plus.core.process import succession
+from torchft_plus.core.process import deadlines, succession
 
 logger = logging.getLogger(__name__)
 
@@ -86,7 +85,7 @@ def emit_after_shutdown(settings: Settings, kind: str, **fields: Any) -> None:
             settings.lighthouse_address,
             settings.job_id,
             batch,
-            timeout_s=deadlines.LAST_EVENTS.s,
+            timeout_s=deadlines.LAST_EVENTS_S,
             security=settings.security,
         )
     except (LighthouseUnreachable, LighthouseRefused, ValueError) as error:

@@ -8,13 +8,15 @@ from __future__ import annotations
 import logging
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, report_exit
-from lighthouse.common.deadlines import service
 from lighthouse.common.messages import Finish, Process
 from torchft_plus.core.manager.end import exit_report, process_end
 from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.manager.start.other_groups import ONLY_GROUP
 
 logger = logging.getLogger(__name__)
+
+_FINISH_REPORT_S = 5.0
+"""The wait for the Lighthouse to learn that a script has succeeded. Then a late group trains again."""
 
 
 class _Report:
@@ -52,7 +54,7 @@ def send(settings: Settings, finish: Finish | None) -> None:
             settings.lighthouse_address,
             settings.job_id,
             Process(settings.replica_id, settings.incarnation),
-            timeout_s=service.FINISH_REPORT.s,
+            timeout_s=_FINISH_REPORT_S,
             security=settings.security,
             wait=False,
             finish=None if exit_report.exit_code() else finish,

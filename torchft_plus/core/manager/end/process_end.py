@@ -28,8 +28,7 @@ from types import FrameType
 from typing import Any, NoReturn, Protocol
 
 from lighthouse.common import exit_status
-from lighthouse.common.deadlines import ranks as deadlines
-from lighthouse.common.deadlines.service import LOG_CLOSE
+from lighthouse.common.deadlines import LOG_CLOSE_S
 from lighthouse.common.formats import FormatError
 from lighthouse.common.io_queue import flush_all
 from torchft_plus.core.manager.job.resuming.loading import CheckpointMismatch
@@ -40,6 +39,8 @@ from torchft_plus.core.state.errors import UnsupportedStateError
 
 logger = logging.getLogger(__name__)
 
+_SCRIPT_THREADS_S = 5.0
+"""The wait for the script's threads after an unhandled exception. Then the rank exits."""
 EXIT_EXCEPTION = 1
 """Python's own status after an unhandled exception."""
 _LEAVE_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP)
@@ -153,7 +154,7 @@ def _end_later(error: BaseException) -> None:
     """Exit soon. The script's threads could keep the process alive, and so prevent its restart."""
 
     def watch() -> None:
-        if not _ended.wait(deadlines.SCRIPT_THREADS.s):
+        if not _ended.wait(_SCRIPT_THREADS_S):
             threads = [
                 thread.name for thread in threading.enumerate() if not thread.daemon and thread.is_alive()
             ]
@@ -183,7 +184,7 @@ def _prepare_exit() -> None:
     for child in multiprocessing.active_children():
         if child.daemon:  # as multiprocessing would
             child.terminate()
-    flush_all(LOG_CLOSE.s)
+    flush_all(LOG_CLOSE_S)
     logging.shutdown()
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(OSError, ValueError, AttributeError):

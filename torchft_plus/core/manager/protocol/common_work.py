@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from lighthouse.common.deadlines.ranks import SLOWEST_GROUP
+from lighthouse.common.deadlines import SLOWEST_GROUP
 from torchft_plus.pb import peer_pb2 as pb
 
 UNNAMED = ""

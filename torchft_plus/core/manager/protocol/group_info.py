@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from lighthouse.common.deadlines.launcher import STOP_GRACE
 from lighthouse.common.messages import Process
 from lighthouse.common.timeouts import DEFAULT_BUSY_TIMEOUT_MS
 from torchft_plus.core.config.options import DEFAULT_NONFINITE_STEPS, DEFAULT_SPIKE_FACTOR
 from torchft_plus.core.manager.protocol.step_limit import FLOOR_MS
 from torchft_plus.core.manager.protocol.topology import DEFAULT_SHAPE, TreeShape
+from torchft_plus.core.process import deadlines
 from torchft_plus.pb import peer_pb2 as pb
 
 
@@ -54,7 +54,7 @@ class GroupInfo:
     batch: pb.BatchPolicy = field(default_factory=pb.BatchPolicy)
     state_addresses: tuple[str, ...] = ()
     """As in ``PeerHello``. Unless ``state_interfaces`` says otherwise, the last IP address is that of the rank's host."""
-    stop_grace_ms: int = round(1000 * STOP_GRACE.default_s)
+    stop_grace_ms: int = deadlines.DEFAULT_STOP_GRACE_MS
     """How long the group can count on after it was asked to leave."""
     hosts: tuple[str, ...] = ()
     """The name of each rank's machine."""

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
-from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.messages import AWAY, BUSY, FINISHED, MAX_NAMED_RANKS, SILENT, WAITING_PHASES, Progress
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.manager.protocol.rank_progress import RankProgress
 from torchft_plus.core.manager.protocol.slow_work import COMPILING, SlowWork, StalledBatches
 from torchft_plus.pb import peer_pb2 as pb
 
-LEAVE_PATIENCE_MS = deadlines.LEAVE_IN_A_WAIT.ms
+_BUSY_GRACE_MS = 5_000
+"""The wait for a group that saves or validates, beyond four times as long as another group took for the same. Then the
+others continue without it.
+"""
+LEAVE_PATIENCE_MS = 400
 """How long a group that was asked to leave waits for other groups, before it leaves without their answer."""
 LOOK_MS = 100
 """How often a group that was asked to leave checks whether it is only waiting."""
@@ -23,7 +26,7 @@ RECOVERY_PHASE = "recover"
 
 def busy_grace_ms(timeouts: Timeouts) -> int:
     """Return how long a busy group may keep the others waiting (rule M9)."""
-    return min(deadlines.BUSY_GRACE.ms, timeouts.timeout_ms // 4)
+    return min(_BUSY_GRACE_MS, timeouts.timeout_ms // 4)
 
 
 class Intent(Enum):

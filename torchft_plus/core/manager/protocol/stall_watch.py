@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
-from lighthouse.common.deadlines.ranks import SLOWEST_GROUP
+from lighthouse.common.deadlines import SLOWEST_GROUP
 from lighthouse.common.messages import AWAY, BUSY, FINISHED, SILENT, WAITING_PHASES, Progress
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.manager.protocol.attempt import Attempt, Phase

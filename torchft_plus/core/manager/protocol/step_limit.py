@@ -6,10 +6,12 @@ from collections import deque
 from statistics import median_low
 from typing import NamedTuple
 
-from lighthouse.common.deadlines.data import LEAST_STEP_LIMIT
 from lighthouse.common.timeouts import Timeouts
 
-FLOOR_MS = LEAST_STEP_LIMIT.ms
+FLOOR_MS = 10_000
+"""The wait for a group to make progress. Long steps and earlier pauses raise this limit, up to ``timeout_ms``. Then the
+group is reported, and is evicted if ``early_eviction`` allows it.
+"""
 STEP_FACTOR = 5
 PAUSE_FACTOR = 2
 WARM_UP_STEPS = 3

@@ -18,8 +18,8 @@ from datetime import timedelta
 from torch.distributed import DistError, TCPStore
 
 from lighthouse.common.addresses import parse_address
-from lighthouse.common.deadlines import ranks as deadlines
 from torchft_plus.core.manager.settings import Settings
+from torchft_plus.core.process import deadlines
 
 logger = logging.getLogger(__name__)
 
@@ -34,7 +34,7 @@ def connect(settings: Settings) -> TCPStore:
         ConnectionError: The store did not answer in time.
     """
     host, port = parse_address(settings.store_address)
-    timeout = timedelta(seconds=deadlines.RANKS_MEET.s)
+    timeout = timedelta(seconds=deadlines.RANKS_MEET_S)
     try:
         if settings.group_rank == 0 and _is_left_to_rank_0(settings.store_address):
             _serve(host, port, timeout)
@@ -43,14 +43,14 @@ def connect(settings: Settings) -> TCPStore:
     except DistError as error:
         raise ConnectionError(
             f"rank {settings.group_rank} did not reach its group's store at {settings.store_address} within "
-            f"{deadlines.RANKS_MEET.s:g} s: create a Manager on every rank, and set MASTER_ADDR to the host of rank 0"
+            f"{deadlines.RANKS_MEET_S:g} s: create a Manager on every rank, and set MASTER_ADDR to the host of rank 0"
         ) from error
 
 
 @contextmanager
 def naming_the_wait(settings: Settings, awaited: str) -> Generator[None]:
     """Log what this rank is waiting for if the block takes long. Calls of a store cannot be interrupted to do so."""
-    message = f"rank {settings.group_rank} is waiting for {awaited}, for at most {deadlines.RANKS_MEET.s:g} s"
+    message = f"rank {settings.group_rank} is waiting for {awaited}, for at most {deadlines.RANKS_MEET_S:g} s"
     timer = threading.Timer(settings.timeouts.timeout_ms / 2000, logger.warning, ["%s", message])
     timer.daemon = True
     timer.start()

@@ -10,7 +10,6 @@ from functools import partial
 from typing import NamedTuple
 
 from lighthouse.common.addresses import parse_address
-from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
@@ -26,6 +25,8 @@ from torchft_plus.core.state.transport.pieces import PieceTransport
 
 logger = logging.getLogger(__name__)
 
+_NEAR_NETWORK_S = 1
+"""The wait for a donor on the network nearest to its GPU."""
 PROGRESS_EVERY_S = 1.0
 _MAX_PATIENCE = 8
 """Donors keep a snapshot for eight times ``transfer_stall_ms`` without a request."""
@@ -298,7 +299,7 @@ def _networks(donors: list[str]) -> list[list[str]]:
     if probed is None:
         return [near]
     try:
-        socket.create_connection(parse_address(probed), deadlines.NEAR_NETWORK.s).close()
+        socket.create_connection(parse_address(probed), _NEAR_NETWORK_S).close()
     except ConnectionRefusedError:
         pass  # That donor has died, but its network is reachable.
     except (OSError, ValueError) as error:

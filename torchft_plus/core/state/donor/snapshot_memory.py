@@ -18,7 +18,6 @@ from threading import Condition
 
 import torch
 
-from lighthouse.common.deadlines import state as deadlines
 from torchft_plus.core.device.threads import training_stream
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.model.composite import version_of
@@ -31,7 +30,7 @@ from torchft_plus.core.state.model.staging import Bytes, Span, copy_through_ring
 
 _ACCELERATOR_BATCH_BYTES = 64 << 20
 """Enough to keep all buffers of the ring busy."""
-IN_HAND_DEADLINE_S = deadlines.COPY.s
+IN_HAND_DEADLINE_S = 30
 """How long ``detach`` waits for the batch (at most 64 MiB, or one tensor) that ``copy_ahead`` is copying."""
 
 

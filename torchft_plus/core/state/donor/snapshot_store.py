@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterable
 
 import torch
 
-from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.messages import Head
 from torchft_plus.core.device.threads import become_helper
+from torchft_plus.core.process import deadlines
 from torchft_plus.core.state.donor.prefaulted import LEAST_BYTES, DataLayout, PrefaultedMemory
 from torchft_plus.core.state.donor.served_snapshot import Pin, ServedSnapshot
 from torchft_plus.core.state.errors import ModifiedInStepError, StateError
@@ -194,7 +194,7 @@ class SnapshotStore:
         self.withdraw()
         with self.changed:
             helpers = list(self._helpers)
-        deadline = time.monotonic() + deadlines.THREADS.s
+        deadline = time.monotonic() + deadlines.THREADS_S
         for helper in helpers:
             helper.join(max(0.0, deadline - time.monotonic()))
 

@@ -5,9 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Mapping, Sequence
 
-from lighthouse.common.deadlines import state as deadlines
-
-CHOICE_GRACE_S = deadlines.DONOR_CHOICE.s
+CHOICE_GRACE_S = 2
 """How long the first donors to respond wait for the others. All reach a boundary at about the same time."""
 
 

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from enum import Enum
 from urllib.parse import quote
 
-from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
+from torchft_plus.core.process import deadlines
 from torchft_plus.core.state.model.manifest import PIECE_BYTES, TORN, TRAILER_BYTES, head_name, trailer
 from torchft_plus.core.state.model.staging import ReceiveStaging
 from torchft_plus.core.state.model.values import MAX_JSON_BYTES
@@ -228,7 +228,7 @@ class DonorConnection(Connection):
 
     def release(self, ranges: Sequence[tuple[int, int]]) -> None:
         """Report byte ranges that the donor no longer needs to keep, with a short timeout. Raises OSError."""
-        self._stream.limit(min(self._stall_s, deadlines.GOODBYE.s))
+        self._stream.limit(min(self._stall_s, deadlines.GOODBYE_S))
         requests = [self._request("POST", f"/release?{self._reader}&start={a}&end={b}") for a, b in ranges]
         self._stream.write([b"".join(requests)])
         for _ in ranges:

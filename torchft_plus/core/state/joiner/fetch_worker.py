@@ -9,7 +9,6 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
-from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.security import describe_tls_error
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.joiner.donor_connection import DonorConnection, PieceResult
@@ -28,7 +27,8 @@ _FIRST_PIECES = 2
 _MOST_SECONDS = 0.5
 _LEAST_SECONDS = 0.01
 """Bounds on the duration of a stripe. Below the minimum, the requests cost more than the transfer."""
-_GRACE_SECONDS = deadlines.SLOW_DONOR.s
+_GRACE_SECONDS = 0.5
+"""The wait for a donor that holds up faster ones."""
 _LATE_SECONDS = 1.0
 _LATE_FACTOR = 4.0
 """A connection is too slow if its outstanding bytes take over this long, and over this many times as long as on the fastest."""

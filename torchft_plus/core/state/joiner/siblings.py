@@ -14,7 +14,6 @@ from itertools import groupby
 
 import xxhash
 
-from lighthouse.common.deadlines import state as deadlines
 from torchft_plus.core.state.donor.ranges import RangeSet
 from torchft_plus.core.state.donor.relay import RELAY_PATH
 from torchft_plus.core.state.joiner.donor_connection import DonorConnection, DonorRefusal, PieceResult
@@ -26,7 +25,7 @@ from torchft_plus.core.state.transport.stripes import Stripes
 LEAST_BYTES = 64 << 20
 """A smaller download is not shared, because waiting for the siblings would take longer than it saves."""
 BLOCK_PIECES = 2
-WAIT_S = deadlines.SIBLINGS_MEET.s
+WAIT_S = 5
 """How long a rank waits for its siblings to receive their manifests."""
 
 Block = tuple[int, int]

@@ -23,9 +23,10 @@ from functools import partial
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
-from lighthouse.common.deadlines import state as deadlines
 from torchft_plus.core.state.model.memory import CACHE_LINE_BYTES
 
+_REFUSED_READER_S = 1
+"""The wait for a refused joiner to read its TLS error."""
 CHALLENGE_PATH = "/v1/challenge"
 LOGIN_PATH = "/v1/login"
 """Endpoints for the ``lighthouse.common.challenge`` handshake, with the donor's address as the service name."""
@@ -346,7 +347,7 @@ class Stream:
         Raises OSError.
         """
         socket.socket.shutdown(self.socket, socket.SHUT_WR)
-        self.socket.settimeout(deadlines.REFUSED_READER.s)
+        self.socket.settimeout(_REFUSED_READER_S)
         for _ in range(_LINGER_READS):
             if not socket.socket.recv(self.socket, MAX_HEAD_BYTES):
                 break

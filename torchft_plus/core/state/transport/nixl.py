@@ -19,11 +19,15 @@ from typing import Any
 
 import numpy as np
 
-from lighthouse.common.deadlines import state as deadlines
 from torchft_plus.core.state.model.manifest import PIECE_BYTES
 from torchft_plus.core.state.transport.http import ProtocolError, Stream
 from torchft_plus.core.state.transport.pieces import Seen
 from torchft_plus.core.state.transport.stripes import MAX_STRIPE_PIECES, STRIPES_AHEAD
+
+CANCELLED_READ_S = 2.0
+"""The wait for NIXL's running read of a piece, when a download is cancelled. Then the read is abandoned. Over TCP, UCX may
+then end the donor.
+"""
 
 # The class nixl_agent has no way to let its progress thread sleep, and would take a core from the donor.
 _nixl: Any = importlib.import_module("nixl._bindings")
@@ -134,7 +138,7 @@ class _Channel:
             status = self._agent.call("postXferReq", request, b"")
             while status != _nixl.NIXL_SUCCESS:
                 # Over TCP, an abandoned read can make UCX end the donor. So a cancelled fetch lets it finish.
-                if time.monotonic() > started_s + deadlines.CANCELLED_READ.s:
+                if time.monotonic() > started_s + CANCELLED_READ_S:
                     self._stream.check_wait(started_s)
                 time.sleep(_POLL_S)  # The library has no blocking wait.
                 status = self._agent.call("getXferStatus", request)

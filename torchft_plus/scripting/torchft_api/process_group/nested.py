@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any, cast
 
-from lighthouse.common.deadlines import state as deadlines
 from torchft_plus.compat.old_names import with_old_names
 from torchft_plus.core.communicators.base import Backend, Communicator, CommunicatorSpec
 from torchft_plus.core.communicators.works import FinishedWork, SwallowingWork
+from torchft_plus.core.process import deadlines
 from torchft_plus.scripting.torchft_api.process_group.wrappers import ProcessGroup, Tensors
 
 
@@ -25,7 +25,7 @@ class ProcessGroupWrapper(ProcessGroup):
 
     def __init__(
         self,
-        timeout: timedelta = timedelta(seconds=deadlines.PROCESS_GROUP.s),
+        timeout: timedelta = timedelta(seconds=deadlines.PROCESS_GROUP_S),
         pg: ProcessGroup | None = None,
     ) -> None:
         super().__init__(timeout)

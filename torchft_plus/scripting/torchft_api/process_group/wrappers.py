@@ -27,13 +27,13 @@ from torch.distributed import (
 )
 
 from lighthouse.common.addresses import parse_address
-from lighthouse.common.deadlines import state as deadlines
 from torchft_plus.compat.old_names import with_old_names
 from torchft_plus.core.communicators.backends import backend
 from torchft_plus.core.communicators.base import Backend, Communicator, CommunicatorSpec
 from torchft_plus.core.communicators.bind import bind_address
 from torchft_plus.core.communicators.errors import CommunicatorError
 from torchft_plus.core.communicators.works import FinishedWork, OperationWork, TorchWork, as_sum
+from torchft_plus.core.process import deadlines
 from torchft_plus.scripting.torchft_api.process_group.reconfigure import Identity, ReconfigureOptions
 from torchft_plus.scripting.torchft_api.process_group.registered import Registrable
 
@@ -56,7 +56,7 @@ class ProcessGroup(Registrable):
     supports_reconfigure = True
 
     def __init__(
-        self, timeout: timedelta = timedelta(seconds=deadlines.PROCESS_GROUP.s), *, backend_name: str = ""
+        self, timeout: timedelta = timedelta(seconds=deadlines.PROCESS_GROUP_S), *, backend_name: str = ""
     ) -> None:
         super().__init__()
         self.backend_name = backend_name or self.backend_name
@@ -408,7 +408,7 @@ def reconfigure_with_store(
     store_addr: str,
     rank: int,
     world_size: int,
-    timeout: timedelta = timedelta(seconds=deadlines.PROCESS_GROUP.s),
+    timeout: timedelta = timedelta(seconds=deadlines.PROCESS_GROUP_S),
 ) -> None:
     """Exchange handles through a store and call ``pg.reconfigure``, for a group that is used without a Manager.
 

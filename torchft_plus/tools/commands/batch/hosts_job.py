@@ -13,14 +13,16 @@ import time
 import uuid
 import zlib
 
-from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.core.config import ConfigError
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.backends.slurm_commands import STEP_OPTIONS, detach_step, query
 from torchft_plus.core.launch.backends.slurm_growth import extra_jobs_pattern
 from torchft_plus.core.launch.backends.slurm_status import expand_nodes
 from torchft_plus.tools.commands.batch import decisions
 from torchft_plus.tools.commands.batch.decisions import Job
 
+_SLURM_CONTROLLER_S = 300.0
+"""The wait for SLURM's controller, before and after a launcher in a job of its own."""
 _RETRY_EVERY_S = 5.0
 _GUARD_EVERY_S = 300.0
 # These are for the shell, because the nodes may have no Python outside a container.
@@ -86,11 +88,11 @@ class HostsJob:
     def ask(self, *words: str) -> str:
         """Run a SLURM command once."""
         environment = {**os.environ, "SLURM_TIME_FORMAT": "%s"}
-        return query(words, environment, self._batch_job, deadlines.SLURM_COMMAND.s)
+        return query(words, environment, self._batch_job, deadlines.SLURM_COMMAND_S)
 
     def insist(self, *words: str) -> str:
         """Repeat a command while the controller may be restarting. A failed query does not mean "no such job"."""
-        end_s = time.monotonic() + deadlines.SLURM_CONTROLLER.s
+        end_s = time.monotonic() + _SLURM_CONTROLLER_S
         while time.monotonic() < end_s:
             with contextlib.suppress(ConfigError):
                 return self.ask(*words)
@@ -156,7 +158,7 @@ class HostsJob:
         mark = f"--comment=guard-of-{self.name}-{uuid.uuid4().hex}"
         with subprocess.Popen([*words, mark, "sh", "-c", script], stdout=subprocess.PIPE) as srun:
             assert srun.stdout is not None
-            select.select([srun.stdout], [], [], deadlines.SLURM_COMMAND.s)
+            select.select([srun.stdout], [], [], deadlines.SLURM_COMMAND_S)
             detach_step(mark)
             srun.kill()
 

@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 
 from lighthouse.common import ownership
-from lighthouse.common.deadlines import launcher as deadlines
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.backends.base import last_line, start_detached
 from torchft_plus.core.launch.backends.slurm_nodes import (
     STARTED,
@@ -111,7 +111,7 @@ class _Node:
             ownership.write_own(self._folder / f"{self._name}.taken", order.id)
         if self._agent is not None and order.log != self._order.log:  # A rehearsal's stock job has left it.
             self._agent.kill()
-            self._agent.wait(deadlines.CLEAN_UP.s)
+            self._agent.wait(deadlines.CLEAN_UP_S)
             self._agent = None
         self._order = order
         if self._agent is None:

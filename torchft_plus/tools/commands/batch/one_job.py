@@ -18,7 +18,7 @@ import time
 from pathlib import Path
 
 from lighthouse.common import ownership, strict_paths
-from lighthouse.common.deadlines import launcher as deadlines
+from lighthouse.common.deadlines import START_S
 from lighthouse.common.exit_status import TRY_AGAIN
 from torchft_plus.core.launch.backends.slurm_nodes import FOLDER_VARIABLE
 from torchft_plus.core.launch.host import prctl
@@ -33,6 +33,8 @@ from torchft_plus.tools.commands.batch.launches import (
     say,
 )
 
+_RESULT_FETCH_S = START_S
+"""The wait for the batch script to fetch an exit status for which the run folder has no room."""
 _HERE = "--launch.host_python="
 _LIST_EVERY_S = 5.0
 _PROCESS_NAME = "torchft-batch"
@@ -100,7 +102,7 @@ def _report(nodes: Path, result: str) -> None:
         if _MARK_VARIABLE not in os.environ:
             raise
         prctl.show_as(_PROCESS_NAME, [f"result={result}"])
-        time.sleep(deadlines.RESULT_FETCH.s)  # The script kills this process once it has read that.
+        time.sleep(_RESULT_FETCH_S)  # The script kills this process once it has read that.
 
 
 def main(words: list[str]) -> None:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.history.event import Event
 
+_REHEARSAL_FAULT_S = 30.0
+"""The wait for the first effect of a rehearsal's dead link, while its group goes on training."""
 _LEAST_GROUPS = 3
 
 
@@ -62,4 +63,4 @@ class LinkTrial:
 
     def was_missed(self, now_s: float) -> bool:
         """Return whether the order cannot have reached the rank, if its group commits a step at this time."""
-        return self._broken_s is not None and now_s - self._broken_s > deadlines.REHEARSAL_FAULT.s
+        return self._broken_s is not None and now_s - self._broken_s > _REHEARSAL_FAULT_S

@@ -2,12 +2,11 @@
 
 import os
 import subprocess
-from dataclasses import replace
 
 import pytest
 
-from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.core.config import ConfigError
+from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.backends import slurm, slurm_growth, slurm_status
 from torchft_plus.core.launch.backends.slurm import SlurmBackend
 from torchft_plus.core.launch.backends.slurm_growth import RunJobs
@@ -132,7 +131,7 @@ def install(folder, **programs):
 def test_a_silent_scancel_does_not_hold_the_exit(tmp_path, monkeypatch, caplog):
     rows = "7|RUNNING|0|1:00|N/A|n1|None|hosts\n8|RUNNING|0|1:00|N/A|n2|None|torchft-plus-more-7-0"
     install(tmp_path, squeue=f"echo '{rows}'", scancel="exec /bin/sleep 20")
-    monkeypatch.setattr(deadlines, "RELEASE_HOSTS", replace(deadlines.RELEASE_HOSTS, s=0.1))
+    monkeypatch.setattr(deadlines, "RELEASE_HOSTS_S", 0.1)
     RunJobs("7", {"PATH": str(tmp_path)}, 1, 60).cancel_extra_jobs()
     assert "end with job 7" in caplog.text and "timed out" in caplog.text
 

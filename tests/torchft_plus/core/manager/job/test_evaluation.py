@@ -3,23 +3,22 @@
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 import torch
 import torch.distributed as dist
 
-from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import GracefulExit, Manager, prepare
+from torchft_plus.core.manager.job.exits import evaluation
 from torchft_plus.core.manager.job.exits.exits import evaluations_of
 from torchft_plus.core.manager.job.group.rendezvous import Rendezvous
 
 
 @pytest.mark.parametrize("swaps_weights", [False, True])
 def test_an_evaluation_is_interrupted_unless_it_has_replaced_the_weights(monkeypatch, swaps_weights):
-    monkeypatch.setattr(deadlines, "LAST_EVALUATION", replace(deadlines.LAST_EVALUATION, s=0.0))
+    monkeypatch.setattr(evaluation, "LAST_EVALUATION_S", 0.0)
     with LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as lighthouse:
         manager = Manager(lighthouse_addr=lighthouse.address(), replica_id="replica_0", handle_sigterm=False)
         try:

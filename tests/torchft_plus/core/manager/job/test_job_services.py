@@ -5,7 +5,6 @@ import json
 import re
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from unittest import mock
@@ -14,7 +13,6 @@ import pytest
 import torch
 from torch.testing._internal.two_tensor import TwoTensor
 
-from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.formats import FormatError
 from lighthouse.common.security import Security
 from lighthouse.history.event import Event
@@ -29,6 +27,7 @@ from torchft_plus.core.manager.job.saves.storage_errors import is_storage_error
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.job.weights import Weights
 from torchft_plus.core.manager.training.outcome import ManagerError
+from torchft_plus.core.process import deadlines
 
 FULL = OSError(errno.ENOSPC, "No space left on device")
 SECURITY = Security(token="0123456789abcdef" * 4)
@@ -353,7 +352,7 @@ def test_a_save_that_decides_the_output_is_taken_over_after_the_next_commit_too(
 def test_groups_that_leave_during_a_save_stay_until_it_is_written_once(
     two_groups, monkeypatch, in_background, fate
 ):
-    monkeypatch.setattr(deadlines, "OTHER_LEAVERS", replace(deadlines.OTHER_LEAVERS, s=1.0))
+    monkeypatch.setattr(deadlines, "OTHER_LEAVERS_S", 1.0)
     written, is_awaited, is_repeated = [], threading.Event(), threading.Event()
 
     def end_write():

@@ -12,7 +12,6 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from lighthouse.common.deadlines import storage as deadlines
 from torchft_plus.core.manager.job.group.rendezvous import Rendezvous
 from torchft_plus.core.manager.job.group.replica_group import ReplicaGroup
 from torchft_plus.core.manager.job.weights import Weights
@@ -20,6 +19,10 @@ from torchft_plus.core.state.joiner.fsdp import reshard_all
 
 logger = logging.getLogger(__name__)
 
+LAST_EVALUATION_S = 2.0
+"""The wait for an evaluation to end, in a group that was asked to leave."""
+_RANKS_IN_EVALUATION_S = 8.0
+"""The wait for the other ranks to end their batch of that evaluation, in the last of four attempts."""
 _ASK_RANKS_EVERY_S = 1.0
 _ATTEMPTS = 4
 
@@ -78,7 +81,7 @@ class Evaluations:
         if running is None or not running.attempts_left or not self._is_due(running):
             return
         # The wait doubles with each attempt, and the last one has the full time.
-        wait_s = deadlines.RANKS_IN_EVALUATION.s / 2 ** (running.attempts_left - 1)
+        wait_s = _RANKS_IN_EVALUATION_S / 2 ** (running.attempts_left - 1)
         if not self._ranks.try_barrier(wait_s):
             running.attempts_left -= 1
             return
@@ -97,7 +100,7 @@ class Evaluations:
         now_s = time.monotonic()
         if running.asked_at_s is None and self.is_asked():
             running.asked_at_s = now_s
-        if running.asked_at_s is not None and now_s >= running.asked_at_s + deadlines.LAST_EVALUATION.s:
+        if running.asked_at_s is not None and now_s >= running.asked_at_s + LAST_EVALUATION_S:
             return True
         if now_s < running.looked_at_s + _ASK_RANKS_EVERY_S:
             return False

@@ -9,12 +9,13 @@ import contextlib
 
 import torch.distributed as dist
 
-from lighthouse.common.deadlines import storage as deadlines
 from torchft_plus.core.manager.control.leader import LeaderControlThread
 from torchft_plus.core.manager.job.group.rendezvous import Rendezvous
 from torchft_plus.core.manager.runtime import Runtime
 from torchft_plus.core.manager.training.outcome import left_after
 
+_RANKS_IN_WINDOW_S = 8.0
+"""The wait for the other ranks to end their inner step when a DiLoCo group leaves, in the last of four attempts."""
 _ATTEMPTS = 4
 
 
@@ -47,6 +48,6 @@ class WindowExit:
     def _try_barrier(self) -> bool:
         self._attempts_left -= 1
         try:
-            return self._ranks.try_barrier(deadlines.RANKS_IN_WINDOW.s / 2**self._attempts_left)
+            return self._ranks.try_barrier(_RANKS_IN_WINDOW_S / 2**self._attempts_left)
         except dist.DistError:
             return True  # The store has ended with rank 0, which has left already.

@@ -14,7 +14,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from lighthouse.common.deadlines import storage as deadlines
+from torchft_plus.core.process import deadlines
 
 FIRST_GENERATION = 1
 
@@ -149,7 +149,7 @@ class Claimant:
         rival = self._rivals.get(name)
         if rival is None or rival.claim != claim:
             return _Rival(claim, now_s, has_changed=rival is not None)
-        rival.is_silent = now_s - rival.unchanged_since_s >= deadlines.SILENT_OWNER.s
+        rival.is_silent = now_s - rival.unchanged_since_s >= deadlines.SILENT_OWNER_S
         return rival
 
     def _ask(self, own_generation: int, last_generation: int, now_s: float) -> None:
@@ -171,7 +171,7 @@ class Claimant:
         is_unopposed = all(rival.is_silent for rival in self._rivals.values())
         if winner is not None or last_generation > self.generation:
             self._oust(winner)
-        elif is_unopposed or now_s - self._claimed_at_s >= deadlines.SILENT_OWNER.s:
+        elif is_unopposed or now_s - self._claimed_at_s >= deadlines.SILENT_OWNER_S:
             self.status = ClaimStatus.OWNING
 
     def _loses_to(self, rival: _Rival) -> bool:

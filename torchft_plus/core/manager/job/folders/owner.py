@@ -15,7 +15,6 @@ from dataclasses import replace
 from functools import partial
 
 from lighthouse.common import exit_status
-from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.event_schema import Refusal
 from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.manager.job.folders import holders
@@ -23,6 +22,7 @@ from torchft_plus.core.manager.job.folders.claim_files import ClaimFiles, name_o
 from torchft_plus.core.manager.job.folders.claims import Claim, Claimant, ClaimHolder, ClaimStatus
 from torchft_plus.core.manager.job.saves.storage import Storage
 from torchft_plus.core.manager.settings import Settings, SettingsError
+from torchft_plus.core.process import deadlines
 
 logger = logging.getLogger(__name__)
 
@@ -116,7 +116,7 @@ class FolderOwner:
         self._is_released.set()
         atexit.unregister(self.release)
         if self._thread is not None:
-            self._thread.join(deadlines.RELEASE_OF_FOLDER.s)
+            self._thread.join(deadlines.RELEASE_OF_FOLDER_S)
 
     def _run(self) -> None:
         pause_s = _HEARTBEAT_EVERY_S if self._claimant.status is ClaimStatus.OWNING else 0
@@ -153,7 +153,7 @@ class FolderOwner:
                         "%s has a claim on %s: waiting up to %g s to see whether it is alive",
                         _describe(claimant.rivals.get(min(rivals))),
                         self._place,
-                        deadlines.SILENT_OWNER.s,
+                        deadlines.SILENT_OWNER_S,
                     )
                 time.sleep(_POLL_S)
 

@@ -11,7 +11,6 @@ from typing import Any
 import torch.distributed as dist
 
 from lighthouse.common.deadlines import START_S
-from lighthouse.common.deadlines import storage as deadlines
 from torchft_plus.core.communicators.errors import CommunicatorError
 from torchft_plus.core.manager.runtime import Runtime
 from torchft_plus.core.manager.start import group_store
@@ -21,6 +20,8 @@ from torchft_plus.core.reduce.within_group import WithinGroup
 
 logger = logging.getLogger(__name__)
 
+_CAUSE_OF_FAILURE_S = 2.0
+"""The wait for the news of a dead rank, after a collective within the group has failed."""
 _PLACE_KEY = "place of rank 1"
 
 
@@ -124,7 +125,7 @@ class GroupExchange:
         if not self.control_thread_runs:
             return
         control_thread = self._runtime.control_thread
-        end_s = time.monotonic() + deadlines.CAUSE_OF_FAILURE.s
+        end_s = time.monotonic() + _CAUSE_OF_FAILURE_S
         while failure and not control_thread.lost and time.monotonic() < end_s:
             time.sleep(0.01)
         if control_thread.lost:

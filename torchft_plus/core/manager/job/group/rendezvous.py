@@ -7,8 +7,8 @@ import time
 import torch
 import torch.distributed as dist
 
-from lighthouse.common.deadlines import ranks as deadlines
 from torchft_plus.core.manager.job.group.exchange import GroupExchange
+from torchft_plus.core.process import deadlines
 
 _POLL_S = 0.01
 
@@ -42,7 +42,7 @@ class Rendezvous(GroupExchange):
         if not self._barrier(limit_s):
             return
         if self._runtime.settings.group_rank == 0:
-            self._barrier(deadlines.COMPONENT_ENDS.s)
+            self._barrier(deadlines.COMPONENT_ENDS_MS / 1000)
         else:
             self.excuse()
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from lighthouse.common.deadlines import storage as deadlines
+from lighthouse.common.deadlines import SILENCES
 from torchft_plus.core.manager.job.group.exchange import GroupExchange
 from torchft_plus.core.manager.job.peers.writer_role import WriterRole
 from torchft_plus.core.manager.settings import Settings, SharedTimeouts
@@ -46,7 +46,7 @@ class ReplicaGroup:
         role = self._role
         own = [decide(), role.writer, role.term] if self._settings.group_rank == 0 else None
         # Rank 0 may itself wait for other groups, and for a silent Lighthouse.
-        silence_ms = deadlines.SILENCES * self._timeouts.current.timeout_ms
+        silence_ms = SILENCES * self._timeouts.current.timeout_ms
         of_rank_0 = self.exchange(own, 2 * self.exchange.limit_ms + silence_ms)[0]
         result, role.writer, role.term = of_rank_0
         return result

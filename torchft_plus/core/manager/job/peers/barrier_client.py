@@ -15,7 +15,6 @@ import grpc
 
 from lighthouse.common import wire
 from lighthouse.common.addresses import candidates, parse_address
-from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.forks import drop_in_children
 from lighthouse.common.messages import Process
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S
@@ -26,6 +25,7 @@ from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import BOARD, Login, open_channel, target_of
 from torchft_plus.core.manager.end import process_end
 from torchft_plus.core.manager.settings import Settings
+from torchft_plus.core.process import deadlines
 
 logger = logging.getLogger(__name__)
 
@@ -95,7 +95,7 @@ class BarrierClient:
             while self._answered < wanted:
                 if self._closed or self._refused_s >= timeout_s or self._unanswered_s >= limit_s:
                     return None
-                if not has_logged_wait and self._unanswered_s > deadlines.WRITERS_REPORT.s:
+                if not has_logged_wait and self._unanswered_s > deadlines.WRITERS_REPORT_S:
                     has_logged_wait = True
                     logger.warning("waiting for the Lighthouse at %s", self._settings.lighthouse_address)
                 began_s = time.monotonic()
@@ -116,7 +116,7 @@ class BarrierClient:
         if channel is not None:
             channel.close()
         if thread is not None:
-            thread.join(deadlines.BARRIER_THREAD.s)
+            thread.join(deadlines.BARRIER_THREAD_S)
 
     def end(self, reason: str | None) -> None:
         """See ``process_end.Ending``."""

@@ -13,8 +13,7 @@ from typing import Any
 
 import xxhash
 
-from lighthouse.common.deadlines import storage as deadlines
-from lighthouse.common.deadlines.ranks import OTHER_LOADS, SLOWEST_GROUP
+from lighthouse.common.deadlines import FIRST_WRITER_S, SILENCES, SLOWEST_GROUP, START_S
 from lighthouse.common.messages import Head
 from lighthouse.common.reservations import Code, Reservation, warning_fields
 from lighthouse.core.barrier_service import (
@@ -39,9 +38,14 @@ from torchft_plus.core.manager.end import process_end
 from torchft_plus.core.manager.job.peers.barrier_client import BarrierClient
 from torchft_plus.core.manager.job.peers.writer_role import WriterRole
 from torchft_plus.core.manager.settings import Settings, SharedTimeouts
+from torchft_plus.core.process import deadlines
 
 logger = logging.getLogger(__name__)
 
+_OTHER_LOADS_S = START_S / 2
+"""The wait for the other groups to load their checkpoint, or three times the duration of one's own load if that is less.
+Then the group asks for a quorum.
+"""
 _SHORTEST_POLL_S = 0.005
 _LONGEST_POLL_S = 0.25
 """The pause between two questions."""
@@ -123,7 +127,7 @@ class Barriers:
         """Let the other groups see that this one is alive, and with ``wait`` make sure that they can."""
         if self._link is not None and self._role.holds_state:
             if wait:
-                self._link.ask(deadlines.WRITERS_REPORT.s, **self._report_fields())
+                self._link.ask(deadlines.WRITERS_REPORT_S, **self._report_fields())
             else:
                 self._link.update(**self._report_fields())
 
@@ -141,12 +145,12 @@ class Barriers:
         try:
             yield
             if LOADING in link.current_report.reached:
-                patience_s = min((SLOWEST_GROUP - 1) * (time.monotonic() - began_s), OTHER_LOADS.s)
+                patience_s = min((SLOWEST_GROUP - 1) * (time.monotonic() - began_s), _OTHER_LOADS_S)
                 logger.info("waiting up to %.0f s for the groups that are still loading", patience_s)
                 self._ask_until(LOADING, time.monotonic() + patience_s, _LONGEST_POLL_S)
         finally:
             timer.cancel()
-            timer.join(deadlines.BARRIER_THREAD.s)
+            timer.join(deadlines.BARRIER_THREAD_S)
             if link.is_open:
                 link.update(**self._report_fields())
 
@@ -159,7 +163,7 @@ class Barriers:
             return
         self._marks[NO_STEP_LEFT.format(step=loaded.step)] = "reached"
         question = RESUMED.format(step=loaded.step, quorum_id=loaded.quorum_id)
-        answer = link.ask(deadlines.WRITERS_REPORT.s, **self._report_fields(question))
+        answer = link.ask(deadlines.WRITERS_REPORT_S, **self._report_fields(question))
         if answer is not None and answer.verdict is BarrierAction.RELIEVED:
             self._role.writer = answer.awaited[0]
             logger.info("%s leaves the output to the groups that have trained", self._settings.replica_id)
@@ -202,7 +206,7 @@ class Barriers:
             while True:
                 # This is read first, because a group reports its digests before it goes on.
                 have_gone_on = others_have_gone_on()
-                answer = link.ask(deadlines.WRITERS_REPORT.s, **self._report_fields(COMPARED + key))
+                answer = link.ask(deadlines.WRITERS_REPORT_S, **self._report_fields(COMPARED + key))
                 if answer is None:
                     return found
                 found = answer.agreement, answer.awaited
@@ -250,7 +254,7 @@ class Barriers:
             return False
         question = self._report_fields() | {"head": head, "writer": "", "waits_for": OVERDUE + key}
         end_s = time.monotonic() + (self._settings.busy_timeout_ms / 1000 if wait else 0)
-        patience_s = self._patience_s(BARRIER) if wait else (deadlines.WRITERS_REPORT.s,)
+        patience_s = self._patience_s(BARRIER) if wait else (deadlines.WRITERS_REPORT_S,)
         try:
             while (answer := link.ask(*patience_s, **question)) is not None:
                 if answer.verdict is not BarrierAction.WAIT or time.monotonic() >= end_s:
@@ -266,7 +270,7 @@ class Barriers:
             self.report_presence(wait=False)
             return None
         question: dict[str, Any] = self._report_fields() | {"work": work}
-        return self._link.ask(deadlines.WRITERS_REPORT.s, **question)
+        return self._link.ask(deadlines.WRITERS_REPORT_S, **question)
 
     # --- barriers -------------------------------------------------------------------------------------------
 
@@ -325,7 +329,7 @@ class Barriers:
         self._marks = {}
         self._digests = {}
         self._barrier_count = 1
-        end_s = time.monotonic() + deadlines.OTHER_LEAVERS.s
+        end_s = time.monotonic() + deadlines.OTHER_LEAVERS_S
         answer = self._ask_until(BARRIER, end_s)
         while may_be_behind and time.monotonic() < end_s:
             if answer is None or answer.verdict is not BarrierAction.CONTINUE:
@@ -358,7 +362,7 @@ class Barriers:
             "waits_for": OVERDUE + key,
         }
         end_s = time.monotonic() + self._settings.busy_timeout_ms / 1000
-        limit_s = deadlines.OTHER_LEAVERS.s
+        limit_s = deadlines.OTHER_LEAVERS_S
         still_writing = ""
         try:
             while (answer := link.ask(limit_s, limit_s, **question)) is not None:
@@ -421,7 +425,7 @@ class Barriers:
             return None
         limit_ms = self._settings.busy_timeout_ms
         if role.head is None:  # The barrier service reports an absent writer first.
-            limit_ms = max(limit_ms, deadlines.FIRST_WRITER.ms + timeouts.timeout_ms)
+            limit_ms = max(limit_ms, round(1000 * FIRST_WRITER_S) + timeouts.timeout_ms)
         began_s = time.monotonic()
         has_logged_wait = False
         is_busy = what != WRITER_BARRIER  # The other waits are in a save, or outside training.
@@ -455,7 +459,7 @@ class Barriers:
     def _ask_until(self, what: str, end_s: float, pause_s: float = _LONGEST_POLL_S / 10) -> Answer | None:
         """Return the first answer that is not WAIT, or the last before ``end_s``, or None if there is none."""
         assert self._link is not None
-        limit_s = deadlines.OTHER_LEAVERS.s
+        limit_s = deadlines.OTHER_LEAVERS_S
         while (answer := self._link.ask(limit_s, limit_s, **self._report_fields(what))) is not None:
             self._adopt(answer)
             if answer.verdict is not BarrierAction.WAIT or time.monotonic() >= end_s:
@@ -466,18 +470,18 @@ class Barriers:
     def _patience_s(self, what: str) -> tuple[float, float]:
         """Return how long to wait for a Lighthouse that refuses connections, and for one that is silent."""
         timeouts = self._timeouts.current
-        brief_s = deadlines.WRITERS_REPORT.s
-        silence_s = deadlines.SILENCES * timeouts.timeout_ms / 1000
+        brief_s = deadlines.WRITERS_REPORT_S
+        silence_s = SILENCES * timeouts.timeout_ms / 1000
         if self._role.is_writer_group and self._role.is_leaving:
             # At worst another group repeats its save. Those others keep waiting, because they may have to write it.
-            silence_s = min(silence_s, deadlines.OTHER_LEAVERS.s)
+            silence_s = min(silence_s, deadlines.OTHER_LEAVERS_S)
         if self._role.is_writer_group:
             is_about_to_write = self._marks.get(what) == "reached"
             if is_about_to_write:  # Without the Lighthouse, the writer saves all the same (rule E2).
                 return brief_s, brief_s
             return brief_s, silence_s
         if self._role.head is None:
-            return deadlines.FIRST_WRITER.s, deadlines.FIRST_WRITER.s
+            return FIRST_WRITER_S, FIRST_WRITER_S
         absence_s = max(timeouts.shutdown_ms / 1000, brief_s)
         if what == WRITER_BARRIER:  # Training continues during an outage.
             return absence_s, absence_s

@@ -5,11 +5,12 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 
-from lighthouse.common.deadlines import storage as deadlines
-from lighthouse.common.deadlines.ranks import SLOWEST_GROUP
+from lighthouse.common.deadlines import SLOWEST_GROUP
 from lighthouse.core.barrier_service import Answer, BarrierAction
 from lighthouse.core.shared_work import Result
 
+OTHER_PARTS_S = 5.0
+"""The wait for the other groups' parts of an evaluation, beyond three times the duration of one's own."""
 _SHORTEST_POLL_S = 0.02
 _LONGEST_POLL_S = 0.25
 """The pause between two questions."""
@@ -49,7 +50,7 @@ class Parts:
     def next_part(self, must_hurry: Callable[[], bool] = lambda: False) -> int | None:
         """Return the part to compute now, or wait for the other groups and return None."""
         # A group that has never had a part does not know how long one takes, so it soon computes one.
-        patience_s = (SLOWEST_GROUP - 1) * (self.longest_s or 0.0) + deadlines.OTHER_PARTS.s
+        patience_s = (SLOWEST_GROUP - 1) * (self.longest_s or 0.0) + OTHER_PARTS_S
         began_s = time.monotonic()
         last_result_s = began_s
         while (answer := self._ask(dict(self._own))) is not None:

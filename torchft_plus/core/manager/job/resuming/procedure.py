@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any
 
-from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
 from torchft_plus.core.manager.job.resuming.run_checkpoints import RunCheckpoints
 from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
 from torchft_plus.core.manager.job.saves.storage_errors import is_failure
 from torchft_plus.core.manager.training.outcome import ManagerError
+from torchft_plus.core.process import deadlines
 
 logger = logging.getLogger(__name__)
 
@@ -84,7 +84,7 @@ def resume[T](run_checkpoints: RunCheckpoints, checkpoints: Format[T]) -> T | Fr
 
 def await_storage(reading: Future[Any], name: str, peers_hold_state: Callable[[], bool]) -> bool:
     """Wait for ``reading``, and return True. Return False if it is overdue, and other groups hold the state."""
-    while not ends_within(reading, deadlines.LISTING.s):
+    while not ends_within(reading, deadlines.LISTING_S):
         logger.warning("%s does not answer", name)
         if peers_hold_state():
             return False

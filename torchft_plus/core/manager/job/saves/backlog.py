@@ -15,8 +15,10 @@ from concurrent.futures import Future
 from statistics import median_low
 from typing import Any
 
-from lighthouse.common.deadlines import storage as deadlines
-
+EARLIER_WRITE_S = 15.0
+"""The wait for the last background write, in a periodic save; longer if earlier writes were slow. Then periodic saves are
+skipped and reported until it ends.
+"""
 _SLICE_S = 0.1
 _KEPT_DURATIONS = 5
 
@@ -87,7 +89,7 @@ class Backlog:
         if newest is self._given_up:
             return newest.done()
         expected_s = min(self._expected_by_s - time.monotonic(), self._longest_wait_s)
-        if ends_within(newest, max(deadlines.EARLIER_WRITE.s, expected_s)):
+        if ends_within(newest, max(EARLIER_WRITE_S, expected_s)):
             return True
         self._given_up = newest
         return False

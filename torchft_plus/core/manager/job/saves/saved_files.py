@@ -14,13 +14,13 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
 
-from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
 from torchft_plus.core.manager.job.events import JobEvents
 from torchft_plus.core.manager.job.notes import Notes
 from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
 from torchft_plus.core.manager.job.saves.writer import Writer
 from torchft_plus.core.manager.settings import Settings
+from torchft_plus.core.process import deadlines
 from torchft_plus.core.process.checkpoint_backup import CheckpointBackup, RemovedCheckpoints, backup_of_run
 from torchft_plus.core.process.verify_orders import AUTOSAVE
 
@@ -149,7 +149,7 @@ class SavedFiles:
 
         with contextlib.suppress(RuntimeError):  # No thread can start while Python exits.
             running = start_reading(run)
-            if not ends_within(running, deadlines.CHECKPOINT_BACKUP.s):
+            if not ends_within(running, deadlines.CHECKPOINT_BACKUP_S):
                 self._overdue = running
 
     def _report(self, damage: RemovedCheckpoints) -> None:
@@ -166,7 +166,7 @@ def restore_without_manager() -> list[str]:
     if (backup := backup_of_run()) is None:
         return []
     restoring = start_reading(backup.restore)
-    if not ends_within(restoring, deadlines.CHECKPOINT_BACKUP.s) or restoring.exception():
+    if not ends_within(restoring, deadlines.CHECKPOINT_BACKUP_S) or restoring.exception():
         return []
     return [fields["text"] for fields in restoring.result().warnings()]
 
