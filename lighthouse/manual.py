@@ -24,20 +24,6 @@ _PARTS = {
 }
 """The pages of each part, in reading order."""
 
-_FORMER_PAGES = {
-    "clusters/kubernetes-details": "clusters/kubernetes reference/kubernetes-objects",
-    "frameworks-details": "frameworks",
-    "loops": "pytorch",
-    "operations": "restarts scaling lighthouse monitoring hangs",
-    "shared-lighthouse": "lighthouse reference/lighthouse-service",
-    "spikes": "hangs reference/fault-detection",
-    "torchtitan-details": "torchtitan torchtitan-components toml-tables reference/torchtitan-plugin",
-    "transparency": "data",
-    "versions": "limits",
-    "workers": "reinforcement-learning",
-}
-"""Names that earlier releases cite in messages and logs, each with the pages that have its text."""
-
 
 def how_to_read() -> str:
     """Return the sentence of ``--help`` that leads from a message to its page."""
@@ -74,11 +60,10 @@ def _docs(options: argparse.Namespace) -> int:
         _list(pages)
         return GOOD
     name = options.page.partition("#")[0].removeprefix("docs/").removesuffix(".md")
-    if name not in pages and name not in _FORMER_PAGES:
+    if name not in pages:
         advice = hint(name, pages) or f"; {called('docs')} lists the pages"
         raise UsageError(f"{options.page!r} is not a page of the manual{advice}")
-    names = _FORMER_PAGES[name].split() if name in _FORMER_PAGES else [name]
-    print("\n".join(pages[one].read_text(encoding="utf-8") for one in names), end="")
+    print(pages[name].read_text(encoding="utf-8"), end="")
     return GOOD
 
 

@@ -5,13 +5,15 @@ from pathlib import Path
 
 import pytest
 from support import internals_page, internals_scan
+from support.guesses import GUESSES
 from support.internals_scan import Finding
 
 from torchft_plus.core.internals.entry import Entry, Feature, Names
-from torchft_plus.core.internals.table import GUESSES, INTERFACES, LASTING_PATCHES, SCOPED_PATCHES, TABLE
+from torchft_plus.core.internals.table import INTERFACES, LASTING_PATCHES, SCOPED_PATCHES, TABLE
 
 PATCHES = (*LASTING_PATCHES, *SCOPED_PATCHES)
-MAY_LIST = {"patch": PATCHES, "guess": (*GUESSES, *PATCHES), "private": TABLE}
+ENTRIES = (*TABLE, *GUESSES)
+MAY_LIST = {"patch": PATCHES, "guess": (*GUESSES, *PATCHES), "private": ENTRIES}
 
 
 @pytest.fixture(scope="module")
@@ -52,8 +54,8 @@ def stale(entry, texts, findings):
 
 def test_the_table_matches_the_source(texts):
     findings = internals_scan.candidates(texts)
-    assert unlisted(findings) == [], "add these to torchft_plus/core/internals/table (docs/internals.md)"
-    assert {entry.what: old for entry in TABLE if (old := stale(entry, texts, findings))} == {}
+    assert unlisted(findings) == [], "add these to the table (docs/internals.md)"
+    assert {entry.what: old for entry in ENTRIES if (old := stale(entry, texts, findings))} == {}
 
 
 def test_every_feature_has_entries_and_checks_them(texts):

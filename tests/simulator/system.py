@@ -15,7 +15,7 @@ from simulator.threads import Condition, Event, Thread
 from torchft_plus.core.manager.control.frame_connection import FrameConnection
 
 UNWIND_MS = 10_000
-"""A rank that outlives its group and hangs is terminated after this time, as by a launcher or ``deadlines.UNWIND``."""
+"""A rank that outlives its group and hangs is terminated after this time, as by a launcher or ``surviving_rank._UNWIND_S``."""
 
 
 class System:

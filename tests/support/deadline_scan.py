@@ -1,20 +1,19 @@
-"""Finds time limits that are written as numbers outside ``lighthouse/common/deadlines``.
+"""Finds time limits that are written as numbers, other than the constants with a docstring.
 
 Run it as ``python tests/support/deadline_scan.py``.
 """
 
 import ast
+import itertools
 import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 SKIPPED = (
-    "lighthouse/common/deadlines/",
     "lighthouse/common/timeouts.py",
     "lighthouse/pb/",
     "torchft_plus/pb/",
-    # These two run in virtual time.
-    "torchft_plus/tools/goodput/",
+    "torchft_plus/tools/goodput/",  # It runs in virtual time.
     "torchft_plus/gpu_check/",  # It is no part of a run.
 )
 _DURATION = re.compile(
@@ -75,11 +74,21 @@ def _bindings(node):
                 yield from zip((one.arg for one in reversed(names)), reversed(values), strict=False)
 
 
+def _explained_constants(module):
+    """Yield the module's assignments that have a docstring."""
+    for pair in itertools.pairwise(module.body):
+        match pair:
+            case ast.Assign() | ast.AnnAssign() as constant, ast.Expr(ast.Constant(str())):
+                yield constant
+
+
 def limits_in(source):
-    """Yield the line and the name or text of each duration constant and literal timeout that is not an interval."""
-    for node in ast.walk(ast.parse(source)):
-        if isinstance(node, _PLAIN):
-            continue  # These are most nodes.
+    """Yield the line and the name or text of each unexplained duration and literal timeout that is not an interval."""
+    module = ast.parse(source)
+    explained = set(_explained_constants(module))
+    for node in ast.walk(module):
+        if isinstance(node, _PLAIN) or node in explained:
+            continue  # The plain ones are most nodes.
         for name, value in _bindings(node):
             is_timedelta = name.isupper() and isinstance(value, ast.Call) and _name(value.func) == "timedelta"
             is_duration = (is_timedelta or _DURATION.fullmatch(name)) and not _INTERVAL.search(name)

@@ -1,15 +1,18 @@
-"""Writes the tables of docs/internals.md from ``torchft_plus.core.internals.table``: ``python tests/support/internals_page.py``."""
+"""Writes the tables of docs/internals.md: ``python tests/support/internals_page.py``."""
 
 import re
+import runpy
 from pathlib import Path
 
-from torchft_plus.core.internals.table import guesses, names, patches
+from torchft_plus.core.internals.table import names, patches
 
+# By its path, because tests/ is not on sys.path when this file runs as a script.
+GUESSES = runpy.run_path(str(Path(__file__).with_name("guesses.py")))["GUESSES"]
 PAGE = Path(__file__).parents[2] / "docs/internals.md"
 SECTIONS = {
     "lasting patches": patches.LASTING_PATCHES,
     "scoped patches": patches.SCOPED_PATCHES,
-    "guesses": guesses.GUESSES,
+    "guesses": GUESSES,
     "private names": names.PRIVATE_NAMES,
     "interfaces": names.INTERFACES,
 }

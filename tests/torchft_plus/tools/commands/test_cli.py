@@ -123,26 +123,6 @@ def test_docs_lists_the_pages_with_their_titles(capsys: pytest.CaptureFixture[st
 
 
 @pytest.mark.parametrize(
-    ("page", "subject"),
-    [
-        ("clusters/kubernetes-details", "Helm"),
-        ("frameworks-details", "early stopping"),
-        ("loops", "Changes to modules"),
-        ("docs/operations.md#the-verdict", "The verdict"),
-        ("shared-lighthouse", "without a job ID"),
-        ("spikes", "spikes"),
-        ("torchtitan-details", "Mixtures of experts"),
-        ("transparency", "Differences from the stock job"),
-        ("versions", "What is tested"),
-        ("workers", "workers"),
-    ],
-)
-def test_docs_knows_the_pages_of_earlier_releases(page, subject, capsys):
-    assert main(["docs", page]) == 0
-    assert re.search(f"^#+ .*{subject}", capsys.readouterr().out, re.MULTILINE | re.IGNORECASE)
-
-
-@pytest.mark.parametrize(
     ("page", "advice"), [("gpu", "did you mean gpus?"), ("../README", "lists the pages")]
 )
 def test_docs_refuses_an_unknown_page(page: str, advice: str, capsys: pytest.CaptureFixture[str]) -> None:

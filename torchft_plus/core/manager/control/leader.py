@@ -756,7 +756,8 @@ class LeaderControlThread(ControlThread):
         """Return the timeout for the mesh.
 
         It is shorter than the core's deadline for mesh and communicators together, which cannot name the missing
-        member.
+        member. Unlike that one it does not grow after a failure: a connection takes a few round trips, and over a cut
+        link healthy groups wait all of it.
         """
         return self._timeouts.current.configure_ms * 3 // 4
 

@@ -9,9 +9,7 @@ from typing import NamedTuple
 from lighthouse.common.timeouts import Timeouts
 
 FLOOR_MS = 10_000
-"""The wait for a group to make progress. Long steps and earlier pauses raise this limit, up to ``timeout_ms``. Then the
-group is reported, and is evicted if ``early_eviction`` allows it.
-"""
+"""The least limit on a step without progress. Long steps and earlier pauses raise it, up to ``timeout_ms``."""
 STEP_FACTOR = 5
 PAUSE_FACTOR = 2
 WARM_UP_STEPS = 3
