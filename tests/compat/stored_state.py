@@ -86,7 +86,7 @@ def train(loop, steps, load=None):
                 optimizer.step()
         weights = torch.cat([one.detach().flatten() for one in model.parameters()]).tolist()
         observed = {"first_step": first_step, "batches": manager.batches_committed(), "weights": weights}
-        return {name: part.state_dict() for name, part in parts.items()}, manager.head(), observed
+        return {name: part.state_dict() for name, part in parts.items()}, manager.last_commit(), observed
 
 
 def resume(loop, path):

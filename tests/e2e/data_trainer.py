@@ -88,7 +88,7 @@ def data_of(manager: Manager) -> Any:
 
 
 def save(manager: Manager, model: nn.Module, path: Path) -> None:
-    head = manager.head()
+    head = manager.last_commit()
     new = path.with_name(f"{manager.replica_id()}.new")
     state = {"model": model.state_dict(), "head": [head.step, head.quorum_id], "positions": manager.positions}
     torch.save(state, new)
@@ -109,7 +109,7 @@ def main() -> None:
     if save_at and path.exists():
         saved = torch.load(path, weights_only=True)
         model.load_state_dict(saved["model"])
-        manager.restore_head(Head(*saved["head"]), saved["positions"])
+        manager.restore_commit(Head(*saved["head"]), saved["positions"])
     data = data_of(manager)
     spoiled = setting("SPOILED", -1)
     for draw in data:

@@ -53,7 +53,7 @@ elif end == "slow":
 
     def slow_digest(head):
         (out / f"{name}.digesting").touch()
-        wait_for(lambda: any("fenced" in line for line in manager.story()))
+        wait_for(lambda: any("fenced" in line for line in manager.decision_log()))
         time.sleep(0.5)
 
     manager._runtime.sentinel.whole = slow_digest

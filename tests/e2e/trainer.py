@@ -63,10 +63,10 @@ class Checkpoints:
             saved = torch.load(self._path, weights_only=True)
             for name, part in self._parts.items():
                 part.load_state_dict(saved[name])
-            self._manager.restore_head(Head(*saved["head"]))
+            self._manager.restore_commit(Head(*saved["head"]))
 
     def save(self) -> None:
-        head = self._manager.head()
+        head = self._manager.last_commit()
         parts = {name: part.state_dict() for name, part in self._parts.items()}
         torch.save({**parts, "head": [head.step, head.quorum_id]}, self._path.with_suffix(".new"))
         self._path.with_suffix(".new").replace(self._path)

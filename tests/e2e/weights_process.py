@@ -67,7 +67,7 @@ def learn(model: nn.Module) -> None:
         if step % EVERY == 0 and manager.is_participating():
             found = hash_of(model.state_dict())
             if os.environ["RANK"] == "0":
-                note("state", order=manager.head().order, hash=found)
+                note("state", order=manager.last_commit().order, hash=found)
                 if (version := weights.version) is not None and version.step == step:
                     note("published", order=version.head.order, digest=version.digest)
         time.sleep(0.05 if step < int(os.environ.get("TRAINER_PAUSE_AT", 1 << 60)) else 600)

@@ -142,7 +142,7 @@ def _manager(cls: Any) -> None:
     attach_either.__doc__ = attach.__doc__
     attach_either.__annotations__ = attach.__annotations__
     cls.attach = attach_either
-    # torch.load(weights_only=True) allows classes by path, and a saved manager.head() has the old one.
+    # torch.load(weights_only=True) allows classes by path, and a saved manager.last_commit() has the old one.
     _find("torch.serialization", "add_safe_globals")([(Head, "lighthouse.messages.Head")])
 
 

@@ -64,7 +64,7 @@ def decode_positions(stored: Positions) -> tuple[dict[str, int], dict[str, int]]
 
 
 def public_positions(positions: Positions, values: RunValues) -> dict[str, int]:
-    """Return ``Manager.positions``. It includes the loaders' seed, because scripts save it and pass it to ``restore_head``."""
+    """Return ``Manager.positions``. It includes the loaders' seed, because scripts save it and pass it to ``restore_commit``."""
     public = {name: at for name, at in positions.items() if not name.startswith(_HIDDEN)}
     if _LOADER_SEED in values:
         public[_RELEASED_POSITIONS[_LOADER_SEED]] = values[_LOADER_SEED]

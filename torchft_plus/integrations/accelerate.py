@@ -619,7 +619,7 @@ class Accelerator(_Accelerator):
             else {"local": True}
         )
         if self._guard.reads_step:  # Other scripts take their step and epoch from the name that they load.
-            named_start_of(self._job.manager).saving(target, self._job.manager.head())
+            named_start_of(self._job.manager).saving(target, self._job.manager.last_commit())
         written = storage.save_staged(
             target,
             staging,

@@ -769,7 +769,7 @@ class FaultTolerantMixin(HubUploads):
             return checkpoint_folder.surplus(target, _PREFIX, limit, Path(best) if best else None)
 
         if not self.args.save_only_model:
-            named_start_of(self.manager).saving(target, self.manager.head())
+            named_start_of(self.manager).saving(target, self.manager.last_commit())
         earlier_best = self.state.best_model_checkpoint
         written = storage.save_staged(
             target.name,

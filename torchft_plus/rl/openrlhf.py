@@ -90,7 +90,7 @@ class ReplicatedEngine:
         """Begin a step unless one is running. A restarted group receives the state here."""
         manager = self.manager
         if not manager.started and self.engine.global_steps > manager.current_step():
-            manager.restore_head(Head(self.engine.global_steps))  # DeepSpeed has loaded a checkpoint.
+            manager.restore_commit(Head(self.engine.global_steps))  # DeepSpeed has loaded a checkpoint.
         if not manager.in_step:
             plan = manager.start_step()
             self.stale |= self.generates and (plan.catching_up or plan.caught_up)

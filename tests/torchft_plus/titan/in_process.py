@@ -206,7 +206,7 @@ def refuse(group):
     def finish_step(*_, **__):
         del manager.finish_step
         group.engine.optim.zero_grad()
-        manager.last_outcome = StepOutcome(manager.head(), refused=True)
+        manager.last_outcome = StepOutcome(manager.last_commit(), refused=True)
         return manager.last_outcome
 
     manager.finish_step = finish_step

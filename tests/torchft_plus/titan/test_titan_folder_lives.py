@@ -69,7 +69,7 @@ class Launch:
 
     def train(self, steps):
         self._step += steps
-        head = Head(self._manager.head().step + 1)
+        head = Head(self._manager.last_commit().step + 1)
         self._disk.step_finished(SimpleNamespace(refused=False, head=head))
         if (storing := self._disk._keeper()._storing) is not None:
             storing.exception(60)
@@ -86,7 +86,7 @@ class Launch:
         listeners.append(lambda kind, _: events.append(kind))
         try:
             # No two launches have the same quorum.
-            with mock.patch.object(self._manager, "head", lambda: Head(self._step, quorum_id=stamp)):
+            with mock.patch.object(self._manager, "last_commit", lambda: Head(self._step, quorum_id=stamp)):
                 self._disk.save_before_leaving(self._step)
         finally:
             listeners.pop()

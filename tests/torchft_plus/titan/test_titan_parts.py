@@ -132,7 +132,7 @@ def test_a_group_without_the_state_follows_the_schedule_but_may_not_save(context
 
 def test_a_refused_step_leaves_the_head_that_a_group_has_caught_up_to(context, reader):
     mode = GradientSteps(context, reader)
-    context.manager.head.return_value = Head(4, 1)
+    context.manager.last_commit.return_value = Head(4, 1)
     take_step(
         mode, context, StepPlan(5, False, caught_up=True), StepOutcome(Head(), refused=True, catching_up=True)
     )
@@ -147,7 +147,7 @@ def test_a_window_that_did_not_count_is_read_again_from_the_others_state(context
     loop.inner_step_done.return_value = (
         committed(contributed=False) if partial else StepOutcome(Head(), refused=True)
     )
-    context.manager.head.return_value = Head(4, 1)
+    context.manager.last_commit.return_value = Head(4, 1)
     assert mode.start() == 9 and not mode.may_save()
     next(reader.batches.step())
     loop.joined = not partial

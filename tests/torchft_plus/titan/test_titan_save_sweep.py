@@ -173,7 +173,7 @@ def test_without_the_lighthouse_one_leaving_group_writes_and_the_others_wait(
     context.plugin.fault_tolerance.busy_timeout_ms = 100_000
     folder.mkdir()
     holder = ClaimHolder("replica_1", "other", "job", "node:1")
-    quorum_id = writer.head().quorum_id - (other == "is of an earlier run")
+    quorum_id = writer.last_commit().quorum_id - (other == "is of an earlier run")
     claims = ClaimFiles(LocalStorage(), str(sweep.root), f"leaver-{NEW}-{quorum_id}")
     claims.write(Claim(holder, 1, heartbeats=0))
     monkeypatch.setattr(job.peers._barriers._link, "ask", lambda *_, **__: None)

@@ -492,12 +492,12 @@ class Manager:
             # Within a ``busy`` block the meter stays paused.
             meter.pause(bool(self._status.activity))
 
-    def leave_if_told(self) -> None:
-        """Raise ``Left`` if this group was asked to leave (SIGTERM), without waiting for the sync.
+    def exit_if_requested(self) -> None:
+        """Raise ``GracefulExit`` if this group was asked to leave (SIGTERM), without waiting for the sync.
 
         Call between two inner steps. Like ``window_is_due``, this is a collective over the ranks of the group.
         """
-        self._exits.leave_if_told()
+        self._exits.exit_if_requested()
 
     def launch_step(self, weight: float) -> None:
         """Start reducing the window's inputs, which must be complete. ``finish_step`` waits for the result.
@@ -582,7 +582,7 @@ class Manager:
     def load_progress(self, progress: Mapping[str, Any]) -> None:
         """Load the result of ``progress`` before the first step, together with the state that was saved with it."""
         self.load_state_dict(dict(progress))
-        restore_progress(self, self.head(), SavedProgress.from_json(progress))
+        restore_progress(self, self.last_commit(), SavedProgress.from_json(progress))
 
     def state_dict(self) -> dict[str, int]:
         """Return this group's step, batch count and quorum id, for a checkpoint on disk."""
@@ -593,7 +593,7 @@ class Manager:
     def load_state_dict(self, state_dict: dict[str, int]) -> None:
         """Load the output of ``state_dict`` before the first step. Also accepts torchft's, which has no ``quorum_id``."""
         check_version(state_dict, STATE_DICT_FORMAT, "the Manager's state dict")
-        self.restore_head(Head(state_dict["step"], state_dict.get("quorum_id", 0)))
+        self.restore_commit(Head(state_dict["step"], state_dict.get("quorum_id", 0)))
         self._data.batches = state_dict["batches_committed"]
 
     # --- status ------------------------------------------------------------------------------------------------------
@@ -686,42 +686,42 @@ class Manager:
         """Return how long a group may keep the others waiting, in milliseconds."""
         return self._runtime.timeouts.current.timeout_ms
 
-    def refusals(self) -> int:
+    def uncommitted_steps(self) -> int:
         """Return how many steps of this process were not committed."""
         return self._stepper.refusals
 
-    def head(self) -> Head:
+    def last_commit(self) -> Head:
         """Return this group's last committed step, with the id of the quorum that committed it."""
         return self._loop.core.head
 
     # --- checkpoints and diagnosis -------------------------------------------------------------------------------------
 
-    def restore_head(
+    def restore_commit(
         self,
-        head: Head,
+        commit: Head,
         positions: Mapping[str, int] | None = None,
         reader_states: Mapping[str, Sequence[Any]] | None = None,
     ) -> None:
-        """Declare that the state of ``head`` was loaded from disk. Call before the first step.
+        """Declare that the state of ``commit`` was loaded from disk. Call before the first step.
 
         Args:
-            head: the step and quorum id of the checkpoint.
+            commit: the step and quorum id of the checkpoint.
             positions: the checkpoint's data positions, by name.
             reader_states: this rank's ``reader_states`` from the checkpoint.
         """
         if self.started:
             raise ManagerError(
-                "restore_head() was called after the first step: load the checkpoint before training starts"
+                "restore_commit() was called after the first step: load the checkpoint before training starts"
             )
-        self._loop.core.restore(head)
+        self._loop.core.restore(commit)
         data_positions, run_values = decode_positions(positions or {})
         self._data.positions.update(data_positions)
         self._job.record.values.update(run_values)
         self._runtime.readers.set_values(reader_states or {})
         if isinstance(self._control_thread, LeaderControlThread):
-            self._control_thread.set_head(head, head)
+            self._control_thread.set_head(commit, commit)
 
-    def rely_on_peers(self) -> None:
+    def require_state_from_peers(self) -> None:
         """Declare that no state was loaded or initialised, because other groups hold it. Call before the first step.
 
         Training never continues from this process's current state. If the other groups are lost before the state
@@ -733,8 +733,8 @@ class Manager:
         """Report that a checkpoint of ``head`` is complete on disk, so that the run can resume from it if all groups are lost."""
         self._status.disk_saved(head)
 
-    def story(self) -> list[str]:
-        """Return the recent decisions of this group's leader, one message each. Empty on other ranks."""
+    def decision_log(self) -> list[str]:
+        """Return the recent decisions of this group's rank 0, one message each, for debugging. Empty on other ranks."""
         if isinstance(self._control_thread, LeaderControlThread):
             return self._control_thread.decision_log()
         return []
@@ -767,37 +767,6 @@ class Manager:
         """
         self._end.end(reason)
 
-    # --- standard spellings of earlier names, which keep working ---
-
-    def last_commit(self) -> Head:
-        """Return this group's last committed step, with the id of the quorum that committed it. Same as ``head``."""
-        return self.head()
-
-    def restore_commit(
-        self,
-        commit: Head,
-        positions: Mapping[str, int] | None = None,
-        reader_states: Mapping[str, Sequence[Any]] | None = None,
-    ) -> None:
-        """Declare, before the first step, that the state of ``commit`` was loaded from disk. Same as ``restore_head``."""
-        self.restore_head(commit, positions, reader_states)
-
-    def exit_if_requested(self) -> None:
-        """Between two inner steps of DiLoCo, raise ``GracefulExit`` if SIGTERM has arrived. Same as ``leave_if_told``."""
-        self.leave_if_told()
-
-    def decision_log(self) -> list[str]:
-        """Return the recent decisions of this group's rank 0, for debugging. Same as ``story``."""
-        return self.story()
-
-    def uncommitted_steps(self) -> int:
-        """Return how many steps of this process were not committed. Same as ``refusals``."""
-        return self.refusals()
-
-    def require_state_from_peers(self) -> None:
-        """Declare, before the first step, that this group has no usable state of its own. Same as ``rely_on_peers``."""
-        self.rely_on_peers()
-
     # --- internals ---------------------------------------------------------------------------------------------------
 
     def __job__(self) -> JobServices:
@@ -828,7 +797,7 @@ class Manager:
         heads = [observer.load_state() for observer in self._job.parts.observers]
         loaded = [head for head in heads if head is not None]
         for head in loaded:
-            self.restore_head(head, self.positions, self.reader_states)
+            self.restore_commit(head, self.positions, self.reader_states)
             self._generators.caught_up(head.step)
         self._job.parts.get(RehearsalGuard).before_first_step()
         report_ready(self._job, self._runtime, self._data_groups)
@@ -863,7 +832,7 @@ def progress_of(manager: Manager) -> SavedProgress:
 def restore_progress(manager: Manager, head: Head, progress: SavedProgress) -> None:
     """Load the result of ``progress_of`` from a checkpoint of ``head``. Call before the first step."""
     job = job_of(manager)
-    manager.restore_head(head, progress.positions, progress.reader_states)
+    manager.restore_commit(head, progress.positions, progress.reader_states)
     job.step.norms.set_values(progress.norms)
     job.record.values.update(progress.run_values)
     job.record.epochs.update(progress.epochs)

@@ -513,7 +513,7 @@ class Job:
         if manager.committed is not None and self.up_to_date and not (manager.in_step or is_stopping):
             reshard_all()
             with suppress(StateError):
-                restore_point = RestorePoint(manager.state, manager.head(), manager.progress(), ())
+                restore_point = RestorePoint(manager.state, manager.last_commit(), manager.progress(), ())
         if restore_point is None:
             yield
             return

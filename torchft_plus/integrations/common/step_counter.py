@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 _MISCOUNTS = "miscounts"
 _FINISHED = "finished"
 _FIX = "end the loop on accelerator.completed_steps, or with set_trigger() and check_trigger()"
-_TELL_THE_STEP = ("current_step", "last_commit", "head", "progress", "state_dict", "batches_committed")
+_TELL_THE_STEP = ("current_step", "last_commit", "progress", "state_dict", "batches_committed")
 _RESUME = ("load_checkpoint", "load_progress", "load_state_dict")
 
 

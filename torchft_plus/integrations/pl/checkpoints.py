@@ -148,7 +148,7 @@ class Checkpointing(_Base):
         is_in_background = isinstance(self.checkpoint_io, in_background)
         periodic = is_replaced_later and is_in_background and step != self._saved_step
         if is_resumable:
-            named_start_of(self._job.manager).saving(filepath, self._job.manager.head())
+            named_start_of(self._job.manager).saving(filepath, self._job.manager.last_commit())
         self._last_written = storage.save_staged(
             name,
             staging,

@@ -46,7 +46,7 @@ class Checkpointing(_Base):
 
         if _has_optimizer(state) and filter is None and self._loaded_keys <= state.keys():
             manager = self._launched().manager
-            named_start_of(manager).saving(target, manager.head())
+            named_start_of(manager).saving(target, manager.last_commit())
         storage.save_staged(
             target, staging, write, last=None, after_commit=lambda: self._writer.saved(asked, target)
         )

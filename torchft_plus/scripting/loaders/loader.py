@@ -38,7 +38,7 @@ class CommittedDataLoader(CommittedData):
     Its position is the number of *committed* samples. Samples that were only prefetched, used in a refused step, or
     used while this group was catching up are yielded again. The position is committed with each step
     (``Manager.positions``). So a restarted group resumes after its last commit, and a checkpoint of any group holds the
-    positions of all groups (``restore_head(head, positions)``).
+    positions of all groups (``restore_commit(commit, positions)``).
 
     A job can resume with another batch size.
 

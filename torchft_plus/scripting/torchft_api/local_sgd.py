@@ -75,8 +75,7 @@ class DiLoCo:
         sync_seconds: also end a window after this many seconds, or when faster groups reach their sync.
             Pseudo-gradients are then weighted by tokens (``step_tokens``). Use it when groups differ in speed: any
             value above the length of a window will do.
-        sync_min_groups: how many groups must be waiting before a slower group ends its window early. Default: 1.
-        sync_least_groups: the earlier spelling of ``sync_min_groups``.
+        sync_min_groups: how many groups must be waiting before a slower group ends its window early.
         sync_grace_seconds: how long those groups wait, in seconds, before the slower group ends its window early.
         codec: name of the codec that compresses pseudo-gradients ("bf16", "int8", "fp8").
         error_feedback: add the codec's rounding error to the fragment's next pseudo-gradient.
@@ -101,8 +100,7 @@ class DiLoCo:
         fragment_update_alpha: float = 0.0,
         *,
         sync_seconds: float | None = None,
-        sync_min_groups: int | None = None,
-        sync_least_groups: int = 1,
+        sync_min_groups: int = 1,
         sync_grace_seconds: float = 0.0,
         codec: str | None = None,
         error_feedback: bool = False,
@@ -128,11 +126,6 @@ class DiLoCo:
             )
             for own, outer in zip(named, outers, strict=True)
         ]
-        min_groups = sync_least_groups if sync_min_groups is None else sync_min_groups
-        if sync_least_groups not in (1, min_groups):
-            raise ValueError(
-                "sync_least_groups is the earlier spelling of sync_min_groups: pass only sync_min_groups"
-            )
         chosen = codec or ("int8" if should_quantize else None)
         self._manager = manager
         manager.events.emit("plan", steps_per_commit=schedule.window)
@@ -147,7 +140,7 @@ class DiLoCo:
             manager,
             self._fragments,
             schedule,
-            timed=timed_window(sync_seconds, min_groups, sync_grace_seconds),
+            timed=timed_window(sync_seconds, sync_min_groups, sync_grace_seconds),
             bucket_bytes=wire["bucket_bytes"],
             codec=wire["codec"],
             after_backward=wire["after_backward"],

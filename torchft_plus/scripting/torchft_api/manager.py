@@ -383,7 +383,7 @@ class Manager(NativeManager):
         return self._checkpoints.load(
             folder,
             self.script_state.register_found,
-            lambda head: self.restore_head(head, self.positions, self.reader_states),
+            lambda head: self.restore_commit(head, self.positions, self.reader_states),
         )
 
     # --- state -----------------------------------------------------------------------------------------------------

@@ -254,7 +254,7 @@ class Disk(StepObserver):
 
     def joined(self) -> None:
         """Start to observe the steps, and claim the folder if no load has. Call when the Manager has the loaded head."""
-        self._loaded_commit = self._context.manager.head().step
+        self._loaded_commit = self._context.manager.last_commit().step
         job_of(self._context.manager).parts.add(self)
         job_of(self._context.manager).parts.get(RehearsalGuard).folder_has_run = self._folder_has_run
         for checkpoint in self._unusable:
@@ -289,7 +289,7 @@ class Disk(StepObserver):
             return False
         if is_verifying() and "://" in port.path_of(step):
             raise ConfigError(f"{remote_refusal('checkpoints at a URL')}.")
-        self._run_checkpoints.requested(port.path_of(step), self._context.manager.head())
+        self._run_checkpoints.requested(port.path_of(step), self._context.manager.last_commit())
         may_take_over = job.saves.checkpoints.stands_by and not last_step
         as_requested = None
         if may_take_over:
@@ -431,7 +431,7 @@ class Disk(StepObserver):
         if keeper is None or lighthouse_decides:
             return True
         timeout_s = self._context.plugin.fault_tolerance.busy_timeout_ms / 1000
-        return keeper.await_turn(step, self._context.manager.head().quorum_id, timeout_s)
+        return keeper.await_turn(step, self._context.manager.last_commit().quorum_id, timeout_s)
 
     def _await_upload(self, port: CheckpointPort) -> None:
         """Wait for an asynchronous save. ``Checkpoints`` reports how it has ended."""

@@ -163,8 +163,10 @@ class Windows:
     def _resume_from_head(self) -> None:
         """Resume from the global copy: seek to the committed data position, and reset the window's counters."""
         self._has_entered = True
-        if self._head != self._context.manager.head():  # Another group has written the checkpoints meanwhile.
-            self._head = self._context.manager.head()
+        if (
+            self._head != self._context.manager.last_commit()
+        ):  # Another group has written the checkpoints meanwhile.
+            self._head = self._context.manager.last_commit()
             self._synced = False
         # The run may have ended while this group was catching up.
         if self._context.manager.is_participating():

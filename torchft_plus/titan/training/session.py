@@ -401,7 +401,7 @@ class Session:
             self._report_plan(manager)
             self._report_load_warnings(manager)
             if self.relies_on_peers:
-                manager.rely_on_peers()
+                manager.require_state_from_peers()
             saved = self._saved
             if saved is not None:
                 self._restore_progress(manager, saved)

@@ -227,7 +227,7 @@ class GradientSteps:
         plan = self._start_step()
         self._catching_up = plan.catching_up
         if plan.caught_up:
-            self._head = manager.head()
+            self._head = manager.last_commit()
         self.metrics.started(plan.catching_up, time.monotonic())
         step = manager.current_step() + 1
         self._losses.begin(step)

@@ -95,7 +95,7 @@ def test_a_batch_that_was_drawn_for_another_position_does_not_count(manager: Man
     data = CommittedDataLoader(manager, Numbers(8), 2, shuffle=False, groups=1, epochs=1)
     early = next(data)
     (name,) = data.positions()
-    manager.restore_head(manager.head(), {name: 4})
+    manager.restore_commit(manager.last_commit(), {name: 4})
     optimizer.zero_grad()
     model(early.float()).backward()
     optimizer.step()

@@ -174,7 +174,7 @@ def test_all_groups_refuse_a_step_if_one_script_read_a_result_that_was_replaced(
             committed,
             manager.current_step(),
             manager.batches_committed(),
-            manager.refusals(),
+            manager.uncommitted_steps(),
             outcome.replaced,
         )
 
@@ -282,7 +282,7 @@ def test_a_group_that_blocks_a_script_is_named_at_the_step_deadline(
     told: list[str] = []
 
     def is_named() -> bool:
-        told.extend(line for one in managers for line in one.story() if "timed out in step" in line)
+        told.extend(line for one in managers for line in one.decision_log() if "timed out in step" in line)
         return bool(told)
 
     def run(member: Member) -> int:

@@ -24,7 +24,7 @@ def test_a_reader_gets_the_resumed_step_before_the_learners_commit_another(tmp_p
             manager.publish("policy", policy)
             for step in manager.steps(steps, reseed=False):
                 taken.append(reader.update(WAIT_S))
-                assert taken[-1].head == manager.head() and torch.equal(actor.weight, policy.weight)
+                assert taken[-1].head == manager.last_commit() and torch.equal(actor.weight, policy.weight)
                 model(torch.ones(2)).sum().backward()
                 optimizer.step()
                 optimizer.zero_grad()

@@ -122,7 +122,9 @@ def test_a_manager_publishes_committed_steps(manager):
             expected = rounded()
             manager.start_quorum()
             if step % 2 == 0:
-                assert reader.update(WAIT_S) == weights.version and reader.version.head == manager.head()
+                assert (
+                    reader.update(WAIT_S) == weights.version and reader.version.head == manager.last_commit()
+                )
                 assert_holds(own, expected)
             assert reader.update() is None and weights.version.step == step - step % 2
             optimizer.zero_grad()
@@ -163,7 +165,7 @@ def test_buffers_of_an_uncommitted_forward_are_not_published(manager):
 
 
 def test_a_resumed_run_publishes_its_first_step(manager):
-    manager.restore_head(Head(5, 1))
+    manager.restore_commit(Head(5, 1))
     manager.state.register_module("model", model := network(0))
     weights = manager.publish("policy", model, every=4)
     manager.start_quorum()
@@ -171,7 +173,7 @@ def test_a_resumed_run_publishes_its_first_step(manager):
 
 
 def test_a_state_that_awaits_its_check_is_not_published(manager, monkeypatch):
-    manager.restore_head(Head(5, 1))
+    manager.restore_commit(Head(5, 1))
     manager.state.register_module("model", model := network(0))
     weights = manager.publish("policy", model, every=None)
     manager.start_quorum()

@@ -87,7 +87,7 @@ def finish(job):
     job.manager.shutdown()
     fields = {
         "folder": os.environ["TORCHFT_PLUS_AUTOSAVE"],
-        "epoch": job.manager.head().quorum_id >> COUNTER_BITS,
+        "epoch": job.manager.last_commit().quorum_id >> COUNTER_BITS,
     }
     assert not clean_up_after(fields, has_succeeded=True)
 
@@ -141,7 +141,7 @@ def test_a_job_that_slurm_has_replaced_leaves_the_default_folder_alone(
             settle()
             files = contents(folder)
             autosave_step(first, 6)
-            epoch = first.manager.head().quorum_id >> COUNTER_BITS
+            epoch = first.manager.last_commit().quorum_id >> COUNTER_BITS
             clean_up_after({"folder": str(folder.parent), "epoch": epoch}, has_succeeded=False)
             assert endings == [2] and contents(folder) == files
 

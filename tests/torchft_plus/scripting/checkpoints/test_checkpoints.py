@@ -377,7 +377,7 @@ def test_a_group_whose_peers_hold_the_state_needs_no_checkpoint(saved, folder, i
 
 def test_a_restarted_group_has_the_checkpoint_s_weights_and_positions_after_its_load(tmp_path, monkeypatch):
     with lone_job() as job:
-        job.manager.restore_head(Head(), {"layout": 3})
+        job.manager.restore_commit(Head(), {"layout": 3})
         job.train(2, tmp_path)
     monkeypatch.setattr(loading, "peers_hold_state", lambda *_: True)
     with lone_job() as job:

@@ -48,7 +48,7 @@ class Overridable(SavingManager, Protocol):
 
     def phase(self, name: str) -> AbstractContextManager[object]: ...
 
-    def rely_on_peers(self) -> None: ...
+    def require_state_from_peers(self) -> None: ...
 
     def shutdown(self) -> None: ...
 
@@ -119,7 +119,7 @@ class JobServices:
             self.events,
             held_values,
             restore_files=files.restore,
-            rely_on_peers=lambda: manager.rely_on_peers(),
+            rely_on_peers=lambda: manager.require_state_from_peers(),
             forgo_own_state=runtime.rely_on_peers,
         )
         gate = SaveGate(runtime, status, role, self.group, barriers, self.events)

@@ -33,8 +33,8 @@ class Stepping(Protocol):
     def current_step(self) -> int: ...
     def replica_id(self) -> str: ...
     def start_step(self) -> StepPlan: ...
-    def restore_head(
-        self, head: Head, positions: Mapping[str, int], reader_states: Mapping[str, Sequence[Any]]
+    def restore_commit(
+        self, commit: Head, positions: Mapping[str, int], reader_states: Mapping[str, Sequence[Any]]
     ) -> None: ...
 
 
@@ -57,7 +57,7 @@ def iterate_steps(
             raise ValueError(
                 f"start is {start}, but training has begun and is at step {manager.current_step()}"
             )
-        manager.restore_head(Head(start), manager.positions, manager.reader_states)
+        manager.restore_commit(Head(start), manager.positions, manager.reader_states)
     seed = _seeder(manager.replica_id()) if reseed else None
     while (stop is None or manager.current_step() < stop) and not is_cut_off():
         if not manager.in_step:

@@ -83,7 +83,7 @@ class ResumeSample:
     @property
     def is_due(self) -> bool:
         """Whether this group has just saved, and has not recorded a batch since."""
-        return self._autosave.unsampled == self._manager.head()
+        return self._autosave.unsampled == self._manager.last_commit()
 
     @property
     def expected(self) -> Sample | None:
@@ -148,7 +148,7 @@ class ResumeSample:
         """Take the result of a batch that is watched. A flat loop has none, as it could not repeat the batch."""
         result = self._result(gradients, loss, ends_turn)
         if (expected := self.expected) is None:
-            head = self._manager.head()
+            head = self._manager.last_commit()
             digest = self._digests[microbatch]
             batch = self._batches[microbatch]
             self._autosave.note_sample(

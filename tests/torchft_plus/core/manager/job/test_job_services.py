@@ -475,7 +475,7 @@ def test_a_background_save_counts_only_when_it_has_ended(manager, tmp_path, monk
         save.background = upload
     assert on_disk == events(tmp_path, "saved") == []
     upload.set_exception(error) if error else upload.set_result(None)
-    assert on_disk == ([] if error else [manager.head()])
+    assert on_disk == ([] if error else [manager.last_commit()])
     assert len(events(tmp_path, "not_saved" if error else "saved")) == 1
 
 

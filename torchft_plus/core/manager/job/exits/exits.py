@@ -75,8 +75,8 @@ class Exits:
             self.leave(left)
             raise
 
-    def leave_if_told(self) -> None:
-        """See ``Manager.leave_if_told``."""
+    def exit_if_requested(self) -> None:
+        """See ``Manager.exit_if_requested``."""
         try:
             self._raise_if_told()
         except Left as left:

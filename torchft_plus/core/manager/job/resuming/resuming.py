@@ -25,7 +25,7 @@ class Resuming:
 
     Args:
         restore_files: ``SavedFiles.restore``.
-        rely_on_peers: the Manager's method, which a user's subclass may override.
+        rely_on_peers: the Manager's ``require_state_from_peers``, which a user's subclass may override.
         forgo_own_state: the same without such an override.
     """
 
