@@ -124,7 +124,7 @@ def test_a_death_during_a_top_up_does_not_change_the_result(make_cluster: MakeCl
 
 
 def test_a_hot_spare_has_the_lost_shards_in_the_next_step(make_cluster: MakeCluster) -> None:
-    cluster = prepared(make_cluster, 3, active_groups=2, on_death="short", max_micro_batches=3)
+    cluster = prepared(make_cluster, 3, active_groups=2, on_death="skip", max_micro_batches=3)
     bring_in(cluster, "abc")
     assert not any(one["contributed"] for one in cluster.events("c", "commit"))
     cluster.kill("a")

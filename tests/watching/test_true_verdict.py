@@ -81,7 +81,7 @@ def test_an_ordered_fault_that_had_no_effect_is_not_a_failure():
 
 
 def test_a_chaos_entry_that_never_fired_is_named():
-    entries = [Chaos(at_event="level", kill="b"), Chaos(at_event="fetched", kill="a")]
+    entries = [Chaos(at_event="in_sync", kill="b"), Chaos(at_event="fetched", kill="a")]
     schedule = ChaosSchedule(entries, 0)
     schedule.feed(event("b", 1, "in_sync"), 1)
     (injection,) = schedule.tick(1, AB)

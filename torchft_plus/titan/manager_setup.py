@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
-from dataclasses import fields, replace
 from typing import TYPE_CHECKING
 
 import torch
 
-from torchft_plus.compat.keys import OldOptions
 from torchft_plus.core.communicators.backends import backend, prepare
 from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.core.device.environment import has_gpu_driver
@@ -98,17 +96,14 @@ def settings_of(config: TitanConfig) -> Settings:
     from torchft_plus.core.manager.settings import Settings
 
     table = config.fault_tolerance
-    # These are set afterwards, because the run file's warning about them has been printed already.
-    old = {field.name: getattr(table, field.name) for field in fields(OldOptions)}
-    settings = Settings.resolve(
+    return Settings.resolve(
         min_replica_size=table.min_replica_size,
         lighthouse_address=config.lighthouse,
         replica_id=config.replica_name,
         security=config.security,
         may_run_alone=False,
-        **table.options() | dict.fromkeys(old),
+        **table.options(),
     )
-    return replace(settings, **old)
 
 
 def peers_hold_state(config: TitanConfig) -> bool:

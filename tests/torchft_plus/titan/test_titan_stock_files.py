@@ -29,7 +29,6 @@ quantize.linear.float8.filter_fqns = ["output"]
 quantize.grouped_mm.mx.fqns = ["experts"]
 [fault_tolerance]
 enable = true
-process_group_timeout_ms = 10000
 """
 
 
@@ -60,11 +59,7 @@ def test_stock_keys_pass_and_each_without_effect_is_named_once(capsys):
     Path("run.toml").write_text(STOCK_KEYS)
     assert main(["check", "run.toml"]) == 0
     named = [line.split()[2] for line in capsys.readouterr().err.splitlines() if "no effect" in line]
-    expected = [
-        "fault_tolerance.process_group_timeout_ms",
-        "[quantize.linear.float8]",
-        "[quantize.grouped_mm.mx]",
-    ]
+    expected = ["[quantize.linear.float8]", "[quantize.grouped_mm.mx]"]
     if VERSION >= (0, 3):
         expected += ["job.custom_config_module", "activation_checkpoint.selective_ac_option"]
     assert named == expected

@@ -7,7 +7,7 @@ from dataclasses import dataclass, fields
 from typing import Any, Literal
 
 from torchft_plus.core.config.options import variable_of
-from torchft_plus.core.config.strict_table import ConfigError, aliased, load_table, number, override_value
+from torchft_plus.core.config.strict_table import ConfigError, load_table, number, override_value
 
 BatchMode = Literal["elastic", "constant", "wait"]
 MAX_MICRO_BATCHES = 65_536
@@ -17,7 +17,7 @@ MAX_MICRO_BATCHES = 65_536
 class MicrobatchOptions:
     """Settings of a constant batch. docs/constant-batch.md explains each."""
 
-    on_death: Literal["top_up", "short"] = aliased("top_up", values={"recompute": "top_up", "skip": "short"})
+    on_death: Literal["recompute", "skip"] = "recompute"
     max_micro_batches: int = number(0, 0)
     active_groups: int = number(0, 0)
     balance: bool = True

@@ -8,7 +8,6 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
 from lighthouse.common.event_schema import events_of
-from lighthouse.compat.events import RENAMED_KINDS
 from lighthouse.history.faults import FAULTS
 from torchft_plus.core.config.strict_table import ConfigError, number
 
@@ -106,14 +105,11 @@ def selected(group: str, replica_ids: Collection[str]) -> list[str]:
     return list(replica_ids) if group == "random" else fnmatch.filter(replica_ids, group)
 
 
-def respell_chaos(entry: Chaos, where: str) -> tuple[Chaos, list[str]]:
-    """Return a checked entry with its target and event as the launcher spells them, and a warning for an old name."""
+def respell_chaos(entry: Chaos) -> Chaos:
+    """Return a checked entry with its target and event as the launcher spells them."""
     entry = replace(entry, **{entry.action: entry.target.lower()})
     kind = (entry.at_event or "").lower()
-    if kind in RENAMED_KINDS:
-        warning = f'{where}.at_event = "{kind}" is deprecated: use "{RENAMED_KINDS[kind]}"'
-        return replace(entry, at_event=RENAMED_KINDS[kind]), [warning]
-    return replace(entry, at_event=kind) if kind in event_kinds(entry) else entry, []
+    return replace(entry, at_event=kind) if kind in event_kinds(entry) else entry
 
 
 def event_kinds(entry: Chaos) -> list[str]:

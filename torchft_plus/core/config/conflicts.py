@@ -21,7 +21,7 @@ CODEC = Conflict(
 )
 ELASTIC = Conflict("batch", (None, "constant", "wait"), "exact_sums needs a constant batch")
 _EVERY_BATCH = 'exact_sums needs every batch in every step: remove on_death = "skip" and max_micro_batches'
-SHORT_STEPS = Conflict("on_death", ("top_up",), _EVERY_BATCH)
+SHORT_STEPS = Conflict("on_death", ("recompute",), _EVERY_BATCH)
 WITH_EXACT_SUMS = (
     CODEC,
     ELASTIC,

@@ -7,7 +7,6 @@ from dataclasses import dataclass, fields
 from typing import Any, Literal, get_origin
 
 from lighthouse.common.timeouts import DEFAULT_BUSY_TIMEOUT_MS, DEFAULT_TIMEOUT_MS, Timeouts
-from torchft_plus.compat.keys import OldOptions
 from torchft_plus.core.config.strict_table import OFF_WORDS, load_table, number, override_value
 
 DEFAULT_NONFINITE_STEPS = 10
@@ -19,7 +18,7 @@ STOP_GRACE_VARIABLE = "TORCHFT_PLUS_STOP_GRACE_MS"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Options(OldOptions):
+class Options:
     """Each field is a key of ``[fault_tolerance]``, a keyword of the Manager, and a variable that the launcher sets."""
 
     job_id: str = "default"

@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 from lighthouse.common.addresses import IN_FILE, NAME_RULE, is_address, is_name
 from lighthouse.common.security import TOKEN_VARIABLE, VARIABLES, Security, SecurityError
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.compat.keys import OldFaultTolerance, OldLaunch, deprecated_keys
 from torchft_plus.core.communicators.backends import AUTO, BACKENDS, needs_gpu
 from torchft_plus.core.config import toml_file
 from torchft_plus.core.config.batch import BatchOptions, check_batch
@@ -67,7 +66,7 @@ AUTOSAVE_UNDER_TITAN = (
 
 
 @dataclass(frozen=True, kw_only=True)
-class FaultTolerance(Options, OldFaultTolerance):
+class FaultTolerance(Options):
     """The ``[fault_tolerance]`` table. It uses torchtitan's key names where they exist."""
 
     enable: bool = False
@@ -108,7 +107,7 @@ class FaultTolerance(Options, OldFaultTolerance):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Launch(OldLaunch):
+class Launch:
     """``[launch]``: what the launcher starts and how it restarts it.
 
     The launcher does not use ``torchrun``, which would slow restarts and the detection of a crash.
@@ -283,16 +282,13 @@ def apply_overrides(document: Mapping[str, Any], overrides: Sequence[Override]) 
                 f"--{section}.{key} cannot be set, because {section} is not a table: write [{section}]."
             )
         if section in TABLES:
-            known = keys_of(TABLES[section])
-            kinds = {name: f.type for name, f in known.items()}
+            kinds = {name: f.type for name, f in keys_of(TABLES[section]).items()}
             head, _, tail = key.partition(".")
             table = cast(dict[str, Any], result.setdefault(section, {}))
             if tail and kinds.get(head) == dict[str, str]:
                 if isinstance(table.setdefault(head, {}), dict):  # Anything else is refused with the table.
                     table[head] = {**table[head], tail: text or ""}
             else:
-                for spelling in [name for name in known if known[name] is known.get(key)]:
-                    table.pop(spelling, None)  # The file may use an alias of this key.
                 table[key] = override_value(text, kinds.get(key, str), f"{section}.{key}")
         elif (section, key) == ("training", "steps"):
             cast(dict[str, Any], result.setdefault(section, {}))[key] = override_value(
@@ -318,7 +314,7 @@ class RunFile:
     trainer_arguments: tuple[str, ...] = ()
     """The overrides as arguments for the trainer, which reads the same file."""
     warnings: tuple[str, ...] = ()
-    """Warnings about deprecated keys and keys that have no effect. ``check`` and the trainer print them."""
+    """Warnings about keys that have no effect. ``check`` and the trainer print them."""
     host_mesh: object = field(default=None, compare=False)
     """The Monarch ``HostMesh``, or the function for jobs, that ``run_job`` got. It replaces ``launch.monarch_hosts``."""
 
@@ -437,7 +433,7 @@ class RunFile:
         elif run.chaos:
             raise ConfigError("[[chaos]] needs a [launch] table, because the launcher injects the faults.")
         unused = unused_keys(document, path.name, run.fault_tolerance, run.launch.is_local)
-        return replace(run, warnings=(*deprecated_keys(document), *run.warnings, *unused))
+        return replace(run, warnings=tuple(unused))
 
 
 def read_document(path: Path) -> dict[str, Any]:
@@ -607,15 +603,11 @@ def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
             f"lighthouse.min_replicas ({run.lighthouse.min_replicas}) is more than launch.replicas"
             f" ({launch.replicas}), so no quorum could ever form: lower it."
         )
-    entries: list[Chaos] = []
-    warnings: list[str] = []
-    for index, written in enumerate(run.chaos):
-        check_chaos(written, f"chaos[{index}]", run.steps)
-        entry, renamed = respell_chaos(written, f"chaos[{index}]")
-        entries.append(entry)
-        warnings += renamed
+    for index, entry in enumerate(run.chaos):
+        check_chaos(entry, f"chaos[{index}]", run.steps)
+    entries = tuple(map(respell_chaos, run.chaos))
     workers = {worker for pool in launch.workers for worker in pool.names}
     check_targets(entries, set(run.all_replica_ids), workers, launch.ranks_per_replica, not table.lighthouse)
     complete = replace(table, group_size=launch.most_replicas)
     _check_fault_tolerance(complete)
-    return replace(run, fault_tolerance=complete, chaos=tuple(entries), warnings=tuple(warnings))
+    return replace(run, fault_tolerance=complete, chaos=entries)

@@ -35,23 +35,6 @@ def number(default: Any, least: float, above: bool = False, most: float = math.i
     return field(default=default, metadata={"least": least, "above": above, "most": most})
 
 
-def aliased(default: Any, *, key: str = "", values: Mapping[str, str] | None = None) -> Any:
-    """Return a dataclass field whose documented spelling differs from the one in the code. ``load_table`` accepts both.
-
-    Args:
-        default: the default value, or a field from ``number``.
-        key: the documented name of the key.
-        values: maps each documented value to the one that the field holds.
-    """
-    spec = cast(Field[Any], default if isinstance(default, Field) else field(default=default))
-    return field(default=spec.default, metadata={**spec.metadata, "key": key, "values": values or {}})
-
-
-def documented_key(spec: Field[Any]) -> str:
-    """Return the name of a key in the manual and in messages."""
-    return spec.metadata.get("key") or spec.name
-
-
 def load_table[T](cls: type[T], table: Mapping[str, Any], where: str) -> T:
     """Create the dataclass ``cls`` from a TOML table.
 
@@ -72,11 +55,7 @@ def load_table[T](cls: type[T], table: Mapping[str, Any], where: str) -> T:
         if key not in known:
             raise ConfigError(f"{where}.{key} is not a known key{_nearest(key, documented_keys(cls), where)}")
         spec = known[key]
-        if spec.name in values:
-            raise ConfigError(
-                f"{where}.{spec.name} is another name for {where}.{documented_key(spec)}: remove one of the two."
-            )
-        converted = _convert(value, spec.type, f"{where}.{key}", spec.metadata.get("values", {}))
+        converted = _convert(value, spec.type, f"{where}.{key}")
         _check_range(converted, spec.metadata, f"{where}.{key}")
         values[spec.name] = converted
     for part in fields(cast(Any, cls)):
@@ -87,15 +66,14 @@ def load_table[T](cls: type[T], table: Mapping[str, Any], where: str) -> T:
 
 
 def keys_of(cls: Any) -> dict[str, Field[Any]]:
-    """Return a table's fields by key, with aliases. A nested dataclass contributes its fields instead of itself."""
+    """Return a table's fields by key. A nested dataclass contributes its fields instead of itself."""
     specs = [spec for f in fields(cls) for spec in (fields(f.type) if is_dataclass(f.type) else [f])]
-    return {key: spec for spec in specs for key in (documented_key(spec), spec.name)}
+    return {spec.name: spec for spec in specs}
 
 
 def documented_keys(cls: Any) -> list[str]:
-    """Return a table's keys without deprecated ones, each in its documented spelling."""
-    current = (spec for spec in keys_of(cls).values() if not spec.metadata.get("deprecated"))
-    return list(dict.fromkeys(map(documented_key, current)))
+    """Return a table's keys."""
+    return list(keys_of(cls))
 
 
 def _nearest(key: str, known: Sequence[str], where: str) -> str:
@@ -163,9 +141,7 @@ def respell(value: Any, kind: Any) -> Any:
     return value
 
 
-def _convert(value: object, kind: Any, name: str, aliases: Mapping[str, str]) -> Any:
-    if isinstance(value, str) and value.lower() in aliases:
-        return aliases[value.lower()]
+def _convert(value: object, kind: Any, name: str) -> Any:
     if get_origin(kind) is tuple and is_dataclass(entry := get_args(kind)[0]):
         if not isinstance(value, list) or not all(
             isinstance(item, dict) for item in cast(list[object], value)
@@ -181,8 +157,6 @@ def _convert(value: object, kind: Any, name: str, aliases: Mapping[str, str]) ->
         if accepted:
             return converted
     expected = [_expected(k) for k in kinds if not (str in kinds and get_origin(k) is Literal)]
-    if aliases:
-        expected = ["one of " + ", ".join(f'"{choice}"' for choice in aliases)]
     raise ConfigError(f"{name} is {_shown(value)}, expected {' or '.join(expected)}.")
 
 

@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping
 from dataclasses import fields
 from typing import Any
 
-from torchft_plus.compat.keys import ADVICE
 from torchft_plus.core.config.batch import LoaderOptions
 from torchft_plus.core.config.options import Options
 
@@ -35,7 +34,7 @@ def unused_keys(document: Mapping[str, Any], file_name: str, options: Options, i
         options: what ``[fault_tolerance]`` passes on to a Manager.
         is_local: ``launch.backend`` is "local".
     """
-    keys = [key for key in document.get("fault_tolerance", {}) if f"fault_tolerance.{key}" not in ADVICE]
+    keys = list(document.get("fault_tolerance", {}))
     if "launch" in document:
         found = _with_launcher(document["launch"], keys, file_name, options, is_local)
     else:

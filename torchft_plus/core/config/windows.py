@@ -5,7 +5,7 @@
 from dataclasses import dataclass, fields
 from typing import Literal
 
-from torchft_plus.core.config.strict_table import ConfigError, aliased, documented_key, number
+from torchft_plus.core.config.strict_table import ConfigError, number
 
 _DILOCO_KEYS = (
     "num_fragments",
@@ -40,7 +40,7 @@ class WindowOptions:
     error_feedback: bool = False
     sync_seconds: float | None = number(None, 0, above=True)
     """Also sync after this many seconds. Useful when groups differ in speed."""
-    sync_least_groups: int = aliased(number(1, 1), key="sync_min_groups")
+    sync_min_groups: int = number(1, 1)
     """With ``sync_seconds``, a slower group ends its window early once at least this many groups wait at the sync."""
     sync_grace_seconds: float = number(0.0, 0)
     """Seconds that the waiting groups first give the slower one to reach the sync by itself."""
@@ -66,9 +66,7 @@ class WindowOptions:
 
 def check_windows(table: WindowOptions) -> None:
     """Raise ConfigError if keys contradict each other, or one is set that would have no effect."""
-    changed = [
-        documented_key(field) for field in fields(table) if getattr(table, field.name) != field.default
-    ]
+    changed = [field.name for field in fields(table) if getattr(table, field.name) != field.default]
     if table.semi_sync_method is None:
         if changed:
             raise ConfigError(

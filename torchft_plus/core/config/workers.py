@@ -32,10 +32,6 @@ class WorkerPool:
         return [f"{self.name}_{index}" for index in range(self.count)]
 
 
-# The released type of ``launch.workers`` has this path, which still leads here.
-WorkerPool.__module__ = "torchft_plus.config.workers"
-
-
 @dataclass(frozen=True, slots=True)
 class WorkerLayout:
     """Divides hosts and GPUs among the pools. A *slot* is the place of one worker on a host.

@@ -16,7 +16,7 @@ def batch_policy(options: MicrobatchOptions, num_microbatches: int) -> pb.BatchP
         raise ValueError(f"shards is {num_microbatches}: it must be from 1 to {MAX_MICRO_BATCHES}")
     return pb.BatchPolicy(
         shards=num_microbatches,
-        top_up=options.on_death == "top_up",
+        top_up=options.on_death == "recompute",
         max_micro_batches=min(options.max_micro_batches, num_microbatches),
         active_groups=min(options.active_groups, num_microbatches),
         balance=options.balance,

@@ -13,7 +13,6 @@ from torch import Tensor
 from lighthouse.common.addresses import join_address
 from lighthouse.common.events import EventLog
 from lighthouse.common.unauthenticated import raise_descriptor_limit
-from torchft_plus.compat.old_names import limit_steps
 from torchft_plus.core.communicators.base import Backend, carries_state
 from torchft_plus.core.device.threads import note_training_thread
 from torchft_plus.core.manager import surviving_rank
@@ -314,7 +313,6 @@ class Runtime:
             buffers=self._reduced_buffers,
             checks_load=settings.digest_every != 0 and settings.on_divergence != "warn",
         )
-        limit_steps(catch_up, settings.catch_up_max_steps)
         sentinel = Sentinel(
             state, settings.digest_every, settings.on_divergence == "warn", events.emit, RegistrationError
         )

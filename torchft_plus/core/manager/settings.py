@@ -18,7 +18,6 @@ from lighthouse.common.addresses import NAME_RULE, candidates, is_name, parse_ad
 from lighthouse.common.deadlines import START_S
 from lighthouse.common.security import Security, SecurityError
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.compat.keys import warn_of_keywords
 from torchft_plus.core.communicators.bind import numeric
 from torchft_plus.core.config.autosave_location import expand_autosave
 from torchft_plus.core.config.options import (
@@ -142,7 +141,6 @@ class Settings(Options):
             )
         # Digits at the end of a name are the group's index, and a group that has one waits for group 0.
         name = replica_id or env.get("REPLICA_ID") or f"replica_{uuid.uuid4().hex[:8]}_unnamed"
-        warn_of_keywords(options)
         try:
             chosen = _with_expanded_paths(resolve_options(options, env), env)
             timeouts = Timeouts(chosen.timeout_ms, chosen.outage_limit_ms)

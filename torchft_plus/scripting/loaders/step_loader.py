@@ -410,7 +410,7 @@ class StepLoader(EpochLoop):
             self._needs_whole_accumulations()
             or self._calls.exact  # An accumulation's batches are added in floating point.
             or options.max_micro_batches  # These two count whole accumulations.
-            or options.on_death != "top_up"
+            or options.on_death != "recompute"
         ):
             return 1
         if micro_batches := self._calls.policy.shards:  # Another loader of this Manager has decided.

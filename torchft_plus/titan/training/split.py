@@ -62,7 +62,7 @@ def virtual_groups_of_new_run(options: BatchOptions, micro_batches: int, groups:
     if micro_batches % virtual_groups:
         return micro_batches
     # The micro-batch that a short step lacks can wait for the next step only if it has a virtual group of its own.
-    may_be_short = options.on_death != "top_up" or options.max_micro_batches
+    may_be_short = options.on_death != "recompute" or options.max_micro_batches
     if may_be_short and not options.virtual_groups:
         return micro_batches
     return virtual_groups

@@ -193,7 +193,7 @@ def _values_of(run: RunFile) -> dict[str, Any]:
         "micro_batches": sharing.num_microbatches / sharing.active,
         "spares": sharing.spares,
         "max_micro_batches": sharing.max_micro_batches,
-        "recomputes": run.fault_tolerance.batching.on_death == "top_up",
+        "recomputes": run.fault_tolerance.batching.on_death == "recompute",
         "min_replicas": sharing.min_groups,
         # TorchTitan opens the proof's data in between.
         "idle_steps": 2 if run.launch.front_end is TORCHTITAN else 1,

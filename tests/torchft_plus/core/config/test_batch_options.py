@@ -38,14 +38,6 @@ def test_invalid_batch_options_are_refused(table: dict[str, object], sentence: s
         run_file(**table)
 
 
-@pytest.mark.parametrize(("documented", "old"), [("recompute", "top_up"), ("Skip", "short")])
-def test_both_spellings_of_on_death_mean_the_same(documented: str, old: str) -> None:
-    tables = [
-        run_file(batch="constant", on_death=word).fault_tolerance.batching for word in (documented, old)
-    ]
-    assert [table.on_death for table in tables] == [old, old]
-
-
 def test_with_a_budget_of_tokens_the_launcher_does_not_know_the_last_step() -> None:
     assert (run_file().commits, run_file(budget="tokens").commits) == (5, None)
 

@@ -83,7 +83,6 @@ def test_without_launch_the_trainer_reads_only_its_own_tables(tmp_path: Path) ->
         ("fault_tolerance", "min_replica_size = 0", ("fault_tolerance.min_replica_size", "at least 1")),
         ("fault_tolerance", "timeout_ms = 10", ("fault_tolerance.timeout_ms is 10", "1000")),
         ("fault_tolerance", "outage_limit_ms = 5000", ("fault_tolerance.outage_limit_ms", "timeout_ms")),
-        ("fault_tolerance", "process_group_timeout_ms = 0", ("process_group_timeout_ms", "at least 1")),
         ("fault_tolerance", "group_size = 3\nreplica_id = 3", ("replica_id is 3", "0 to 2")),
         ("fault_tolerance", "replica_id = 7", ("replica_id is 7", "0 to 2")),
         ("fault_tolerance", "group_size = 3\nreplica_id = -1", ("replica_id is -1", "at least 0")),
@@ -230,19 +229,6 @@ def test_overrides_take_precedence_over_the_file_and_pass_through_to_the_trainer
 )
 def test_bad_overrides_are_refused(tmp_path: Path, arguments: list[str], name: str) -> None:
     assert name in refusal(tmp_path, GOOD, *arguments)
-
-
-@pytest.mark.parametrize("in_file", ["sync_min_groups", "sync_least_groups"])
-@pytest.mark.parametrize("flag", ["sync_min_groups", "sync_least_groups"])
-def test_either_spelling_of_a_key_overrides_either(tmp_path: Path, in_file: str, flag: str) -> None:
-    text = f"[fault_tolerance]\nenable = true\n{DILOCO}sync_seconds = 5\n{in_file} = 2\n"
-    assert load(tmp_path, text).fault_tolerance.windows.sync_least_groups == 2
-    assert load(tmp_path, text, f"--fault_tolerance.{flag}=3").fault_tolerance.windows.sync_least_groups == 3
-
-
-def test_both_spellings_of_a_key_in_one_table_are_refused(tmp_path: Path) -> None:
-    message = refusal(tmp_path, "[fault_tolerance]\nsync_min_groups = 2\nsync_least_groups = 3")
-    assert "sync_min_groups" in message and "sync_least_groups" in message
 
 
 def test_digest_every_has_the_limit_that_peers_enforce(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Run files as users save them: encodings, spellings, paths, old keys, keys without effect, and limits."""
+"""Run files as users save them: encodings, spellings, paths, keys without effect, and limits."""
 
 import json
 import os
@@ -12,11 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lighthouse.common.messages import Head
 from lighthouse.common.security import without_security
-from lighthouse.compat import deprecation
-from lighthouse.server.threaded import LighthouseServer
-from torchft_plus import Manager, ProcessGroupGloo
 from torchft_plus.cli import main
 from torchft_plus.core.config import ConfigError, RunFile, SecurityTable, toml_file
 from torchft_plus.core.config.paths import Expander
@@ -24,8 +20,6 @@ from torchft_plus.core.config.unused_keys import SET_BY_LAUNCHER
 from torchft_plus.core.launch.backends.base import AgentCommand
 from torchft_plus.core.launch.host.rank_environment import Place, rank_environment
 from torchft_plus.core.launch.run_paths import for_host, for_launcher
-from torchft_plus.core.manager.settings import Settings
-from torchft_plus.state import StateError
 
 TOKEN = "0123456789abcdef"
 
@@ -228,12 +222,6 @@ def test_a_misspelt_event_is_refused(check, kind):
 @pytest.mark.parametrize(
     ("text", "words", "parts"),
     [
-        (file("catch_up_max_steps = 64"), "", "catch_up_max_steps catch_up_max_mb"),
-        (file(), "--fault_tolerance.catch_up_max_steps 64", "catch_up_max_steps catch_up_max_mb"),
-        (file("process_group_timeout_ms = 10000"), "", "process_group_timeout_ms fault_tolerance.timeout_ms"),
-        (file(launch="warm_spares = 1"), "--launch.warm-spares 0", "launch.warm_spares launch.zygote"),
-        (chaos("level"), "", "level in_sync"),
-        (chaos("behind"), "", "behind catching_up"),
         (file("weighting = 'tokens'"), "", "fault_tolerance.weighting"),
         (file("replica_id = 1"), "", "fault_tolerance.replica_id"),
         (file(launch="module = 'w'"), "", "launch.module"),
@@ -249,32 +237,6 @@ def test_a_misspelt_event_is_refused(check, kind):
 def test_one_warning_names_the_key(check, text, words, parts):
     (line,) = check(text, words)
     assert all(part in line for part in ["warning", *parts.split()])
-
-
-def test_old_names_keep_their_meaning():
-    assert load(chaos("level")).chaos == load(chaos("in_sync")).chaos
-    table = load(file("catch_up_max_steps = 8\nprocess_group_timeout_ms = 10000")).fault_tolerance
-    assert table.timeout_ms == 60_000
-    place = {"min_replica_size": 1, "lighthouse_address": "127.0.0.1:1"}
-    assert Settings.resolve(**place, environment=table.variables()).catch_up_max_steps == 8
-
-
-def test_the_old_keyword_limits_the_steps_that_a_joiner_records(monkeypatch):
-    monkeypatch.setattr(deprecation, "_warned", set())
-    with LighthouseServer(bind="127.0.0.1:0") as lighthouse:
-        with pytest.warns(FutureWarning, match="catch_up_max_mb") as caught:
-            manager = Manager(ProcessGroupGloo(), lighthouse_addr=lighthouse.address(), catch_up_max_steps=2)
-        try:
-            assert [warning.filename for warning in caught] == [__file__]
-            catch_up = manager._runtime.catch_up
-            catch_up.begin(Head(0, 0))
-            catch_up._values_taken = True  # There is no donor to take them from.
-            for step in (1, 2):
-                catch_up.record([], Head(step, 1))
-            with pytest.raises(StateError, match="raise catch_up_max_steps"):
-                catch_up.record([], Head(3, 1))
-        finally:
-            manager.shutdown()
 
 
 def test_the_launcher_does_set_the_variables_that_the_warning_names():
@@ -347,9 +309,9 @@ def test_a_process_needs_only_the_variables_of_the_paths_that_it_uses():
 def test_run_prints_warnings_and_writes_where_the_paths_point(check, tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     monkeypatch.setenv("RUN", "first")
-    launch = "folder = '~/$RUN'\nzygote = false\nwarm_spares = 1\nmax_restarts = 0"
+    launch = "folder = '~/$RUN'\nzygote = false\nhost_start_s = 5\nmax_restarts = 0"
     text = file(launch=launch, rest="[lighthouse]\nstore = '~/store.sqlite'")
     (line,) = check(text, status=1, command="run")  # The script takes no step.
-    assert "launch.warm_spares" in line
+    assert "launch.host_start_s" in line
     assert (tmp_path / "home/first/summary.json").exists() and (tmp_path / "home/store.sqlite").exists()
     assert not Path("~").exists()

@@ -116,7 +116,6 @@ CHOSEN = Options(
     on_divergence="warn",
     on_program_change="refuse",
     catch_up_max_mb=1.5,
-    catch_up_max_steps=8,
     state_interfaces=("ib0", "ib1"),
     state_transport="nixl",
     busy_timeout_ms=9_000,
@@ -135,7 +134,6 @@ CHOSEN = Options(
 )
 
 
-@pytest.mark.filterwarnings("ignore:.*catch_up_max_steps:FutureWarning")
 @pytest.mark.parametrize("key", [field.name for field in fields(Options)])
 def test_a_setting_arrives_by_variable_and_by_argument_and_is_documented(key: str) -> None:
     value = getattr(CHOSEN, key)

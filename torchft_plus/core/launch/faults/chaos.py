@@ -8,7 +8,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from lighthouse.compat.events import RENAMED_KINDS
 from lighthouse.history.event import Event
 from lighthouse.history.faults import FAULTS
 from torchft_plus.core.config.chaos import (
@@ -127,8 +126,7 @@ class ChaosSchedule:
         for entry in self._entries:
             chaos = entry.chaos
             by_step = chaos.at_step is not None and self._step * self._steps_per_commit >= chaos.at_step
-            kind = chaos.at_event and RENAMED_KINDS.get(chaos.at_event, chaos.at_event)
-            by_event = kind == event.kind and _is_in(event, chaos.target)
+            by_event = chaos.at_event == event.kind and _is_in(event, chaos.target)
             if (by_step or by_event) and not entry.done and entry.due is None:
                 entry.due = now_s
 
