@@ -98,8 +98,7 @@ def test_a_configured_deadline_names_real_keys_and_their_default(waits_for):
 
 def test_every_key_for_a_time_limit_is_in_the_table():
     limits = {key for key in KEYS if re.search(r"(timeout|deadline|grace|limit|wait|start)_m?s$", key)}
-    without_effect = {"process_group_timeout_ms"} & KEYS.keys()
-    assert limits - set(re.findall(r"`(.+?)`", PAGE)) == without_effect
+    assert limits - set(re.findall(r"`(.+?)`", PAGE)) == set()
 
 
 def test_a_group_without_a_launcher_has_the_default_grace():
