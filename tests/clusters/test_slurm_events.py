@@ -227,25 +227,26 @@ def python_without_slurm(folder: Path) -> Path:
     return wrapper
 
 
+def use_own_environment(run: ForkedRun, form: tuple[str, ...], *options: str) -> None:
+    """Write job.sh with a Python that lacks torchtitan. The trainers get one that lacks SLURM."""
+    inside = python_without_slurm(run.directory / "image")
+    outside = python_without_torchtitan(run.directory / "login")
+    run.edit("[launch]\n", f'[launch]\nbackend = "slurm"\nhost_python = "{inside}"\n')
+    words = [outside, "-m", "torchft_plus", "slurm", "run.toml", *form, *options]
+    script = subprocess.check_output(words, cwd=run.directory, env=run.environment, timeout=PATIENCE_S)
+    (run.directory / "job.sh").write_bytes(script)
+    if not form:
+        outside.unlink()
+
+
 @pytest.mark.long
 @both_forms
-def test_torchtitan_in_its_own_environment_ends_with_the_stock_jobs_weights_after_all_events(
+def test_a_run_in_its_own_environment_survives_lost_nodes_requeues_and_its_time_limit(
     newer_slurm: SlurmCluster, make_run: MakeRun, form: tuple[str, ...]
 ) -> None:
     slurm = newer_slurm
-    run = make_run(2)
-    inside = python_without_slurm(run.directory / "image")
-    outside = python_without_torchtitan(run.directory / "login")
-    constant_titan.prepare(
-        run, f'backend = "slurm"\nhost_python = "{inside}"\nstop_grace_s = 100\n{ENVIRONMENT}'
-    )
-    (run.directory / "slower").touch()
-    for name, options in {"job.sh": ["--no-check", "--max-jobs=2"], "checked.sh": []}.items():
-        words = [outside, "-m", "torchft_plus", "slurm", "run.toml", *form, *options]
-        script = subprocess.check_output(words, cwd=run.directory, env=run.environment, timeout=PATIENCE_S)
-        (run.directory / name).write_bytes(script)
-    if not form:
-        outside.unlink()
+    run = make_run(2, f"stop_grace_s = 100\n{ENVIRONMENT}")
+    use_own_environment(run, form, "--no-check", "--max-jobs=2")
     events = Events(slurm, run)
     job = sbatch(slurm, run)
     events.next_launch()
@@ -258,8 +259,6 @@ def test_torchtitan_in_its_own_environment_ends_with_the_stock_jobs_weights_afte
     slurm.ask("scontrol", "requeue", job)
     assert events.await_stop() == events.next_launch()
 
-    events.preempt(grace_s=3000)
-    assert events.await_stop() == events.next_launch()
     events.preempt(grace_s=0)  # KillWait is long enough for this save.
     assert (saved := events.await_stop()) == events.next_launch()
 
@@ -272,18 +271,34 @@ def test_torchtitan_in_its_own_environment_ends_with_the_stock_jobs_weights_afte
         slurm.repair_node(node)
         assert events.next_launch() >= saved
 
-    slurm.ask("scontrol", "update", f"JobId={job}", "EndTime=now+320")  # SLURM sends its warning.
+    slurm.ask("scontrol", "update", f"JobId={job}", "EndTime=now+300")  # SLURM sends its warning.
     last = events.await_stop()
     assert json.loads((run.folder / "summary.json").read_text())["exit_code"] == 138
     assert events.next_launch() == last
     slurm.ask("scancel", events.job())
     events.await_empty_queue()
+    assert saved_step(run) == events.await_stop()
 
-    constant_titan.hurry(run)
-    job = sbatch(slurm, run, "checked.sh")
-    assert events.await_stop() == events.next_launch()
-    events.await_empty_queue()
+
+@pytest.mark.long
+@both_forms
+def test_torchtitan_in_its_own_environment_ends_with_the_stock_jobs_weights_after_a_preemption(
+    newer_slurm: SlurmCluster, make_run: MakeRun, form: tuple[str, ...]
+) -> None:
+    slurm = newer_slurm
+    run = make_run(2)
+    constant_titan.prepare(run, f"stop_grace_s = 100\n{ENVIRONMENT}")
+    use_own_environment(run, form)
+    events = Events(slurm, run)
+    job = sbatch(slurm, run)
+    events.next_launch()
     assert "whether the model fits" in (run.directory / f"slurm-{job}.out").read_text(), (
         "the trainer's checks ran"
     )
+
+    events.preempt(grace_s=3000)
+    last = events.await_stop()
+    constant_titan.hurry(run)
+    assert events.next_launch() == last
+    events.await_empty_queue()
     constant_titan.check_against_stock(run)

@@ -50,8 +50,6 @@ def paced_step(engine, optim_step=TrainingEngine.optim_step):
     """While the file ``slow`` exists, each step takes longer than the last, so the run outlasts even a slow recovery."""
     norm = optim_step(engine)
     end_s = time.monotonic() + (engine.num_completed_steps - 4) / 4
-    if Path("slower").exists():  # The run must outlast many recoveries.
-        end_s += 5
     while Path("slow").exists() and time.monotonic() < end_s:
         time.sleep(0.05)
     while Path("crawl").exists() and time.monotonic() < end_s + 30:  # A new host may take minutes.
