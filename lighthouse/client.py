@@ -24,7 +24,6 @@ from lighthouse.common.messages import Down, Heartbeat, Hello, Process, Progress
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S, Security
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.common.versions import PROTOCOL
-from lighthouse.compat.old_names import client_attribute
 from lighthouse.rpc import SESSION, Login, ServerNotAuthenticated, channel_opener, target_of
 
 logger = logging.getLogger(__name__)
@@ -33,7 +32,6 @@ DIRECT_CALL_S = 0.5
 """The wait for the active Lighthouse at its own address, for a group that has reached a standby."""
 _ADDRESS_FILE_S = 0.5
 """The wait for the Lighthouse's address file and the TLS files."""
-__getattr__ = client_attribute
 
 FIRST_BACKOFF_MS = 20
 MAX_BACKOFF_MS = 1_000

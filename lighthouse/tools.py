@@ -8,7 +8,7 @@ import os
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 from google.protobuf.json_format import MessageToDict
@@ -19,8 +19,6 @@ from lighthouse.common.addresses import IN_FILE, candidates, join_address, parse
 from lighthouse.common.command_line import GOOD, STATUSES, Parser, UsageError, identifier, seconds, whole
 from lighthouse.common.messages import Process
 from lighthouse.common.security import TOKEN_VARIABLE, VARIABLES, Security
-from lighthouse.compat.deprecation import warn
-from lighthouse.compat.gone import begins_with_job
 from lighthouse.page.access import page_token
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import DEFAULT_PORT
@@ -92,8 +90,6 @@ def _status_parser() -> Parser:
     parser = _parser("status", "Show the quorum, each process, and what the Lighthouse is waiting for.")
     parser.add_argument(
         "--decisions",
-        "--story",
-        dest="decisions",
         action="store_true",
         help="also print the Lighthouse's recent decisions",
     )
@@ -128,9 +124,9 @@ def _status(options: argparse.Namespace) -> int:
         time.sleep(options.watch)
 
 
-def _page_parser(command: str = "dashboard") -> Parser:
+def _dashboard_parser() -> Parser:
     parser = _parser(
-        command, "Print the link to the dashboard. Its token gives access to the dashboard only."
+        "dashboard", "Print the link to the dashboard. Its token gives access to the dashboard only."
     )
     parser.add_argument(
         "--write",
@@ -141,7 +137,7 @@ def _page_parser(command: str = "dashboard") -> Parser:
     return parser
 
 
-def _page(options: argparse.Namespace) -> int:
+def _dashboard(options: argparse.Namespace) -> int:
     address, security = locate(options.where)
     token = page_token(security, write=options.write)
     if options.token:
@@ -166,12 +162,13 @@ def _action_parser(command: str, description: str, of_group: bool) -> Parser:
     parser = _parser(command, description, positional=False)
     if of_group:
         parser.add_argument("replica_id", type=identifier, help="the group, such as replica_1")
-    if command in ("mark-dead", "gone"):
-        parser.add_argument("incarnation", nargs="?", default="", help="default: the one in the last quorum")
-        parser.add_argument(
-            "third_word", nargs="?", default="", help=argparse.SUPPRESS
-        )  # See compat/gone.py.
     parser.add_argument("--yes", "-y", action="store_true", help="skip the confirmation prompt")
+    return parser
+
+
+def _mark_dead_parser() -> Parser:
+    parser = _action_parser("mark-dead", _MARK_DEAD, of_group=True)
+    parser.add_argument("incarnation", nargs="?", default="", help="default: the one in the last quorum")
     return parser
 
 
@@ -208,27 +205,20 @@ def _order(options: argparse.Namespace, order: str, question: str) -> int:
     return GOOD
 
 
-def _gone(options: argparse.Namespace) -> int:
+def _mark_dead(options: argparse.Namespace) -> int:
     address, security = locate(options.where)
     jobs = fetch_status(address, options.job_id, security=security, wait=False).jobs
     job_id = options.job_id
-    words = [options.replica_id, options.incarnation, options.third_word]
-    if not job_id and begins_with_job([word for word in words if word], jobs):
-        warn("gone JOB REPLICA", "use mark-dead --job-id JOB REPLICA")
-        job_id = words.pop(0)  # This form never asked for confirmation.
-    elif options.third_word:
-        raise UsageError("there are too many arguments: give --job-id JOB REPLICA [INCARNATION]")
-    elif not job_id and len(jobs) != 1:
+    if not job_id and len(jobs) != 1:
         raise UsageError(f"the Lighthouse has {len(jobs)} open jobs: select one with --job-id")
-    else:
-        _confirm(
-            options,
-            f"Is {words[0]} certainly dead? A group that is only partitioned could keep training on its own.",
-        )
-    process = Process(words[0], words[1])
+    name = options.replica_id
+    _confirm(
+        options, f"Is {name} certainly dead? A group that is only partitioned could keep training on its own."
+    )
+    process = Process(name, options.incarnation)
     peers = [peer for job in jobs if job.job_id == (job_id or job.job_id) for peer in job.peers]
     if any(_is_alive(peer, process) for peer in peers):
-        print(f"warning: {words[0]} is connected to the Lighthouse, so it is probably alive", file=sys.stderr)
+        print(f"warning: {name} is connected to the Lighthouse, so it is probably alive", file=sys.stderr)
     known = report_exit(address, job_id or jobs[0].job_id, process, security=security, wait=False)
     print("marked as dead" if known else "no such process is known; marked as dead in case it connects")
     return GOOD
@@ -248,10 +238,10 @@ _DRAIN = (
 )
 _SCALE = "Make the launcher start or remove groups until N are running, up to launch.max_replicas. Training continues."
 _STOP = "Stop all groups after their current step. TorchTitan first writes a checkpoint, if checkpoints are enabled."
-_GONE = "Confirm that a group's process is dead, so that the Lighthouse stops waiting for its state."
+_MARK_DEAD = "Confirm that a group's process is dead, so that the Lighthouse stops waiting for its state."
 COMMANDS = {
     "status": Command("show the quorum, and what the Lighthouse is waiting for", _status_parser, _status),
-    "dashboard": Command("print the link to a run's dashboard", _page_parser, _page),
+    "dashboard": Command("print the link to a run's dashboard", _dashboard_parser, _dashboard),
     "stacks": Command("show where each rank is in its code", lambda: _parser("stacks", _STACKS), _stacks),
     "drain": Command(
         "take a group off its hosts",
@@ -259,15 +249,10 @@ COMMANDS = {
         lambda options: _order(options, "drain", f"Drain {options.replica_id}?"),
     ),
     "scale": Command("change the number of groups of a running job", _scale_parser, _scale),
-    "mark-dead": Command(
-        "confirm that a lost group is dead", lambda: _action_parser("mark-dead", _GONE, of_group=True), _gone
-    ),
+    "mark-dead": Command("confirm that a lost group is dead", _mark_dead_parser, _mark_dead),
     "stop": Command(
         "stop a run at a checkpoint",
         lambda: _action_parser("stop", _STOP, of_group=False),
         lambda options: _order(options, "stop", "Stop the run? Without checkpoints its state is lost."),
     ),
 }
-# Earlier names, which keep working but are not listed in --help.
-COMMANDS["page"] = replace(COMMANDS["dashboard"], parser=lambda: _page_parser("page"))
-COMMANDS["gone"] = replace(COMMANDS["mark-dead"], parser=lambda: _action_parser("gone", _GONE, of_group=True))

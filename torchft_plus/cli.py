@@ -28,7 +28,6 @@ _SECTIONS = {
     "Clusters": ("slurm", "kubernetes", "skypilot", "agent", "lighthouse"),
     "More": ("docs", "simulate", "completion"),
 }
-_EARLIER_NAMES = {"page": "dashboard", "gone": "mark-dead"}
 _HOMES = (
     "commands.running",
     "commands.verifying",
@@ -112,6 +111,5 @@ def _help(commands: dict[str, Command]) -> str:
     ]
     for title, names in _SECTIONS.items():
         lines += ["", f"{title}:", *(f"  {name:<12} {commands[name].summary}" for name in names)]
-    lines += ["", "Earlier names:", *(f"  {old:<12} same as {new}" for old, new in _EARLIER_NAMES.items())]
     more = f"Run {PROGRAM} COMMAND --help for a command's options, and {PROGRAM} --version for the version."
     return "\n".join([*lines, "", more, how_to_read(), f"{STATUSES}; run has more"])

@@ -23,7 +23,6 @@ from pathlib import Path
 
 from lighthouse.common.deadlines import HANDSHAKE_S
 from lighthouse.common.text_files import decode, read_bounded
-from lighthouse.compat.old_names import with_old_security_names
 
 logger = logging.getLogger(__name__)
 
@@ -75,7 +74,6 @@ class Tls:
     """Every certificate carries it as a DNS name (subjectAltName)."""
 
 
-@with_old_security_names
 @dataclass(frozen=True, slots=True)
 class Security:
     """A process's credentials, which it also requires of its peers. The default is no authentication."""

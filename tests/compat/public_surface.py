@@ -11,6 +11,7 @@ import argparse
 import contextlib
 import dataclasses
 import enum
+import functools
 import importlib
 import importlib.util
 import inspect
@@ -26,12 +27,10 @@ from unittest import mock
 PACKAGES = ("torchft_plus", "lighthouse")
 DOTTED = r"(?:torchft_plus|lighthouse)(?:\.\w+)*"
 PUBLIC_MODULES = """checkpointing checkpointing.http_transport checkpointing.pg_transport checkpointing.transport
-coordination data ddp futures local_sgd manager optim otel parameter_server process_group state work""".split()  # noqa: SIM905
-NEED_FRAMEWORKS = tuple(
-    f"torchft_plus.{part}{name}"
-    for part in ("", "scripting.")
-    for name in ("integrations", "rl.torchrl", "rl.trl")
-)
+coordination data ddp futures local_sgd manager optim otel parameter_server process_group state weights work""".split()  # noqa: SIM905
+NEED_FRAMEWORKS = ("torchft_plus.integrations", "torchft_plus.rl.torchrl", "torchft_plus.rl.trl")
+INTERNAL = ("torchft_plus.core.", "torchft_plus.scripting.", "torchft_plus.tools.")
+"""These may be renamed, so a public class that is defined there is recorded without its module, as ":Name"."""
 UNIMPORTED = (
     "torchft_plus.integrations.accelerate:TrainingLoader",
     "torchft_plus.integrations.lightning:FaultTolerantModelParallelStrategy",
@@ -56,7 +55,9 @@ def is_absent(module, error):
 
 
 def find(path):
-    """Import "module" or "module:name". Return None if it does not exist, and raise if it exists but fails to import."""
+    """Import "module", "module:name" or ":name". Return None if it does not exist, and raise if it fails to import."""
+    if path.startswith(":"):
+        return find(internal_paths()[path]) if path in internal_paths() else None
     module, _, name = path.partition(":")
     try:
         found = importlib.import_module(module)
@@ -68,10 +69,10 @@ def find(path):
 
 
 def read(*patterns):
-    """Return the text of the matching files in the checkout that is imported, without the simulator and generated code."""
+    """Return the text of the matching files in the checkout that is imported, without generated code."""
     root = Path(find("torchft_plus").__file__).parents[1]
     paths = sorted(path for pattern in patterns for path in root.glob(pattern))
-    hidden = {"pb", "simulator", "testing", "shipped", "build"}
+    hidden = {"pb", "shipped", "build"}
     return "\n".join(path.read_text() for path in paths if not hidden & set(path.relative_to(root).parts))
 
 
@@ -116,9 +117,13 @@ def call_form(function):
 
 def keywords_behind(function):
     """Return the words for a ``**keywords`` argument. The Manager's takes the fields of ``Options`` and nothing else."""
-    if function is find("torchft_plus:Manager") and (options := find("torchft_plus.options:Options")):
-        return [f"{field.name}=" for field in dataclasses.fields(options)]
+    if function is find("torchft_plus:Manager"):
+        return [f"{name}=" for name in option_names()]
     return ["**"]
+
+
+def option_names():
+    return [field.name for field in dataclasses.fields(find("torchft_plus.core.config.options:Options"))]
 
 
 def form_breaks(old, new):
@@ -164,20 +169,30 @@ def documented_paths():
         yield f"{module}:{name}"
 
 
-def as_released(paths):
-    """Give a name that has moved since 0.5.0 its path of that release. The packages to which it has moved are internal."""
-    if (home_of := find("torchft_plus.compat.regrouped:home_of")) is None:
-        return paths
-    snapshots = Path(__file__).with_name("snapshots")
-    released = [
-        *json.loads((snapshots / "0.5.0.json").read_text())["python"],
-        *json.loads((snapshots / "frameworks/0.5.0.json").read_text()),
-    ]
-    earlier = {}
-    for path in released:
-        module, _, name = path.partition(":")
-        earlier[f"{home_of(module)}:{name}"] = path
-    return [earlier.get(path, path) for path in paths]
+def handed_paths():
+    """Yield the classes that a Manager takes, returns or raises, by the module that defines them."""
+    for _, method in inspect.getmembers(find("torchft_plus:Manager"), inspect.isfunction):
+        method = inspect.unwrap(method)
+        if method.__name__ == "__init__" or not method.__name__.startswith("_"):
+            words = re.findall(r"\w+", str(method.__annotations__)) + re.findall(
+                r"\w+Error", method.__doc__ or ""
+            )
+            classes = [one for word in words if inspect.isclass(one := method.__globals__.get(word))]
+            yield from (f"{one.__module__}:{one.__name__}" for one in classes if is_ours(one))
+
+
+def as_recorded(path):
+    return ":" + path.partition(":")[2] if path.startswith(INTERNAL) else path
+
+
+@functools.cache
+def internal_paths():
+    """Return today's path of each public name that is recorded without its module."""
+    return {
+        as_recorded(path): path
+        for path in (*documented_paths(), *handed_paths())
+        if path.startswith(INTERNAL)
+    }
 
 
 def framework_paths():
@@ -187,7 +202,7 @@ def framework_paths():
         paths |= {f"{module}:{name}" for name in getattr(find(module), "__all__", ())}
     if missing := sorted(path for path in paths if find(path) is None):
         raise LookupError(f"these public names do not exist: {missing}")
-    return sorted(set(as_released(paths)))
+    return sorted(paths)
 
 
 def public_paths():
@@ -200,16 +215,8 @@ def public_paths():
         ]
         paths += [path, *(f"{path}:{name}" for name in getattr(module, "__all__", defined))]
     paths += [path for path in documented_paths() if not path.startswith(NEED_FRAMEWORKS)]
-    # What a Manager takes, returns or raises is imported from the module that defines it.
-    for _, method in inspect.getmembers(find("torchft_plus:Manager"), inspect.isfunction):
-        method = inspect.unwrap(method)
-        if method.__name__ == "__init__" or not method.__name__.startswith("_"):
-            words = re.findall(r"\w+", str(method.__annotations__)) + re.findall(
-                r"\w+Error", method.__doc__ or ""
-            )
-            classes = [one for word in words if inspect.isclass(one := method.__globals__.get(word))]
-            paths += [f"{one.__module__}:{one.__name__}" for one in classes if is_ours(one)]
-    return [path for path in dict.fromkeys(as_released(paths)) if ":_" not in path and find(path) is not None]
+    paths = dict.fromkeys(map(as_recorded, [*paths, *handed_paths()]))
+    return [path for path in paths if ":_" not in path and find(path) is not None]
 
 
 def python_names(paths):
@@ -301,9 +308,11 @@ def describe_command(command):
 
 
 def commands():
-    names = sorted({"page", "gone", *re.findall(r"torchft-plus ([a-z][a-z-]*)", manual())})
+    names = sorted(set(re.findall(r"torchft-plus ([a-z][a-z-]*)", manual())))
     candidates = [f"torchft-plus {name}" for name in names]
-    candidates += [f"torchft-plus lighthouse {name}" for name in ("status", "gone", "page", "drain", "stop")]
+    candidates += [
+        f"torchft-plus lighthouse {name}" for name in ("status", "mark-dead", "dashboard", "drain", "stop")
+    ]
     candidates += [f"python -m {module}" for module in sorted(set(re.findall(rf"-m ({DOTTED})", manual())))]
     return {name: found for name in candidates if (found := describe_command(name))}
 
@@ -334,7 +343,7 @@ def keys_of(table):
 
 
 def run_file_keys():
-    tables = {name: dict(keys_of(find(f"torchft_plus.config:{cls}"))) for name, cls in TABLES.items()}
+    tables = {name: dict(keys_of(find(f"torchft_plus.core.config:{cls}"))) for name, cls in TABLES.items()}
     for name, section in find("torchft_plus.titan.schema:SECTIONS").items():
         tables[name] = {**section, **tables.get(name, {})}
     for name, table in tables.items():
@@ -345,8 +354,7 @@ def run_file_keys():
 
 def variables():
     yield from re.findall(r'"((?:TORCHFT|REPLICA)_\w*[A-Z])"', source())
-    if options := find("torchft_plus.options:Options"):
-        yield from (f"TORCHFT_PLUS_{field.name.upper()}" for field in dataclasses.fields(options))
+    yield from (f"TORCHFT_PLUS_{name.upper()}" for name in option_names())
 
 
 def routes():
@@ -369,13 +377,11 @@ def routes():
 
 def results():
     """Yield exit statuses and the keys of summary.json."""
-    summary = find("lighthouse.history.summary") or find("torchft_plus.launch.summary")
+    summary = find("lighthouse.history.summary")
     yield from (f"run status {code.name} = {code.value}" for code in summary.ExitCode)
     yield from (f"summary.json {field.name}" for field in dataclasses.fields(summary.Summary))
-    if trainer := find("lighthouse.common.exit_status"):
-        yield from (
-            f"trainer status {name} = {one}" for name, one in vars(trainer).items() if type(one) is int
-        )
+    trainer = find("lighthouse.common.exit_status")
+    yield from (f"trainer status {name} = {one}" for name, one in vars(trainer).items() if type(one) is int)
 
 
 def events():

@@ -21,16 +21,16 @@ from stored_runs import anonymous
 from stored_state import pack
 from support.ports import free_port
 from test_stored_launcher import NOW_MS, make_policy
-from torchft_plus.config import RunFile
-from torchft_plus.launch import supervisor
-from torchft_plus.launch.events.backlog import Backlog
-from torchft_plus.launch.handover import check_adoptable
-from torchft_plus.launch.updates import versions
-from torchft_plus.manager.start import same_program
 
 from lighthouse.common.events import ENVIRONMENT_VARIABLE
 from lighthouse.common.security import Security
+from torchft_plus.core.config import RunFile
+from torchft_plus.core.launch import supervisor
+from torchft_plus.core.launch.events.backlog import Backlog
+from torchft_plus.core.launch.handover import check_adoptable
 from torchft_plus.core.launch.policy import interface as events
+from torchft_plus.core.launch.updates import versions
+from torchft_plus.core.manager.start import same_program
 
 HOSTS = ("host-0-0", "host-1-0")
 KEPT = ("run.toml", "train.py", "run/launcher.json", "run/events/*.jsonl", "run/versions/**/*")

@@ -17,9 +17,9 @@ import torch
 from stored_jobs import SAVED_STEP, loss_of, make_model, weights_of
 from stored_state import lone_manager, pack
 from torch.utils.data import DataLoader
-from torchft_plus.manager.job.autosaves.autosave import autosave_of
 
 from torchft_plus import prepare
+from torchft_plus.scripting.autosave.autosave import autosave_of
 
 STEPS = 9
 

@@ -20,9 +20,9 @@ import torch
 from stored_state import lone_manager, pack
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
-from torchft_plus.manager.job.saves.script_checkpoints import checkpoints_of
 
 from torchft_plus import DiLoCo, LocalSGD, prepare
+from torchft_plus.scripting.checkpoints.script_checkpoints import checkpoints_of
 
 SAVED_STEP = 4
 """With a loader, this is within the second epoch."""

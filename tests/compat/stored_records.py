@@ -11,21 +11,17 @@ from pathlib import Path
 from unittest import mock
 
 from stored_state import pack
-from torchft_plus.manager.job.autosaves.guards import mark_suspect
-from torchft_plus.manager.job.autosaves.sharing import Sharing
-from torchft_plus.manager.job.resuming.named_start import OwnSaves
-from torchft_plus.manager.job.saves.folder import RankFolder
 
 from lighthouse.common.messages import Head
 from lighthouse.history.event import Event
 from lighthouse.history.programs import Programs
 from torchft_plus.core.launch.compared.results import Finding, Results
+from torchft_plus.core.manager.job.resuming.named_start import OwnSaves
+from torchft_plus.core.process.checkpoint_backup import CheckpointBackup
+from torchft_plus.scripting.autosave.guards import mark_suspect
+from torchft_plus.scripting.autosave.sharing import Sharing
+from torchft_plus.scripting.checkpoints.folder import RankFolder
 from torchft_plus.tools.runs.run import load_for_launch
-
-try:
-    from torchft_plus.core.process.checkpoint_backup import CheckpointBackup
-except ImportError:  # 0.6.0 has the former name.
-    from torchft_plus.core.process.shelter import Shelter as CheckpointBackup
 
 CHAIN = {"TORCHFT_PLUS_CHAIN": "7", "TORCHFT_PLUS_OWN_SAVES": "own-saves-7"}
 NAMED = "/data/step-2"

@@ -20,14 +20,14 @@ from types import SimpleNamespace
 from unittest import mock
 
 from torchdata.stateful_dataloader import StatefulDataLoader
-from torchft_plus.data.streams.checked_reader import CheckedReader
-from torchft_plus.data.streams.reader_state import to_stored
 
 from lighthouse.common.messages import Head, Member, Process, Quorum
 from lighthouse.core.interface import FinishedRun, Record
 from lighthouse.server import election, kv_store
 from lighthouse.server.shared_storage import SharedStorage
 from lighthouse.server.storage import SqliteStorage
+from torchft_plus.core.data.streams.checked_reader import CheckedReader
+from torchft_plus.core.data.streams.reader_state import to_stored
 from torchft_plus.data import CommittedStream
 
 # --- run folders -------------------------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Today's code offers everything that each release did, and the comparison notices when it does not."""
+"""Today's code offers everything that the releases since 0.7.0 documented, and the comparison notices when it does not."""
 
 import dataclasses
 import json
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from public_surface import breaks, find, form_breaks, snapshot, undocumented
-from support.releases import STORED_RELEASES
+from support.releases import stored_since
 
 import torchft_plus
 from lighthouse import tools
@@ -18,7 +18,7 @@ from torchft_plus.core import config
 SNAPSHOTS = Path(__file__).with_name("snapshots")
 
 
-@pytest.mark.parametrize("release", STORED_RELEASES)
+@pytest.mark.parametrize("release", stored_since("0.7.0"))
 def test_no_public_name_of_a_release_is_missing(release):
     assert breaks(json.loads((SNAPSHOTS / f"{release}.json").read_text())) == []
 
@@ -67,7 +67,9 @@ def test_planted_breaks_are_found(monkeypatch):
     monkeypatch.setattr(torchft_plus.Manager, "should_commit", lambda self, limit=None: True)
     monkeypatch.setattr(torchft_plus.Manager, "errored", lambda self, step: None)
     monkeypatch.setattr(exit_status, "TRY_AGAIN", 74)
-    monkeypatch.setitem(COMMANDS, "page", dataclasses.replace(COMMANDS["page"], parser=page_without_write))
+    monkeypatch.setitem(
+        COMMANDS, "dashboard", dataclasses.replace(COMMANDS["dashboard"], parser=dashboard_without_write)
+    )
     monkeypatch.delitem(COMMANDS, "drain")
     fields = [(field.name, field.type) for field in dataclasses.fields(config.SecurityTable)]
     kept = [field for field in fields if field[0] != "tls_ca"]
@@ -78,10 +80,10 @@ def test_planted_breaks_are_found(monkeypatch):
         "lighthouse.planted:Head is gone",
         "results: trainer status TRY_AGAIN = 75 is gone",
         "routes: GET /planted is gone",
+        "torchft-plus dashboard --write is gone",
         "torchft-plus drain is gone",
+        "torchft-plus lighthouse dashboard --write is gone",
         "torchft-plus lighthouse drain is gone",
-        "torchft-plus lighthouse page --write is gone",
-        "torchft-plus page --write is gone",
         "torchft_plus:Manager.errored: step is now required",
         "torchft_plus:Manager.should_commit: timeout is no longer argument 2",
         "torchft_plus:Manager.wait_quorum is gone",
@@ -89,8 +91,8 @@ def test_planted_breaks_are_found(monkeypatch):
     ]
 
 
-def page_without_write():
-    parser = tools._page_parser("page")
+def dashboard_without_write():
+    parser = tools._dashboard_parser()
     parser._actions[:] = [action for action in parser._actions if action.dest != "write"]
     return parser
 

@@ -1,15 +1,13 @@
 """The restart policy's decisions in the ``launcher.json`` of a release are restored completely."""
 
 import json
-import os
-import subprocess
-import sys
 
 import pytest
-from support.releases import ROOT, checkout, stored_since
-from torchft_plus.config.restarts import RestartOptions
-from torchft_plus.launch.policy import interface as events
-from torchft_plus.launch.policy.core import RestartPolicy
+from support.releases import ROOT, stored_since
+
+from torchft_plus.core.config.restarts import RestartOptions
+from torchft_plus.core.launch.policy import interface as events
+from torchft_plus.core.launch.policy.restart_policy import RestartPolicy
 
 NOW_MS = 10**7
 
@@ -33,12 +31,8 @@ def assert_restored(saved):
     assert {name: now.get(name, "missing") for name in then} == then
 
 
-def test_a_crash_and_a_drain_that_the_release_saved_are_restored(tmp_path):
-    paths = [checkout("a05e62d"), os.path.dirname(os.path.dirname(__file__))]
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, paths))}
-    saved = json.loads(
-        subprocess.check_output([sys.executable, __file__], cwd=tmp_path, env=environment, timeout=100)
-    )
+def test_a_crash_and_a_drain_that_the_release_saved_are_restored():
+    saved = json.loads((ROOT / "tests/compat/fixtures/0.2.0/launcher_policy.json").read_text())
     policy = make_policy()
     assert all(saved[key] != policy.save(0)[key] for key in ("placement", "budget", "groups"))
     assert_restored(saved)
@@ -50,19 +44,3 @@ def test_the_repairs_that_the_release_saved_are_restored(release):
     group = saved["groups"]["a"]
     assert group["restarted_for_link"] and group["incarnation"]["suspicion"]["needs_host"]
     assert_restored(saved)
-
-
-if __name__ == "__main__":
-    policy = make_policy()
-    for event in (
-        *map(events.HostUp, "1234"),
-        *map(events.Progressed, "abc"),
-        events.RankExited("a", 0, 1, False, False),
-        events.GroupGone("a", False),
-        events.Drained("b"),
-        *(events.RankExited("b", rank, 0, False, False) for rank in range(2)),
-        events.GroupGone("b", False),
-    ):
-        policy.handle(event, NOW_MS)
-        policy.tick(NOW_MS)
-    print(json.dumps(policy.save(0)))

@@ -1,4 +1,4 @@
-"""Today's integrations offer the names and signatures that each release did."""
+"""Today's integrations offer the names and signatures of the releases since 0.7.0."""
 
 import json
 from importlib.metadata import version
@@ -13,21 +13,14 @@ HAS_GRPO = not version("trl").startswith("0.")
 """The oldest TRL cannot import its own GRPOTrainer with transformers 5."""
 ACCELERATOR = "torchft_plus.integrations.accelerate:Accelerator"
 STRATEGY = "torchft_plus.integrations.lightning:FaultTolerantStrategy"
-FORWARDED = {
-    f"{ACCELERATOR}.init_trackers": "self project_name config= init_kwargs=",
-    f"{ACCELERATOR}.log": "self values step= * log_kwargs=",
-}
-"""In 0.2.0 these took any arguments and passed them on, so the calls that worked are those that Accelerate accepts."""
 
 
 def released(release):
     names = json.loads((ROOT / f"tests/compat/snapshots/frameworks/{release}.json").read_text())
-    if release == "0.2.0":
-        names |= FORWARDED
     return {path: form for path, form in names.items() if HAS_GRPO or ".rl.trl:" not in path}
 
 
-@pytest.mark.parametrize("release", stored_since("0.2.0"))
+@pytest.mark.parametrize("release", stored_since("0.7.0"))
 def test_no_public_name_of_a_release_is_missing(release):
     assert list(python_breaks(released(release))) == []
 
@@ -37,7 +30,7 @@ def test_planted_breaks_are_found(monkeypatch):
     monkeypatch.delattr(accelerate.Accelerator, "completed_steps")
     monkeypatch.setattr(lightning.FaultTolerantStrategy, "__init__", without_manager)
     monkeypatch.setattr(without_manager, "__module__", lightning.__name__)
-    assert sorted(python_breaks(released("0.2.0"))) == [
+    assert sorted(python_breaks(released("0.7.0"))) == [
         f"{ACCELERATOR}.completed_steps is gone",
         f"{ACCELERATOR}.save: obj is now required",
         f"{STRATEGY}: manager is no longer argument 1",

@@ -32,7 +32,7 @@ def test_the_page_the_report_and_the_metrics_are_served(members):
         try:
             address = daemon.stdout.readline().split()[-1]
             start(members, address, "a", "my-job")
-            link = subprocess.check_output([*COMMAND, "page", address], text=True, timeout=60)
+            link = subprocess.check_output([*COMMAND, "dashboard", address], text=True, timeout=60)
             root = "/".join(link.strip().split("/")[:3])
             assert "<html" in get(root)
             assert json.loads(get(f"{root}/api/report?job=my-job"))["schema"] == 1

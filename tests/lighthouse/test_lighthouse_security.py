@@ -227,7 +227,7 @@ def test_the_daemon_and_its_tools_take_settings_from_the_environment(tmp_path: P
         assert refused.returncode == 2
         assert MEND in refused.stderr
         assert refused.stderr.count("\n") == 1
-        assert cli("gone", "b", "--job-id", "job", "--address", address).returncode == 2
+        assert cli("mark-dead", "b", "--job-id", "job", "--address", address).returncode == 2
         bad = cli("--bind", LOOPBACK, TORCHFT_PLUS_TOKEN="short")
         assert (bad.returncode, bad.stderr.count("\n")) == (2, 1)
         daemon.terminate()

@@ -353,11 +353,11 @@ def test_the_daemon_starts_fast_serves_and_ends_on_sigterm(members: list[FakeMem
         assert line.startswith("listening on http://127.0.0.1:")
         address = line.split()[-1]
         start(members, address, "ab")
-        status = run_cli("status", "--story", "--address", address)
+        status = run_cli("status", "--decisions", "--address", address)
         assert status.returncode == 0
         assert "a, b; formed at step 0" in status.stdout
         assert "formed" in status.stdout
-        gone = run_cli("gone", "--address", address, "--job-id", "job", "b")
+        gone = run_cli("mark-dead", "--address", address, "--job-id", "job", "b")
         assert gone.stdout == "marked as dead\n"
         assert "b is connected to the Lighthouse, so it is probably alive" in gone.stderr
         settle(members[:1], "a")

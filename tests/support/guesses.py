@@ -180,13 +180,6 @@ GUESSES = (
         marks="_FUSED",
     ),
     Entry(
-        "The calling frame shows that a stock Trainer is saving our wrapper, as in the recipe of 0.1.0.",
-        if_wrong="**The saved names have the prefix `module.`**, and `from_pretrained` finds no weights.",
-        files="scripting/torchft_api/stock_trainer.py",
-        names=(Names("transformers.trainer:Trainer", has="_save"),),
-        marks="frames",
-    ),
-    Entry(
         "In 16 bits on a GPU, a gradient error below 8 % is taken for rounding. The limit was measured on one"
         " model.",
         if_wrong="**A smaller real error passes proofs, audits and canaries without a reservation.** Set"

@@ -1,23 +1,18 @@
-"""Runs the examples of an earlier release, with their run files, under today's launcher and library."""
+"""Runs the examples of a release, with their run files, under today's launcher and library."""
 
 import json
 import os
 import sys
 
 from support import forks
-from support.releases import ALL_COMMITS, ROOT, checkout
-
-
-def example_of(release, name, run_file):
-    """Return the texts of the script and of its run file, without that file's faults."""
-    source = checkout(ALL_COMMITS[release])
-    settings = (source / "configs" / run_file).read_text().partition("[[chaos]]")[0]
-    return (source / f"docs/examples/{name}.py").read_text(), settings
+from support.releases import ROOT
 
 
 def run_example(release, name, run_file, folder, edits, preload):
-    """Return the run's summary. ``edits`` shorten the script."""
-    text, settings = example_of(release, name, run_file)
+    """Return the run's summary. ``edits`` shorten the script, and the run file loses its faults."""
+    source = ROOT / "tests/compat/snapshots/examples" / release
+    text = (source / f"{name}.py").read_text()
+    settings = (source / run_file).read_text().partition("[[chaos]]")[0]
     for old, new in edits.items():
         assert old in text, old
         text = text.replace(old, new)

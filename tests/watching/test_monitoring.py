@@ -41,7 +41,7 @@ def test_prometheus_scrapes_a_run_and_an_alert_fires_and_resolves(make_run: Make
     settings["global"] = {"scrape_interval": "500ms", "evaluation_interval": "500ms"}
     settings["scrape_configs"][0]["static_configs"] = [{"targets": [own, lighthouse]}]
     (tmp_path / "prometheus.yaml").write_text(yaml.dump(settings))
-    (tmp_path / "page-token").write_text(run.tool("page", "run", "--token"))
+    (tmp_path / "page-token").write_text(run.tool("dashboard", "run", "--token"))
     server = run.start(
         "prometheus",
         [
@@ -136,7 +136,7 @@ def test_without_a_launcher_the_lighthouse_reports_the_run_and_accepts_operator_
     # Both are frozen, since the Lighthouse forgets a process as soon as others have continued without it.
     kill([group.pid for group in groups], signal.SIGSTOP)
     kill([groups[1].pid])
-    assert run.tool("gone", "replica_1") == "marked as dead\n"
+    assert run.tool("mark-dead", "replica_1") == "marked as dead\n"
     run.until(lambda: report()["groups"][1]["state"] == "lost", "the loss")
     frozen_at = report()["steps"]
     kill([groups[0].pid], signal.SIGCONT)

@@ -93,7 +93,7 @@ def test_an_operator_watches_a_kill_drains_a_group_and_stops_the_run(
     run = make_run(3, 'env = { SLOW = "replica_2" }', timeout_ms=60_000)
     run.launch()
     run.await_all()
-    link, write_link = run.tool("dashboard", "run").strip(), run.tool("page", "run", "--write").strip()
+    link, write_link = run.tool("dashboard", "run").strip(), run.tool("dashboard", "run", "--write").strip()
     page, wrong = visit(browser, write_link, viewport={"width": 1280, "height": 900})
     page.get_by_text("slow:").wait_for()
     assert (
@@ -200,7 +200,7 @@ def test_the_page_shows_two_jobs_under_tls_while_one_goes_silent(
     run.start("lighthouse", [*PROGRAM, "lighthouse", *flags])
     groups = {job: run.fork_trainer(job, REPLICA_ID=f"of_{job}", TORCHFT_PLUS_JOB_ID=job) for job in "ab"}
     run.until(lambda: "listening" in (tmp_path / "lighthouse.out").read_text(), "the Lighthouse")
-    link = run.tool("page", "--write").strip()
+    link = run.tool("dashboard", "--write").strip()
     with pytest.raises(Exception, match="net::ERR_"):
         visit(browser, link, ignore_https_errors=True)
     own = {"origin": link.partition("/#")[0], "certPath": tls.certificate, "keyPath": tls.key}

@@ -30,7 +30,6 @@ import torch
 from torch import nn
 from torch.nn import Parameter
 
-from torchft_plus.compat.old_names import with_old_names
 from torchft_plus.core.communicators.base import Communicator, Operation
 from torchft_plus.core.config import conflicts
 from torchft_plus.core.process.allocator import keep_freed_blocks
@@ -104,7 +103,6 @@ class _PlannedWrite(NamedTuple):
     """Takes the factor."""
 
 
-@with_old_names
 class GradientReducer:
     """The ``Reduction`` of a model's gradients.
 

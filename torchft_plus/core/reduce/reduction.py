@@ -12,7 +12,6 @@ from typing import Protocol
 
 import torch
 
-from torchft_plus.compat.old_names import with_old_names
 from torchft_plus.core.communicators.base import Communicator, Operation
 
 
@@ -31,7 +30,6 @@ class Posted:
     """The norm of this rank's mean gradient, or 0 if it is not measured."""
 
 
-@with_old_names
 class Reduction(Protocol):
     """One step's reduction on one rank.
 

@@ -24,7 +24,7 @@ from torchft_plus.core.reduce.local_tensors import local_part
 from torchft_plus.core.reduce.model_buffers import persistent_buffers, split_shared, transient_buffers
 from torchft_plus.core.reduce.reducer import GradientReducer, include_buffers
 from torchft_plus.core.state.model.registry import attributes_of
-from torchft_plus.scripting.torchft_api import prefixed_checkpoints, stock_trainer
+from torchft_plus.scripting.torchft_api import prefixed_checkpoints
 from torchft_plus.scripting.torchft_api.manager import Manager
 from torchft_plus.scripting.torchft_api.outputs import graph_tensors
 from torchft_plus.scripting.watch.written_buffers import WrittenBuffers, watched_buffers
@@ -264,12 +264,6 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
         """As in ``nn.Module``. torch's ``get_state_dict`` and ``set_state_dict`` call this before they load anything."""
         prefixed_checkpoints.install()
         return super().named_children()
-
-    def state_dict(self, *arguments: Any, **named: Any) -> Any:
-        """As in ``nn.Module``, except that Hugging Face's Trainer gets the inner module's keys when it saves the model."""
-        if stock_trainer.saves_pretrained(self.module):
-            return self.module.state_dict(*arguments, **named)
-        return super().state_dict(*arguments, **named)
 
     def load_state_dict(self, state_dict: Mapping[str, Any], *arguments: Any, **named: Any) -> Any:
         """Load a state dict like ``nn.Module``. Also accepts the inner module's keys, without the "module." prefix."""

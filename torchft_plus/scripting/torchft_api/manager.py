@@ -14,7 +14,6 @@ from torch import nn
 from torch.distributed import ReduceOp
 
 from lighthouse.common.security import Security
-from torchft_plus.compat.old_names import with_old_names
 from torchft_plus.core.communicators.works import InnerWork, SwallowingWork
 from torchft_plus.core.manager.job.own_timeout import OwnTimeout
 from torchft_plus.core.manager.job.services import job_of
@@ -60,7 +59,6 @@ class WorldSizeMode(Enum):
     FIXED_WITH_SPARES = 1
 
 
-@with_old_names
 class Manager(NativeManager):
     """Run one rank of a replica group through training steps that a quorum of groups commits.
 

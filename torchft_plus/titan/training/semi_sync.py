@@ -123,7 +123,7 @@ class Windows:
             manager,
             self._fragments,
             self._schedule,
-            timed=timed_window(table.sync_seconds, table.sync_least_groups, table.sync_grace_seconds),
+            timed=timed_window(table.sync_seconds, table.sync_min_groups, table.sync_grace_seconds),
             bucket_bytes=wire["bucket_bytes"],
             codec=wire["codec"],
             after_backward=wire["after_backward"],

@@ -12,9 +12,9 @@ from datetime import timedelta
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
-from torchft_plus.manager.training.outcome import Ended  # Release 0.4.0 runs this script too.
 
 from torchft_plus import ConstantBatch, Manager, ProcessGroupGloo, prepare
+from torchft_plus.core.manager.training.outcome import Ended  # Release 0.4.0 runs this script too.
 
 GROUPS = 2
 SAMPLES = 4096

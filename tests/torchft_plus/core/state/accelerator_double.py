@@ -28,7 +28,7 @@ class Accelerator:
         """What streams have copied from and to the accelerator."""
         self._streams: list[_LateStream] = []
         for module in ("model.staging", "donor.snapshot_memory"):
-            patch.setattr(f"torchft_plus.state.{module}.lies_on_host", self._lies_on_host)
+            patch.setattr(f"torchft_plus.core.state.{module}.lies_on_host", self._lies_on_host)
         self.has_headroom = True
         patch.setattr(
             "torchft_plus.core.state.donor.snapshot_memory.has_headroom", lambda *_: self.has_headroom

@@ -28,7 +28,16 @@ WITH_FILE = [
     "skypilot",
     "agent --host host-0-0 --launcher 127.0.0.1:1 --folder out",
 ]
-WITH_ADDRESS = ["status", "page", "top", "report", "drain replica_0", "gone replica_0", "scale 2", "stop"]
+WITH_ADDRESS = [
+    "status",
+    "dashboard",
+    "top",
+    "report",
+    "drain replica_0",
+    "mark-dead replica_0",
+    "scale 2",
+    "stop",
+]
 Refusal = Callable[..., str]
 
 
@@ -139,8 +148,8 @@ def test_a_file_without_launch_starts_nothing(command: str, refusal: Refusal) ->
         ("slurm run.toml --minutes inf", "not a whole number"),
         ("skypilot run.toml --port 70000", "65535"),
         ("agent run.toml --host host-0-0 --folder out --launcher host:70000", "65535"),
-        ("gone", "required: replica_id"),
-        ("gone 'a b' --job-id job", "'a b' is not a valid name"),
+        ("mark-dead", "required: replica_id"),
+        ("mark-dead 'a b' --job-id job", "'a b' is not a valid name"),
         ("scale 0", "use stop to end the run"),
         ("scale two", "not a whole number"),
         ("drain 'a b'", "'a b' is not a valid name"),
@@ -176,6 +185,6 @@ def test_a_closed_port_and_an_unknown_host_get_different_errors(
 
 def test_gone_needs_a_job(refusal: Refusal, capsys: pytest.CaptureFixture[str]) -> None:
     with LighthouseServer() as server:
-        assert "select one with --job-id" in refusal(f"gone replica_0 --address {server.address()}")
-        assert main(["gone", "replica_0", "--job-id", "job", "--address", server.address()]) == 0
+        assert "select one with --job-id" in refusal(f"mark-dead replica_0 --address {server.address()}")
+        assert main(["mark-dead", "replica_0", "--job-id", "job", "--address", server.address()]) == 0
     assert "no such process is known" in capsys.readouterr().out

@@ -7,11 +7,9 @@ from typing import NamedTuple, Protocol
 
 from lighthouse.common import exit_status
 from lighthouse.common.messages import Head
-from torchft_plus.compat.old_names import with_old_names
 from torchft_plus.pb import peer_pb2 as pb
 
 
-@with_old_names
 @dataclass(frozen=True, slots=True)
 class StepPlan:
     """Describes how to run the step that is starting."""
@@ -37,7 +35,6 @@ class Speed(NamedTuple):
     """The scalar "tokens" of ``finish_step``, summed over the group's ranks; 0 if there is none."""
 
 
-@with_old_names
 @dataclass(frozen=True, slots=True)
 class StepOutcome:
     """How a step ended. Exactly one of ``applied``, ``skipped``, ``refused`` and ``top_up`` is true."""

@@ -16,7 +16,6 @@ from torch.distributed.tensor import DTensor, Placement
 from torch.optim import Optimizer
 
 from lighthouse.common.messages import Head
-from torchft_plus.compat.old_names import with_old_names
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.joiner.collective import may_be_collective
 from torchft_plus.core.state.joiner.fetch import FetchReport
@@ -34,7 +33,6 @@ LEAST_STEPS = 2
 """Minimum number of steps replayed at a boundary, regardless of the time budget."""
 
 
-@with_old_names
 class CatchUp:
     """Bring a joiner in sync, bit for bit, without making the other groups wait for it.
 

@@ -7,14 +7,12 @@ from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any, cast
 
-from torchft_plus.compat.old_names import with_old_names
 from torchft_plus.core.communicators.base import Backend, Communicator, CommunicatorSpec
 from torchft_plus.core.communicators.works import FinishedWork, SwallowingWork
 from torchft_plus.core.process import deadlines
 from torchft_plus.scripting.torchft_api.process_group.wrappers import ProcessGroup, Tensors
 
 
-@with_old_names
 class ProcessGroupWrapper(ProcessGroup):
     """Forward every call to another process group.
 

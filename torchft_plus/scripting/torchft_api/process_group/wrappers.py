@@ -27,7 +27,6 @@ from torch.distributed import (
 )
 
 from lighthouse.common.addresses import parse_address
-from torchft_plus.compat.old_names import with_old_names
 from torchft_plus.core.communicators.backends import backend
 from torchft_plus.core.communicators.base import Backend, Communicator, CommunicatorSpec
 from torchft_plus.core.communicators.bind import bind_address
@@ -40,7 +39,6 @@ from torchft_plus.scripting.torchft_api.process_group.registered import Registra
 Tensors = list[torch.Tensor]
 
 
-@with_old_names
 class ProcessGroup(Registrable):
     """A process group between replicas whose membership changes. Each quorum has a new communicator.
 

@@ -1,4 +1,4 @@
-"""Programs of release 0.2.0 that chose no mode, and need their group to compute only its own batches."""
+"""Programs that choose no batch mode, and need their group to compute only its own batches."""
 
 import pytest
 import torch
