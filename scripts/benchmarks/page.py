@@ -157,7 +157,6 @@ def _origin(about: Mapping[str, Any]) -> list[str]:
     """Return the command, date, machine and versions, as far as they are known."""
     forms = {
         "time": "measured {:.10}",
-        "version": "version {}",
         "cpu": "{}",
         "cores": "{} cores",
         "torch": "torch {}",
