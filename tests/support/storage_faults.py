@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from torchft_plus import SettingsError, StateError
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.manager.job.resuming import loading
 from torchft_plus.core.process.checkpoint_backup import VARIABLE, CheckpointBackup
 from torchft_plus.core.process.own_saves import OWN_SAVES_VARIABLE

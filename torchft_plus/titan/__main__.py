@@ -12,7 +12,7 @@ import traceback
 from collections.abc import Sequence
 
 from lighthouse.common import exit_status
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.process import exit_report
 from torchft_plus.core.process.verify_orders import stock_group_size
 from torchft_plus.titan import compiler, program, versions

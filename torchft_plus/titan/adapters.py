@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, NamedTuple, Protocol, cast
 
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.titan import versions
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.unused_keys import drop_unused

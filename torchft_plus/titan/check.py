@@ -14,7 +14,8 @@ from typing import Any
 from lighthouse.common import strict_paths
 from torchft_plus.core.communicators import backends
 from torchft_plus.core.config import ConfigError, RunFile
-from torchft_plus.core.config.strict_table import override_value, parse_overrides, respell
+from torchft_plus.core.config.overrides import override_value, parse_overrides
+from torchft_plus.core.config.spellings import respell
 from torchft_plus.core.config.urls import protocol_problem
 from torchft_plus.core.device.environment import torch_is_for_rocm
 from torchft_plus.core.process.patching import replaced

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from torchft_plus.core.config import OWN_TABLES
-from torchft_plus.core.config.strict_table import ConfigError, Override, parse_overrides
+from torchft_plus.core.config import OWN_TABLES, ConfigError
+from torchft_plus.core.config.overrides import Override, parse_overrides
 
 _SOURCES = ("--job.config_file", "--module", "--config")
 

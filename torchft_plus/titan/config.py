@@ -16,11 +16,12 @@ from typing import Any
 
 from lighthouse.common.addresses import IN_FILE
 from lighthouse.common.security import Security
-from torchft_plus.core.config import FaultTolerance, RunFile, apply_overrides, check_lighthouse
+from torchft_plus.core.config import ConfigError, FaultTolerance, RunFile, apply_overrides, check_lighthouse
 from torchft_plus.core.config.options import Options
+from torchft_plus.core.config.overrides import parse_overrides
 from torchft_plus.core.config.paths import Expander
 from torchft_plus.core.config.run_file import AUTOSAVE_UNDER_TITAN
-from torchft_plus.core.config.strict_table import ConfigError, load_table, parse_overrides
+from torchft_plus.core.config.tables import load_table
 from torchft_plus.core.device.environment import watchdog_floor_s
 from torchft_plus.core.process.verify_orders import STOCK_VARIABLE
 from torchft_plus.titan.command_line import split

@@ -7,7 +7,8 @@ from collections.abc import Callable, Collection, Generator
 from contextlib import contextmanager
 from typing import Any, Literal, cast
 
-from torchft_plus.core.config.strict_table import ConfigError, respell
+from torchft_plus.core.config import ConfigError
+from torchft_plus.core.config.spellings import respell
 from torchft_plus.titan.schema import SECTIONS, Tables
 
 AS_IN_0_2: dict[tuple[str, str], Any] = {

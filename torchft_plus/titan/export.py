@@ -22,7 +22,7 @@ from torch.distributed.checkpoint.state_dict_saver import save
 from lighthouse.common import exit_status, strict_paths
 from lighthouse.common.formats import FormatError
 from lighthouse.common.ownership import write_own
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.data.copies.identity import Identity
 from torchft_plus.core.data.sources.closing import one_pass, stop_workers
 from torchft_plus.core.data.streams.checked_reader import CheckedReader, Match

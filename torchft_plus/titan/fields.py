@@ -10,7 +10,9 @@ import types
 from collections.abc import Mapping
 from typing import Any, Literal, Union, cast, get_args, get_origin, get_type_hints
 
-from torchft_plus.core.config.strict_table import ConfigError, override_value, respell
+from torchft_plus.core.config import ConfigError
+from torchft_plus.core.config.overrides import override_value
+from torchft_plus.core.config.spellings import respell
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ import sys
 
 import torch
 
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.titan import compiler, versions
 from torchft_plus.titan.adapters import load_adapter
 from torchft_plus.titan.config import read

@@ -10,9 +10,13 @@ import copy
 import difflib
 from collections.abc import Mapping, Sequence
 from dataclasses import make_dataclass
+from functools import cache
 from typing import Any, Literal, cast
 
-from torchft_plus.core.config.strict_table import ConfigError, Override, load_table, override_value, respell
+from torchft_plus.core.config import ConfigError
+from torchft_plus.core.config.overrides import Override, override_value
+from torchft_plus.core.config.spellings import respell
+from torchft_plus.core.config.tables import load_table
 
 Dtype = Literal["bfloat16", "float32"]
 Dataset = Literal["c4", "c4_test", "c4_validation"] | str
@@ -226,8 +230,7 @@ def _check(name: str, table: Mapping[str, Any]) -> dict[str, Any]:
     if type(layers := respell(table.get("selective_ac_option"), int)) is int:
         table = {**table, "selective_ac_option": str(layers)}
     plain: dict[str, Any] = {k: v for k, v in table.items() if kinds.get(k) is not object}
-    fields = [(key, kind, None) for key, kind in kinds.items() if kind is not object]
-    checked = load_table(make_dataclass("Table", fields), plain, name)
+    checked = load_table(_table_class(name), plain, name)
     result = {key: getattr(checked, key) for key in plain}
     result = {key: list(cast(Any, v)) if isinstance(v, tuple) else v for key, v in result.items()}
     if name == "compile" and "components" in result:
@@ -235,6 +238,12 @@ def _check(name: str, table: Mapping[str, Any]) -> dict[str, Any]:
             respell(component, Literal["model", "loss"]) for component in result["components"]
         ]
     return result | {k: v for k, v in table.items() if k not in plain}
+
+
+@cache
+def _table_class(name: str) -> type:
+    fields = [(key, kind, None) for key, kind in SECTIONS[name].items() if kind is not object]
+    return make_dataclass("Table", fields)
 
 
 def _nearest(name: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from contextlib import contextmanager
 
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 
 _WRONG_PATHS = (FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError)
 _SIGNS_OF_PEERS_AND_DEVICES = (

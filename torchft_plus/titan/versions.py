@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import importlib.metadata
 
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.config.version_numbers import numbers as numbers
 
 LEAST_TORCHTITAN = (0, 2, 2)

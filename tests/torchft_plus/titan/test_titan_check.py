@@ -7,8 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from torchft_plus.core.config import RunFile
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.device.environment import VISIBLE
 from torchft_plus.titan import check, versions
 from torchft_plus.titan.check import config_of, micro_batches_of

@@ -11,7 +11,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.titan import versions
 from torchft_plus.titan.__main__ import main
 from torchft_plus.titan.config import TitanConfig, own_folder, read

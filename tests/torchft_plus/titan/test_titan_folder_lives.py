@@ -30,7 +30,7 @@ from support.save_sweep import intercepted, stamp_of
 from test_titan_save_sweep import disk_of, stock_checkpointer, writer  # noqa: F401 - A fixture.
 
 from lighthouse.common.messages import Head
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.manager.job.folders.claim_files import ClaimFiles
 from torchft_plus.core.manager.job.folders.history import History
 from torchft_plus.core.manager.job.services import job_of

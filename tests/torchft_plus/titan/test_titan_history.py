@@ -9,7 +9,7 @@ import pytest
 from in_process import DILOCO, STOCK, saved_steps, saving
 
 from lighthouse.common import exit_status
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.manager.job.folders import holders, owner
 from torchft_plus.core.process import exit_report
 from torchft_plus.core.process.verify_orders import REHEARSAL_VARIABLE

@@ -13,7 +13,7 @@ from in_process import CONSTANT, STOCK, TOKENS, Job, micro_batches, saving
 from support import forks, rank_processes
 from torch.distributed.tensor.debug import _clear_sharding_prop_cache
 
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.data.streams.reader_state import to_stored
 from torchft_plus.titan import export
 from torchft_plus.titan.training.checkpoint import READERS, SavedHead

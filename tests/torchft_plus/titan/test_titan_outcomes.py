@@ -25,7 +25,7 @@ from in_process import (
 from torch.distributed.fsdp import FSDPModule
 
 from lighthouse.common import exit_status
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.manager.control.system import SYSTEM
 from torchft_plus.core.manager.job.observers import StepObserver
 from torchft_plus.core.manager.job.resuming.loading import peers_hold_state

@@ -12,8 +12,8 @@ import torch
 import torch.distributed as dist
 
 from lighthouse.common.messages import Head
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.config.batch import BatchOptions
-from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.core.config.windows import WindowOptions
 from torchft_plus.core.manager.protocol.control_blocks import LOSS_SUM, LOSS_WEIGHT
 from torchft_plus.core.manager.training.outcome import Speed, StepOutcome, StepPlan
@@ -183,7 +183,7 @@ def test_a_token_budget_counts_whole_batches_and_never_goes_below_zero():
         ({"active_groups": 2}, 3, 2),
         ({"virtual_groups": 6, "max_micro_batches": 2}, 3, 6),
         ({"max_micro_batches": 2}, 3, 12),
-        ({"on_death": "short"}, 3, 12),
+        ({"on_death": "skip"}, 3, 12),
     ],
 )
 def test_the_data_of_a_new_run_is_split_as_in_the_stock_job_if_there_is_one(options, groups, shares):

@@ -13,7 +13,7 @@ from titan_runs import shown
 
 from lighthouse.history.event import Event
 from lighthouse.history.run import RunHistory
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.launch.job_end import JobEnd
 from torchft_plus.core.launch.policy.interface import End, Finishing
 from torchft_plus.titan import export

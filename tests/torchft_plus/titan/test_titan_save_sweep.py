@@ -25,7 +25,7 @@ from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, prepare
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.manager.job.folders.claim_files import ClaimFiles, name_of
 from torchft_plus.core.manager.job.folders.claims import Claim, ClaimHolder
 from torchft_plus.core.manager.job.saves import backlog

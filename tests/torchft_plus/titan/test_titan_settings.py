@@ -13,7 +13,7 @@ if importlib.util.find_spec("torchtitan") is None:  # Importing it needs our pat
 
 from titan_runs import ROOT
 
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import complete, load_adapter
 from torchft_plus.titan.config import read

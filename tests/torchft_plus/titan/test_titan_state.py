@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from torch.distributed.checkpoint.api import CheckpointException
 
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.titan.stock.checkpoints import StockCheckpoints
 from torchft_plus.titan.training.checkpoint import KEY, OUTER, CommittedCheckpoints, SavedHead
 from torchft_plus.titan.training.outer_state import OuterState

@@ -15,7 +15,7 @@ import torch
 from in_process import CONSTANT, STOCK, micro_batches
 from titan_runs import ROOT, Runs
 
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.data.streams.checked_reader import CheckedReader
 from torchft_plus.core.data.streams.reader_state import from_json, to_json
 from torchft_plus.titan import assets, versions

@@ -10,7 +10,7 @@ from support.ports import free_port
 from titan_runs import LOSS, ROOT, TENSORBOARD, Runs, shown
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.titan import cpu
 from torchft_plus.titan.adapters import complete, load_adapter
 from torchft_plus.titan.config import read

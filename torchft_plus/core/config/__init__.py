@@ -1,8 +1,6 @@
 """The run file, and the tables and options in it. See docs/configuration.md."""
 
-from typing import Any
-
-from torchft_plus.core.config import run_file
+from torchft_plus.core.config.errors import ConfigError
 from torchft_plus.core.config.run_file import (
     DEFAULT_READER_STATE_EVERY,
     MAX_RANKS_PER_REPLICA,
@@ -19,7 +17,6 @@ from torchft_plus.core.config.run_file import (
     check_lighthouse,
     read_document,
 )
-from torchft_plus.core.config.strict_table import ConfigError
 
 __all__ = [
     "DEFAULT_READER_STATE_EVERY",
@@ -38,10 +35,3 @@ __all__ = [
     "check_lighthouse",
     "read_document",
 ]
-
-
-def __getattr__(name: str) -> Any:
-    """Serve the other names that were importable when this package was the single module ``run_file``."""
-    if name.startswith("__"):
-        raise AttributeError(name)
-    return getattr(run_file, name)

@@ -6,7 +6,7 @@ import os
 import re
 
 from torchft_plus.core.config.paths import Expander, escape
-from torchft_plus.core.config.strict_table import OFF_WORDS
+from torchft_plus.core.config.spellings import OFF_WORDS
 from torchft_plus.core.config.urls import local_path, without_password
 from torchft_plus.core.process.autosave_layout import RECORD
 

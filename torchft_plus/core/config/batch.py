@@ -1,13 +1,15 @@
 """The keys of ``[fault_tolerance]`` that control the global batch when groups leave and join."""
 
-# No `from __future__ import annotations` here: strict_table reads the types of the fields.
+# No `from __future__ import annotations` here: load_table reads the types of the fields.
 
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from typing import Any, Literal
 
+from torchft_plus.core.config.errors import ConfigError
 from torchft_plus.core.config.options import variable_of
-from torchft_plus.core.config.strict_table import ConfigError, load_table, number, override_value
+from torchft_plus.core.config.overrides import override_value
+from torchft_plus.core.config.tables import load_table, number
 
 BatchMode = Literal["elastic", "constant", "wait"]
 MAX_MICRO_BATCHES = 65_536

@@ -1,6 +1,6 @@
 """The ``[[chaos]]`` entries of a run file. docs/fault-injection.md explains them."""
 
-# No `from __future__ import annotations` here: strict_table reads the types of the fields.
+# No `from __future__ import annotations` here: load_table reads the types of the fields.
 
 import fnmatch
 import math
@@ -9,7 +9,8 @@ from dataclasses import dataclass, replace
 
 from lighthouse.common.event_schema import events_of
 from lighthouse.history.faults import FAULTS
-from torchft_plus.core.config.strict_table import ConfigError, number
+from torchft_plus.core.config.errors import ConfigError
+from torchft_plus.core.config.tables import number
 
 SIGNALS = {"kill": "SIGKILL", "stop": "SIGSTOP", "terminate": "SIGTERM", "resume": "SIGCONT"}
 """The faults that are delivered as a signal. Only these can target the Lighthouse."""

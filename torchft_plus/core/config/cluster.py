@@ -1,13 +1,14 @@
 """The keys of ``[launch]`` that control where groups run. docs/clusters/README.md explains them."""
 
-# No `from __future__ import annotations` here: strict_table reads the types of the fields.
+# No `from __future__ import annotations` here: load_table reads the types of the fields.
 
 import re
 from dataclasses import dataclass
 
 from lighthouse.common.addresses import is_address
 from torchft_plus.core.config.backends import BACKENDS, BackendName, BackendTraits
-from torchft_plus.core.config.strict_table import ConfigError, number
+from torchft_plus.core.config.errors import ConfigError
+from torchft_plus.core.config.tables import number
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,13 +1,15 @@
 """The settings of a Manager. docs/contributing.md explains how to add one."""
 
-# No `from __future__ import annotations` here: strict_table reads the types of the fields.
+# No `from __future__ import annotations` here: load_table reads the types of the fields.
 
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from typing import Any, Literal, get_origin
 
 from lighthouse.common.timeouts import DEFAULT_BUSY_TIMEOUT_MS, DEFAULT_TIMEOUT_MS, Timeouts
-from torchft_plus.core.config.strict_table import OFF_WORDS, load_table, number, override_value
+from torchft_plus.core.config.overrides import override_value
+from torchft_plus.core.config.spellings import OFF_WORDS
+from torchft_plus.core.config.tables import load_table, number
 
 DEFAULT_NONFINITE_STEPS = 10
 DEFAULT_SPIKE_FACTOR = 10.0

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, cast
 
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config.errors import ConfigError
 
 _VARIABLE = re.compile(r"\$(?:\$|([A-Za-z_]\w*)|\{([A-Za-z_]\w*)\}|(\{[^}]*\}?))", re.ASCII)
 _PATH_KEY = re.compile(r"(^|[._-])(path|folder|dir|file|csv)$")

@@ -1,11 +1,12 @@
 """The keys of ``[launch]`` that the restart policy reads. docs/reference/restart-rules.md explains them."""
 
-# No `from __future__ import annotations` here: strict_table reads the types of the fields.
+# No `from __future__ import annotations` here: load_table reads the types of the fields.
 
 from dataclasses import dataclass
 from typing import Literal
 
-from torchft_plus.core.config.strict_table import ConfigError, number
+from torchft_plus.core.config.errors import ConfigError
+from torchft_plus.core.config.tables import number
 
 MAX_HOSTS = 100_000
 

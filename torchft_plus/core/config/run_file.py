@@ -8,7 +8,7 @@ A file may be UTF-8 or, with a byte order mark, UTF-16, and up to 1 MiB. Integer
 choices in any case.
 """
 
-# No `from __future__ import annotations` here: strict_table reads the types of the fields.
+# No `from __future__ import annotations` here: load_table reads the types of the fields.
 
 import difflib
 import os
@@ -26,25 +26,17 @@ from torchft_plus.core.config.batch import BatchOptions, check_batch
 from torchft_plus.core.config.chaos import Chaos, check_chaos, check_targets, respell_chaos
 from torchft_plus.core.config.cluster import ClusterOptions, check_cluster
 from torchft_plus.core.config.conflicts import conflict_with_exact_sums
+from torchft_plus.core.config.errors import ConfigError
 from torchft_plus.core.config.front_ends import SCRIPT, TORCHTITAN, FrontEndTraits
 from torchft_plus.core.config.options import Options
+from torchft_plus.core.config.overrides import Override, override_value, parse_overrides
 from torchft_plus.core.config.paths import Expander
 from torchft_plus.core.config.restarts import MAX_HOSTS, RestartOptions, check_restarts
-from torchft_plus.core.config.strict_table import (
-    ConfigError,
-    Override,
-    keys_of,
-    load_table,
-    number,
-    override_value,
-    parse_overrides,
-    respell,
-)
+from torchft_plus.core.config.spellings import respell
+from torchft_plus.core.config.tables import keys_of, load_table, number
 from torchft_plus.core.config.unused_keys import unused_keys
 from torchft_plus.core.config.windows import WindowOptions, check_windows
 from torchft_plus.core.config.workers import WorkerLayout, WorkerPool, check_variables, check_workers
-
-__all__ = ["Chaos", "ConfigError", "FaultTolerance", "Launch", "LighthouseTable", "RunFile", "load_table"]
 
 if TYPE_CHECKING:
     BackendName = str

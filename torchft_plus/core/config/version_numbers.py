@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config.errors import ConfigError
 
 
 def numbers(version: str) -> tuple[int, int, int]:

@@ -1,12 +1,13 @@
 """The ``[[launch.workers]]`` entries of a run file, and where their workers run. docs/reinforcement-learning.md explains them."""
 
-# No `from __future__ import annotations` here: strict_table reads the types of the fields.
+# No `from __future__ import annotations` here: load_table reads the types of the fields.
 
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from torchft_plus.core.config.strict_table import ConfigError, number
+from torchft_plus.core.config.errors import ConfigError
+from torchft_plus.core.config.tables import number
 
 MAX_WORKERS = 10_000
 

@@ -16,7 +16,7 @@ from torch import nn
 from torch.distributed.fsdp import FSDPModule
 
 from torchft_plus.core.config.batch import MicrobatchOptions
-from torchft_plus.core.config.strict_table import load_table
+from torchft_plus.core.config.tables import load_table
 from torchft_plus.core.data.policy import batch_policy
 from torchft_plus.core.data.randomness.run_seed import propose_seed
 from torchft_plus.core.data.sources.batch_reader import BatchFeed, BatchReader

@@ -22,7 +22,7 @@ from lighthouse.common.events import EventLog
 from lighthouse.common.formats import FormatError
 from lighthouse.common.ownership import OWN_FOLDER
 from lighthouse.history.output import SEED_CHECKPOINT
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.manager.job.checkpoints import RunningSave
 from torchft_plus.core.manager.job.folders.owner import FolderInUse

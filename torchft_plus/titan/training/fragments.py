@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from itertools import groupby
 
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 
 WRAPPERS = ("_orig_mod.", "_checkpoint_wrapped_module.")
 """The prefixes that torch.compile and activation checkpointing add to parameter names."""

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from torch.distributed.checkpoint.api import CheckpointException
 
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.data.streams.checked_reader import CheckedReader
 from torchft_plus.core.data.streams.reader_state import from_stored, stored_attributes, stored_metric_rows
 from torchft_plus.core.manager.job.run_record import of_whole_run

@@ -20,7 +20,7 @@ from torch.distributed.fsdp import FSDPModule
 
 from lighthouse.common import exit_status
 from lighthouse.common.messages import Head
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.data.streams.reader_state import to_json, to_stored
 from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.manager import surviving_rank

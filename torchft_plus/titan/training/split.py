@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.config.batch import BatchOptions
-from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.training.data import VirtualGroup
 

@@ -15,7 +15,7 @@ from torch.distributed.tensor import DTensor
 
 from lighthouse.common.messages import Head
 from lighthouse.common.reservations import Code, Reservation, warning_fields
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.device.copies import HostCopy
 from torchft_plus.core.manager.job.group.ranks import Layout
 from torchft_plus.core.manager.job.services import job_of

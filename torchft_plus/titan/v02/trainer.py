@@ -15,7 +15,8 @@ import torch
 import torchtitan.train as stock
 from torchtitan.distributed import utils as dist_utils
 
-from torchft_plus.core.config.strict_table import ConfigError, respell
+from torchft_plus.core.config import ConfigError
+from torchft_plus.core.config.spellings import respell
 from torchft_plus.core.process.patching import replaced
 from torchft_plus.titan.adapters import StockLoaders
 from torchft_plus.titan.config import TitanConfig

@@ -30,7 +30,9 @@ from torchtitan.models.common.config_utils import decoder_vocab_size
 from torchtitan.tools.profiler import Profiler
 from torchtitan.trainer import Trainer
 
-from torchft_plus.core.config.strict_table import ConfigError, override_value, respell
+from torchft_plus.core.config import ConfigError
+from torchft_plus.core.config.overrides import override_value
+from torchft_plus.core.config.spellings import respell
 from torchft_plus.titan import conversion
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.conversion import Table

@@ -17,7 +17,7 @@ from torchtitan.config.override import apply_overrides
 from torchtitan.distributed import utils as dist_utils
 from torchtitan.trainer import Trainer
 
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.titan.adapters import StockLoaders
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.conversion import torchtitan_validation

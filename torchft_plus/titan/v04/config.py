@@ -42,7 +42,7 @@ from torchtitan.observability.metrics import MetricsProcessor
 from torchtitan.tools.garbage_collector import GarbageCollector
 from torchtitan.trainer import Trainer
 
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.titan import conversion
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.conversion import Table

@@ -10,7 +10,7 @@ import importlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.internals.check import Feature, describe, require
 from torchft_plus.core.internals.entry import Names
 from torchft_plus.core.internals.versions import requirement

@@ -8,7 +8,7 @@ from typing import Any
 
 from torchtitan.config.override import parse_cli_imports
 
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.titan.fields import Flag
 
 _STOCK_FLAGS = {"output_dir": "dump_folder", "comm_backend": "comm.backend"}

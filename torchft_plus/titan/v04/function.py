@@ -12,7 +12,7 @@ from typing import Any
 
 from torchtitan.trainer import Trainer
 
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.titan.config import TitanConfig, for_group
 from torchft_plus.titan.conversion import torchtitan_validation
 from torchft_plus.titan.fields import typed_value

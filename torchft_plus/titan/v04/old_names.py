@@ -13,7 +13,7 @@ from torchtitan.components.data import (
     SingleDatasetConfig,
 )
 
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.titan.fields import typed_value
 from torchft_plus.titan.v04.config import dataset_at, stock_dataset
 from torchft_plus.titan.v04.installed import TITAN

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.v04.installed import TITAN
 

@@ -20,7 +20,7 @@ from torchtitan.models.common.aux_loss import AuxLoss
 from torchtitan.trainer import Trainer
 from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.training.outcome import Left
 from torchft_plus.core.process.patching import replaced

@@ -14,7 +14,7 @@ from typing import Any, ClassVar
 
 import torch
 
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.process.patching import replaced
 from torchft_plus.titan.fields import typed_value
 from torchft_plus.titan.metrics.combining import is_extreme

@@ -7,7 +7,7 @@ import argparse
 from lighthouse.common.command_line import GOOD, Parser
 from lighthouse.tools import Command
 from torchft_plus.core.config.run_file import TABLES
-from torchft_plus.core.config.strict_table import documented_keys
+from torchft_plus.core.config.tables import keys_of
 
 ASK = "--complete"
 _BASH = f"""\
@@ -24,7 +24,7 @@ def choices(parser: Parser, begun: str) -> list[str]:
     """Return the candidates for a partly typed argument. File names are left to the shell."""
     if not begun.startswith("-"):
         return list(_SCRIPTS) if parser.prog.endswith(" completion") else []
-    keys = [f"--{table}.{key}" for table, kind in TABLES.items() for key in documented_keys(kind)]
+    keys = [f"--{table}.{key}" for table, kind in TABLES.items() for key in keys_of(kind)]
     return parser.flags + ([] if parser.get_default("overrides") is None else keys)
 
 

@@ -15,8 +15,8 @@ from dataclasses import dataclass, field, fields
 from pathlib import Path
 
 from lighthouse.common.command_line import PROGRAM, Parser, UsageError, whole
+from torchft_plus.core.config.overrides import as_toml, parse_overrides
 from torchft_plus.core.config.run_file import NO_FILE, Launch
-from torchft_plus.core.config.strict_table import as_toml, parse_overrides
 from torchft_plus.core.launch.updates.program import entry_point
 
 _RENDEZVOUS = "the launcher chooses each group's address and port"

@@ -14,7 +14,7 @@ from lighthouse.common import ownership, strict_paths
 from lighthouse.common.command_line import FAILED, GOOD, Parser, UsageError, seconds
 from lighthouse.tools import ADDRESS_FILE, Command
 from torchft_plus.core.config import RunFile
-from torchft_plus.core.config.strict_table import as_toml
+from torchft_plus.core.config.overrides import as_toml
 from torchft_plus.core.launch.run_paths import for_host
 from torchft_plus.core.launch.updates import versions
 from torchft_plus.tools.commands.run_arguments import read_command

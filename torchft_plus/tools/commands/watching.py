@@ -28,7 +28,7 @@ from lighthouse.history.report import SCHEMA, report_of, with_training_steps
 from lighthouse.history.units import duration, number, percent
 from lighthouse.page.document import document
 from lighthouse.tools import SECURITY, Command, add_place, locate
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.launch.events.event_folder import read_history
 
 Report = dict[str, Any]

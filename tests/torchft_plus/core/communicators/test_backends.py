@@ -10,7 +10,7 @@ import torch
 from torchft_plus import ProcessGroup
 from torchft_plus.core.communicators.backends import BACKENDS, choose
 from torchft_plus.core.config import FaultTolerance
-from torchft_plus.core.config.strict_table import load_table
+from torchft_plus.core.config.tables import load_table
 from torchft_plus.core.process.settings_error import SettingsError
 from torchft_plus.scripting.torchft_api.process_group.choice import ChosenGroup
 

@@ -9,15 +9,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from torchft_plus.core.config import (
-    Chaos,
     ConfigError,
     FaultTolerance,
     Launch,
     LighthouseTable,
     RunFile,
-    load_table,
 )
-from torchft_plus.core.config.strict_table import documented_keys, keys_of
+from torchft_plus.core.config.chaos import Chaos
+from torchft_plus.core.config.tables import keys_of, load_table
 from torchft_plus.core.config.windows import WindowOptions
 from torchft_plus.core.config.workers import WorkerPool
 from torchft_plus.core.sentinel.slices import MAX_SLICES
@@ -281,7 +280,7 @@ def test_every_key_is_documented_and_nothing_else(cls: type[Any], section: str) 
     text = (Path(__file__).parents[4] / "docs" / "configuration.md").read_text()
     part = text.split(f"\n## {section}\n")[1].split("\n## ")[0]
     documented = re.findall(r"^\| `(\w+)` \|(?: `([^`]*)` \|)?", part, re.MULTILINE)
-    assert {key for key, _ in documented} == set(documented_keys(cls))
+    assert {key for key, _ in documented} == set(keys_of(cls))
     for key, default in documented:
         if default and default not in ("timeout_ms", "launch.replicas", "min_replica_size"):
             assert load_table(cls, tomllib.loads(f"{key} = {default}"), "table") == cls(), key

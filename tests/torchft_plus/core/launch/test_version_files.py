@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from torchft_plus.core.config import ConfigError, RunFile
+from torchft_plus.core.config.overrides import as_toml
 from torchft_plus.core.config.run_file import NO_FILE
-from torchft_plus.core.config.strict_table import as_toml
 from torchft_plus.core.launch.host.rank_environment import common_environment, with_own_python
 from torchft_plus.core.launch.updates import project_files, versions
 

@@ -15,11 +15,11 @@ from typing import Any, cast
 from lighthouse.common import strict_paths
 from lighthouse.common.event_schema import FORMAT
 from lighthouse.common.formats import FormatError, check_format
-from lighthouse.compat.run_folder import complete
 from lighthouse.history.event import Event, parse_event, source_of
 from lighthouse.history.run import RunHistory
 from lighthouse.history.summary import SUMMARY_FORMAT
-from torchft_plus.core.config.strict_table import ConfigError
+from lighthouse.migrations.run_folder import complete
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.launch.events.line_buffer import LineBuffer
 
 _BLOCK_BYTES = 1 << 16

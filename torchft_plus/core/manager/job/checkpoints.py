@@ -28,7 +28,7 @@ from typing import Any
 from lighthouse.common.messages import Head
 from lighthouse.core.barrier_service import BarrierAction
 from lighthouse.core.save_comparison import Agreement
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.manager.job.events import JobEvents
 from torchft_plus.core.manager.job.group.replica_group import ReplicaGroup

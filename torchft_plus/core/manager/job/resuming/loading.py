@@ -10,7 +10,7 @@ from typing import Any
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_status
 from lighthouse.common.formats import FormatError
 from lighthouse.common.security import Security
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.manager.job.saves.storage_errors import cause_of, is_failure
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.manager.start import identity
