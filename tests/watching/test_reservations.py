@@ -49,7 +49,7 @@ def test_a_code_keeps_its_name_and_its_concern():
 
 
 def test_the_manual_gives_each_code_a_meaning_and_a_remedy_under_its_concern():
-    concerns = {"The model and its saves": "model", "Time and operation": "time", "Other releases": "unknown"}
+    concerns = {"The model and its saves": "model", "Time and operation": "time", "Unknown codes": "unknown"}
     listed = [
         (code, concerns[section.partition("\n")[0]])
         for section in (ROOT / "docs/reservations.md").read_text().split("\n## ")
