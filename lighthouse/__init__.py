@@ -3,6 +3,7 @@
 import os
 
 from lighthouse.compat.old_names import MOVED
+from lighthouse.migrations import pickles as _pickles
 
 __version__ = "0.7.0"
 """The version of both distributions. The Helm chart repeats it, which a test checks."""
@@ -15,3 +16,5 @@ os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "false")
 os.environ.setdefault("GRPC_DNS_RESOLVER", "native")
 
 MOVED.install()
+
+_pickles.add_stand_ins(_pickles.STORED_PATHS)

@@ -15,12 +15,16 @@ from torchft_plus.compat import name_clash as _name_clash  # noqa: F401  # pyrig
 # isort: split
 from lighthouse import __version__ as __version__
 from lighthouse.common.messages import Head as Head
+from lighthouse.migrations.pickles import add_stand_ins as _add_stand_ins
 from torchft_plus.compat import regrouped as _regrouped
 from torchft_plus.compat.names import HOMES, look_up
 from torchft_plus.compat.old_names import MOVED
+from torchft_plus.migrations import pickles as _pickles
 
 _regrouped.install()
 MOVED.install()
+
+_add_stand_ins(_pickles.STORED_PATHS)
 
 if TYPE_CHECKING:
     from torchft_plus.core.communicators.errors import CommunicatorError as CommunicatorError

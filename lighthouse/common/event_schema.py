@@ -82,7 +82,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
         "skipped": bool,
         "retries": int,
         "scalars": dict,
-        # The job's mean. It is absent up to 0.5.0, and if the job reports no loss.
+        # The job's mean. It is absent if the job reports no loss.
         "loss": _NUMBER | None,
         # Counts from when the group's last rank posted its gradients.
         "waited_s": _NUMBER | None,
@@ -90,7 +90,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
         "micro_batches": int | None,
         "short": bool | None,
         "spare": bool | None,
-        # Absent up to 0.6.0, and unless the group has yet to pass its proof.
+        # Absent unless the group has yet to pass its proof.
         "unproven": bool | None,
         # The time that the group worked on the step, without its waits.
         "own_s": _NUMBER | None,

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, cast
 
 from lighthouse.common.event_schema import FORMAT, FORMAT_FIELD
-from lighthouse.compat.events import upgrade
+from lighthouse.migrations.events import completed, from_format_1
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +75,9 @@ def parse_event(replica_id: str, group_rank: int, line: bytes) -> Event | None:
         return None
     version: object = fields.pop(FORMAT_FIELD, 1)
     if version == 1:
-        (kind, fields), version = upgrade(replica_id, kind, fields), FORMAT
+        (kind, fields), version = from_format_1(replica_id, kind, fields), FORMAT
+    if version == FORMAT:
+        fields = completed(kind, fields)
     return Event(replica_id, group_rank, float(moment), kind, str(process), fields, version)
 
 

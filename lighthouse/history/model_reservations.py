@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import chain, count, repeat
+from itertools import count
 
 from lighthouse.common.reservations import Certainty, Code, Concern, Reservation
 from lighthouse.history.event import Event
@@ -53,8 +53,7 @@ def labels_of(reservations: Iterable[Mapping[str, str]]) -> list[str]:
 
 def reservations_in(over: Event) -> list[Reservation]:
     """Return the reservations that a launcher has stored in its last event."""
-    # Releases up to 0.4.0 stored no codes, and did not tell the model from the time.
-    codes = chain(map(Code.read, over.texts("reservation_codes")), repeat(Code.UNKNOWN))
+    codes = map(Code.read, over.texts("reservation_codes"))
     guesses = over.texts("guesses")
     known = over.texts("known")
     return [

@@ -352,13 +352,5 @@ def head_count(states: Iterable[str]) -> str:
 
 def loss_of(event: Event) -> float | None:
     """Return the job's mean loss in a committed step, if it is known."""
-    if "loss" in event.fields:
-        loss = event.fields["loss"]
-        return float(loss) if isinstance(loss, int | float) else None
-    # Releases up to 0.5.0 logged only sums: over the batches that a script counted, or else over the groups.
-    scalars = event.fields.get("scalars")
-    if not isinstance(scalars, dict) or not isinstance(loss := scalars.get("loss"), int | float):
-        return None
-    is_by_batch = "batches" in scalars and "loss_sum" not in scalars  # ConstantBatch adds each group's mean.
-    count = scalars["batches"] if is_by_batch else event.integer("contributors")
-    return loss / count if isinstance(count, int | float) and count > 0 else None
+    loss = event.fields.get("loss")
+    return float(loss) if isinstance(loss, int | float) else None

@@ -71,9 +71,7 @@ class Saves:
         if event.kind == "saved" and event.fields.get("resumable", True) and save.commit >= 0:
             self.resumable.add(Written(save.commit, *key, event.text("path")))
         save.last |= bool(event.fields.get("last"))
-        # Releases up to 0.2.0 have no names, and logged "saved" before an asynchronous write had ended.
-        revoked = event.kind == "not_saved" and "name" not in event.fields
-        save.written = (save.written or event.kind == "saved") and not revoked
+        save.written = (save.written or event.kind == "saved") and not event.fields.get("retracts")
         save.begun |= event.kind != "save_due"
         if event.kind != "save_due":
             save.author = event.replica_id

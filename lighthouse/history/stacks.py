@@ -20,11 +20,9 @@ UNREAD = "unread"
 MOST_FRAMES = 48
 MOST_THREADS = 3
 _PLUMBING = (PYTHON, "torch", "torchft_plus", "lighthouse")
-_CORES = ("torchft_plus/core", "torchft_plus")
-"""Where the core's packages are, and where they are in the stacks of release 0.5.0 and earlier."""
-_WAITS = tuple(f"{core}/{name}/" for core in _CORES for name in ("manager", "communicators", "reduce"))
-_INJECTED = tuple(f"{core}/manager/injected/hangs.py" for core in _CORES)
-_ZYGOTE = tuple(f"{core}/launch/host/zygote.py" for core in _CORES)
+_WAITS = tuple(f"torchft_plus/core/{name}/" for name in ("manager", "communicators", "reduce"))
+_INJECTED = "torchft_plus/core/manager/injected/hangs.py"
+_ZYGOTE = "torchft_plus/core/launch/host/zygote.py"
 _DISPATCH = ("torch/_ops.py", "torch/_library/", "torch/_compile.py", "torch/_dynamo/", "torch/utils/_")
 
 
@@ -107,7 +105,7 @@ class Stack:
             return StackActivity.UNKNOWN
         files = (frame.file for frame in reversed(self.frames) if frame.library != PYTHON)
         file = next((file for file in files if not file.startswith(_DISPATCH)), "")
-        if file.startswith(_WAITS) and file not in _INJECTED:
+        if file.startswith(_WAITS) and file != _INJECTED:
             return StackActivity.WAITING
         if file.startswith("torch/distributed/") and not file.startswith("torch/distributed/checkpoint/"):
             return StackActivity.COLLECTIVE
@@ -145,7 +143,7 @@ def stack_of(
     """Build a rank's stack, of bounded size, from the frames of its training thread and of its other threads."""
     # These frames depend on how the process was started.
     training = (
-        list(dropwhile(lambda frame: frame.library == PYTHON or frame.file in _ZYGOTE, training)) or training
+        list(dropwhile(lambda frame: frame.library == PYTHON or frame.file == _ZYGOTE, training)) or training
     )
     frames = tuple(training[-MOST_FRAMES:])
     place = _place_of(training)

@@ -23,6 +23,7 @@ from lighthouse.common.deadlines import STORE_S
 from lighthouse.common.formats import FormatError, check_format
 from lighthouse.common.messages import Process
 from lighthouse.core.interface import FinishedRun, Record
+from lighthouse.migrations.store import upgrade
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.server.folder_lock import folder_lock, has_locks
 
@@ -31,8 +32,6 @@ logger = logging.getLogger(__name__)
 SLOW_STORE_S = 5.0
 """The wait for the store to open."""
 SCHEMA_VERSION = 4
-OLDER_VERSION = 2
-"""The oldest schema, which has no ``gone`` column and counts epochs in seconds. Version 3 lacks only ``finished``."""
 RESERVE_BYTES = 1 << 20
 
 
@@ -158,19 +157,14 @@ class SqliteStorage:
         """Bring the schema to ``SCHEMA_VERSION`` in one transaction. Raises FormatError."""
         self._database.execute("BEGIN IMMEDIATE")
         version = self._database.execute("PRAGMA user_version").fetchone()[0]
-        # A new file has version 0.
-        if version and check_format(f"the store {self._path}", version, SCHEMA_VERSION) < OLDER_VERSION:
-            raise FormatError(
-                f"the store {self._path} has format version {version}, which no release wrote: delete it"
+        if version:
+            name = f"the store {self._path}"
+            upgrade(self._database, name, check_format(name, version, SCHEMA_VERSION), SCHEMA_VERSION)
+        else:  # A new file has version 0.
+            self._database.execute(
+                "CREATE TABLE IF NOT EXISTS job (job_id TEXT PRIMARY KEY, epoch INTEGER NOT NULL, quorum BLOB,"
+                " ended INTEGER NOT NULL, gone TEXT NOT NULL, finished TEXT NOT NULL DEFAULT 'null')"
             )
-        if version == OLDER_VERSION:
-            self._database.execute("ALTER TABLE job ADD COLUMN gone TEXT NOT NULL DEFAULT '[]'")
-        self._database.execute(
-            "CREATE TABLE IF NOT EXISTS job (job_id TEXT PRIMARY KEY, epoch INTEGER NOT NULL, quorum BLOB,"
-            " ended INTEGER NOT NULL, gone TEXT NOT NULL)"
-        )
-        if version < SCHEMA_VERSION:
-            self._database.execute("ALTER TABLE job ADD COLUMN finished TEXT NOT NULL DEFAULT 'null'")
         self._database.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
         self._database.execute("COMMIT")
 

@@ -1,6 +1,7 @@
 """Checkpoints made with torch's ``get_state_dict(wrapper, optimizer)`` load, whichever release wrote them."""
 
 import copy
+import sys
 
 import pytest
 import torch
@@ -10,7 +11,7 @@ from torch import nn
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_dict, set_state_dict
 
-from torchft_plus import DistributedDataParallel
+from torchft_plus import DistributedDataParallel, Optimizer
 from torchft_plus.scripting.torchft_api.prefixed_checkpoints import current_names
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
@@ -71,6 +72,25 @@ def test_unchanged_code_restores_the_model_and_the_optimizer(writer, layout, sto
     found, expected = optimizer.state_dict(), expected_optimizer.state_dict()
     torch.testing.assert_close(found["state"], expected["state"], rtol=0, atol=0)
     assert found["param_groups"] == expected["param_groups"]
+
+
+def test_torch_has_its_own_functions_from_the_first_step_on():
+    def functions():
+        module = sys.modules[get_state_dict.__module__]
+        planning = dcp.DefaultLoadPlanner.create_local_plan
+        return planning, module._load_model_state_dict, module._load_optim_state_dict
+
+    model, optimizer = build(2)
+    with lone_manager() as manager:
+        wrapper, stepping = DistributedDataParallel(manager, model), Optimizer(manager, optimizer)
+        state_of(wrapper, optimizer)
+        assert all(hasattr(function, "__wrapped__") for function in functions())
+        stock = tuple(function.__wrapped__ for function in functions())
+        stepping.zero_grad()
+        wrapper(torch.randn(8, 4)).sum().backward()
+        stepping.step()
+        state_of(wrapper, optimizer)
+        assert functions() == stock
 
 
 def test_a_checkpoint_of_another_model_is_still_refused(tmp_path):

@@ -14,7 +14,7 @@ from test_stored_launcher import leaves
 from lighthouse.common.events import ENVIRONMENT_VARIABLE
 from torchft_plus import SettingsError
 from torchft_plus.cli import main
-from torchft_plus.core.config import ConfigError
+from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.launch.updates import versions
 from torchft_plus.core.manager.start import fixed_settings, same_program
 from torchft_plus.core.process import loaded_program, version
@@ -43,8 +43,28 @@ def test_the_next_launcher_knows_all_that_the_release_did(expected, has_formats)
     for path in () if has_formats else VERSIONS.rglob("*.json"):
         set_format(path, None)
     assert expected["rollout"]["stage"] == "rolling"
+    for name in ("version 1", "version 2"):
+        if expected[name]["preload"] == ["torchft_plus.torchft_api.manager"]:  # That module has moved.
+            expected[name]["preload"] = ["torchft_plus.preload"]
     then, now = leaves(expected), leaves(adopt())
     assert {name: now.get(name, "missing") for name in then} == then
+
+
+def test_a_version_with_keys_that_are_gone_opens_and_can_be_updated():
+    text = Path("run.toml").read_text().replace("enable = true", 'enable = true\nbatch = "constant"')
+    chaos = '[[chaos]]\nat_event = "{}"\ntarget = "replica_1"\naction = "kill"\n'
+    Path("run.toml").write_text(text + chaos.format("in_sync"))
+    old = text.replace("[launch]", "catch_up_max_steps = 5\nprocess_group_timeout_ms = 9\n[launch]")
+    (VERSIONS / "2/run.toml").write_text(old + chaos.format("level"))
+    program = json.loads((path := VERSIONS / "2/program.json").read_text())
+    program["arguments"] += ["--launch.warm-spares=1", "--fault_tolerance.on_death", "short"]
+    path.write_text(json.dumps(program))
+    run = versions.described_by(VERSIONS, 2)
+    assert (run.fault_tolerance.on_death, run.chaos[0].at_event) == ("skip", "in_sync")
+    assert updating._add_version(VERSIONS.resolve(), 2, []) == 4
+    Path("run.toml").write_text(old)
+    with pytest.raises(ConfigError, match="catch_up_max_steps"):
+        RunFile.load(Path("run.toml"))
 
 
 def test_an_update_is_made_from_the_stored_version():

@@ -2,13 +2,11 @@
 
 import gzip
 import json
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 from stored_runs import FINISHED, OFFER, QUORUM_ID, OneRegister, leases_in, record_of
-from support.releases import checkout, stored_since
+from support.releases import stored_since
 
 from lighthouse.server import election
 from lighthouse.server.shared_storage import RECORD_FORMAT, SharedStorage
@@ -47,18 +45,10 @@ def test_the_leases_of_a_release_are_found_and_load_completely(release):
     assert SharedStorage(leases, "kubernetes://demo").load("job") == record_of(QUORUM_ID, FINISHED)
 
 
-def test_bf1a26e_reads_the_etcd_record_that_is_written_today(tmp_path):
-    register, record = OneRegister(""), record_of(1 << 30)
-    assert SharedStorage(register, "etcd").store("job", None, record)
+def test_the_etcd_record_has_a_version():
+    register = OneRegister("")
+    assert SharedStorage(register, "etcd").store("job", None, record_of(1 << 30))
     assert json.loads(register.value)["format"] == RECORD_FORMAT
-    code = (
-        "import sys; sys.path.insert(0, sys.argv[1]); from lighthouse.server.shared_storage import SharedStorage\n"
-        "print(SharedStorage(None, 'etcd')._decode(sys.argv[2]))"
-    )
-    command = [sys.executable, "-c", code, checkout("bf1a26e"), register.value]
-    # That release has no such fields.
-    expected = repr(record).replace(", successor=False", "").replace(", finished=None", "")
-    assert subprocess.check_output(command, cwd=tmp_path, text=True, timeout=60).strip() == expected
 
 
 def test_a_newer_etcd_record_is_refused_and_not_overwritten():

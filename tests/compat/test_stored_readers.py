@@ -5,6 +5,7 @@ numbers in batches of 2.
 """
 
 import json
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,8 @@ from stored_runs import Numbers, stream, titan_reader
 from support.releases import stored_since
 
 from lighthouse.common.formats import FormatError
-from torchft_plus.core.data.streams.reader_state import FORMAT, from_stored, to_stored
+from torchft_plus.core.data.streams.reader_state import FORMAT, from_json, from_stored, to_stored
+from torchft_plus.core.state.errors import StateError
 
 
 def stored_by(release):
@@ -59,6 +61,14 @@ def test_a_torchtitan_reader_continues_from_the_stored_state(release, position, 
     reader.seek(position)
     assert next(reader)[0].tolist() == [2 * position, 2 * position + 1]
     assert dataset.read == [*range(first_read, 2 * position + 2)]
+
+
+def test_mappings_that_were_stored_as_pairs_are_restored():
+    pairs = [[{"!": "tuple", "items": [1, 2]}, {"!": "counter", "items": [[3, 4]]}]]
+    state = from_json(json.dumps([{"seen": {"!": "dict", "items": pairs}}, []]))
+    assert state == {"seen": {(1, 2): {3: 4}}} and type(state["seen"][1, 2]) is Counter
+    with pytest.raises(StateError):
+        from_json(json.dumps([{"!": "dict", "items": [7]}, []]))
 
 
 def test_newer_formats_are_refused():

@@ -19,7 +19,7 @@ PRODUCT = [path for top in ("lighthouse", "torchft_plus") for path in (ROOT / to
 FLOORS = [
     "lighthouse",
     "compat pb core.device core.process",
-    "core.internals",
+    "core.internals migrations",
     "core.communicators core.state",
     "core.config",
     "core.reduce core.sentinel core.weights",

@@ -6,13 +6,14 @@ from collections.abc import Iterator, Mapping
 
 from lighthouse.history.event import Event
 from lighthouse.history.run import RunHistory
+from lighthouse.migrations.events import completed
 
 BEGAN = 1_800_000_000.0
 ALL = ["a", "b", "c", "d"]
 
 
 def event(who: str, at_s: float, kind: str, **fields: object) -> Event:
-    return Event(who, 0, BEGAN + at_s, kind, who, dict(fields))
+    return Event(who, 0, BEGAN + at_s, kind, who, completed(kind, dict(fields)))
 
 
 def begin(names: list[str], steps_wanted: int) -> Iterator[Event]:

@@ -164,11 +164,11 @@ class LoaderFields:
         self.first_generators = TextField(f"{name}: generators of rank 0")
         """The generators with which the job's rank 0 begins to read a stream that is dealt out."""
         self.began_without_layout = NumberField(f"{own}began without a layout")
-        """Marks a run that began in 0.2.0, once it has committed a layout too."""
+        """Marks a run whose first positions had no layout, once it has committed one too."""
         self.reads_scripts_objects = NumberField(f"{own}reads the script's objects")
-        """Marks a run that began after 0.4.0. An older one keeps that release's order of the samples."""
+        """Marks a run that has read the script's own objects from its start. Any other keeps its order of the samples."""
         self.began_before_hooks = NumberField(f"{own}began before the hooks")
-        """Marks a run whose first pass began before the script's hooks. One from 0.5.0 or earlier keeps its order."""
+        """Marks a run whose first pass began before the script's hooks. A run without the mark keeps its order."""
 
     def claim(self, group: int, groups: int) -> NumberField:
         """Return the field in which a group of an elastic run claims its data."""

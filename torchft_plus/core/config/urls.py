@@ -24,7 +24,7 @@ def local_path(location: str) -> str | None:
         location = unquote(location[match.end() :])
     elif _URL.match(location):
         return None
-    # An earlier release may have saved into a folder named ~.
+    # A folder that is really named ~ may hold checkpoints.
     return location if os.path.exists(location) else os.path.expanduser(location)
 
 

@@ -31,7 +31,7 @@ def check_adoptable(run: RunFile, history: RunHistory, folder: Path) -> None:
     wanted = run.launch.cluster.hosts_per_replica
     size = next((len(spawn.texts("hosts")) for spawn in history.spawns.values()), wanted)
     groups = len(history.description.texts("groups"))
-    ranks = run.launch.ranks_per_replica  # Earlier releases did not log it.
+    ranks = run.launch.ranks_per_replica
     for key, now, before in (
         ("replicas", run.launch.replicas, groups),
         ("max_replicas", run.launch.most_replicas, history.description.integer("max_replicas", groups)),

@@ -14,7 +14,7 @@ def versioned(state: dict[str, Any], version: int, started: bool) -> dict[str, A
     """Return ``state`` with its format version, once training has started.
 
     Before that, a state dict is the template that ``torch.distributed.checkpoint.load`` fills in. torch fails on a key
-    that the checkpoint lacks, and checkpoints of earlier releases have no version.
+    that the checkpoint lacks, and a stored state need not have a version.
     """
     return {**state, VERSION_KEY: version} if started else state
 

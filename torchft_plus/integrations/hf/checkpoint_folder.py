@@ -38,7 +38,6 @@ def read_progress(folder: Path) -> dict[str, Any]:
     """Return the progress of an intact checkpoint. Raise StateError, with the file's name, if one is missing or cut."""
     _check(folder, PROGRESS_FILE, None)
     progress = json.loads((folder / PROGRESS_FILE).read_text())
-    # Release 0.2.0 did not list the files.
     sizes = progress.pop(_SIZES, None)
     if not sizes:
         check_unlisted(folder)

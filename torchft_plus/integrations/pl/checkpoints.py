@@ -30,9 +30,10 @@ from torchft_plus.integrations.common.storage import unchanged
 from torchft_plus.integrations.pl.entry import is_within_last_batch, stock_entry
 from torchft_plus.integrations.pl.file_names import STAMP_KEY, FileNames, Stamp
 from torchft_plus.integrations.pl.interruption import run_even_if_done
-from torchft_plus.integrations.pl.log_versions import SHARED_VERSION, Continues
+from torchft_plus.integrations.pl.log_versions import Continues
 from torchft_plus.integrations.pl.manual import COPY
 from torchft_plus.integrations.pl.plateau import Monitors
+from torchft_plus.migrations.checkpoint_folders import SHARED_VERSION
 
 PROGRESS_KEY = "torchft_plus"
 _Base: Any = object

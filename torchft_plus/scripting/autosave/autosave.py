@@ -103,7 +103,7 @@ class Autosave(StepObserver):
 
     Args:
         job: the Manager's.
-        given: the user's folder, which is only read, for the autosaves of release 0.4.0. Ours is a subfolder.
+        given: the user's folder, which is only read, for a job that began with autosaves there. Ours is a subfolder.
     """
 
     stage = Stage.AUTOMATIC_SAVES

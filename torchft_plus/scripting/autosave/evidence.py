@@ -117,7 +117,7 @@ class Sample:
     data: int
     result: Result
     batch: Batch | None = None
-    """Release 0.5.0 has recorded only the exact digest, ``data``."""
+    """Without it, only the exact digest in ``data`` can be compared."""
 
 
 def has_other_seed(old: Start, new: Start) -> bool:

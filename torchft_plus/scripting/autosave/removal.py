@@ -31,7 +31,7 @@ class Removal:
 
     folder: RankFolder
     earlier: RankFolder | None
-    """The folder with the record of release 0.4.0, if the job began there."""
+    """The user's own folder, if the job began with autosaves there."""
     head: Head
     """The job's last commit."""
     rank: int

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 
@@ -21,6 +20,7 @@ from torchft_plus.core.state.model.probing import following
 from torchft_plus.core.state.model.registry import StateRegistry, attributes_of
 from torchft_plus.core.state.model.segments import gather
 from torchft_plus.core.state.model.sources import StateSource
+from torchft_plus.migrations.checkpoint_folders import local_folder_of_url
 from torchft_plus.scripting.checkpoints.files import read_file
 from torchft_plus.scripting.checkpoints.folder import RankFolder, first_file_beside, previous_file
 from torchft_plus.scripting.checkpoints.folder_save import (
@@ -174,10 +174,12 @@ class Search:
                 f"{folder.name} has checkpoints up to step {steps[-1]}, but none with an intact file for every rank:"
                 " restore the files, or remove that folder to train from the start"
             )
-        if "://" in folder.name and any(self._job.group.exchange(os.path.isdir(folder.name))):
+        if "://" in folder.name and (
+            local := max(self._job.group.exchange(local_folder_of_url(folder.name)))
+        ):
             raise NoUsableCheckpoint(
-                f"{folder.name} has no checkpoint, but release 0.2.0 has saved into the local folder"
-                f" ./{os.path.normpath(folder.name)} instead: copy its contents to that URL, or remove it"
+                f"{folder.name} has no checkpoint, but a job has saved into the local folder {local} instead:"
+                " copy its contents to that URL, or remove it"
             )
         return None
 

@@ -70,7 +70,7 @@ class Rollback:
 
     def _continued(self, old: History, earlier: Collection[Head]) -> History:
         new = old.continued_from(checkpoint_of(self._base), map(checkpoint_of, earlier))
-        # A run that started over, or went back under an earlier release, has left lower steps of later quorums.
+        # A run that started over, or went back without a record, has left lower steps of later quorums.
         newer = [checkpoint_of(found) for found in earlier if found.order > self._base.order]
         return History({**dict.fromkeys(newer), **new.discarded})
 

@@ -16,6 +16,7 @@ from enum import Enum, auto
 from lighthouse.common.messages import Head
 from lighthouse.common.ownership import OWN_FOLDER
 from torchft_plus.core.process.command import Command, digest
+from torchft_plus.migrations.checkpoint_folders import earlier_command_digest
 from torchft_plus.scripting.checkpoints.folder import RankFolder
 
 _FOR_SCRIPT = re.compile(r"left-[0-9a-f]+")
@@ -87,8 +88,3 @@ def _name_for_script(folder: RankFolder) -> str:
 def command_digest() -> str:
     """Return a digest of the script's name and its arguments, without those that ask to resume."""
     return digest(repr(Command(sys.argv).without_resume_options().with_separate_values().texts))
-
-
-def earlier_command_digest() -> str:
-    """Return the ``command_digest`` of release 0.5.0, in which ``--name=value`` and ``--name value`` differed."""
-    return digest(repr(Command(sys.argv).without_resume_options().texts))

@@ -208,7 +208,7 @@ class LoaderData:
         return any(position.startswith(f"{self._name}: {ALL_GROUPS},") for position in positions)
 
     def _began_without_layout(self) -> bool:
-        """Return whether the run began in version 0.2.0, which did not call the dataset's ``set_epoch``."""
+        """Return whether the run began without a stored layout. Such a run never calls the dataset's ``set_epoch``."""
         positions = self._stored_positions()
         if loader_fields(self._name).began_without_layout.read(positions):
             return True

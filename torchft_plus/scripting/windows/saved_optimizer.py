@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 
 
 class SavedOptimizer(StateSource):
-    """An optimizer's state without its options. It is empty outside ``included``, and in a checkpoint of 0.4.0 or earlier."""
+    """An optimizer's state without its options. It is empty outside ``included``, and a checkpoint may lack it."""
 
     has_tree = True
     is_optional = True

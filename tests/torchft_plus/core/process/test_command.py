@@ -3,8 +3,8 @@
 import sys
 
 from torchft_plus.core.process.command import Command
+from torchft_plus.migrations.checkpoint_folders import earlier_command_digest
 from torchft_plus.scripting.autosave.identity import identity_of
-from torchft_plus.scripting.checkpoints.unrequested_saves import earlier_command_digest
 
 AMBIGUOUS = (
     "/a/train.py data/a -n 2 --lr=1e-3 --opt a=b --resume epoch=3.ckpt --local_rank 1 --8bit on --clip -1"

@@ -2,7 +2,7 @@
 
 Processes may have different seeds, and one that the script does not seed has another after each restart. So the seed of
 rank 0 is taken once, when the run begins, and stored in the run record. It is then part of the state from which the groups
-start, and of every checkpoint. A run that began in release 0.3.0 or earlier has none, and keeps its random numbers.
+start, and of every checkpoint. A run whose checkpoint has none keeps the random numbers that it began with.
 
 If the groups have different seeds, all take the state and the seed of group 0. If that group misses the first quorum, the
 run has another group's seed.

@@ -198,7 +198,7 @@ class BatchFeed[B]:
         self._seed(virtual_group, position, self._model_seed_rank, purpose)
 
     def _seed(self, *parts: int | str) -> None:
-        # A run that began in release 0.3.0 or earlier has no seed of its own.
+        # A run that began without a seed of its own keeps its random numbers.
         of_run = job_of(self._manager).record.get(CONSTANT_BATCH_SEED)
         seed_all(seed_of(*parts) if of_run is None else seed_of(*parts, of_run))
 

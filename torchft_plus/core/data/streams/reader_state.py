@@ -6,7 +6,7 @@ import functools
 import json
 import logging
 from collections.abc import Sequence
-from typing import Any, cast
+from typing import Any
 
 import torch
 
@@ -14,11 +14,12 @@ from lighthouse.common.formats import check_format
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.model.memory import dtype_by_name, dtype_name
 from torchft_plus.core.state.model.values import Json, decode, encode, parse_json, reference
+from torchft_plus.migrations.reader_states import current_entry, current_state
 
 logger = logging.getLogger(__name__)
 
 FORMAT = 2
-"""Format version of everything that readers store. Format 1 has no version field and no fingerprints."""
+"""Format version of everything that readers store."""
 _NAME = "the state of the data loader"
 
 
@@ -47,9 +48,7 @@ def from_json(text: str) -> tuple[int, Any]:
         FormatError: a later release wrote ``text``.
         StateError: ``text`` cannot be decoded.
     """
-    parsed = parse_json(text.encode(), _NAME)
-    document = dict(zip(("state", "tensors"), parsed, strict=True)) if isinstance(parsed, list) else parsed
-    document = cast("dict[str, Any]", document)
+    document = current_state(parse_json(text.encode(), _NAME))
     version = check_format(_NAME, document.get("format"), FORMAT)
     tensors = document["tensors"]
 
@@ -73,12 +72,12 @@ def to_stored(layout: object, states: object, attributes: str = "", metric_rows:
 
 def stored_attributes(text: str) -> str | None:
     """Return the ``attributes`` that were passed to ``to_stored``, if any."""
-    return None if text.startswith("[") else json.loads(text).get("attributes")
+    return current_entry(json.loads(text)).get("attributes")
 
 
 def stored_metric_rows(text: str) -> list[Any]:
     """Return the ``metric_rows`` that were passed to ``to_stored``."""
-    return [] if text.startswith("[") else json.loads(text).get("metric_rows", [])
+    return current_entry(json.loads(text)).get("metric_rows", [])
 
 
 def from_stored(text: str) -> tuple[Any, dict[str, Any]]:
@@ -87,9 +86,7 @@ def from_stored(text: str) -> tuple[Any, dict[str, Any]]:
     Raises:
         FormatError: a later release wrote ``text``.
     """
-    stored: Any = json.loads(text)
-    if text.startswith("["):
-        stored = dict(zip(("layout", "states"), stored, strict=True))
+    stored = current_entry(json.loads(text))
     check_format("the checkpoint's entry for the states of the data readers", stored.get("format"), FORMAT)
     return stored["layout"], stored["states"]
 

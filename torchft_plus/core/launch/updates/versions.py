@@ -24,6 +24,7 @@ from torchft_plus.core.launch.host.rank_environment import preload_of
 from torchft_plus.core.launch.updates import project_files, version_site
 from torchft_plus.core.launch.updates.program import entry_point, option_without_path
 from torchft_plus.core.process import version
+from torchft_plus.migrations.versions import current_program
 
 FOLDER = "versions"
 PROGRAM = "program.json"
@@ -32,7 +33,6 @@ STATUS = "status.json"
 REQUEST = "request.json"
 STATE = "state.json"
 FORMAT = 2
-"""The command of a version of format 1 runs a copy in ``N/code``. It is started like any other."""
 _PYTHON_SCRIPT = re.compile(rb"#!(.*python|/bin/sh\n'''exec' .*python)")
 """The second form is what installers write if the interpreter's path is long."""
 
@@ -160,10 +160,10 @@ def read(path: Path) -> dict[str, Any] | None:
     try:
         values: dict[str, Any] = {**json.loads(path.read_bytes())}
         check_format(str(path), values.pop("format", None), FORMAT)
-        return values
+        return current_program(values) if path.name == PROGRAM else values
     except FormatError as error:
         raise ConfigError(f"{error}.") from error
-    except (OSError, ValueError, TypeError):
+    except (OSError, ValueError, TypeError, KeyError):
         return None
 
 

@@ -36,7 +36,7 @@ class RunField(NamedTuple):
 
 
 LOADER_SEED = RunField("loader seed")
-"""The script's seed, for every ``StepLoader``. A run that began in release 0.3.0 or earlier has none."""
+"""The script's seed, for every ``StepLoader``. A run that began without one never gets one."""
 CONSTANT_BATCH_SEED = RunField("constant batch seed")
 """The same for a ``ConstantBatch``."""
 VIRTUAL_GROUPS = RunField("virtual groups")

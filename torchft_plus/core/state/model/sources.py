@@ -104,7 +104,7 @@ class StateSource(ABC):
     callables: tuple[Callable[..., object], ...] = ()
     """The user's functions that save and load it."""
     owner: object = None
-    """The object that we have registered for the script, if any. A checkpoint of 0.4.0 or earlier may lack it."""
+    """The object that we have registered for the script, if any. A checkpoint may lack it."""
     compares_values = True
     """False if the groups agree on its plain values or options within each step, so that they may differ before that."""
     has_tree = False

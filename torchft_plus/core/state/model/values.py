@@ -534,9 +534,6 @@ class _Decoder:
         match node[_TAG]:
             case "mapping":
                 return self._mapping(node, path, depth)
-            case "dict" | "counter":  # as in the reader states that earlier releases stored
-                pairs = dict(_checked(pair, list, tuple) for pair in self._items(node["items"], path, depth))
-                return pairs if node[_TAG] == "dict" else Counter(pairs)
             case "deque":
                 if getattr(own, "maxlen", None) != node["maxlen"]:
                     self._unused.pop(path, None)

@@ -128,7 +128,7 @@ class Builder:
         return ()
 
     def epoch_takers(self, loader: Any, is_older_run: bool) -> list[Any]:
-        """Return the parts whose ``set_epoch`` the loop calls. A run that began in 0.4.0 or earlier keeps its order."""
+        """Return the parts whose ``set_epoch`` the loop calls. For ``is_older_run``, see ``RankLoaders``."""
         return epoch_takers(loader)
 
     def has_equal_lengths(self, loader: Any) -> bool:
@@ -155,7 +155,7 @@ class RankLoaders:
         reading: how this process reads.
         ranks: the number of virtual ranks.
         build_seed: ``builder`` runs under this seed, because it is called before the groups have met.
-        is_older_run: returns whether the run began in 0.4.0 or earlier.
+        is_older_run: returns whether the run lacks the mark ``reads_scripts_objects``, and so keeps the order that it began with.
         manager: writes the events.
     """
 

@@ -2,7 +2,7 @@
 
 The *current* checkpoints form one line, in which each continues the one before it. Going back to one of them *discards*
 the later ones. Only discarded checkpoints are recorded, each with the one that it continues. So a folder without a record,
-as the stock job or an earlier release leaves it, is one history, and an ordinary save changes no record.
+as the stock job leaves it, is one history, and an ordinary save changes no record.
 """
 
 from __future__ import annotations
