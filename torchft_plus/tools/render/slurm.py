@@ -11,10 +11,10 @@ from pathlib import Path
 
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.config.front_ends import TORCHTITAN
+from torchft_plus.core.config.overrides import parse_overrides
 from torchft_plus.core.config.paths import for_shell, if_path_for_shell
-from torchft_plus.core.config.strict_table import parse_overrides
 from torchft_plus.tools.render import slurm_options
-from torchft_plus.tools.render.slurm_scripts import COMPARE_GRANT, ONE_JOB, ONLY_ONCE, TWO_JOBS
+from torchft_plus.tools.render.slurm_scripts import read_part
 
 NO_PROGRESS = 3
 """The exit status of ``commands.chain`` if the chain should end."""
@@ -98,7 +98,7 @@ def _grant_checks(options: SlurmOptions) -> list[str]:
             # Sites often rewrite the other options, so those get only a warning.
             refusal = " || exit 2" if flag == "--partition" else ""
             lines.append(f'granted {flag} {shlex.quote(value)} "{_GRANTED[flag]}"{refusal}')
-    return [COMPARE_GRANT, *lines] if lines else []
+    return ["", read_part("compare_grant"), *lines] if lines else []
 
 
 def _request_for_hosts(run: RunFile, options: SlurmOptions) -> list[str]:
@@ -144,7 +144,7 @@ def batch_script(run: RunFile, name: str, python: str, directory: Path, options:
         own.append("--share-autosave")
     variables = {"run": _array(arguments), "python": shlex.quote(python)}
     if not _is_one_job(run, options):
-        body = [TWO_JOBS]
+        body = ["", read_part("two_jobs")]
         request = _request_for_launcher(options)
         grace_s = math.ceil(launch.stop_grace_s + run.fault_tolerance.busy_timeout_ms / 1000)
         own += [
@@ -155,7 +155,7 @@ def batch_script(run: RunFile, name: str, python: str, directory: Path, options:
         ]
         variables["salloc"] = _array(_request_for_hosts(run, options))
     else:
-        body = [*_grant_checks(options), ONE_JOB]
+        body = [*_grant_checks(options), "", read_part("one_job")]
         request = _request_for_hosts(run, options)
         if launch.cluster.host_python:
             variables["python"] = for_shell(launch.cluster.host_python)
@@ -174,4 +174,4 @@ def batch_script(run: RunFile, name: str, python: str, directory: Path, options:
         "job=$SLURM_JOB_ID",
         "export TORCHFT_PLUS_CHAIN=${TORCHFT_PLUS_CHAIN:-$job}",
     ]
-    return "\n".join([*lines, ONLY_ONCE, *body])
+    return "\n".join([*lines, "", read_part("only_once"), *body, ""])

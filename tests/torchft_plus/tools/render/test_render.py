@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import shutil
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
@@ -13,8 +14,11 @@ import pytest
 import yaml
 
 from torchft_plus.cli import main
-from torchft_plus.tools.render.slurm_scripts import ONE_JOB, ONLY_ONCE
+from torchft_plus.tools.render import slurm_scripts
+from torchft_plus.tools.render.slurm_scripts import read_part
 
+ONE_JOB = read_part("one_job") + "\n"
+ONLY_ONCE = read_part("only_once")
 TITAN = "[fault_tolerance]\nenable = true\n[launch]\nreplicas = 2\n"
 RECIPE = 'run = "my_recipes:small_llama"\n'
 PLAIN = f'{TITAN}command = ["python", "-c", "pass"]\n'
@@ -524,6 +528,13 @@ def test_an_allocation_that_contradicts_for_hosts_gets_a_message(
     words = ["bash", "-c", f"squeue() {{ :; }}\n{settings}{script}exit 0"]
     done = subprocess.run(words, capture_output=True, timeout=60)
     assert (done.returncode, b"--two-jobs" in done.stderr) == (status, is_told)
+
+
+@pytest.mark.skipif(shutil.which("shellcheck") is None, reason="needs shellcheck on the PATH")
+def test_shellcheck_accepts_the_parts_of_the_batch_scripts() -> None:
+    parts = sorted(Path(slurm_scripts.__file__).parent.glob("*.sh"))
+    done = subprocess.run(["shellcheck", *parts], capture_output=True, text=True, timeout=60)
+    assert parts and done.returncode == 0, done.stdout
 
 
 def test_a_site_that_hides_its_partitions_adds_nothing_to_the_output(call: Call) -> None:

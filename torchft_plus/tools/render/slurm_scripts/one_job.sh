@@ -1,32 +1,15 @@
-"""The fixed parts of the two batch scripts. ``slurm.py`` sets their variables, and ``commands/batch`` has their programs."""
-
-# SLURM's own --dependency=singleton knows only the job's name, which unrelated runs share, as in a sweep. It would also be
-# lost to any other --dependency. This asks only about jobs that began earlier, so of two jobs exactly one goes on.
-# A requeued job is left out, because in two jobs its groups are still training.
-ONLY_ONCE = r"""
-title=$SLURM_JOB_NAME
-[ -n "${SLURM_RESTART_COUNT:-}${SLURM_ARRAY_JOB_ID:-}" ] ||
-for other in $(squeue -h --all --me --name="$title" -t RUNNING,SUSPENDED --sort=S,i -o %A 2>/dev/null); do
-    [ "$other" = "$job" ] && break
-    scontrol write batch_script "$other" - 2>/dev/null | grep -qxF "identity=$identity" || continue
-    echo "torchft-plus: job $other is already running this run, so this job ends. To continue after that job, submit with" \
-        "--dependency=afterany:$other. If this is a different run, submit it with another --job-name." >&2
-    exit 2
-done"""
-
-COMPARE_GRANT = r"""
-granted() {  # OPTION WANTED GRANTED. WANTED may be a list. A later start is not judged, because an administrator may have moved it.
-    [[ -z $3 || ,${2,,}, = *,"${3,,}",* || -n ${SLURM_RESTART_COUNT:-} ]] && return
-    echo "torchft-plus: this script was printed with --for-hosts=$1=$2, but the job has $1=$3. The groups and the launcher" \
-        "share this job, so sbatch's arguments and SBATCH_ variables apply to both. To place the launcher separately, print" \
-        "the script with --for-launcher=$1=..., or with --two-jobs. If the groups may use $3, name that in --for-hosts." >&2
-    return 1
-}"""
-
+# The batch script of a run in one job.
+#
 # This script needs only bash outside a container. No srun stays in it, because srun answers scancel by killing its step before
 # the save. Nor does it rely on SLURM's list of steps, which a site may hide. It finds the launcher's processes in /proc, and
 # the launcher tells it which nodes need a new step. core/launch/backends/slurm_nodes.py describes the files.
-ONE_JOB = r"""
+#
+# shellcheck shell=bash
+# shellcheck disable=SC2154  # slurm.py prints the variables above this part.
+# shellcheck disable=SC2046,SC2086,SC2206,SC2207  # Lists of nodes, process IDs and variables are split on purpose.
+# shellcheck disable=SC2155  # grep's status only says that it has found nothing.
+# shellcheck disable=SC2329  # guard runs on other nodes, from the output of declare -f.
+
 name=$job${SLURM_RESTART_COUNT:+-$SLURM_RESTART_COUNT} restarts=${SLURM_RESTART_COUNT:-0} here=$SLURMD_NODENAME
 nodes=($(scontrol show hostnames))
 mkdir -p -- "$folder" && files=$(mktemp -d -- "$folder/nodes-$name.XXXX") || exit 1
@@ -163,18 +146,3 @@ elif [ -n "$next" ]; then
     env $next sbatch --export=ALL --job-name="$title" --dependency=afterany:"$job" "$0" && exit 0
 fi
 exit "$status"
-"""
-
-TWO_JOBS = r"""
-# This job runs the launcher and the Lighthouse. It requests the groups' nodes as a second job, which survives the loss of
-# any node. If this job's node fails, SLURM requeues it, and the next launcher adopts the groups.
-"$python" -m torchft_plus.tools.commands.batch.two_jobs --job="$job" --script="$0" --job-name="$title" \
-    "${options[@]}" -- "${salloc[@]}" -- "${run[@]}" &
-trap 'kill -USR1 $!' USR1
-trap 'kill -TERM $!; ended=1' TERM
-while kill -0 $! 2>/dev/null; do wait $!; done  # A signal interrupts wait.
-wait $!
-status=$?
-[[ $status = 137 && -z ${ended:-} ]] && scontrol requeue "$job"  # Only that program was killed.
-exit $status
-"""
