@@ -21,7 +21,7 @@ from fake_member import start
 from run_security import OTHER_TOKEN, TOKEN, make_security, make_tls, mixed
 from test_lighthouse_security import session_ends
 
-from lighthouse import cli
+from lighthouse import cli, serving
 from lighthouse.calls import LighthouseRefused, exchange_weights, fetch_status, give_order, scale
 from lighthouse.common import wire
 from lighthouse.common.security import Security, SecurityError, client_context, without_security
@@ -85,7 +85,7 @@ def test_neither_port_is_opened_beyond_loopback_without_a_token(
     with pytest.raises(ValueError, match="could take over the run"):
         LighthouseServer("127.0.0.2:0", security=Security()).shutdown()
     monkeypatch.setattr(Security, "resolve", Security)
-    monkeypatch.setattr(cli, "_open_store", lambda *_: pytest.fail("the Lighthouse has started"))
+    monkeypatch.setattr(serving, "_open_store", lambda *_: pytest.fail("the Lighthouse has started"))
     assert cli.main(["--bind", LOOPBACK, "--http-bind", "127.0.0.2:0"]) == 2
     assert "127.0.0.2:0 could take over the run" in capsys.readouterr().err
 

@@ -30,6 +30,9 @@ COMMANDS = (
     "torchft_plus.cli",
     "torchft_plus.tools.runs.run",
     "lighthouse.cli",
+    "lighthouse.serving",
+    "pydantic.fields",
+    "pydantic.type_adapter",
     "lighthouse.server.threaded",
 )
 TORCH = ("torch", "torch._dynamo", "torch.distributed.fsdp", "torch.distributed.run")

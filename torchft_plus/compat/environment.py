@@ -10,7 +10,7 @@ import sysconfig
 from collections.abc import Sequence
 from pathlib import Path
 
-from lighthouse import cli
+from lighthouse import cli, serving
 from lighthouse.common import ownership, strict_paths
 from lighthouse.common.security import Security
 from lighthouse.rpc import DEFAULT_PORT
@@ -70,7 +70,7 @@ def uninstall() -> list[Path]:
 def lighthouse(arguments: Sequence[str]) -> int:
     """Run a Lighthouse as ``torchft_lighthouse``. Without a token or an address, it serves only this machine."""
     flags = {word.partition("=")[0] for word in arguments}
-    variables = {f"{cli.PREFIX}BIND", f"{cli.PREFIX}INSECURE"}
+    variables = {f"{serving.PREFIX}BIND", f"{serving.PREFIX}INSECURE"}
     if flags.isdisjoint({"--bind", "--insecure", "-h", "--help"}) and variables.isdisjoint(os.environ):
 
         def serve_locally() -> int:

@@ -3,6 +3,7 @@
 import importlib
 
 from torchft_plus.compat.names import HOMES
+from torchft_plus.core.config.options import resolve_options
 
 _USUAL = (
     "Manager",
@@ -16,3 +17,4 @@ _USUAL = (
 # torch imports its compiler's front end when the first optimizer is made, which takes longer than torch itself.
 for _name in ("torch", "torch._dynamo", *(f"torchft_plus.{HOMES[name]}" for name in _USUAL)):
     importlib.import_module(_name)
+resolve_options({}, {})  # Imports pydantic, and builds the validator that each Manager needs.

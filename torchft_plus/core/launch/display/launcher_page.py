@@ -12,7 +12,6 @@ from lighthouse.common.security import Security
 from lighthouse.history.report import report_of
 from lighthouse.history.run import RunHistory
 from lighthouse.page.listener import DashboardListener
-from lighthouse.server.daemon import require_guard
 from torchft_plus.core.config import ConfigError
 from torchft_plus.core.launch import deadlines
 
@@ -28,6 +27,9 @@ class LauncherPage:
     """
 
     def __init__(self, bind: str, job_id: str, security: Security) -> None:
+        # Imported here, because a launcher without this page does not need the daemon's modules.
+        from lighthouse.server.daemon import require_guard
+
         self._job_id = job_id
         self._due_s = 0.0
         self._history = RunHistory()
