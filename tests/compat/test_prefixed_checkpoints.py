@@ -12,7 +12,7 @@ from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_dict, set_state_dict
 
 from torchft_plus import DistributedDataParallel, Optimizer
-from torchft_plus.scripting.torchft_api.prefixed_checkpoints import current_names
+from torchft_plus.migrations.prefixed_checkpoints import current_names
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 

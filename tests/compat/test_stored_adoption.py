@@ -52,7 +52,7 @@ def test_the_next_launcher_knows_all_that_the_release_did(expected, has_formats)
 
 def test_a_version_with_keys_that_are_gone_opens_and_can_be_updated():
     text = Path("run.toml").read_text().replace("enable = true", 'enable = true\nbatch = "constant"')
-    chaos = '[[chaos]]\nat_event = "{}"\ntarget = "replica_1"\naction = "kill"\n'
+    chaos = '[[chaos]]\nat_event = "{}"\nkill = "replica_1"\n'
     Path("run.toml").write_text(text + chaos.format("in_sync"))
     old = text.replace("[launch]", "catch_up_max_steps = 5\nprocess_group_timeout_ms = 9\n[launch]")
     (VERSIONS / "2/run.toml").write_text(old + chaos.format("level"))

@@ -10,7 +10,8 @@ import stored_autosave
 from stored_autosave import SAVED_STEP, STEPS, job
 from stored_state import unpack
 from support import forks
-from support.releases import IN_CI, long_except, stored_since
+from support.releases import stored_since
+from support.stored_forms import one_of_each_form
 
 
 def run_in_this_process(folder, monkeypatch, variant):
@@ -35,7 +36,7 @@ def assert_continued(folder, expected):
 
 
 @pytest.mark.usefixtures("full_shutdown")
-@pytest.mark.parametrize("release", long_except(IN_CI, stored_since("0.4.0")))
+@pytest.mark.parametrize("release", one_of_each_form(stored_since("0.4.0"), "autosave.tar.xz", ""))
 def test_a_job_continues_from_the_autosave(tmp_path, release):
     expected = unpack(Path(__file__).with_name("fixtures") / release / "autosave.tar.xz", tmp_path)
     assert status_of(tmp_path, stored_autosave.__file__, "job") == 0

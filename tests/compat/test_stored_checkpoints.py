@@ -6,13 +6,16 @@ import pytest
 from stored_checkpoints import SAVED_STEP, run_job
 from stored_state import unpack
 from support.forks import Forked
-from support.releases import IN_CI, long_except, stored_since
+from support.releases import stored_since
+from support.stored_forms import one_of_each_form
 
 FIXTURES = Path(__file__).with_name("fixtures")
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
-@pytest.mark.parametrize("release", ["0.2.0", *long_except(IN_CI, stored_since("0.3.0"))])
+@pytest.mark.parametrize(
+    "release", ["0.2.0", *one_of_each_form(stored_since("0.3.0"), "checkpoints.tar.xz", "")]
+)
 def test_a_job_continues_as_in_the_release(tmp_path, release, ranks):
     def start(command, env):
         return Forked(command[1:], env, tmp_path / "log")

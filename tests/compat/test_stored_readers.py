@@ -57,7 +57,7 @@ def test_a_torchtitan_reader_continues_from_the_stored_state(release, position, 
     assert layout == [1, 1, 1, 1, 1, 1, 0]
     assert from_stored(to_stored(layout, states)) == (layout, states)
     reader = titan_reader(dataset := Numbers())
-    reader.adopt(states, bare=True)
+    reader.adopt(states)
     reader.seek(position)
     assert next(reader)[0].tolist() == [2 * position, 2 * position + 1]
     assert dataset.read == [*range(first_read, 2 * position + 2)]

@@ -12,7 +12,8 @@ import torch
 import torch.distributed.checkpoint as dcp
 from stored_state import LOOPS, has_titan, resume, train, unpack
 from support.forks import TITAN, Forked
-from support.releases import IN_CI, STORED_RELEASES, long_except, stored_since
+from support.releases import STORED_RELEASES, stored_since
+from support.stored_forms import one_of_each_form
 
 from lighthouse.common.formats import FormatError, check_format
 from lighthouse.common.messages import Head
@@ -20,7 +21,7 @@ from torchft_plus.titan.metrics.run_statistics import RunStatistics
 from torchft_plus.titan.training.checkpoint import SavedHead
 
 FIXTURES = Path(__file__).with_name("fixtures")
-pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled", "ignore:.* is deprecated")
+pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 
 
 def assert_same(observed, expected, tolerance):
@@ -96,24 +97,30 @@ def assert_titan_continues(archive, folder):
     assert_same(json.loads((folder / "observed.json").read_text()), expected, 1e-3)
 
 
+def titan_cases(prefix, releases):
+    return [
+        case
+        for mode in stored_state.TITAN_MODES
+        for case in one_of_each_form(releases, f"{prefix}_{mode}.tar.xz", "dump", mode)
+    ]
+
+
 if has_titan("0.2"):
 
     @pytest.mark.titan
     @pytest.mark.timeout(300)
-    @pytest.mark.parametrize("release", long_except(IN_CI, stored_since("0.3.0")))
-    @pytest.mark.parametrize("mode", stored_state.TITAN_MODES)
+    @pytest.mark.parametrize(("release", "mode"), titan_cases("titan02", stored_since("0.3.0")))
     def test_titan_0_2_continues_as_in_the_release(tmp_path, release, mode):
         assert_titan_continues(FIXTURES / release / f"titan02_{mode}.tar.xz", tmp_path)
 
 
 if has_titan("0.4") or has_titan("0.5"):
     # One release shows that torchtitan 0.5 continues from the checkpoints of 0.4.
-    RELEASES_ON_0_4 = stored_since("0.3.0") if has_titan("0.4") else IN_CI[:1]
+    RELEASES_ON_0_4 = stored_since("0.3.0") if has_titan("0.4") else STORED_RELEASES[-1:]
 
     @pytest.mark.titan
     @pytest.mark.timeout(300)
-    @pytest.mark.parametrize("release", long_except(IN_CI, RELEASES_ON_0_4))
-    @pytest.mark.parametrize("mode", stored_state.TITAN_MODES)
+    @pytest.mark.parametrize(("release", "mode"), titan_cases("titan04", RELEASES_ON_0_4))
     def test_titan_0_4_continues_as_in_the_release(tmp_path, release, mode):
         assert_titan_continues(FIXTURES / release / f"titan04_{mode}.tar.xz", tmp_path)
 
@@ -123,8 +130,7 @@ if has_titan("0.5"):
     @pytest.mark.titan
     @pytest.mark.long
     @pytest.mark.timeout(300)
-    @pytest.mark.parametrize("release", stored_since("0.5.0"))
-    @pytest.mark.parametrize("mode", stored_state.TITAN_MODES)
+    @pytest.mark.parametrize(("release", "mode"), titan_cases("titan05", stored_since("0.5.0")))
     def test_titan_0_5_continues_as_in_the_release(tmp_path, release, mode):
         assert_titan_continues(FIXTURES / release / f"titan05_{mode}.tar.xz", tmp_path)
 
@@ -138,9 +144,8 @@ if has_titan("0.3"):  # It wrote the fixtures, and torchtitan's own entries diff
     @pytest.mark.parametrize(
         ("release", "mode"),
         [
-            pytest.param(release, mode, marks=[] if (release, mode) in TITAN_IN_CI else [pytest.mark.long])
-            for release in STORED_RELEASES
-            for mode in stored_state.TITAN_MODES
+            pytest.param(*case.values, marks=[] if case.values in TITAN_IN_CI else [pytest.mark.long])
+            for case in titan_cases("titan", STORED_RELEASES)
         ],
     )
     def test_titan_continues_as_in_the_release(tmp_path, release, mode):

@@ -6,29 +6,20 @@ import sys
 from pathlib import Path
 
 import pytest
+from compat.stored_state import unpack
 from orders_of_a_release import JOBS, SAVED, STEPS
 from support import forks
-from support.releases import ALL_COMMITS, ROOT, checkout
+from support.releases import ROOT
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(500)]
 
 
 def test_a_checkpoint_keeps_its_order_of_samples(tmp_path):
-    def orders(source, mode):
-        command = [
-            sys.executable,
-            str(Path(__file__).with_name("orders_of_a_release.py")),
-            str(tmp_path),
-            mode,
-        ]
-        environment = os.environ | {"PYTHONPATH": f"{source}{os.pathsep}{ROOT / 'tests'}"}
-        forks.run(
-            command, env=environment, cwd=tmp_path, check=True, timeout=400, preload=forks.STOCK_FRAMEWORKS
-        )
-        result = json.loads((tmp_path / f"{mode}.json").read_text())
-        assert Path(result["source"]).parents[1] == source
-        return result["orders"]
-
-    whole, resumed = orders(checkout(ALL_COMMITS["0.4.0"]), "whole"), orders(ROOT, "resumed")
+    whole = unpack(ROOT / "tests/compat/fixtures/0.4.0/orders.tar.xz", tmp_path)
     assert {name: len(steps) for name, steps in whole.items()} == dict.fromkeys(JOBS, STEPS)
+    script = Path(__file__).with_name("orders_of_a_release.py")
+    command = [sys.executable, str(script), str(tmp_path), "resumed"]
+    environment = os.environ | {"PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'tests'}"}
+    forks.run(command, env=environment, cwd=tmp_path, check=True, timeout=400, preload=forks.STOCK_FRAMEWORKS)
+    resumed = json.loads((tmp_path / "resumed.json").read_text())
     assert resumed == {name: steps[SAVED:] for name, steps in whole.items()}

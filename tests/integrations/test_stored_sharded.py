@@ -3,13 +3,21 @@
 import pytest
 from compat.stored_state import unpack
 from stored_sharded import ARCHIVES, BATCH, RANKS, SAVED_STEP, STEPS, train
-from support.releases import IN_CI, ROOT, long_except, stored_since
+from support.releases import ROOT, stored_since
+from support.stored_forms import one_of_each_form
 
 
 @pytest.mark.e2e
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("release", long_except(IN_CI, stored_since("0.3.0")))
-@pytest.mark.parametrize(("archive", "job"), [(name, job) for name, jobs in ARCHIVES.items() for job in jobs])
+@pytest.mark.parametrize(
+    ("release", "archive", "job"),
+    [
+        case
+        for archive, jobs in ARCHIVES.items()
+        for job in jobs
+        for case in one_of_each_form(stored_since("0.3.0"), f"{archive}.tar.xz", job, archive, job)
+    ],
+)
 def test_a_sharded_job_continues_as_if_uninterrupted(tmp_path, release, archive, job):
     expected = unpack(ROOT / "tests/compat/fixtures" / release / f"{archive}.tar.xz", tmp_path)[job]
     assert [len(rank["samples"]) for rank in expected] == [(STEPS - SAVED_STEP) * BATCH] * RANKS

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping, Sequence
 from typing import Any, cast
 
 _MAPPINGS = {"dict": "builtins.dict", "counter": "collections.Counter"}
@@ -16,15 +17,23 @@ def current_state(document: Any) -> dict[str, Any]:
     return {"state": _current_value(state), "tensors": tensors}
 
 
-def current_titan_state(text: str, position: int) -> str:
-    """Return the shared state of a TorchTitan reader in today's form. In format 1 it was only the loader's own state."""
+def current_titan_states(states: Mapping[str, Sequence[Any]]) -> dict[str, Any]:
+    """Return the states of TorchTitan's readers in today's form. In format 1, each is only the loader's own state.
+
+    A resumed run may have stored such a state again, so an entry of any format can have it.
+    """
+    return {name: [position, _with_place(text, position)] for name, (position, text) in states.items()}
+
+
+def _with_place(text: str, position: int) -> str:
     if not text.startswith("["):
         return text
     try:
         state, tensors = json.loads(text)
     except (ValueError, RecursionError):
         return text  # ``from_json`` reports the damage.
-    return json.dumps([{"position": position, "epoch": 0, "state": state}, tensors])
+    saved = {"position": position, "epoch": 0, "state": state}
+    return json.dumps({"format": 2, **current_state([saved, tensors])})
 
 
 def current_entry(document: Any) -> dict[str, Any]:

@@ -120,7 +120,7 @@ def _state_at(
         iterate=lambda start: one_pass(loader),
     )
     try:
-        reader.adopt(readers, bare=True)
+        reader.adopt(readers)
         if reader.compared_seek(position) is Match.NONE or reader.position != position:
             raise ConfigError(
                 f"virtual group {name} does not give the batches that the run has trained on: use the run's file, flags and"

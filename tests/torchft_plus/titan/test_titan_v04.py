@@ -73,7 +73,7 @@ def test_a_streamed_dataset_resumes_from_a_state_in_json(tmp_path, shuffle):
         list(itertools.islice(first, 7))
         text = to_json(states.LoaderState(first).state_dict())
         assert "json_cursor" in text
-        states.LoaderState(second).load_state_dict(from_json(text)[1])
+        states.LoaderState(second).load_state_dict(from_json(text))
         for one, other in itertools.islice(zip(first, second, strict=True), 60):
             assert torch.equal(one.input, other.input)
     finally:

@@ -1,4 +1,4 @@
-"""Expands ``autosave``, without losing the saves that 0.4.0 has made under the name as it was written."""
+"""Expands ``autosave``, without losing the saves that a job has made under the name as it was written."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import re
 from torchft_plus.core.config.paths import Expander, escape
 from torchft_plus.core.config.spellings import OFF_WORDS
 from torchft_plus.core.config.urls import local_path, without_password
-from torchft_plus.core.process.autosave_layout import RECORD
+from torchft_plus.migrations.autosaves import is_folder_named
 
 _CREDENTIALS = re.compile(r"[^/]*://[^/]*@")
 
@@ -44,11 +44,10 @@ def _split(text: str) -> tuple[str, str]:
 
 
 def _off_or_folder(word: str, paths: Expander, key: str) -> str:
-    """Release 0.4.0 took any word but "off" for a folder. Its record stays there until the job has finished."""
-    if word == "off" or not os.path.exists(f"{word}/{RECORD}"):
+    if not is_folder_named(word):
         return "off"
     paths.warnings.append(
-        f"{key} is the folder ./{word}, because 0.4.0 has left autosaves there: write ./{word} to keep using it after"
+        f"{key} is the folder ./{word}, because a job has left autosaves there: write ./{word} to keep using it after"
         " this job, or off to turn autosave off"
     )
     return f"./{word}"
@@ -65,7 +64,7 @@ def _expand_url(text: str, paths: Expander, key: str) -> str:
     expanded = credentials + paths.path(rest, key)
     if text not in (expanded, escape_autosave(expanded)):
         paths.warnings.append(
-            f"{key} is expanded to {without_password(expanded)}: to resume a job that 0.4.0 has saved under the"
+            f"{key} is expanded to {without_password(expanded)}: to resume a job that has saved under the"
             " unexpanded name, write $$ for each dollar sign"
         )
     return expanded

@@ -37,6 +37,7 @@ from torchft_plus.core.config.tables import keys_of, load_table, number
 from torchft_plus.core.config.unused_keys import unused_keys
 from torchft_plus.core.config.windows import WindowOptions, check_windows
 from torchft_plus.core.config.workers import WorkerLayout, WorkerPool, check_variables, check_workers
+from torchft_plus.migrations.versions import current_run_file, is_stored_copy
 
 if TYPE_CHECKING:
     BackendName = str
@@ -380,6 +381,8 @@ class RunFile:
     def read(cls, path: Path, overrides: Sequence[Override], *, may_be_empty: bool = False) -> "RunFile":
         """Like ``load``, with overrides that are already parsed."""
         document = apply_overrides(read_document(path), overrides)
+        if is_stored_copy(path):
+            document = current_run_file(document)
         if not document and not may_be_empty:
             raise ConfigError(
                 f"{path} is empty: a run file needs at least [fault_tolerance] with enable = true."

@@ -24,7 +24,7 @@ from torchft_plus.core.reduce.local_tensors import local_part
 from torchft_plus.core.reduce.model_buffers import persistent_buffers, split_shared, transient_buffers
 from torchft_plus.core.reduce.reducer import GradientReducer, include_buffers
 from torchft_plus.core.state.model.registry import attributes_of
-from torchft_plus.scripting.torchft_api import prefixed_checkpoints
+from torchft_plus.migrations import prefixed_checkpoints
 from torchft_plus.scripting.torchft_api.manager import Manager
 from torchft_plus.scripting.torchft_api.outputs import graph_tensors
 from torchft_plus.scripting.watch.written_buffers import WrittenBuffers, watched_buffers
@@ -98,8 +98,8 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
     Parameters that are frozen when the model is wrapped cause no traffic. If they are unfrozen later, they are averaged
     too.
 
-    torch's ``get_state_dict`` strips the "module." prefix. The wrapper's checkpoints load with or without the
-    prefix, which 0.1.0 kept.
+    torch's ``get_state_dict`` strips the "module." prefix. ``load_state_dict`` takes keys with or without it, and so do
+    ``set_state_dict`` and ``torch.distributed.checkpoint.load`` before the first step.
 
     Example::
 
@@ -151,6 +151,7 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
         **ignored: Any,
     ) -> None:
         nn.Module.__init__(self)  # torch's constructor would need a job-wide process group.
+        self._has_started = False
         _check_torch_options(ignored)
         if buffers not in ("reduce", "local"):
             raise ValueError(f'buffers is {buffers!r}: it must be "reduce" or "local"')
@@ -262,7 +263,8 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
 
     def named_children(self) -> Iterator[tuple[str, nn.Module]]:
         """As in ``nn.Module``. torch's ``get_state_dict`` and ``set_state_dict`` call this before they load anything."""
-        prefixed_checkpoints.install()
+        if not self._has_started:
+            prefixed_checkpoints.start_accepting()
         return super().named_children()
 
     def load_state_dict(self, state_dict: Mapping[str, Any], *arguments: Any, **named: Any) -> Any:
@@ -315,6 +317,8 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
 
     def training_starts(self) -> None:
         """Take note of the final model, just before the first step."""
+        self._has_started = True
+        prefixed_checkpoints.stop_accepting()
         self.reducer.note_replaced(self.module)
         if self.reducer.module is None:  # Otherwise ``attach`` has seen the module.
             self._manager.script_state.declared.add_model(self.module, "local")

@@ -25,6 +25,7 @@ from torchft_plus.core.manager.training.outcome import (
     ManagerError,
 )
 from torchft_plus.core.reduce.codec import Int8Codec
+from torchft_plus.migrations.pickles import SAFE_GLOBALS
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.scripting.autosave.autosave import make_autosave
 from torchft_plus.scripting.autosave.before_fault import SaveBeforeFault
@@ -42,6 +43,7 @@ from torchft_plus.scripting.watch.training_loop import TrainingLoop
 from torchft_plus.scripting.watch.transient_buffers import TransientBuffers
 
 logger = logging.getLogger(__name__)
+torch.serialization.add_safe_globals([*SAFE_GLOBALS])
 
 TIMEOUT_SEC_ENV = "TORCHFT_TIMEOUT_SEC"
 GracefulExit = Left

@@ -108,7 +108,7 @@ class VirtualGroupReader:
             batches_to_read = self._in_loader(position) - self._checked.position
             if 0 <= batches_to_read <= near:
                 states = {name: state for name, state in states.items() if name != self.name}
-        self._checked.adopt(states, bare=True)
+        self._checked.adopt(states)
 
     def _in_loader(self, position: int) -> int:
         """Convert a position of the virtual group. A placeholder batch is read at position 0, whatever the lag."""

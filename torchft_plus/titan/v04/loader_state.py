@@ -49,7 +49,7 @@ def _dumps(cursor: object) -> bytes:
 
 
 def _loads(data: bytes) -> object:
-    return from_json(data.decode())[1] if data.startswith(b"{") else pickle.loads(_own_pickle(data))
+    return from_json(data.decode()) if data.startswith(b"{") else pickle.loads(_own_pickle(data))
 
 
 def _signed(pickled: bytes) -> bytes:

@@ -78,7 +78,7 @@ def test_a_chain_of_restored_streams_has_the_stock_order(kind):
     for end in (1, len(expected) * 6 // 10, len(expected) * 9 // 10, len(expected) - 3, len(expected) + 1):
         stream = exact(STREAMS[kind]())
         if state is not None:
-            stream.load_state_dict(from_json(state)[1])
+            stream.load_state_dict(from_json(state))
         rows += itertools.islice(stream, end - len(rows))
         state = to_json(stream.state_dict())
     assert rows == expected

@@ -21,7 +21,7 @@ def event(source: str, time: float, kind: str, **fields: Any) -> Event:
 
 
 def commit(source: str, time: float, step: int, quorum_id: int = 1, **fields: Any) -> Event:
-    values = {"contributors": 2, "contributed": True, "scalars": {"loss": 6.0}, **fields}
+    values = {"contributors": 2, "contributed": True, "loss": 3.0, **fields}
     return event(source, time, "commit", step=step, quorum_id=quorum_id, **values)
 
 
@@ -51,7 +51,7 @@ KILLED = [
     event("launcher", 3.21, "exit", replica_id="replica_1", rank=0, status=0, signal="SIGKILL", first=True),
     event("lighthouse", 3.22, "revoke", quorum_id=1, now=True),
     event("replica_0.0", 3.23, "quorum", quorum_id=2, members=["replica_0"]),
-    commit("replica_0.0", 4.4, 4, 2, retries=1, contributors=1, scalars={"loss": 2.5}),
+    commit("replica_0.0", 4.4, 4, 2, retries=1, contributors=1, loss=2.5),
     event("launcher", 3.5, "spawn", replica_id="replica_1", life=2),
     event("replica_1.0", 7.0, "start", incarnation="c"),
     commit("replica_0.0", 5.4, 5, 2),
@@ -62,8 +62,8 @@ KILLED = [
     event("replica_1.0", 7.5, "fetched", step=6, size_bytes=80_000_000, seconds=0.2),
     event("replica_1.1", 7.6, "fetched", step=6, size_bytes=20_000_000, seconds=0.1),
     event("replica_1.0", 7.7, "in_sync", step=7),
-    commit("replica_1.0", 8.3, 8, 3, scalars={"loss": 3.0}),
-    commit("replica_0.0", 8.3, 8, 3, scalars={"loss": 3.0}),
+    commit("replica_1.0", 8.3, 8, 3, loss=1.5),
+    commit("replica_0.0", 8.3, 8, 3, loss=1.5),
 ]
 
 

@@ -240,28 +240,25 @@ class CheckedReader:
         if (text := to_json(value)) is not None:
             self._states[name] = ReaderState(position, text)
 
-    def adopt(self, states: Mapping[str, Sequence[Any]], bare: bool = False) -> None:
+    def adopt(self, states: Mapping[str, Sequence[Any]]) -> None:
         """Load the results of ``states`` that the other groups have kept for this reader.
 
         Args:
             states: ``Manager.reader_states``.
-            bare: format 1 holds only the loader's own state, as on the TorchTitan path.
 
         Raises:
             FormatError: a later release wrote ``states``.
         """
         try:
             if self._name in states:
-                position, text = states[self._name]
-                version, saved = from_json(text)
-                wrap = bare and version == 1
-                self.load_state_dict({"position": position, "epoch": 0, "state": saved} if wrap else saved)
+                _, text = states[self._name]
+                self.load_state_dict(from_json(text))
         except StateError as error:
             logger.warning("%s; %r is read from its beginning", error, self._name)
         try:
             if self._name + _CHECK in states:
                 position, text = states[self._name + _CHECK]
-                _, digest = from_json(text)
+                digest = from_json(text)
                 if not isinstance(digest, int):
                     raise StateError("the stored fingerprint is not a number")
                 self._add_check(position, digest)

@@ -14,7 +14,7 @@ from lighthouse.common.formats import check_format
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.model.memory import dtype_by_name, dtype_name
 from torchft_plus.core.state.model.values import Json, decode, encode, parse_json, reference
-from torchft_plus.migrations.reader_states import current_entry, current_state
+from torchft_plus.migrations.reader_states import current_entry, current_state, current_titan_states
 
 logger = logging.getLogger(__name__)
 
@@ -41,22 +41,22 @@ def to_json(state: object) -> str | None:
         return None
 
 
-def from_json(text: str) -> tuple[int, Any]:
-    """Inverse of ``to_json``. Return the format version and the state.
+def from_json(text: str) -> Any:
+    """Inverse of ``to_json``.
 
     Raises:
         FormatError: a later release wrote ``text``.
         StateError: ``text`` cannot be decoded.
     """
     document = current_state(parse_json(text.encode(), _NAME))
-    version = check_format(_NAME, document.get("format"), FORMAT)
+    check_format(_NAME, document.get("format"), FORMAT)
     tensors = document["tensors"]
 
     def tensor(index: str) -> torch.Tensor:
         dtype, shape, values = tensors[int(index)]
         return torch.tensor(decode(values, _NAME), dtype=dtype_by_name(dtype)).reshape(shape)
 
-    return version, decode(document["state"], _NAME, tensor)
+    return decode(document["state"], _NAME, tensor)
 
 
 def to_stored(layout: object, states: object, attributes: str = "", metric_rows: Sequence[Any] = ()) -> str:
@@ -88,7 +88,7 @@ def from_stored(text: str) -> tuple[Any, dict[str, Any]]:
     """
     stored = current_entry(json.loads(text))
     check_format("the checkpoint's entry for the states of the data readers", stored.get("format"), FORMAT)
-    return stored["layout"], stored["states"]
+    return stored["layout"], current_titan_states(stored["states"])
 
 
 @functools.lru_cache(maxsize=16)

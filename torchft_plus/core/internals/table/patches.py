@@ -123,9 +123,9 @@ LASTING_PATCHES = (
         names=(Names("torch.optim.optimizer:Optimizer", has="load_state_dict"),),
     ),
     Entry(
-        "torch's distributed checkpoint loader also accepts the `module.` prefix that version 0.1.0 saved.",
+        "Until the first step, torch's distributed checkpoint loader also accepts names with the wrapper's `module.` prefix.",
         if_wrong="Loading such a checkpoint fails with torch's error about a missing key.",
-        files="scripting/torchft_api/prefixed_checkpoints.py",
+        files="migrations/prefixed_checkpoints.py",
         names=(
             Names(
                 "torch.distributed.checkpoint.state_dict",
@@ -137,10 +137,10 @@ LASTING_PATCHES = (
         falls_back=True,
     ),
     Entry(
-        "An import hook serves the old paths of our own modules. It ignores all other names.",
-        if_wrong="An old import fails.",
-        files="lighthouse/compat/deprecation.py compat/regrouped.py",
-        names=(Names("sys", has="meta_path modules"),),
+        "The paths under which stored pickles name a few of our classes get stand-in modules, which have only those classes.",
+        if_wrong="Such a pickle fails to load with an import error.",
+        files="lighthouse/migrations/pickles.py",
+        names=(Names("sys", has="modules"),),
     ),
     Entry(
         "On request, `import torchft` gives this package, also in spawned processes.",

@@ -260,7 +260,7 @@ class SupervisedIncarnation:
 
     @classmethod
     def restored(cls, saved: Snapshot, ended_ranks: dict[int, bool], offset_ms: int) -> SupervisedIncarnation:
-        """Return what ``save`` has stored. A field that an earlier release lacks counts as false."""
+        """Return what ``save`` has stored. A missing field counts as false."""
         holds = {name for name, value in saved.items() if value is True}
         # Several booleans may hold, as "overran" and "finishing" do. The first in each table decides.
         stages = {

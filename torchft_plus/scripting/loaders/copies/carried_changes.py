@@ -73,7 +73,7 @@ class CarriedChanges(StepObserver):
             changes.training_begins()
         if not (text := self._attributes.received_attachments.pop(self._name, "")):
             return
-        received = from_json(text)[1]
+        received = from_json(text)
         if from_donor or received["is_autosave"]:
             # Changes that this process has made itself may be newer.
             can_restore = received["made"] is not None and changes.during_training() == []

@@ -37,4 +37,4 @@ class FirstGenerators:
         if not text or text == self._followed:
             return {}
         self._followed = text
-        return unpacked(from_json(text)[1])
+        return unpacked(from_json(text))

@@ -78,7 +78,7 @@ class StreamLoader:
         if not self._round:
             return dict(self._loaded)
         texts = self._round if self.num_workers else [self._encode(self.dataset)]
-        return {"streams": [text and from_json(text)[1] for text in texts], "batches": self._since_round}
+        return {"streams": [text and from_json(text) for text in texts], "batches": self._since_round}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from the result of ``state_dict``. A state of another number of workers is ignored."""

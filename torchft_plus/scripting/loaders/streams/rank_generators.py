@@ -139,7 +139,7 @@ class RankGenerators:
         version, text = self._field.read(self._stream.manager.reader_states)
         if not text or version // EPOCH != epoch:
             return {}
-        shared = from_json(text)[1]
+        shared = from_json(text)
         draws = self._stream.draws
         draws.all.update(shared["states"])
         draws.in_reads.update(shared["in_reads"])

@@ -79,7 +79,7 @@ class StreamRank:
         stream = self._stream
         if stream.loaders.changes.front is None and (text := self._shared_changes()):
             with stream.loaders.using(self._virtual_rank):
-                stream.loaders.adopt(from_json(text)[1], epoch * EPOCH + start)
+                stream.loaders.adopt(from_json(text), epoch * EPOCH + start)
         is_next = epoch == (stream.first_epoch() if self._loader is None else self._loader.epoch + 1)
         # Only the start of the next epoch is reached as in the stock job. Any other place needs batches to be read again.
         repeats = bool(start) or not is_next

@@ -3,6 +3,7 @@
 The wrapper then did not derive from torch's DDP, so its "module." stayed in the names of parameters and optimizer
 states. torch now strips it, and has no hook for renaming. So three of its functions are wrapped: the planner of
 ``dcp.load``, and the two halves of ``set_state_dict``. They rename only entries that would otherwise be missing.
+A script resumes before it trains, so torch gets its own functions back at the first step.
 """
 
 from __future__ import annotations
@@ -10,15 +11,41 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable, Collection, Iterable
+from contextlib import ExitStack
 from typing import Any
 
+from torchft_plus.core.process.patching import replaced
+
 _STATE_DICT = "torch.distributed.checkpoint.state_dict"
+_NAMES = ("_load_model_state_dict", "_load_optim_state_dict", "_iterate_valid_model_state", "_get_fqns")
+_patches: ExitStack | None = None
 
 
-def install() -> None:
-    """Wrap torch's functions, unless the script has not imported them. Repeatable and cheap."""
-    if _STATE_DICT in sys.modules:
-        _install_once()
+def start_accepting() -> None:
+    """Wrap torch's functions until ``stop_accepting``, unless the script has not imported them. Repeatable and cheap."""
+    global _patches
+    torch_module: Any = sys.modules.get(_STATE_DICT)
+    # With a torch that lacks these names, its own error names the missing key.
+    if _patches is not None or not all(hasattr(torch_module, name) for name in _NAMES):
+        return
+    planner: Any = sys.modules["torch.distributed.checkpoint.default_planner"].DefaultLoadPlanner
+    _patches = ExitStack()
+    _patches.enter_context(replaced(planner, create_local_plan=_planning(planner.create_local_plan)))
+    _patches.enter_context(
+        replaced(
+            torch_module,
+            _load_model_state_dict=_loading_model(torch_module._load_model_state_dict),
+            _load_optim_state_dict=_loading_optimizers(torch_module._load_optim_state_dict),
+        )
+    )
+
+
+def stop_accepting() -> None:
+    """Restore torch's functions."""
+    global _patches
+    if _patches is not None:
+        _patches.close()
+        _patches = None
 
 
 def current_names(wanted: Collection[str], stored: Collection[str]) -> dict[str, str]:
@@ -34,18 +61,6 @@ def current_names(wanted: Collection[str], stored: Collection[str]) -> dict[str,
             if len(missing) == 1:
                 found[old] = missing[0]
     return found if len(set(found.values())) == len(found) else {}
-
-
-@functools.cache
-def _install_once() -> None:
-    torch_module: Any = sys.modules[_STATE_DICT]
-    planner: Any = sys.modules["torch.distributed.checkpoint.default_planner"].DefaultLoadPlanner
-    names = ("_load_model_state_dict", "_load_optim_state_dict", "_iterate_valid_model_state", "_get_fqns")
-    if not all(hasattr(torch_module, name) for name in names):
-        return  # A later torch. Its own error then names the missing key.
-    planner.create_local_plan = _planning(planner.create_local_plan)
-    torch_module._load_model_state_dict = _loading_model(torch_module._load_model_state_dict)
-    torch_module._load_optim_state_dict = _loading_optimizers(torch_module._load_optim_state_dict)
 
 
 def _planning(create_local_plan: Callable[[Any], Any]) -> Callable[[Any], Any]:
