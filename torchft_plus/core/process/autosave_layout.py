@@ -20,8 +20,8 @@ MOST_BYTES = 16 << 20
 class Damaged(OSError):
     """A small file does not hold what we write."""
 
-    def __init__(self, name: str) -> None:
-        super().__init__(f"{name} is damaged")
+    def __init__(self, name: str, problem: Exception | None = None) -> None:
+        super().__init__(f"{name} is damaged" + (f" ({problem})" if problem else ""))
 
 
 def parse(file: BinaryIO, name: str) -> dict[str, Any]:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from lighthouse.common import ownership, strict_paths
+from torchft_plus.core.process.typed_json import validated
 
 VARIABLE = "TORCHFT_PLUS_VERIFY"
 """Names the folder of the ``Marks``. Only ``verify`` sets it."""
@@ -102,5 +103,4 @@ class Marks:
 
     def orders(self) -> Orders:
         """Return the run's orders."""
-        values = self.get("orders")
-        return Orders(**values | {"kills": tuple(Kill(**kill) for kill in values["kills"])})
+        return validated(Orders, self.get("orders"))

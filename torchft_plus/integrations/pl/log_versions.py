@@ -22,6 +22,7 @@ from lighthouse.common.ownership import OWN_FOLDER
 from torchft_plus.core.manager.job.peers.startup_barriers import STARTUP_BARRIERS
 from torchft_plus.core.manager.job.saves.storage import RemoteStorage
 from torchft_plus.core.process.launch_id import launch_id
+from torchft_plus.core.process.typed_json import validated
 from torchft_plus.integrations.common.job import Job
 from torchft_plus.scripting.checkpoints.unrequested_saves import command_digest, earlier_command_digest
 
@@ -160,7 +161,7 @@ class _Versions:
             try:
                 note = json.loads(self._files.cat_file(self._note_of(number), end=_MOST_BYTES))
                 check_format(self._note_of(number), note["format"], FORMAT)
-                owner = _Owner(note["logger"], note["launch"], note["autosave"], note["command"])
+                owner = validated(_Owner, note)
             except (FileNotFoundError, ValueError, LookupError, TypeError, RecursionError):
                 continue  # It is not this job's.
             if owner.command == earlier_command_digest():

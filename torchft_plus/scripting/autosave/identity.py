@@ -9,7 +9,7 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from lighthouse.history.programs import changed_parts, some
 from torchft_plus.core.process.command import Command, digest
@@ -165,27 +165,6 @@ def identity_of(
             if "seed" in name.lower() and _INTEGER.fullmatch(text) and _INTEGER.fullmatch(restarts)
         },
     )
-
-
-def parse_identity(document: Mapping[str, Any]) -> Identity:
-    """Return the identity in a record of any release. Raises LookupError, TypeError or AttributeError."""
-    options = document.get("options")
-    return Identity(
-        command=list(document["command"]),
-        program=_texts(document["program"]),
-        settings=_texts(document["settings"]),
-        options=None if options is None else _texts(options),
-        files={name: _texts(keys) for name, keys in document.get("files", {}).items()},
-        paths=list(document.get("paths", ())),
-        seed_sources=_texts(document.get("seed_sources", {})),
-        seed_offsets=_texts(document.get("seed_offsets", {})),
-        slurm_job=list(document.get("slurm_job", ())),
-        restart_offsets=_texts(document.get("restart_offsets", {})),
-    )
-
-
-def _texts(table: Mapping[str, object]) -> dict[str, str]:
-    return {name: str(value) for name, value in table.items()}
 
 
 def _settings_files(command: Command, contents: Mapping[str, bytes]) -> dict[str, dict[str, str]]:

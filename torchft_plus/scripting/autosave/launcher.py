@@ -23,7 +23,8 @@ from torchft_plus.core.manager.job.saves.backlog import ends_within, start_readi
 from torchft_plus.core.process.autosave_layout import OWNER, RECORD, SUBFOLDER, SUSPECT, parse
 from torchft_plus.core.process.command import SCRIPT, Command
 from torchft_plus.core.process.named_files import named_files
-from torchft_plus.scripting.autosave.identity import TO_CONTINUE, changes_between, identity_of, parse_identity
+from torchft_plus.core.process.typed_json import validated
+from torchft_plus.scripting.autosave.identity import TO_CONTINUE, Identity, changes_between, identity_of
 
 _STEP = re.compile(r"step-([0-9]+)-[0-9]+")
 
@@ -112,7 +113,7 @@ class _Folder:
         kind, start = entry_point(command)
         if kind == "unknown" or not os.path.basename(command[0]).startswith("python"):
             return "", []  # A wrapper may give the script any arguments.
-        old = parse_identity(record["identity"])
+        old = validated(Identity, record["identity"])
         of_script = Command(command[start:])
         new = identity_of(of_script, os.getcwd(), environment, named_files(of_script))
         then = old.options or {}

@@ -9,8 +9,9 @@ from typing import Any
 
 from lighthouse.common.formats import FormatError
 from torchft_plus.core.process.autosave_layout import FORMAT, MOST_BYTES, RECORD, Damaged, parse
-from torchft_plus.scripting.autosave.evidence import Batch, Result, Sample, Seeding, Start
-from torchft_plus.scripting.autosave.identity import Identity, parse_identity
+from torchft_plus.core.process.typed_json import validated
+from torchft_plus.scripting.autosave.evidence import Sample, Start
+from torchft_plus.scripting.autosave.identity import Identity
 from torchft_plus.scripting.checkpoints.folder import RankFolder
 
 
@@ -39,18 +40,9 @@ def read_record(folder: RankFolder) -> Record | None:
     if (document := read_json(folder, RECORD)) is None:
         return None
     try:
-        return Record(
-            parse_identity(document["identity"]),
-            {name: int(position) for name, position in document["positions"].items()},
-            [(int(step), int(quorum), str(path)) for step, quorum, path in document["checkpoints"]],
-            _start(**document["start"]) if document.get("start") else None,
-            [_sample(**sample) for sample in document.get("samples", ())],
-            str(document.get("launch", "")),
-            bool(document.get("continues_earlier")),
-            {name: int(step) for name, step in document.get("new_settings", {}).items()},
-        )
-    except (ValueError, LookupError, TypeError, AttributeError, OverflowError) as error:
-        raise Damaged(f"{folder.name}/{RECORD}") from error
+        return validated(Record, document, required=["checkpoints"])
+    except ValueError as error:
+        raise Damaged(f"{folder.name}/{RECORD}", error) from error
 
 
 def read_earlier_record(folder: RankFolder) -> Record | None:
@@ -62,20 +54,6 @@ def read_earlier_record(folder: RankFolder) -> Record | None:
     if record is None or record.identity.options is not None:
         return None
     return replace(record, continues_earlier=True)
-
-
-def _start(group: Any, seed: Any, seeding: Any, weights: Any, generator: Any) -> Start:
-    return Start(
-        str(group), seed, Seeding(seeding), [list(map(float, values)) for values in weights], str(generator)
-    )
-
-
-def _sample(result: Any, shard: Any, batch: Any = None, **place: Any) -> Sample:
-    numbers = {name: float(result[name]) for name in ("loss", "resolution")}
-    checked: dict[str, Any] = {**result, **numbers, "sketch": list(map(float, result["sketch"]))}
-    if batch is not None:
-        batch = Batch(int(batch["labels"]), [list(map(float, sketch)) for sketch in batch["signals"]])
-    return Sample(result=Result(**checked), shard=int(shard), batch=batch, **place)
 
 
 def write_record(folder: RankFolder, record: Record) -> None:

@@ -27,10 +27,9 @@ from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.model.manifest import (
     Manifest,
     attributes_in,
-    parse_attributes,
-    parse_tensors,
     safetensors_header,
 )
+from torchft_plus.core.state.model.manifest_parser import Description, parse_description
 from torchft_plus.core.state.model.memory import memory_of
 from torchft_plus.core.state.model.values import parse_json
 
@@ -39,6 +38,14 @@ _KEY = "torchft_plus"
 _NO_CHECKSUM = "0" * 32
 _CONSTANT_FIELDS = {"format": 5, "header_bytes": 1, "piece_bytes": 4 << 20, "moves": {}, "state_digest": ""}
 """Part of format 1. They mean nothing, but release 0.2.0 reads only files that have them."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Stored(Description):
+    """A result of ``_describe``."""
+
+    frozen: dict[str, str] = field(default_factory=dict[str, str])
+    replicated: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,20 +129,15 @@ def _describe(manifest: Manifest, omissions: Omissions) -> bytes:
 
 
 def _parse(text: bytes, header_bytes: int) -> tuple[Manifest, Omissions]:
-    document: Any = parse_json(text, "the description of the state")
-    match document:
-        case {
-            "head": {"step": int(step), "quorum_id": int(quorum_id)},
-            "signature": dict(signature),
-            "tensors": list(entries),
-            "values": dict(values),
-            "trees": dict(trees),
-        }:
-            head = Head(step, quorum_id)
-            specs = parse_tensors(entries)
-            omissions = Omissions(document.get("frozen", {}), frozenset(document.get("replicated", ())))
-            attributes = parse_attributes(document)
-            manifest = Manifest(head, signature, specs, header_bytes, values, trees, _attributes=attributes)
-            return manifest, omissions
-        case _:
-            raise StateError("its description of the state lacks a field")
+    what = "its description of the state"
+    stored = parse_description(_Stored, parse_json(text, what), what)
+    manifest = Manifest(
+        Head(stored.head["step"], stored.head["quorum_id"]),
+        stored.signature,
+        stored.specs(),
+        header_bytes,
+        stored.values,
+        stored.trees,
+        _attributes=stored.attributes,
+    )
+    return manifest, Omissions(stored.frozen, stored.replicated)

@@ -13,8 +13,9 @@ from torch.distributed.checkpoint.stateful import Stateful
 
 from lighthouse.common.formats import check_format
 from torchft_plus.compat.record_encoding import RunValues, decode_positions, encode_positions
-from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.manager.job.run_record import of_whole_run
+from torchft_plus.core.process.typed_json import validated
 from torchft_plus.titan.training.outer_state import OuterState
 from torchft_plus.titan.training.port import CheckpointPort
 
@@ -115,20 +116,9 @@ class SavedHead:
         """
         value = json.loads(text)
         check_format(f"the entry train_state.{KEY}", value.get("format_version"), FORMAT)
-        stored = {str(name): int(count) for name, count in value["positions"].items()}
-        positions, run_values = decode_positions(stored)
-        return cls(
-            step=int(value["step"]),
-            quorum_id=int(value["quorum_id"]),
-            virtual_ranks=int(value["shares"]),
-            positions=positions,
-            steps_per_commit=int(value.get("steps_per_commit", 1)),
-            metrics=value.get("metrics", {}),
-            norms=value.get("norms", {}),
-            run=value.get("run", ""),
-            virtual_groups=int(value.get("virtual_groups", 0)),
-            run_values=run_values,
-        )
+        saved = validated(cls, value | {"virtual_ranks": value["shares"]}, required=["positions"])
+        positions, run_values = decode_positions(saved.positions)
+        return replace(saved, positions=positions, run_values=run_values)
 
 
 class CommittedCheckpoints:

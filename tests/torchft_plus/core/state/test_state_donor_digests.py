@@ -11,7 +11,7 @@ import torch
 from state_replicas import InBackground, apply, fetch, head_at, make_replica, serve, until
 
 from torchft_plus.core.state.joiner.donor_choice import DonorChoice, largest_set
-from torchft_plus.core.state.model.manifest import parse_manifest
+from torchft_plus.core.state.model.manifest_parser import parse_manifest
 from torchft_plus.state import StateError, StateRegistry, StateServer
 
 HEAD = head_at(3)

@@ -20,10 +20,10 @@ from torchft_plus.core.state.model.manifest import (
     TensorSpec,
     head_name,
     parse_head,
-    parse_manifest,
     safetensors_header,
     trailer,
 )
+from torchft_plus.core.state.model.manifest_parser import parse_manifest
 from torchft_plus.core.state.model.values import MAX_JSON_BYTES
 from torchft_plus.state import StateError, StateRegistry
 
@@ -74,25 +74,28 @@ def _changed(path: list[Any], value: Any) -> bytes:
         (["head", "step"], 13, "version 13-21474836480, but 12-21474836480 was requested"),
         (["head", "quorum_id"], 1, "was requested"),
         (["head", "digest"], "ab", "was requested"),
-        (["head"], None, "lacks a field"),
-        (["values"], [], "lacks a field"),
+        (["head"], None, "head: "),
+        (["values"], [], "values: "),
         (["signature", "torch"], 1, "signature"),
         (["header_bytes"], -1, "header_bytes"),
         (["piece_bytes"], 1, "pieces of 1 bytes"),
         (["tensors", 2, "offset"], 0, "overlaps"),
         (["tensors", 2, "offset"], 8, "leaves a gap"),
         (["tensors", 2, "name"], "x/a", "twice"),
-        (["tensors", 2, "name"], "x" * 2000, "malformed tensor entry"),
+        (["tensors", 2, "name"], "x" * 2000, "more than 1024 characters"),
         (["tensors", 2, "dtype"], "float16", "takes 24"),
         (["tensors", 2, "dtype"], "object", "not one of the dtypes"),
         (["tensors", 2, "size_bytes"], 1 << 60, "takes 48"),
-        (["tensors", 2, "shape"], [3, -4], "out of range"),
-        (["tensors", 2, "shape"], [1 << 60], "out of range"),
-        (["tensors", 2, "shape"], [1] * 100, "out of range"),
-        (["tensors", 2, "shape"], "3", "malformed tensor entry"),
-        (["tensors", 2], None, "malformed tensor entry"),
-        (["tensors", 2], {"name": "x/c"}, "malformed tensor entry"),
-        (["tensors", 2, "offset"], False, "malformed tensor entry"),
+        (["tensors", 2, "shape"], [3, -4], "tensors.2.shape.1: .* greater than or equal to 0"),
+        (["tensors", 2, "shape"], [1 << 60], "tensors.2.shape.0: .* less than"),
+        (["tensors", 2, "shape"], [1] * 100, "tensors.2.shape: .* at most 64"),
+        (["tensors", 2, "shape"], "3", "tensors.2.shape: "),
+        (["tensors", 2], None, "tensors.2: "),
+        (["tensors", 2], {"name": "x/c"}, "tensors.2.dtype: .* required"),
+        (["tensors", 2, "offset"], False, "tensors.2.offset: "),
+        (["tensors", 2, "strides"], [1], "1 strides for 2 dimensions"),
+        (["tensors", 2, "view_of"], ["x/a", -1], "tensors.2.view_of.1: "),
+        (["checksums"], [""] * 4, "more checksums than tensors"),
     ],
 )
 def test_each_invalid_field_gets_its_own_error(path: list[Any], value: Any, sentence: str) -> None:
@@ -193,11 +196,11 @@ def _with(**changes: Any) -> bytes:
     [
         (lambda n: _changed(["header_bytes"], n), 1 << 30, "header_bytes"),
         (lambda n: _changed(["header_bytes"], -n), -1, "header_bytes"),
-        (lambda n: _changed(["state_digest"], "f" * n), 64, "lacks a field"),
-        (lambda n: _changed(["moves"], {"a": "", "b": "x" * n}), 80, "short strings"),
-        (lambda n: _with(name="x" * n), 1024, "malformed tensor entry"),
-        (lambda n: _with(shape=[1] * n), 64, "out of range"),
-        (lambda n: _with(shape=[n], size_bytes=n), 1 << 50, "out of range"),
+        (lambda n: _changed(["state_digest"], "f" * n), 64, "state_digest"),
+        (lambda n: _changed(["moves"], {"a": "", "b": "x" * n}), 80, "moves.b: "),
+        (lambda n: _with(name="x" * n), 1024, "more than 1024 characters"),
+        (lambda n: _with(shape=[1] * n), 64, "tensors.0.shape: "),
+        (lambda n: _with(shape=[n], size_bytes=n), 1 << 50, "tensors.0.shape.0: "),
     ],
 )
 def test_each_bound_is_accepted_and_one_more_is_refused(make: Any, bound: int, sentence: str) -> None:
@@ -207,18 +210,18 @@ def test_each_bound_is_accepted_and_one_more_is_refused(make: Any, bound: int, s
 
 
 def test_too_many_tensors_are_refused_before_any_is_parsed() -> None:
-    for count, sentence in ((250_000, "malformed tensor entry"), (250_001, "above the limit")):
+    for count, sentence in ((250_000, "tensors.0: "), (250_001, "above the limit")):
         with pytest.raises(StateError, match=sentence):
             parse_manifest(_changed(["tensors"], [0] * count), HEAD)
 
 
 def test_wrong_types_in_optional_parts_are_refused() -> None:
     for data, sentence in (
-        (_changed(["moves"], {"a": []}), "short strings"),
-        (_with(shape=[1.0]), "out of range"),
-        (_with(global_shape={}, placements=["R"]), "out of range"),
-        (_with(global_shape=[2], placements="R"), "not strings"),
-        (_with(global_shape=[2], placements=["R", 1]), "not strings"),
+        (_changed(["moves"], {"a": []}), "moves.a: "),
+        (_with(shape=[1.0]), "tensors.0.shape.0: "),
+        (_with(global_shape={}, placements=["R"]), "tensors.0.global_shape: "),
+        (_with(global_shape=[2], placements="R"), "tensors.0.placements: "),
+        (_with(global_shape=[2], placements=["R", 1]), "tensors.0.placements.1: "),
     ):
         with pytest.raises(StateError, match=sentence):
             parse_manifest(data, HEAD)
@@ -228,6 +231,10 @@ def test_an_incomplete_sharding_is_ignored_and_a_long_device_name_is_truncated()
     for half in ({"global_shape": [2]}, {"placements": ["R"]}):
         (spec,) = parse_manifest(_with(device="d" * 99, **half), HEAD).tensors
         assert spec == TensorSpec("x", "int8", (1,), "d" * 16, 0, 1)
+
+
+def test_a_name_with_a_surrogate_is_kept() -> None:
+    assert parse_manifest(_with(name="x\udc80"), HEAD).tensors[0].name == "x\udc80"
 
 
 def test_an_unshared_shard_round_trips() -> None:

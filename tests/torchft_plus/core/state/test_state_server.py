@@ -29,8 +29,8 @@ from torchft_plus.core.state.model.manifest import (
     PIECE_BYTES,
     TORN,
     TRAILER_BYTES,
-    parse_manifest,
 )
+from torchft_plus.core.state.model.manifest_parser import parse_manifest
 from torchft_plus.core.state.model.staging import Bytes
 from torchft_plus.core.state.transport.http import (
     HttpError,

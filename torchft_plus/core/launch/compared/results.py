@@ -22,6 +22,7 @@ from lighthouse.server.storage import StorageError, state_folder
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.updates import project_files
 from torchft_plus.core.launch.updates.program import entry_point
+from torchft_plus.core.process.typed_json import validated
 
 _FORMAT = 1
 _LAYOUT = ("replicas", "most_replicas", "ranks_per_replica", "gpus_per_rank", "patch_trainers")
@@ -65,15 +66,7 @@ class Results:
         """Return the stored result, or None if there is none that can be read."""
         try:
             stored = json.loads(self._path().read_bytes())
-            if stored["format"] != _FORMAT:
-                return None
-            return Result(
-                Finding(stored["finding"]),
-                str(stored["source"]),
-                dict(stored["launcher_parts"]),
-                dict(stored["rank_parts"]),
-                [str(word) for word in stored["stock_command"]],
-            )
+            return validated(Result, stored) if stored["format"] == _FORMAT else None
         except (OSError, StorageError, ValueError, LookupError, TypeError):
             return None
 

@@ -27,7 +27,8 @@ from torchft_plus.core.state.joiner.releases import Releases
 from torchft_plus.core.state.joiner.retries import Retries, is_stall
 from torchft_plus.core.state.joiner.shares import Share, is_replaceable, shares_of
 from torchft_plus.core.state.model.load_plan import LoadPlan
-from torchft_plus.core.state.model.manifest import Manifest, head_name, parse_manifest
+from torchft_plus.core.state.model.manifest import Manifest, head_name
+from torchft_plus.core.state.model.manifest_parser import parse_manifest
 from torchft_plus.core.state.model.registry import StateRegistry
 from torchft_plus.core.state.transport.connection import NOT_YET
 from torchft_plus.core.state.transport.pieces import PieceTransport

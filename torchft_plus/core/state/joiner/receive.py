@@ -23,7 +23,8 @@ from torchft_plus.core.state.joiner.donor_connection import DonorConnection, Don
 from torchft_plus.core.state.joiner.fetch import FetchReport
 from torchft_plus.core.state.joiner.fetch_worker import describe
 from torchft_plus.core.state.model.load_plan import LoadPlan, bytes_between, unshared_digest
-from torchft_plus.core.state.model.manifest import Manifest, head_name, parse_manifest
+from torchft_plus.core.state.model.manifest import Manifest, head_name
+from torchft_plus.core.state.model.manifest_parser import parse_manifest
 from torchft_plus.core.state.model.registry import StateRegistry
 from torchft_plus.core.state.model.segments import segments_of
 from torchft_plus.core.state.transport.connection import NOT_YET

@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 import torch
 
+from torchft_plus.core.process.typed_json import validated
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.model.flags import BOOLEANS, Flags
 from torchft_plus.core.state.model.forward_values import ForwardValues, Rows
@@ -60,21 +61,15 @@ class _Changes:
         if not text:
             return _Changes()
         try:
-            found = json.loads(text)
-            changed = {key: [was, now] for key, (was, now) in found["changed"].items()}
-            tied = dict(found.get("tied", {}))
-            of_ranks = {str(int(rank)): dict(row) for rank, row in found.get("of_ranks", {}).items()}
-            texts = [one for was, now in changed.values() for one in (was or now, now)]
-            texts += [one for row in (tied, *of_ranks.values()) for one in row.values()]
+            found = validated(_Changes, json.loads(text), ["changed", "withheld", "restless", "has_modes"])
+            texts = [one for was, now in found.changed.values() for one in (was or now, now)]
+            texts += [one for row in (found.tied, *found.of_ranks.values()) for one in row.values()]
             if not all(is_scalar(json.loads(one)) for one in texts):
                 raise ValueError("a value is not a scalar")
-            withheld = [str(key) for key in found["withheld"]]
-            restless = [str(key) for key in found["restless"]]
-            guarded = [str(path) for path in found.get("guarded", ())]
-            of_loaders = {name: str(one) for name, one in found.get("of_loaders", {}).items()}
-            has_modes = bool(found["has_modes"])
-            return _Changes(changed, withheld, restless, has_modes, tied, guarded, of_ranks, of_loaders)
-        except (ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
+            if not all(map(str.isdecimal, found.of_ranks)):
+                raise ValueError("of_ranks: a key is not a rank")
+            return found
+        except (ValueError, RecursionError) as error:
             raise StateError(f"the changed attributes of the modules are malformed: {error}") from error
 
 

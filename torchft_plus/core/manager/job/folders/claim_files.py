@@ -11,6 +11,7 @@ from lighthouse.common.formats import check_format
 from lighthouse.common.ownership import OWN_FOLDER
 from torchft_plus.core.manager.job.folders.claims import FIRST_GENERATION, Claim, ClaimHolder
 from torchft_plus.core.manager.job.saves.storage import Storage
+from torchft_plus.core.process.typed_json import validated
 
 FORMAT = 1
 _MAX_BYTES = 1 << 16
@@ -43,10 +44,8 @@ class ClaimFiles:
         try:
             content = json.loads(data or b"")
             check_format(name, content["format_version"], FORMAT)
-            values = {field.name: content["holder"][field.name] for field in fields(ClaimHolder)}
-            values["succession"] = tuple(map(int, values["succession"]))
-            values["pid"] = int(values["pid"])
-            return Claim(ClaimHolder(**values), int(content["generation"]), int(content["heartbeats"]))
+            holder = validated(ClaimHolder, content["holder"], [field.name for field in fields(ClaimHolder)])
+            return validated(Claim, content | {"holder": holder})
         except (ValueError, LookupError, TypeError, RecursionError):
             return None
 

@@ -3,18 +3,28 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict
-from typing import Any
+from dataclasses import asdict, dataclass
 
 from lighthouse.common.formats import FormatError, check_format
 from lighthouse.common.ownership import OWN_FOLDER
 from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.manager.job.folders.history import Checkpoint, History
 from torchft_plus.core.manager.job.saves.storage import Storage
+from torchft_plus.core.process.typed_json import validated
 
 FORMAT = 1
 _FILE = f"{OWN_FOLDER}/history.json"
 _MAX_BYTES = 16 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class _Row(Checkpoint):
+    continues: Checkpoint | None
+
+
+@dataclass(frozen=True, slots=True)
+class _Contents:
+    discarded: list[_Row]
 
 
 def read_history(storage: Storage, root: str) -> History:
@@ -31,18 +41,14 @@ def read_history(storage: Storage, root: str) -> History:
     try:
         content = json.loads(data)
         check_format(name, content["format_version"], FORMAT)
-        return History(
-            {
-                _checkpoint(row): None if row["continues"] is None else _checkpoint(row["continues"])
-                for row in content["discarded"]
-            }
-        )
+        rows = validated(_Contents, content).discarded
+        return History({Checkpoint(row.step, row.stamp): row.continues for row in rows})
     except FormatError:
         raise
     except (ValueError, LookupError, TypeError, RecursionError) as error:
         raise FormatError(
-            f"{name} is damaged, so it is not known which checkpoints were discarded: remove that file, and the"
-            " checkpoints that you do not want to continue"
+            f"{name} is damaged ({error}), so it is not known which checkpoints were discarded: remove that file,"
+            " and the checkpoints that you do not want to continue"
         ) from error
 
 
@@ -54,7 +60,3 @@ def write_history(storage: Storage, root: str, history: History) -> None:
     ]
     text = json.dumps({"format_version": FORMAT, "discarded": rows})
     storage.write_record(f"{root}/{_FILE}", text.encode(), sync=True)
-
-
-def _checkpoint(row: Any) -> Checkpoint:
-    return Checkpoint(int(row["step"]), str(row["stamp"]))

@@ -27,6 +27,7 @@ from lighthouse.common.ownership import write_own
 from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.manager.job.saves.storage_errors import is_failure
 from torchft_plus.core.process.own_saves import OWN_SAVES_VARIABLE, run_name
+from torchft_plus.core.process.typed_json import validated
 from torchft_plus.core.state.errors import StateError
 
 logger = logging.getLogger(__name__)
@@ -202,10 +203,8 @@ class OwnSaves:
             with file.open("rb") as stream:
                 content = json.loads(stream.read(_MAX_BYTES))
             check_format(str(file), content["format_version"], FORMAT)
-            saves = [
-                _ListedSave(Head(int(step), int(quorum)), str(path))
-                for step, quorum, path in content["saves"]
-            ]
+            rows = validated(list[tuple[int, int, str]], content["saves"])
+            saves = [_ListedSave(Head(step, quorum), path) for step, quorum, path in rows]
             is_of_this_run = (content["run"], content["named"]) == (run_name(), self.named)
             return saves if is_of_this_run else []
         except Exception as error:  # noqa: BLE001 - The named checkpoint is still right.
