@@ -17,4 +17,3 @@ __all__ = [
     "Step",
     "StepLoader",
 ]
-__path__: list[str] = []  # Its earlier modules can still be imported: see compat/regrouped.py.

@@ -21,4 +21,3 @@ __all__ = [
     "describe_mismatch",
     "fetch_state",
 ]
-__path__: list[str] = []  # Its earlier modules can still be imported: see compat/regrouped.py.

@@ -3,4 +3,3 @@
 from torchft_plus.core.weights import Publisher, Version, WeightMismatchError, WeightReader
 
 __all__ = ["Publisher", "Version", "WeightMismatchError", "WeightReader"]
-__path__: list[str] = []  # Its earlier modules can still be imported: see compat/regrouped.py.

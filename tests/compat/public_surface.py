@@ -41,11 +41,11 @@ LOADER_MEMBERS = ("steps", "total_batch_size", "total_dataset_length")
 RESULTS = (":StepPlan", ":StepOutcome", ":InnerWork", ":TrainingLoader")
 """Only we construct these."""
 TABLES = {
-    "fault_tolerance": "FaultTolerance",
-    "launch": "Launch",
-    "lighthouse": "LighthouseTable",
-    "security": "SecurityTable",
-    "chaos": "Chaos",
+    "fault_tolerance": "config:FaultTolerance",
+    "launch": "config:Launch",
+    "lighthouse": "config:LighthouseTable",
+    "security": "config:SecurityTable",
+    "chaos": "config.chaos:Chaos",
 }
 
 
@@ -343,7 +343,7 @@ def keys_of(table):
 
 
 def run_file_keys():
-    tables = {name: dict(keys_of(find(f"torchft_plus.core.config:{cls}"))) for name, cls in TABLES.items()}
+    tables = {name: dict(keys_of(find(f"torchft_plus.core.{cls}"))) for name, cls in TABLES.items()}
     for name, section in find("torchft_plus.titan.schema:SECTIONS").items():
         tables[name] = {**section, **tables.get(name, {})}
     for name, table in tables.items():

@@ -104,11 +104,9 @@ def test_the_support_for_scripts_does_not_import_torchtitans_plugin(imports: dic
 
 
 def test_only_its_own_package_uses_private_members_of_the_manager() -> None:
-    """The others call ``job_of``. The deprecated members in compat/ belong to the class."""
+    """The others call ``job_of``."""
     leak = re.compile(r"manager\._[a-z]|manager: Any\b")
-    outside = [
-        path for path in PRODUCT if not {"manager", "compat"} & set(path.relative_to(ROOT).parent.parts)
-    ]
+    outside = [path for path in PRODUCT if "manager" not in path.relative_to(ROOT).parent.parts]
     assert [str(path.relative_to(ROOT)) for path in outside if leak.search(path.read_text())] == []
 
 

@@ -1,1 +1,1 @@
-"""Runs scripts that were written for torchft (docs/from-torchft.md) or an earlier release (docs/api.md)."""
+"""Runs scripts that were written for torchft (docs/from-torchft.md), and guards the import of this package."""

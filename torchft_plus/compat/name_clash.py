@@ -22,6 +22,6 @@ def _explain() -> str:
 
 
 try:
-    from lighthouse import MOVED as MOVED
+    from lighthouse import PROJECT as PROJECT
 except ImportError as error:
     raise ImportError(_explain()) from error

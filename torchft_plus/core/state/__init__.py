@@ -19,44 +19,7 @@ State is not kept in shared memory across a restart. Only the newest snapshot is
 costs more than one fetch.
 """
 
-from __future__ import annotations
+import lazy_loader
 
-import importlib
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from torchft_plus.core.state.donor.server import StateServer
-    from torchft_plus.core.state.errors import StateError
-    from torchft_plus.core.state.joiner.catch_up import CatchUp
-    from torchft_plus.core.state.joiner.fetch import FetchReport, fetch_state
-    from torchft_plus.core.state.model.manifest import Manifest
-    from torchft_plus.core.state.model.registry import StateRegistry, describe_mismatch
-
-_HOMES = {
-    "CatchUp": "torchft_plus.core.state.joiner.catch_up",
-    "StateError": "torchft_plus.core.state.errors",
-    "FetchReport": "torchft_plus.core.state.joiner.fetch",
-    "fetch_state": "torchft_plus.core.state.joiner.fetch",
-    "Manifest": "torchft_plus.core.state.model.manifest",
-    "StateRegistry": "torchft_plus.core.state.model.registry",
-    "describe_mismatch": "torchft_plus.core.state.model.registry",
-    "StateServer": "torchft_plus.core.state.donor.server",
-}
-"""Imported on first use, so that importing a pure module such as ``donor_choice`` does not import torch."""
-
-__all__ = [
-    "CatchUp",
-    "FetchReport",
-    "Manifest",
-    "StateError",
-    "StateRegistry",
-    "StateServer",
-    "describe_mismatch",
-    "fetch_state",
-]
-
-
-def __getattr__(name: str) -> Any:
-    if name not in _HOMES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(_HOMES[name]), name)
+# The names in __init__.pyi load on first use, so that a pure module such as ``donor_choice`` imports without torch.
+__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)

@@ -14,7 +14,7 @@ import pytest
 import torchft_names
 from support import forks
 
-from torchft_plus.compat.names import MODULES
+import torchft_plus
 
 ROOT = Path(__file__).resolve().parents[4]
 OWN_PYTHON = ROOT / ".venv-torchft" / "bin" / "python"
@@ -134,7 +134,7 @@ def test_under_the_alias_both_names_are_one_module() -> None:
 
 
 def test_public_modules_are_files_that_export_every_class_and_function_of_their_implementation() -> None:
-    for name in [*MODULES.keys() - {"manager"}, "checkpointing.http_transport"]:
+    for name in [*torchft_plus._TORCHFT_MODULES - {"data", "manager"}, "checkpointing.http_transport"]:
         module = importlib.import_module(f"torchft_plus.{name}")
         path = ROOT.joinpath("torchft_plus", *name.split("."))
         assert Path(module.__file__).resolve() in (path.with_suffix(".py"), path / "__init__.py")
@@ -143,6 +143,13 @@ def test_public_modules_are_files_that_export_every_class_and_function_of_their_
             if not key.startswith("_") and getattr(value, "__module__", "").startswith(home.__name__):
                 assert getattr(module, key) is value
     assert ours("torchft.manager.Manager") is ours("torchft.Manager")
+
+
+def test_a_star_import_gives_every_public_name_and_no_module() -> None:
+    names: dict[str, Any] = {}
+    exec("from torchft_plus import *", names)
+    assert {"Manager", "Head", "run_job"} <= names.keys()
+    assert [name for name, value in names.items() if inspect.ismodule(value)] == []
 
 
 def test_the_alias_is_refused_after_torchft_was_imported() -> None:
