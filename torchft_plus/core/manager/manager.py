@@ -17,7 +17,6 @@ from typing import Any
 import torch
 
 from lighthouse.common.messages import Head
-from torchft_plus.compat.record_encoding import decode_positions, encode_positions, public_positions
 from torchft_plus.core.communicators.base import Backend
 from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.manager.control.leader import LeaderControlThread
@@ -35,6 +34,7 @@ from torchft_plus.core.manager.job.run_record import SavedProgress
 from torchft_plus.core.manager.job.services import JobServices, job_of
 from torchft_plus.core.manager.job.status import RankStatus
 from torchft_plus.core.manager.job.steps import iterate_steps
+from torchft_plus.core.manager.record_encoding import decode_positions, encode_positions, public_positions
 from torchft_plus.core.manager.runtime import Runtime
 from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.manager.start import fixed_settings

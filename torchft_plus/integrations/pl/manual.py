@@ -16,10 +16,10 @@ from typing import Any
 import torch
 from lightning_utilities import apply_to_collection
 
-from torchft_plus.compat.record_encoding import encode_positions
 from torchft_plus.core.data.randomness.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.manager.job.run_record import of_whole_run
+from torchft_plus.core.manager.record_encoding import encode_positions
 from torchft_plus.core.manager.training.outcome import ManagerError
 from torchft_plus.core.process.patching import replaced
 from torchft_plus.integrations.common.framework_steps import FrameworkLoader

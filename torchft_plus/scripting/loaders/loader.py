@@ -7,8 +7,8 @@ from contextlib import closing
 from dataclasses import replace
 from typing import Any, Protocol
 
-from torchft_plus.compat.record_encoding import loader_fields
 from torchft_plus.core.manager.job.peers.group_index import group_in_run
+from torchft_plus.core.manager.record_encoding import loader_fields
 from torchft_plus.core.process.scaling import starting_groups
 from torchft_plus.scripting.loaders.indexed.by_index import IndexLoader
 from torchft_plus.scripting.loaders.positions.claims import Claim, ReadProgress, virtual_group_of

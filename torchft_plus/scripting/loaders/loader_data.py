@@ -9,10 +9,10 @@ from typing import Any, Protocol
 import torch
 
 from lighthouse.common.reservations import Code, Reservation
-from torchft_plus.compat.record_encoding import loader_fields
 from torchft_plus.core.config.batch import BatchMode
 from torchft_plus.core.data.sources.opening import Openings
 from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.core.manager.record_encoding import loader_fields
 from torchft_plus.scripting.autosave.autosave import autosave_of
 from torchft_plus.scripting.loaders.epochs import DataLoopError
 from torchft_plus.scripting.loaders.positions.across_epochs import AcrossEpochs

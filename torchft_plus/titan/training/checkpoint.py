@@ -12,9 +12,9 @@ from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.stateful import Stateful
 
 from lighthouse.common.formats import check_format
-from torchft_plus.compat.record_encoding import RunValues, decode_positions, encode_positions
 from torchft_plus.core.config import ConfigError
 from torchft_plus.core.manager.job.run_record import of_whole_run
+from torchft_plus.core.manager.record_encoding import RunValues, decode_positions, encode_positions
 from torchft_plus.core.process.typed_json import validated
 from torchft_plus.titan.training.outer_state import OuterState
 from torchft_plus.titan.training.port import CheckpointPort

@@ -11,8 +11,8 @@ from typing import Any
 
 import torch
 
-from torchft_plus.compat.record_encoding import NOTE_PREFIX, StepOffer, offers_in
 from torchft_plus.core.manager.protocol.control_blocks import LOSS_SUM, LOSS_WEIGHT, script_scalars
+from torchft_plus.core.manager.record_encoding import NOTE_PREFIX, StepOffer, offers_in
 
 _SUM = "sum "
 _COUNT = "count "

@@ -1,7 +1,7 @@
 """The run record: the small values that a joiner or a resumed job needs, such as seeds and terms.
 
 To add one, declare a ``RunField`` beside the others, and use it through ``RankRecord``. It then reaches every joiner and every
-checkpoint, in all front ends. ``compat/record_encoding.py`` says how the record is stored and sent.
+checkpoint, in all front ends. ``core/manager/record_encoding.py`` says how the record is stored and sent.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from torchft_plus.compat.record_encoding import (
+from torchft_plus.core.manager.record_encoding import (
     EPOCHS_SOURCE,
     Positions,
     ReaderStates,

@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Protocol, runtime_checkable
 
-from torchft_plus.compat.record_encoding import offered_in
 from torchft_plus.core.communicators.base import Communicator
 from torchft_plus.core.manager.job.checkpoints import Checkpoints
 from torchft_plus.core.manager.job.events import JobEvents
@@ -33,6 +32,7 @@ from torchft_plus.core.manager.job.saves.saves import Saves
 from torchft_plus.core.manager.job.saves.writer import SavingManager, Writer
 from torchft_plus.core.manager.job.status import RankStatus
 from torchft_plus.core.manager.job.training_end import TrainingEnd
+from torchft_plus.core.manager.record_encoding import offered_in
 from torchft_plus.core.manager.runtime import Runtime
 from torchft_plus.core.manager.training.outcome import StepOutcome
 from torchft_plus.core.manager.training.shard_step import StepCalls

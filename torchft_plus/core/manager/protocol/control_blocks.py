@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from lighthouse.common.messages import Head
-from torchft_plus.compat.record_encoding import NOTE_PREFIX, is_offer
+from torchft_plus.core.manager.record_encoding import NOTE_PREFIX, is_offer
 from torchft_plus.core.sentinel.slices import agreed_slices
 from torchft_plus.pb import peer_pb2 as pb
 

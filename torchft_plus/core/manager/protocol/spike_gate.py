@@ -6,12 +6,12 @@ import math
 from collections import defaultdict
 from collections.abc import Sequence
 
-from torchft_plus.compat.record_encoding import counts_samples
 from torchft_plus.core.manager.protocol.control_blocks import to_dict
 from torchft_plus.core.manager.protocol.effects import Outbox
 from torchft_plus.core.manager.protocol.group_info import GroupInfo
 from torchft_plus.core.manager.protocol.microbatches import Coverage
 from torchft_plus.core.manager.protocol.spikes import Action, SpikeResult, judge_norms
+from torchft_plus.core.manager.record_encoding import counts_samples
 from torchft_plus.pb import peer_pb2 as pb
 
 _MAX_NAMED = 8

@@ -8,8 +8,8 @@ from collections.abc import Mapping, Sequence
 
 import torch
 
-from torchft_plus.compat.record_encoding import NOTE_PREFIX
 from torchft_plus.core.config import conflicts
+from torchft_plus.core.manager.record_encoding import NOTE_PREFIX
 from torchft_plus.core.manager.training.outcome import UnsupportedLoopError
 from torchft_plus.core.reduce.fixed_point import join_sum, split_sum
 from torchft_plus.core.reduce.reducer import GradientReducer

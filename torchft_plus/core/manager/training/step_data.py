@@ -7,7 +7,7 @@ from typing import Protocol
 
 from lighthouse.common.events import EventLog
 from lighthouse.common.reservations import Code, Reservation
-from torchft_plus.compat.record_encoding import counts_samples
+from torchft_plus.core.manager.record_encoding import counts_samples
 from torchft_plus.core.manager.training.outcome import StepOutcome
 from torchft_plus.core.manager.training.step_loop import StepLoop
 from torchft_plus.pb import peer_pb2 as pb

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from torchft_plus.compat.record_encoding import loader_fields
+from torchft_plus.core.manager.record_encoding import loader_fields
 
 
 class Layout(NamedTuple):

@@ -6,11 +6,11 @@ each group adds its proposal to the state from which it starts. If the proposals
 
 from __future__ import annotations
 
-from torchft_plus.compat.record_encoding import loader_fields
 from torchft_plus.core.data.randomness.seeding import seed_of
 from torchft_plus.core.data.streams.reader_state import from_json, to_json
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
+from torchft_plus.core.manager.record_encoding import loader_fields
 from torchft_plus.scripting.loaders.randomness.stream_generators import States, get_states, packed, unpacked
 
 

@@ -15,9 +15,9 @@ from typing import Any
 
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, SequentialSampler
 
-from torchft_plus.compat.record_encoding import loader_fields
 from torchft_plus.core.data.randomness.seeding import generators_kept, seed_of
 from torchft_plus.core.data.sources.closing import close_reader
+from torchft_plus.core.manager.record_encoding import loader_fields
 from torchft_plus.core.manager.training.readers import ReaderState
 from torchft_plus.scripting.loaders.checks.repeated_batches import RepeatedBatches
 from torchft_plus.scripting.loaders.copies.rank_loaders import EPOCH, Builder, RankLoader, RankLoaders

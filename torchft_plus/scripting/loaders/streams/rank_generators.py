@@ -6,9 +6,9 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from torchft_plus.compat.record_encoding import ReaderStates, TextField
 from torchft_plus.core.data.randomness.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.core.data.streams.reader_state import from_json, to_json
+from torchft_plus.core.manager.record_encoding import ReaderStates, TextField
 from torchft_plus.core.manager.training.readers import ReaderState, as_reader_states
 from torchft_plus.scripting.loaders.copies.rank_loaders import EPOCH
 from torchft_plus.scripting.loaders.randomness.stream_generators import (

@@ -12,11 +12,11 @@ from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from typing import Any
 
-from torchft_plus.compat.record_encoding import StreamFields
 from torchft_plus.core.data.randomness.seeding import generators_kept
 from torchft_plus.core.data.sources.closing import one_pass
 from torchft_plus.core.data.streams.checked_reader import CheckedReader, Match
 from torchft_plus.core.data.streams.reader_state import from_json, to_json
+from torchft_plus.core.manager.record_encoding import StreamFields
 from torchft_plus.core.manager.training.readers import ReaderState, as_reader_states
 from torchft_plus.scripting.loaders.copies.rank_loaders import EPOCH
 from torchft_plus.scripting.loaders.indexed.sampling import exhaust

@@ -4,18 +4,18 @@ import json
 import re
 from pathlib import Path
 
-from torchft_plus.compat.record_encoding import (
-    counts_samples,
-    decode_positions,
-    encode_positions,
-    public_positions,
-)
 from torchft_plus.core.manager.job.run_record import (
     CONSTANT_BATCH_SEED,
     LOADER_SEED,
     VIRTUAL_GROUPS,
     SavedProgress,
     of_whole_run,
+)
+from torchft_plus.core.manager.record_encoding import (
+    counts_samples,
+    decode_positions,
+    encode_positions,
+    public_positions,
 )
 from torchft_plus.titan.training.checkpoint import SavedHead
 
@@ -51,5 +51,5 @@ def test_only_the_number_of_virtual_groups_ends_with_the_data():
 
 def test_only_one_module_knows_the_stored_names():
     stored_name = re.compile(r'NOT_DATA|rng seed|data shares"|"offer "|"companions"')
-    sources = (Path(__file__).parents[2] / "torchft_plus").rglob("*.py")
+    sources = (Path(__file__).parents[4] / "torchft_plus").rglob("*.py")
     assert [path.name for path in sources if stored_name.search(path.read_text())] == ["record_encoding.py"]
