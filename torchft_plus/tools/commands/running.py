@@ -1,4 +1,7 @@
-"""``run``, ``check``, ``chaos`` and ``agent``: the commands that take a run."""
+"""``run``, ``check``, ``chaos`` and ``agent``: the commands that take a run.
+
+Each imports the launcher only when it starts, so that ``check`` and ``--help`` do not wait for that.
+"""
 
 from __future__ import annotations
 
@@ -14,28 +17,23 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from lighthouse.common.command_line import FAILED, GOOD, STATUSES, Parser, hint, seconds, whole
-from lighthouse.history.summary import Summary
 from lighthouse.tools import Command
 from torchft_plus.core.config import ConfigError, RunFile, check_lighthouse
 from torchft_plus.core.config.chaos import selected
 from torchft_plus.core.config.front_ends import TORCHTITAN
 from torchft_plus.core.config.paths import Expander
 from torchft_plus.core.config.run_file import NO_FILE
-from torchft_plus.core.launch.display.view import standard_console
 from torchft_plus.core.launch.faults.chaos_plan import KINDS, OF_LIGHTHOUSE, ChaosPlan, PlanOptions, Trial
-from torchft_plus.core.launch.host.main import serve
 from torchft_plus.core.launch.recovery_needs import describe_recovery
 from torchft_plus.core.launch.run_paths import for_agent, for_launcher
-from torchft_plus.core.launch.watch.watchdog import hang_limits
 from torchft_plus.core.process import fault_orders
 from torchft_plus.tools.commands.run_arguments import add_run_flags
-from torchft_plus.tools.commands.run_job import run_job
 from torchft_plus.tools.goodput.absence import absence_of
 from torchft_plus.tools.goodput.run_batch import batch_of
 from torchft_plus.tools.runs.check import check
-from torchft_plus.tools.runs.run import launch, load_for_launch, supervise
 
 if TYPE_CHECKING:
+    from lighthouse.history.summary import Summary
     from torchft_plus.titan.config import TitanConfig
 
 _RUN = """\
@@ -86,6 +84,9 @@ def file_parser(command: str, description: str, epilog: str = STATUSES) -> Parse
 
 def start(options: argparse.Namespace) -> int:
     """Train, or rehearse if the run says so. Return the exit status."""
+    from torchft_plus.tools.commands.run_job import run_job
+    from torchft_plus.tools.runs.run import launch
+
     return launch(options.overrides, os.environ, partial(run_job, options.file))
 
 
@@ -161,6 +162,9 @@ def _agent_parser() -> Parser:
 
 
 def _agent(options: argparse.Namespace) -> int:
+    from torchft_plus.core.launch.host.main import serve
+    from torchft_plus.tools.runs.run import load_for_launch
+
     check_lighthouse("--launcher", options.launcher)
     if options.variables_from_stdin:
         os.environ.update(json.load(sys.stdin))
@@ -206,6 +210,8 @@ def _chaos_parser() -> Parser:
 
 
 def _kinds(text: str, run_file: RunFile) -> list[str]:
+    from torchft_plus.core.launch.watch.watchdog import hang_limits
+
     def blocker(name: str) -> str:
         # A separate Lighthouse may be too old for link tests.
         if name in (*OF_LIGHTHOUSE, "dead_link") and run_file.fault_tolerance.lighthouse:
@@ -234,6 +240,10 @@ def _kinds(text: str, run_file: RunFile) -> list[str]:
 
 
 def _chaos(options: argparse.Namespace) -> int:
+    from torchft_plus.core.launch.display.view import standard_console
+    from torchft_plus.core.launch.watch.watchdog import hang_limits
+    from torchft_plus.tools.runs.run import load_for_launch, supervise
+
     run_file = replace(load_for_launch(options.file, options.overrides), chaos=())
     if not (targets := selected(options.targets, run_file.replica_ids)):
         raise ConfigError(

@@ -125,7 +125,7 @@ def test_an_agent_needs_none_of_the_launchers_variables(monkeypatch):
     run = launched(keys, "--launch.backend=slurm", "--fault_tolerance.autosave=$SCRATCH/$ODD.x")
     words = AgentCommand(run, Path("run"), "127.0.0.1:1", "", {}).words("node", shared_folder=False)
     served = []
-    monkeypatch.setattr(running, "serve", lambda run, *_: served.append(run) or 0)
+    monkeypatch.setattr("torchft_plus.core.launch.host.main.serve", lambda run, *_: served.append(run) or 0)
     monkeypatch.setattr(running.logging, "basicConfig", lambda **_: None)
     assert main(words[3:]) == 0 and of_rank(served[0]).autosave == "/scratch/a$TASK.x"
     assert (words[0], *run.launch.cluster.srun_options) == ("/scratch/python", "--container-image=/scratch/a")
