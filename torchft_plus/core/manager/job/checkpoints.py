@@ -557,8 +557,7 @@ class Checkpoints:
         # A writer that was outbid is alive, and has made its own saves.
         is_new_writer = self.stands_by and role.is_writer_group and not role.was_outbid
         self.stands_by = role.holds_state and not role.is_writer_group and not self._status.windowed
-        if not role.holds_state:
-            self._gate.state_was_replaced()
+        self._gate.step_finished()
         if is_new_writer:
             self._take_over_missing(pending)
 

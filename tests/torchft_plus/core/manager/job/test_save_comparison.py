@@ -196,6 +196,33 @@ def test_such_a_difference_costs_only_one_save_beside_others_that_agree(play):
     assert play(script, groups=2) == [(0, [-2.0, -2.0]), (0, [-3.0, -3.0])]
 
 
+def test_a_dispute_that_the_other_groups_repair_settles_does_not_let_a_later_save_through(play, tmp_path):
+    offered = threading.Barrier(3, timeout=120)
+    later = []
+
+    def script(group):
+        group.train_until(2)
+        group.flip_in(1)
+        if group.index == 1:
+            group.job.saves.run("step-2", group.write)
+        offered.wait()
+        if group.index == 0:  # The third group does not ask for this save, so there is no majority.
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(deadlines, "OTHER_DIGESTS", replace(deadlines.OTHER_DIGESTS, s=1.0))
+                group.job.saves.run("step-2", group.write)
+        group.train_until(4)
+        while group.manager.last_outcome.contributors < 3:
+            group.train_until(group.manager.current_step() + 1)
+        later.append(group.manager.current_step())
+        group.flip_in(0)
+        group.job.saves.run("step-later", group.write)
+        group.train_until(later[0] + 1)
+
+    [(writer, weights)] = play(script)
+    assert writer != 0 and weights == [-later[0]] * 2
+    assert [one.condemned for one in digests_of(tmp_path).divergences] == [("replica_1",), ("replica_0",)]
+
+
 def test_a_save_that_is_declined_within_a_step_does_not_let_the_next_one_through(play):
     """The vote of that step has compared only one slice."""
 

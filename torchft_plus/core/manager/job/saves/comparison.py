@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.deadlines.ranks import SLOWEST_GROUP
+from lighthouse.common.messages import Head
 from lighthouse.core.save_comparison import Agreement, SaveDigests
 from torchft_plus.core.manager.control.leader import LeaderControlThread
 from torchft_plus.core.manager.job.events import JobEvents
@@ -63,10 +64,11 @@ class SaveGate:
         self._group = group
         self._barriers = barriers
         self._events = events
-        self._objections: dict[str, int] = {}
+        self._objections: dict[str, Head] = {}
         """On rank 0, by the key of a declined save, the head whose whole state the next vote compares.
 
-        A recovery removes all entries, and an equal state at a save with the same key removes that one.
+        An entry that outlasts that vote shows a difference that the script makes around its saves. A recovery removes
+        all entries, and an equal state at a save with the same key removes that one.
         """
         self._reported_at: int | None = None
         """The step for which ``report_if_outvoted`` has logged a divergence."""
@@ -131,9 +133,17 @@ class SaveGate:
             reason=reason,
         )
 
-    def state_was_replaced(self) -> None:
-        """Record that this group fetches the state, so that its next difference is a new one."""
-        self._objections.clear()
+    def step_finished(self) -> None:
+        """Forget the objections that a repair of any group may have settled, so that the next difference is a new one."""
+        head = self._role.head
+        if head is None or not self._role.holds_state:
+            self._objections.clear()
+            return
+        for key, compared in list(self._objections.items()):
+            has_passed_vote = compared.step + 1 < head.step
+            # A repair takes a new quorum.
+            if not has_passed_vote and head.quorum_id != compared.quorum_id:
+                del self._objections[key]
 
     def _await_agreement(self, comparison: Comparison) -> Agreement:
         deadline = deadlines.OTHER_LEAVERS if self._role.is_leaving else deadlines.OTHER_DIGESTS
@@ -173,13 +183,14 @@ class SaveGate:
             may_write = agreement is Agreement.DISPUTED
         else:
             # A divergence is settled in the next step. One that has passed that vote exists only around the script's saves.
-            has_passed_vote = any(compared < step for compared in self._objections.values())
+            has_passed_vote = any(compared.step < step for compared in self._objections.values())
             may_write = has_passed_vote or (agreement is Agreement.DISPUTED and self._run_would_continue())
         if may_write:
             logger.warning("step %d: a save is written although %s", step, _OBJECTIONS[agreement])
             return ""
         # Within a step, the digests for its vote have already been taken.
-        self._objections.setdefault(key, step + 1 if self._status.is_in_step else step)
+        compared_step = step + 1 if self._status.is_in_step else step
+        self._objections.setdefault(key, Head(compared_step, self._status.head.quorum_id))
         return _OBJECTIONS[agreement]
 
     def _run_would_continue(self) -> bool:
