@@ -12,7 +12,7 @@ import grpc
 from lighthouse.common.addresses import join_address, parse_address
 from lighthouse.common.challenge import Response, respond
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S, WRONG_TOKEN, Security, Tls
-from lighthouse.common.versions import PROTOCOL, lighthouse_too_old
+from lighthouse.common.versions import PROTOCOL, describe_protocol, lighthouse_too_old
 from lighthouse.common.wire import MAX_MESSAGE_BYTES, DecodeError
 from lighthouse.pb import lighthouse_pb2 as pb
 
@@ -87,7 +87,7 @@ class ServerNotAuthenticated(ConnectionError):
 
 
 class TooOld(ServerNotAuthenticated):
-    """The Lighthouse's protocol is too old for this call. The message names both versions."""
+    """The Lighthouse's protocol is too old for this call. The message names the fix."""
 
 
 class Login:
@@ -129,13 +129,15 @@ class Login:
         except DecodeError as error:
             raise ServerNotAuthenticated("the server at this address is not a torchft-plus server") from error
         except grpc.RpcError as error:
-            # Protocol 1 has no such method, and with a token it refuses every method.
-            absent = (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.UNAUTHENTICATED)
-            if service == SERVICE and isinstance(error, grpc.Call) and error.code() in absent:
-                raise TooOld(f"{lighthouse_too_old(PROTOCOL, 1)} (or it is another gRPC server)") from error
+            not_ours = (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.UNAUTHENTICATED)
+            if service == SERVICE and isinstance(error, grpc.Call) and error.code() in not_ours:
+                raise TooOld(
+                    f"the server at this address is not a Lighthouse of {describe_protocol(PROTOCOL)}: "
+                    "correct the address, or upgrade the Lighthouse first"
+                ) from error
             raise
-        if (theirs := reply.protocol or 2) < protocol:
-            raise TooOld(lighthouse_too_old(PROTOCOL, theirs))
+        if reply.protocol < protocol:
+            raise TooOld(lighthouse_too_old(PROTOCOL, reply.protocol))
         headers: Any = call.initial_metadata() or ()
         self.direct_address = str(dict(headers).get(DIRECT_ADDRESS, ""))
         if security.token:

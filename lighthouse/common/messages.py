@@ -147,7 +147,7 @@ class Identity:
     """How a group was started, which tells the runs of one job apart (rules L14 to L16)."""
 
     traits: Mapping[str, str] = field(default_factory=dict[str, str], hash=False)
-    """See ``lighthouse.core.run_traits``. Empty for a group of an earlier release."""
+    """See ``lighthouse.core.run_traits``. Empty for a manager of torchft."""
     launch: str = ""
     """Identifies the torchrun process that has started the group, if any."""
     attempt: int = 0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lighthouse.common.messages import STANDBY, Hello, Process, Retired
-from lighthouse.common.versions import PROTOCOL, UNVERSIONED, lighthouse_too_old, mixed_job
+from lighthouse.common.versions import PROTOCOL, lighthouse_too_old, mixed_job
 from lighthouse.core.failure_detector import FailureDetector
 from lighthouse.core.interface import Emit, SendPing
 from lighthouse.core.peer import Liveness, Peer, Pending
@@ -104,8 +104,6 @@ class Admission:
         running = next((peer.protocol for peer in peers if peer.connected), None)
         if running is None or running == hello.protocol:
             return None
-        if hello.protocol == UNVERSIONED and running <= 2:
-            return None  # It may speak the running protocol. The daemon finds that out, and asks again.
         members = (p for p in peers if p.connected and self._roster.is_training(p.process, p.adopted))
         is_first_member = self._roster.is_training(process, hello.quorum) and not any(members)
         if is_first_member:
@@ -194,7 +192,7 @@ class Admission:
         # All connected peers speak one protocol, so a job with thousands is scanned only if the first one differs.
         first = next(connected, None)
         if first is not None and first.protocol != protocol:
-            others += [(p.process, p.protocol or UNVERSIONED) for p in (first, *connected)]
+            others += [(p.process, p.protocol) for p in (first, *connected) if p.protocol is not None]
         for process, theirs in others:
             if theirs != protocol:
                 roster.retire(process, mixed_job(theirs, protocol), refused=True)

@@ -678,7 +678,7 @@ class QuorumCore:
         why = self._blame.evidence(name)
         can_be_spared = len(plan.members) > least_groups(self._roster, plan.members)
         # To evict a holder on a guess would cost a healthy group its state, and leave the fault where it is.
-        # Groups of earlier releases can neither be tested nor give up, so for them a guess is the only way on.
+        # torchft's managers can neither be tested nor give up, so for them a guess is the only way on.
         can_be_tested = all(peer.link_tests is not None for peer in plan.members)
         is_guess = can_be_tested and blamed in plan.holders and not self._blame.has_evidence(name)
         if can_be_spared and not is_guess:

@@ -2,17 +2,17 @@
 
 Otherwise one broken link would stall the healthy groups after every delay.
 
-The probe tests one direction and only the leaders. It is skipped if no quorum can form without the group.
+The probe tests one direction and only the leaders. It is skipped if no quorum can form without the group, and
+for torchft's managers, which cannot make it.
 """
 
 from __future__ import annotations
 
 from lighthouse.common.messages import Member, Probe, Probed
+from lighthouse.common.versions import UNVERSIONED
 from lighthouse.core.blame import Blame
 from lighthouse.core.peer import Peer
 from lighthouse.core.roster import Roster
-
-FIRST_PROTOCOL_WITH_PROBES = 3
 
 
 def probe_links(roster: Roster, blame: Blame) -> None:
@@ -23,7 +23,7 @@ def probe_links(roster: Roster, blame: Blame) -> None:
         if peer is None or not peer.connected:
             continue
         members = _members_to_reach(roster, peer)
-        can_probe = (peer.protocol or 0) >= FIRST_PROTOCOL_WITH_PROBES
+        can_probe = peer.protocol != UNVERSIONED
         has_reached_all = all(m.process in peer.reached for m in members)
         if has_reached_all or not can_probe:
             blame.readmit(replica_id)

@@ -1,6 +1,6 @@
 """Follows the runs of one job: which groups belong to the present one, and when it is over (rules L14-L16). Pure.
 
-Groups of earlier releases have no traits. They are never refused or dismissed here.
+torchft's managers have no traits. They are never refused or dismissed here.
 """
 
 from __future__ import annotations

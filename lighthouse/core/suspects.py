@@ -104,7 +104,7 @@ class Suspects:
             if suspect.retest is not None:
                 self._follow(suspect, suspect.retest)
             if peer is not None and peer.connected and peer.link_tests is None:
-                self.clear(peer)  # It was restarted with an earlier release, which cannot be tested.
+                self.clear(peer)  # Its new process has announced no link tests, so it could never pass one.
 
     def start_retests(self) -> None:
         """Begin the retests that are due. Call only while a quorum is in force."""

@@ -41,7 +41,7 @@ from lighthouse.common.messages import (
 )
 from lighthouse.common.security import TOKEN_VARIABLE, Security
 from lighthouse.common.unauthenticated import descriptor_limit
-from lighthouse.common.versions import UNVERSIONED
+from lighthouse.common.versions import OLDEST_PROTOCOL, trainer_too_old
 from lighthouse.core.clock import RunningClock, tick_and_gap_ms
 from lighthouse.core.interface import (
     Connected,
@@ -64,7 +64,6 @@ from lighthouse.server.guard import Context, TokenGuard
 from lighthouse.server.health import Health
 from lighthouse.server.histories import fold_forever
 from lighthouse.server.job import Job, Session
-from lighthouse.server.legacy import LegacyTrainers
 from lighthouse.server.orders import give_order
 from lighthouse.server.sequencer import Operation, Sequencer, call_here, call_on
 from lighthouse.server.shared_storage import SharedStorage
@@ -142,7 +141,6 @@ class LighthouseDaemon:
         self._security = security or Security()
         # The open jobs. A job is added once its epoch is claimed in the store, and is never removed.
         self._jobs: dict[str, Job] = {}
-        self._legacy = LegacyTrainers()
         self._weights = WeightsService(self._now_ms)
         self._barrier_servicer = BarrierServicer(
             config.timeouts, self._now_ms, self._view, self._await_election, self._handle_if_open
@@ -276,22 +274,24 @@ class LighthouseDaemon:
             logger.warning("%s was rejected: %s", opening.process, NOT_OURS)
             await context.write(wire.encode_down(Retired(NOT_OURS)))
             return
+        if opening.hello.protocol < OLDEST_PROTOCOL:
+            reason = trainer_too_old(opening.hello.protocol)
+            logger.warning("%s was rejected: %s", opening.process, reason)
+            await context.write(wire.encode_down(Retired(reason, refused=True)))
+            return
         job = await self._job_or_abort(opening.job_id, context)
-        timeouts = self._config.timeouts.for_trainer(opening.hello.timeout_ms)
-        limits = wire.Limits(timeouts, self._config.min_replicas)
-        early: list[wire.SessionUp] = []
-        if opening.hello.protocol == UNVERSIONED and not _version_conflict(job, opening):
-            opening, early = await self._identify(opening, limits, context)
         if reason := _version_conflict(job, opening):
-            await self._refuse(job, opening, reason, context)
+            job.log("decided", f"{opening.process} was rejected: {reason}", {})
+            await context.write(wire.encode_down(Retired(reason, refused=True)))
             return
         key = (opening.process, opening.session)
         if key in job.sessions:
             await context.abort(
                 grpc.StatusCode.INVALID_ARGUMENT, f"session {opening.session} is open already"
             )
-        session = Session(*key, opening.hello.protocol, wire.encode_down(limits))
-        await self._run_session(job, session, opening.hello, early, context)
+        timeouts = self._config.timeouts.for_trainer(opening.hello.timeout_ms)
+        limits = wire.Limits(timeouts, self._config.min_replicas)
+        await self._run_session(job, Session(*key, wire.encode_down(limits)), opening.hello, context)
 
     async def _read_opening(self, context: Context) -> wire.Open:
         try:
@@ -310,38 +310,12 @@ class LighthouseDaemon:
             return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, text)
         return opening
 
-    async def _identify(
-        self, opening: wire.Open, limits: wire.Limits, context: Context
-    ) -> tuple[wire.Open, list[wire.SessionUp]]:
-        """Return ``opening`` with the protocol filled in, and the messages that were read to find it."""
-        try:
-            async with asyncio.timeout(OPENING_DEADLINE_S + limits.timeouts.heartbeat_timeout_ms / 1000):
-                protocol, early = await self._legacy.identify(
-                    opening.process, limits, context.read, context.write
-                )
-        except TimeoutError:
-            return await context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "the handshake was not completed")
-        except wire.WireError as error:
-            return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
-        return replace(opening, hello=replace(opening.hello, protocol=protocol)), early
-
-    async def _refuse(self, job: Job, opening: wire.Open, reason: str, context: Context) -> None:
-        """Refuse a trainer with an incompatible version, without involving the core."""
-        job.log("decided", f"{opening.process} was rejected: {reason}", {})
-        if opening.hello.protocol == UNVERSIONED and not self._legacy.knows(opening.process):
-            # Only this code makes it exit with status 2. If it has ever been connected, it calls again instead.
-            self._legacy.remember(opening.process)
-            await context.abort(grpc.StatusCode.UNAUTHENTICATED, reason)
-        await context.write(wire.encode_down(Retired(reason, refused=True)))
-
-    async def _run_session(
-        self, job: Job, session: Session, hello: Hello, early: list[wire.SessionUp], context: Context
-    ) -> None:
+    async def _run_session(self, job: Job, session: Session, hello: Hello, context: Context) -> None:
         """Pass messages both ways until either side ends the stream. The core learns of its start and its end."""
         key = (session.process, session.number)
         job.sessions[key] = session
         session.send_limits()
-        reader = asyncio.create_task(self._read(job, session, early, context))
+        reader = asyncio.create_task(self._read(job, session, context))
         writer = asyncio.create_task(self._write(session, context))
         for task in (reader, writer):
             # A broken stream may cancel this call too, while it awaits the tasks.
@@ -366,19 +340,13 @@ class LighthouseDaemon:
                 logger.warning("[%s] %s sent a bad message: %s", job.job_id, session.process, result)
                 await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(result))
 
-    async def _read(self, job: Job, session: Session, early: list[wire.SessionUp], context: Context) -> None:
-        """Turn the stream's messages into events until it ends, beginning with those that were read ``early``."""
+    async def _read(self, job: Job, session: Session, context: Context) -> None:
+        """Turn the stream's messages into events until it ends."""
         process = session.process
         number = session.number
         held: deque[wire.Events] = deque(maxlen=MAX_HELD_BATCHES)
-        while True:
-            if early:
-                received = early.pop(0)
-            elif isinstance(data := await context.read(), bytes):
-                received = wire.decode_up(data)
-            else:
-                return
-            match received:
+        while isinstance(data := await context.read(), bytes):
+            match wire.decode_up(data):
                 case Heartbeat() as heartbeat:
                     self._handle(job, Received(process, number, heartbeat))
                     if not heartbeat.quiet:

@@ -12,7 +12,7 @@ import grpc.aio
 from lighthouse.common.challenge import Challenger
 from lighthouse.common.security import WRONG_TOKEN, Security
 from lighthouse.common.unauthenticated import RejectedCallers
-from lighthouse.common.versions import PROTOCOL, describe_protocol
+from lighthouse.common.versions import PROTOCOL
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import SERVICE
 
@@ -21,10 +21,6 @@ logger = logging.getLogger(__name__)
 TORCHFT_HAS_NO_TOKEN = (
     "this Lighthouse requires a token, which torchft's managers cannot send: give them their own Lighthouse without a token "
     "on a private network, or train with torchft_plus"
-)
-BEARER_TOKEN = (
-    f"the caller sends its token as {describe_protocol(1)} did, which {describe_protocol(PROTOCOL)} does not accept: "
-    "upgrade the caller, or run both sides without a token"
 )
 
 Context = grpc.aio.ServicerContext[Any, Any]
@@ -70,9 +66,8 @@ class TokenGuard:
                     if any(self._challenger.is_late(response, one) for one in (None, self._read_only_token)):
                         # A refusal would be final.
                         return await context.abort(grpc.StatusCode.UNAVAILABLE, "the challenge has expired")
-                    reason = BEARER_TOKEN if response.startswith("Bearer ") else refusal
-                    self._refusals.add(reason, context.peer())
-                    return await context.abort(grpc.StatusCode.UNAUTHENTICATED, reason)
+                    self._refusals.add(refusal, context.peer())
+                    return await context.abort(grpc.StatusCode.UNAUTHENTICATED, refusal)
                 await context.send_initial_metadata((("proof", proof),))
             return await chosen(request, context)
 

@@ -12,7 +12,6 @@ from typing import Protocol
 from lighthouse.common import wire
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Down, Process
-from lighthouse.common.versions import PROTOCOL
 from lighthouse.core.interface import (
     Close,
     Effect,
@@ -83,11 +82,10 @@ class Core(Protocol):
 class Session:
     """One open stream and its queue of outgoing messages."""
 
-    def __init__(self, process: Process, number: int, protocol: int = PROTOCOL, limits: bytes = b"") -> None:
+    def __init__(self, process: Process, number: int, limits: bytes = b"") -> None:
         self._limits = limits
         self.process = process
         self.number = number
-        self.protocol = protocol
         self.end_reason = ""
         self._outbox: asyncio.Queue[bytes | None] = asyncio.Queue()
 
@@ -100,8 +98,7 @@ class Session:
 
     def send_limits(self) -> None:
         """Send the Lighthouse's settings. A repetition shows that it is alive, and acknowledges nothing (rule M8)."""
-        if self.protocol > 1:
-            self.put(self._limits)
+        self.put(self._limits)
 
     def end(self, reason: str) -> None:
         """End the stream after what was queued before."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from lighthouse.common import wire
-from lighthouse.common.versions import describe_protocol
 from lighthouse.server.job import Job
 
 
@@ -25,10 +24,6 @@ def give_order(job: Job, order: str, replica_id: str, now_ms: int, min_replicas:
         subject = "no group" if order == "stop" else f"no group {replica_id[:128]!r}"
         raise ValueError(
             f"{subject} is connected to job {job.job_id}: torchft-plus status lists the connected groups"
-        )
-    if any(session.protocol == 1 for session in sessions):
-        raise ValueError(
-            f"the trainers speak {describe_protocol(1)}, which has no {order} order: send them SIGTERM instead"
         )
     members = {member.process for member in view.quorum.members} if view.quorum is not None else set()
     remaining = (members & present) - targets - successors

@@ -1,6 +1,7 @@
 """Jobs whose order of samples depends on how their loaders are seeded. One process plays both ranks.
 
 As a script it runs each to its end, and leaves a checkpoint of step ``SAVED`` and the samples of every step.
+Release 0.4.0 has written ``tests/compat/fixtures/0.4.0/orders.tar.xz`` in that way.
 """
 
 import contextlib
@@ -140,4 +141,4 @@ def run(name, folder, resumes):
 if __name__ == "__main__":
     out, mode = Path(sys.argv[1]), sys.argv[2]
     orders = {name: run(name, out / name, mode == "resumed") for name in JOBS}
-    (out / f"{mode}.json").write_text(json.dumps({"source": torchft_plus.__file__, "orders": orders}))
+    (out / f"{mode}.json").write_text(json.dumps(orders))

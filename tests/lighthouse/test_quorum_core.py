@@ -37,7 +37,7 @@ def test_first_quorum_forms_with_the_present_replicas_after_the_join_timeout() -
 
 
 @pytest.mark.parametrize("min_replicas", [1, 2])
-@pytest.mark.parametrize("announcers", ["abc", "a"], ids=["all", "beside groups of 0.6.0"])
+@pytest.mark.parametrize("announcers", ["abc", "a"], ids=["all", "only one group knows the number"])
 def test_first_quorum_forms_as_soon_as_the_announced_groups_have_requested_it(
     min_replicas: int, announcers: str
 ) -> None:

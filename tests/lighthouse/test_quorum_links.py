@@ -89,7 +89,7 @@ def test_a_test_is_sent_again_on_a_new_stream():
     assert len(driver.quorums) == 2 and driver.members == ALL
 
 
-def test_groups_of_an_earlier_release_are_not_tested():
+def test_groups_that_announce_no_link_tests_are_not_tested():
     driver = Driver(expected_replicas=4)
     driver.form(ALL)
     fail(driver)
@@ -125,7 +125,7 @@ def test_a_restarted_suspect_is_tested_at_once_before_it_joins(stays_with_host):
     assert [suspect["failures"] for suspect in events(driver, "suspect")] == [1] * (1 + stays_with_host)
 
 
-def test_a_suspect_that_restarts_with_an_earlier_release_joins_untested():
+def test_a_suspect_that_restarts_without_link_tests_joins_untested():
     driver = four()
     driver.link_test = dead("c")
     fail(driver)

@@ -6,6 +6,7 @@ import pytest
 from core_driver import START, Driver, process, trio
 
 from lighthouse.common.messages import Fault, Head, Position, Progress
+from lighthouse.common.versions import UNVERSIONED
 
 # --- L6: overdue ------------------------------------------------------------------------------------------------
 
@@ -355,9 +356,9 @@ def test_an_evicted_group_that_holds_the_only_state_is_readmitted_without_a_prob
     assert driver.members == "c (b)"
 
 
-def test_a_trainer_of_an_earlier_protocol_is_not_asked_to_probe() -> None:
+def test_a_manager_of_torchft_is_not_asked_to_probe() -> None:
     driver = Driver(expected_replicas=2)
-    driver.hellos["a"] = driver.hellos["b"] = {"protocol": 2}
+    driver.hellos["a"] = driver.hellos["b"] = {"protocol": UNVERSIONED}
     driver.form("a b")
     driver.ask_fenced("a b a b b")
     assert driver.members == "a"

@@ -234,7 +234,7 @@ def test_a_second_launcher_is_refused_until_the_first_has_ended() -> None:
     assert driver.members == "d2" and not losses(driver)
 
 
-def test_a_group_of_an_earlier_release_is_neither_refused_nor_dismissed() -> None:
+def test_a_group_without_traits_is_neither_refused_nor_dismissed() -> None:
     for driver in (running(), succeed(closing(), "ab")):
         driver.exit_seen("c")
         driver.connect("c2")

@@ -7,12 +7,12 @@ from core_driver import START, Driver, trio
 
 from lighthouse.common.messages import STANDBY, Position, Progress
 from lighthouse.common.timeouts import Timeouts
-from lighthouse.common.versions import PROTOCOL
+from lighthouse.common.versions import OLDEST_PROTOCOL, PROTOCOL
 
 
 def old_pair() -> Driver:
     driver = Driver(expected_replicas=2)
-    driver.hellos["a"] = driver.hellos["b"] = {"protocol": 2}
+    driver.hellos["a"] = driver.hellos["b"] = {"protocol": OLDEST_PROTOCOL}
     driver.form("a b")
     return driver
 
@@ -32,7 +32,7 @@ def assert_refused(driver: Driver, name: str, *protocols: int) -> None:
 def test_a_newcomer_of_another_protocol_is_refused_and_the_quorum_continues(name):
     driver = old_pair()
     driver.form(name)
-    assert_refused(driver, name, 2, PROTOCOL)
+    assert_refused(driver, name, OLDEST_PROTOCOL, PROTOCOL)
     assert not driver.round and not driver.pings and driver.members == "a b"
 
 
@@ -48,7 +48,7 @@ def test_a_standby_of_another_protocol_does_not_take_over():
     driver.connect("a2", position=Position(0, START, progress=Progress(phase=STANDBY)))
     driver.exit_seen("a")
     driver.ask("a2")
-    assert_refused(driver, "a2", 2, PROTOCOL)
+    assert_refused(driver, "a2", OLDEST_PROTOCOL, PROTOCOL)
 
 
 @pytest.mark.parametrize("with_store", [True, False])
@@ -61,7 +61,7 @@ def test_a_newcomer_that_reaches_a_restarted_lighthouse_first_does_not_disturb_t
     for member in "ab":
         driver.connect(member, before.quorum)
     driver.wait(4_000, beats="a b")
-    assert_refused(driver, name, 2, PROTOCOL)
+    assert_refused(driver, name, OLDEST_PROTOCOL, PROTOCOL)
     assert driver.quorum == before.quorum and not driver.revocations("a") + driver.revocations("b")
 
 
@@ -85,9 +85,9 @@ def test_a_member_that_returns_after_a_new_version_has_taken_over_is_refused():
     driver.disconnect("b")
     driver.form("a2 b2")
     driver.wait(4_000, beats="a2 b2")
-    driver.hellos["z"] = {"protocol": 2}
+    driver.hellos["z"] = {"protocol": OLDEST_PROTOCOL}
     driver.connect("z", old)
-    assert_refused(driver, "z", 2, PROTOCOL)
+    assert_refused(driver, "z", OLDEST_PROTOCOL, PROTOCOL)
     assert not driver.round and driver.members == "a2 b2"
 
 

@@ -91,7 +91,7 @@ class PeerProgress(_message.Message):
     def __init__(self, step: _Optional[int] = ..., round: _Optional[int] = ..., yes: _Optional[bytes] = ..., watched: bool = ..., posted: _Optional[bytes] = ..., working: _Optional[bytes] = ...) -> None: ...
 
 class PeerHello(_message.Message):
-    __slots__ = ("job_id", "quorum_id", "replica_id", "incarnation", "store_address", "state_addresses", "layout_digest", "weight", "exact_recovery", "awaits_trial", "prepared_id", "grown_build_ms", "missed_steps", "check_revision", "carrier", "shards")
+    __slots__ = ("job_id", "quorum_id", "replica_id", "incarnation", "store_address", "state_addresses", "layout_digest", "weight", "exact_recovery", "awaits_trial", "prepared_id", "grown_build_ms", "missed_steps", "carrier", "shards")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICA_ID_FIELD_NUMBER: _ClassVar[int]
@@ -105,7 +105,6 @@ class PeerHello(_message.Message):
     PREPARED_ID_FIELD_NUMBER: _ClassVar[int]
     GROWN_BUILD_MS_FIELD_NUMBER: _ClassVar[int]
     MISSED_STEPS_FIELD_NUMBER: _ClassVar[int]
-    CHECK_REVISION_FIELD_NUMBER: _ClassVar[int]
     CARRIER_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     job_id: str
@@ -121,10 +120,9 @@ class PeerHello(_message.Message):
     prepared_id: int
     grown_build_ms: int
     missed_steps: int
-    check_revision: int
     carrier: CarrierOffer
     shards: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, job_id: _Optional[str] = ..., quorum_id: _Optional[int] = ..., replica_id: _Optional[str] = ..., incarnation: _Optional[str] = ..., store_address: _Optional[str] = ..., state_addresses: _Optional[_Iterable[str]] = ..., layout_digest: _Optional[str] = ..., weight: _Optional[float] = ..., exact_recovery: bool = ..., awaits_trial: bool = ..., prepared_id: _Optional[int] = ..., grown_build_ms: _Optional[int] = ..., missed_steps: _Optional[int] = ..., check_revision: _Optional[int] = ..., carrier: _Optional[_Union[CarrierOffer, _Mapping]] = ..., shards: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, job_id: _Optional[str] = ..., quorum_id: _Optional[int] = ..., replica_id: _Optional[str] = ..., incarnation: _Optional[str] = ..., store_address: _Optional[str] = ..., state_addresses: _Optional[_Iterable[str]] = ..., layout_digest: _Optional[str] = ..., weight: _Optional[float] = ..., exact_recovery: bool = ..., awaits_trial: bool = ..., prepared_id: _Optional[int] = ..., grown_build_ms: _Optional[int] = ..., missed_steps: _Optional[int] = ..., carrier: _Optional[_Union[CarrierOffer, _Mapping]] = ..., shards: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class CarrierOffer(_message.Message):
     __slots__ = ("obstacle", "copy_room", "receives")

@@ -24,7 +24,7 @@ from lighthouse.history.comparison import with_baseline
 from lighthouse.history.model_reservations import labels_of
 from lighthouse.history.nodes import host_label
 from lighthouse.history.progress import head_count
-from lighthouse.history.report import SCHEMA, report_of, with_training_steps
+from lighthouse.history.report import SCHEMA, report_of
 from lighthouse.history.units import duration, number, percent
 from lighthouse.page.document import document
 from lighthouse.tools import SECURITY, Command, add_place, locate
@@ -77,7 +77,7 @@ def _fetch(address: str, job_id: str, security: Security) -> Report:
         check_format(f"the report of the Lighthouse at {address}", report.get("schema"), SCHEMA)
     except FormatError as error:
         raise UsageError(str(error)) from error
-    return with_training_steps(report)  # An earlier release's Lighthouse has none.
+    return report
 
 
 def _report(options: argparse.Namespace) -> int:

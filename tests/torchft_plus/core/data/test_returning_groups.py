@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import os
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -13,10 +12,8 @@ import returning_group
 import torch
 from returning_group import GROUPS, Group, Script, by_torch_alone, noisy
 from support import forks
-from support.releases import ALL_COMMITS, checkout
 
 from lighthouse.common import exit_status
-from lighthouse.common.versions import PROTOCOL, mixed_job
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus.core.data.randomness.seeding import generators_kept
 
@@ -181,16 +178,3 @@ def test_dropout_and_nondeterministic_kernels_keep_no_group_out(precision, retur
     outcomes = [one["outcome"] for one in events(tmp_path, "proof")]
     print({outcome: outcomes.count(outcome) for outcome in set(outcomes)})
     assert outcomes.count("passed") == returns
-
-
-@pytest.mark.slow
-@pytest.mark.long
-@pytest.mark.timeout(900)
-def test_a_group_of_release_0_4_0_is_refused_beside_one_of_today(tmp_path):
-    environment = os.environ | {"PYTHONPATH": str(checkout(ALL_COMMITS["0.4.0"]))}
-    with running(noisy("bf16")) as (address, _):
-        command = [sys.executable, returning_group.__file__, address, "2", "bf16"]
-        ended = forks.run(command, preload=forks.TORCH, timeout=850, env=environment)
-    assert ended.returncode == exit_status.REFUSED
-    assert any(mixed_job(5, PROTOCOL) in one["reason"] for one in events(tmp_path, "fatal"))
-    assert not events(tmp_path, "commit")

@@ -1,6 +1,6 @@
 """Follows the event logs of ranks that write the files themselves, because they cannot use the follower's socket.
 
-These are ranks of an earlier release, of another user, or in a container with a network of its own. Such a file is read on the
+These are ranks of another user, or in a container with a network of its own. Such a file is read on the
 caller's thread, since a rank's last events must be known when its exit is judged.
 """
 

@@ -161,8 +161,7 @@ def _other_version(frame: bytes) -> str | None:
     """If ``frame`` is a greeting, return a message that names its protocol and ours."""
     if (match := re.fullmatch(rb"torchft_plus/(\d{1,6})", frame)) is None:
         return None
-    theirs = max(2, int(match[1]))  # Protocol 2 greets with 1, and protocol 1 has no greeting.
     return (
-        f"the other side speaks {describe_protocol(theirs)}, and this process speaks "
+        f"the other side speaks {describe_protocol(int(match[1]))}, and this process speaks "
         f"{describe_protocol(PROTOCOL)}: run the same version in all ranks of a job"
     )

@@ -74,7 +74,6 @@ from torchft_plus.core.manager.protocol.effects import (
     Tell,
     TellEach,
 )
-from torchft_plus.core.manager.protocol.gradient_check import REVISION
 from torchft_plus.core.manager.protocol.relay import Relay
 from torchft_plus.core.manager.protocol.step_core import GroupInfo, StepCore
 from torchft_plus.core.manager.protocol.step_limit import FLOOR_MS
@@ -747,7 +746,6 @@ class LeaderControlThread(ControlThread):
             layout_digest=layout,
             weight=self.weight,
             prepared_id=prepared_id,
-            check_revision=REVISION,
         )
         hello.MergeFrom(core.peer_hello())
         return hello

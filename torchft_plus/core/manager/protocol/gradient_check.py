@@ -18,8 +18,6 @@ from typing import NamedTuple
 
 from torchft_plus.pb import peer_pb2 as pb
 
-REVISION = 1
-"""The revision of these rules. Release 0.4.0 has revision 0, which measures nothing between processes."""
 NOISE_FACTOR = 4.0
 """For noise in many values, one measured distance is this many times another less than once in a million."""
 LEAST_TOLERANCE = 1e-5
@@ -40,13 +38,11 @@ class Rules(NamedTuple):
     tolerance: float = 0.0
     """The run's ``audit_tolerance``."""
     exact_sums: bool = False
-    revision: int = REVISION
-    """The lowest revision among the members, because all must reach the same verdict."""
 
     @property
     def allows_rounding(self) -> bool:
         """False if the run says itself how far its gradients may differ."""
-        return self.revision > 0 and not self.tolerance and not self.exact_sums
+        return not self.tolerance and not self.exact_sums
 
 
 class Grade(IntEnum):

@@ -92,8 +92,6 @@ class Membership:
         """The replica ranks that get the state over this quorum's communicator."""
         self.missed_steps = [0] * len(quorum.members)
         """By replica rank, how many steps each member had missed when it sent its hello."""
-        self.check_revision = 0
-        """The newest rules for comparing gradients that all members know."""
         self.unconfigured = set(range(self.group.group_world_size))
         """Group ranks that have not built their communicator yet."""
         self.configuring_since_ms: int | None = None
@@ -181,7 +179,6 @@ class Membership:
                 return
         self.hellos = hellos
         self.missed_steps = [hello.missed_steps for _, hello in sorted(hellos.items())]
-        self.check_revision = min((hello.check_revision for hello in hellos.values()), default=0)
         # All members must choose the same transports, so these follow from the hellos and not from this group's own flag.
         is_exact = any(hello.exact_recovery for hello in hellos.values())
         # With ``wait``, no step can be committed without the joiner's micro-batch, so there would be nothing to record.

@@ -31,7 +31,6 @@ THOROUGH_REPEATS = 8
 """After a difference. Two results may be equal by chance, as they are half of the time if one coin flip decides them."""
 MAX_TRIES = 4
 """A group is admitted with a reservation if this many steps had nothing to compare."""
-_NEAR_IN_REVISION_0 = 0.03
 
 
 class Outcome(Enum):
@@ -170,8 +169,7 @@ def _finding(own: InSyncMember, members: Sequence[InSyncMember], rules: Rules) -
     proof = own.work.proof
     witnesses = [member for member in proven if _has_result(member.work.proof, proof.shard)]
     if proof.results and witnesses:
-        if rules.revision:
-            witnesses.sort(key=lambda member: member.missed_steps)
+        witnesses.sort(key=lambda member: member.missed_steps)
         return _compare(own, witnesses, rules)
     return Finding(Outcome.UNTESTED if proof.tries >= MAX_TRIES else Outcome.PENDING)
 
@@ -209,8 +207,7 @@ def _compare(own: InSyncMember, witnesses: Sequence[InSyncMember], rules: Rules)
         buffers=_gap([result.buffers for result in proof.results], theirs.buffers, rules.tolerance),
         between_groups=_noise_between_witnesses([member.work.proof.results[0] for member in witnesses]),
     )
-    classify = _outcome if rules.revision else _outcome_in_revision_0
-    outcome = classify(proof, theirs, found, rules)
+    outcome = _outcome(proof, theirs, found, rules)
     # The second difference ends the group, unless the witness has the shorter history and may be the wrong one.
     if outcome is Outcome.DIFFERS and proof.need == pb.Proof.DIFFERED:
         outcome = Outcome.DISPUTED if witness.missed_steps > own.missed_steps else Outcome.FAILED
@@ -244,16 +241,6 @@ def _outcome(proof: pb.Proof, theirs: pb.TurnResult, found: Finding, rules: Rule
     if is_first_comparison or grade is Grade.FAR:
         return Outcome.DIFFERS
     return Outcome.NOISY if grade is Grade.NOISY else Outcome.NEAR
-
-
-def _outcome_in_revision_0(proof: pb.Proof, theirs: pb.TurnResult, found: Finding, rules: Rules) -> Outcome:
-    """Admit exactly the groups that release 0.4.0 admits."""
-    if not found.exceeds_spread:
-        return _outcome_within_spread(proof.results, found, rules.tolerance)
-    distances = [gap.distance for gap in (found.gradient, found.buffers) if gap.is_too_large]
-    if theirs.on_accelerator and all(distance <= _NEAR_IN_REVISION_0 for distance in distances):
-        return Outcome.NEAR
-    return Outcome.DIFFERS
 
 
 def _outcome_within_spread(results: Sequence[pb.TurnResult], found: Finding, tolerance: float) -> Outcome:
@@ -399,11 +386,9 @@ def _choose_microbatch(
     return None
 
 
-def with_second_witness(
-    order: Order, policy: pb.BatchPolicy, members: Sequence[InSyncMember], rules: Rules
-) -> Order:
+def with_second_witness(order: Order, policy: pb.BatchPolicy, members: Sequence[InSyncMember]) -> Order:
     """After a difference, let the other proven member with the longest history compute the micro-batch once."""
-    if not rules.revision or THOROUGH_REPEATS not in order.repeats.values():
+    if THOROUGH_REPEATS not in order.repeats.values():
         return order
     version = next(member.version for member in members if member.rank == order.witness)
     for member in sorted(members, key=lambda member: member.missed_steps):

@@ -676,7 +676,7 @@ class Voting:
         if findings:
             order = proof.order_proof(policy, compared, findings, coverage.next_step)
             if order is not None:
-                order = proof.with_second_witness(order, policy, compared, rules)
+                order = proof.with_second_witness(order, policy, compared)
             assignment = coverage.next_step if order is None else order.assignment
             coverage = replace(coverage, next_step=assignment, proofs=findings, next_proof=order)
         coverage = await_readers(policy, work, coverage)
@@ -784,7 +784,7 @@ class Voting:
 
     def _rules(self) -> Rules:
         """Return the rules by which all members of this quorum compare gradients."""
-        return Rules(self._group.batch.audit_tolerance, self._group.exact_sums, self._member.check_revision)
+        return Rules(self._group.batch.audit_tolerance, self._group.exact_sums)
 
     def _accept_sums(
         self, blocks: list[pb.ControlBlock], summary: Summary, coverage: Coverage | None

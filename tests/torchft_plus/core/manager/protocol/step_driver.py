@@ -15,7 +15,6 @@ from torchft_plus.core.manager.protocol.effects import (
     Tell,
     TellEach,
 )
-from torchft_plus.core.manager.protocol.gradient_check import REVISION
 from torchft_plus.core.manager.protocol.step_core import GroupInfo, StepCore
 from torchft_plus.core.manager.protocol.topology import TreeShape
 from torchft_plus.pb import peer_pb2 as pb
@@ -55,11 +54,10 @@ class Driver:
     """Exposes the core's events as methods that validate the core and return ``Effects``.
 
     ``members`` are those of quorum 7, which is made ready; if empty, there is no quorum yet. ``group`` holds
-    fields of ``GroupInfo``. The members in ``old`` run release 0.4.0.
+    fields of ``GroupInfo``.
     """
 
-    def __init__(self, members: str = "ab", ranks: int = 1, old: str = "", **group: Any) -> None:
-        self.old = old
+    def __init__(self, members: str = "ab", ranks: int = 1, **group: Any) -> None:
         info = GroupInfo(Process("a", "1"), "job", "here:1", ranks, **group)
         self.core = StepCore(info, TIMEOUTS, Head() if "A" in members else BASE)
         self.now_ms = self.round = 0
@@ -108,7 +106,6 @@ class Driver:
                 store_address=name,
                 state_addresses=[f"{name}{rank}" for rank in self.ranks],
                 layout_digest=layouts.get(name),
-                check_revision=0 if name in self.old else REVISION,
             )
             for name in names
         ]

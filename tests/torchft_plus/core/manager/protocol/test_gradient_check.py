@@ -75,24 +75,11 @@ def test_two_halves_do_not_excuse_their_own_difference_in_an_audit(half):
     assert not judge(audited([result(0, CPU), result(1e-4, CPU)] * half, CPU), DEFAULT).has_majority
 
 
-@pytest.mark.parametrize(
-    ("rules", "outcome"),
-    [
-        (Rules(1e-9), Outcome.NEAR),
-        (Rules(exact_sums=True), Outcome.NEAR),
-        (Rules(revision=0), Outcome.FAILED),
-    ],
-)
-def test_no_rounding_is_assumed_against_the_runs_settings_or_beside_release_0_4_0(rules, outcome):
+@pytest.mark.parametrize("rules", [Rules(1e-9), Rules(exact_sums=True)])
+def test_no_rounding_is_assumed_against_the_runs_settings(rules):
     results = result(0.04, BF16), result(0, BF16), result(0, BF16)
-    assert proof(*results, rules=rules) is outcome
+    assert proof(*results, rules=rules) is Outcome.NEAR
     assert judge(audited(results, BF16), rules).distrusted == [0]
-
-
-def test_beside_release_0_4_0_a_group_is_admitted_in_the_same_round_as_there():
-    old = {"need": pb.Proof.RETURNED, "rules": Rules(revision=0)}
-    assert proof(result(0.02, GPU), result(0, GPU), **old) is Outcome.NEAR
-    assert proof(result(1, CPU, data=1, data_varies=True), result(0, CPU), **old) is Outcome.DIFFERS
 
 
 @pytest.mark.parametrize(
@@ -128,6 +115,6 @@ def in_bf16(seed, block, scale=1.0):
 def test_fifty_returns_with_other_block_sizes_pass_at_once_and_a_lost_factor_never_does():
     for seed in range(50):
         own, theirs = in_bf16(seed, 32), in_bf16(seed, 64)
-        assert proof(own, theirs, rules=Rules(revision=0)) is not Outcome.PASSED
+        assert own.gradient != theirs.gradient
         assert proof(own, theirs, need=pb.Proof.RETURNED) is Outcome.PASSED
         assert proof(in_bf16(seed, 32, scale=1.15), theirs) is Outcome.FAILED

@@ -165,9 +165,8 @@ def test_the_others_compute_the_shards_of_an_unproven_group_and_give_it_no_top_u
     assert driver.reduce(block(1, need=RETURNED), shards=[0, 1]).of["retry"].top_up == [2, 3]
 
 
-@pytest.mark.parametrize(("old", "repeats"), [("", 1), ("b", 0)])
-def test_after_a_difference_a_second_witness_computes_the_shard_if_all_know_that_rule(old, repeats):
-    driver = Driver("bac", old=old, batch=POLICY)
+def test_after_a_difference_a_second_witness_computes_the_shard():
+    driver = Driver("bac", batch=POLICY)
     driver.step(block(0, 0, 1, 2, need=RESUMED), block(2, need=RESUMED), shards=[3])
     commit = driver.step(block(0, 0, 1, 2, values=[1]), block(2, values=[2, 2], need=RETURNED), shards=[3])
-    assert commit.of["commit"].proof.repeats == repeats
+    assert commit.of["commit"].proof.repeats == 1

@@ -58,8 +58,6 @@ class Parts:
             if answer.results.keys() - self._others.keys():
                 last_result_s = now_s  # That group may begin the part of an absent one now.
             self._others.update(answer.results)
-            if answer.part in self._own:
-                break  # A Lighthouse of release 0.5.0 drops results that are texts.
             if answer.part is not None:
                 return answer.part
             is_overdue = now_s - last_result_s >= patience_s
