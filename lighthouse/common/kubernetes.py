@@ -1,4 +1,7 @@
-"""A client for the API of the Kubernetes cluster that this process runs in."""
+"""A client for the API of the Kubernetes cluster that this process runs in.
+
+"Dependencies" in docs/architecture.md says why it is not lightkube or the official client.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +20,12 @@ ACCOUNT_VARIABLE = "TORCHFT_PLUS_SERVICE_ACCOUNT"
 RUN_VARIABLE = "TORCHFT_PLUS_RUN"
 """The run's name. It is set only in the launcher's pod."""
 POD_UID_VARIABLE = "TORCHFT_PLUS_POD_UID"
-"""The UID of an agent's pod. Manifests of release 0.6.0 and earlier do not set it."""
+"""The UID of an agent's pod."""
 ADMITTED_FILE = "admitted"
 """An agent creates this file in its ``--folder`` once a launcher has accepted it. Its pod is ready from then on."""
 DIGEST_LABEL = "torchft-plus/digest"
 DIGEST_VARIABLE = "MANIFEST_DIGEST"
-"""Both hold a digest of the settings from which the manifests were made. Those of release 0.6.0 and earlier have neither."""
+"""Both hold a digest of the settings from which the manifests were made."""
 ON_DEMAND_LABEL = "torchft-plus/on-demand"
 """Marks a JobSet that the launcher suspends and resumes as the run is scaled. Its value is the G of "host-G-N"."""
 RUN_UID = "${TORCHFT_PLUS_RUN_UID}"

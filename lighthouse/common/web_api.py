@@ -59,12 +59,8 @@ def stream_json(
     context: ssl.SSLContext | None = None,
     headers: Mapping[str, str] | None = None,
 ) -> Iterator[Any]:
-    """Send a GET request, and yield each line of the response as it arrives, decoded. See ``call_json``.
-
-    The first item is None, and comes as soon as the server has accepted the request.
-    """
+    """Send a GET request, and yield each line of the response as it arrives, decoded. See ``call_json``."""
     with _reply("GET", url, None, timeout_s, context, headers) as reply:
-        yield None
         for line in reply:
             yield json.loads(line)
 

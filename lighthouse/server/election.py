@@ -56,8 +56,8 @@ class Claim:
 
 
 def lease_text(name: str, offer: Offer) -> str:
-    """Return a claim for a Lease. Its suffix keeps a standby of release 0.6.0 from expecting renewals."""
-    return f"{name} {json.dumps(asdict(offer))}{EXPIRES}"
+    """Return a claim for a Lease."""
+    return f"{name} {json.dumps(asdict(offer))}"
 
 
 def read_claim(text: str) -> Claim:

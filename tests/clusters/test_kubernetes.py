@@ -20,6 +20,7 @@ from kube.job_sets import JOB_SETS, reconcile
 from kube.terminal import GUIDE
 
 from lighthouse.cli import COMMANDS
+from lighthouse.common.kubernetes import DIGEST_LABEL, DIGEST_VARIABLE
 from torchft_plus.cli import main
 from torchft_plus.core.launch.backends.kubernetes import KubernetesBackend
 from torchft_plus.core.launch.cluster.fleet import Loss
@@ -309,17 +310,6 @@ def test_the_chart_renders_the_same_objects_as_the_command(
     assert by_name(yaml.safe_load_all(done.stdout)) == by_name(ours)
 
 
-@pytest.mark.slow
-@needs_helm
-def test_values_of_0_6_0_give_the_least_number_of_groups_through_the_lighthouses_flag(tmp_path: Path) -> None:
-    values = yaml.safe_load((ROOT / "tests/compat/fixtures/0.6.0/kubernetes_values.yaml").read_text())
-    values["lighthouseArguments"][0] = "--min-replicas=2"
-    done = helm(values | {"queue": "q"}, tmp_path)
-    assert done.returncode == 0, done.stderr
-    pods = pod_templates([made for made in yaml.safe_load_all(done.stdout) if made])
-    assert pods.keys() == {"demo-groups", "demo-g2", "demo-launcher", "demo-lighthouse"}
-
-
 def set_state(server: ControlPlane, name: str, **state: object) -> None:
     status = {
         "name": "agent",
@@ -357,8 +347,7 @@ def test_a_real_api_server_accepts_the_objects_and_their_roles_allow_our_calls(
             {"apiVersion": "v1", "kind": "Pod", **template, "metadata": template["metadata"] | metadata}
         )
         set_state(server, f"pod{index}", running={})
-    for name, value in server.pod_variables("all-launcher").items():
-        monkeypatch.setenv(name, value)
+    act_as_launcher(server, "all", monkeypatch)
     with server.network.inside():
         check_backend(server)
         check_worker_pods(server, jobs["workers-w0-hosts-0"], monkeypatch)
@@ -372,6 +361,13 @@ def test_a_real_api_server_accepts_the_objects_and_their_roles_allow_our_calls(
     server.patch("/api/v1/namespaces/default", {"metadata": {"labels": level}})
     eventually(lambda: not is_admitted(jobs["plain-launcher"]))
     assert is_admitted(jobs["restricted-launcher"]) and is_admitted(jobs["restricted-g0-hosts-0"])
+
+
+def act_as_launcher(server: ControlPlane, run: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    labels = server.call("GET", f"/api/v1/namespaces/default/configmaps/{run}-run")["metadata"]["labels"]
+    monkeypatch.setenv(DIGEST_VARIABLE, labels[DIGEST_LABEL])
+    for name, value in server.pod_variables(f"{run}-launcher").items():
+        monkeypatch.setenv(name, value)
 
 
 def replace(backend: KubernetesBackend, host: str) -> None:
@@ -402,8 +398,7 @@ def check_worker_pods(
         {"apiVersion": "v1", "kind": "Pod", **template, "metadata": template["metadata"] | metadata}
     )
     set_state(server, "worker", running={})
-    for name, value in server.pod_variables("workers-launcher").items():
-        monkeypatch.setenv(name, value)
+    act_as_launcher(server, "workers", monkeypatch)
     for name in ("workers-g0", "workers-g1"):
         server.patch(f"{JOB_SETS}/{name}", {"spec": {"suspend": True}})
     backend, losses = KubernetesBackend(["host-0-0", "host-roll_out-1"], "workers"), []
@@ -425,8 +420,7 @@ def check_scaling(server: ControlPlane, monkeypatch: pytest.MonkeyPatch) -> None
         budget = "/apis/policy/v1/namespaces/default/poddisruptionbudgets/restricted-hosts"
         eventually(lambda: server.call("GET", budget)["spec"].get("minAvailable") == count - 1)
 
-    for name, value in server.pod_variables("restricted-launcher").items():
-        monkeypatch.setenv(name, value)
+    act_as_launcher(server, "restricted", monkeypatch)
     hosts = [f"host-{index}-0" for index in range(4)]
     backend = KubernetesBackend(hosts, "restricted")
     assert list(backend.hosts) == hosts[:2]

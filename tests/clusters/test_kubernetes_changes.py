@@ -23,7 +23,7 @@ from torchft_plus.cli import main
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 CHART = str(ROOT / "configs/helm")
-RELEASED = ROOT / "tests/compat/fixtures/0.6.0"
+RELEASED = ROOT / "tests/compat/fixtures/0.7.0"
 RUN_FILE = '[fault_tolerance]\nenable = true\n[launch]\nreplicas = 2\nmax_replicas = 4\ncommand = ["true"]\n'
 BUDGETS = "/apis/policy/v1/namespaces/default/poddisruptionbudgets"
 RBAC = "/apis/rbac.authorization.k8s.io/v1/namespaces/default"
@@ -172,15 +172,13 @@ def test_helm_refuses_other_values_before_it_touches_anything(run: Run) -> None:
 
 
 @needs_helm
-def test_a_release_of_0_6_0_is_not_upgraded_in_place_but_removed_and_installed_again(
+def test_a_release_of_another_chart_is_not_upgraded_in_place_but_removed_and_installed_again(
     run: Run, terminal: Terminal, tmp_path: Path
 ) -> None:
     chart = tmp_path / "chart"
-    (chart / "templates").mkdir(parents=True)
-    (chart / "Chart.yaml").write_text(
-        json.dumps({"apiVersion": "v2", "name": "torchft-plus", "version": "0.6.0"})
-    )
-    shutil.copy(RELEASED / "kubernetes_manifests.yaml", chart / "templates")
+    shutil.copytree(CHART, chart)
+    description = yaml.safe_load((chart / "Chart.yaml").read_text())
+    (chart / "Chart.yaml").write_text(json.dumps(description | {"version": "99.0.0", "appVersion": "99.0.0"}))
     values = (RELEASED / "kubernetes_values.yaml").read_text()
     run.helm("install", values, chart=str(chart))
     assert "another version of the chart has installed it" in run.refusal(values)

@@ -389,10 +389,10 @@ def test_the_launcher_says_why_a_pod_cannot_be_scheduled(cluster: Cluster) -> No
 
 
 @pytest.mark.long
-def test_the_manifests_of_0_6_0_run_with_this_image(cluster: Cluster) -> None:
+def test_the_manifests_of_0_7_0_run_with_this_image(cluster: Cluster) -> None:
     run = PodRun(cluster)
     shutil.copy(LOOP_FILE, cluster.data / "train.py")
-    run.apply_text((ROOT / "tests/compat/fixtures/0.6.0/kubernetes_manifests.yaml").read_text())
+    run.apply_text((ROOT / "tests/compat/fixtures/0.7.0/kubernetes_manifests.yaml").read_text())
     run.await_all()
 
     since = time.time()

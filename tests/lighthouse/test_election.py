@@ -155,19 +155,6 @@ def test_a_holder_of_0_6_0_is_replaced_only_when_its_renewals_stop() -> None:
     assert election.play(60) <= 1.5
 
 
-@PACES
-def test_a_standby_of_0_6_0_expects_no_renewals(offer: Offer) -> None:
-    """It reads the name up to the first space, and lets a claim that ends in " leased" stand until it is released."""
-    election = Election(offer, 1)
-    election.is_reachable = False
-    texts = set()
-    for _ in range(100):
-        election.play(WATCH_EVERY_S)
-        texts.add(election.kv_store.get(KEY)[0])
-    assert {read_claim(text).offer.is_contested for text in texts} == {False, True}
-    assert all(text.startswith("first ") and text.endswith(" leased") for text in texts)
-
-
 @pytest.mark.parametrize(
     "fields",
     [

@@ -21,11 +21,8 @@
 {{/* The number of groups, from group 0 on, that share the JobSet NAME-groups. */}}
 {{- define "jointGroups" -}}
 {{- $all := max .Values.groups .Values.maxGroups }}
-{{- /* The values of release 0.6.0 have the minimum only among the Lighthouse's arguments. */}}
-{{- $flag := regexFind "--min-replicas[= ][0-9]+" (join " " .Values.lighthouseArguments) }}
-{{- $least := max .Values.minGroups (regexFind "[0-9]+" $flag | atoi) }}
 {{- if .Values.restartJob }}{{ $all }}
-{{- else if and .Values.queue (gt $least 1) }}{{ min $least $all }}
+{{- else if and .Values.queue (gt (int .Values.minGroups) 1) }}{{ min .Values.minGroups $all }}
 {{- else }}0
 {{- end }}
 {{- end }}

@@ -49,7 +49,7 @@ def manifests(values: Values) -> list[Object]:
 
 
 def _secret(values: Values) -> Object:
-    """Return the token's Secret. Its type keeps it from replacing the mutable one of a run of release 0.6.0."""
+    """Return the token's Secret."""
     body = {"type": "torchft-plus/token", "immutable": True, "stringData": {"token": values.token}}
     return _object(values, "v1", "Secret", "token", **body)
 

@@ -99,7 +99,7 @@ class KubernetesBackend(Backend):
         self._list_workloads()
         offer = Offer(core.choose_allocations(), can_release=True, can_replace=True)
         super().__init__([host for host in hosts if core.is_wanted(host)], offer)
-        self._statuses = core.plan(time.monotonic(), None).statuses
+        self._statuses = core.plan(time.monotonic()).statuses
         self._budget = DisruptionBudget(api, name)
         self._protection: Protection | None = None
         self._budget_at_s = 0.0
@@ -194,7 +194,7 @@ class KubernetesBackend(Backend):
             self._can_read_workloads = False
             logger.warning(
                 "The launcher cannot read Kueue's Workloads, so it can neither say why a group waits nor give unused"
-                " quota back. For the next run, print the manifests with this release and --queue."
+                " quota back. For the next run, print the manifests with --queue."
             )
 
     def _reconcile(self) -> None:
@@ -207,7 +207,7 @@ class KubernetesBackend(Backend):
 
     def _turn(self, now_s: float) -> None:
         with self._lock:
-            plan = self._core.plan(now_s, self._job_sets.is_allowed)
+            plan = self._core.plan(now_s)
             if plan.statuses != self._statuses:
                 self._statuses = plan.statuses
             notes = self._core.pods.take_notes()
@@ -267,7 +267,7 @@ class KubernetesBackend(Backend):
             subject = self._core.event_queries.take_due(now_s)
         if subject is None or self._closing.is_set():
             return
-        with contextlib.suppress(ApiError):  # The Role of release 0.6.0 does not allow this.
+        with contextlib.suppress(ApiError):  # The events only explain a wait, and are read again.
             events = self._run.api.call("GET", self._run.paths.events(*subject))[1]["items"]
             with self._lock:
                 self._core.event_queries.answer(subject, newest_warning(events))

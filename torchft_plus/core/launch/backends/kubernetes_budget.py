@@ -6,15 +6,12 @@ host, and asks for all of their pods, or all but one. The manifests set neither 
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Collection, Mapping
 from typing import Any
 
 from lighthouse.common.kubernetes import KubernetesApi
 from torchft_plus.core.launch.policy.host_status import Protection
-
-logger = logging.getLogger(__name__)
 
 _JOB_NAME = "batch.kubernetes.io/job-name"
 _REWRITE_EVERY_S = 60.0
@@ -49,7 +46,6 @@ class DisruptionBudget:
         self._path = f"/apis/policy/v1/namespaces/{api.namespace}/poddisruptionbudgets/{name}-hosts"
         self._written: dict[str, Any] | None = None
         self._written_s = 0.0
-        self._has_warned = False
 
     def keep(self, protection: Protection, job_of: Mapping[str, str], ready: Collection[str]) -> None:
         """Write the result of ``budget_spec`` if it has changed, and once a minute. Raises ApiError."""
@@ -57,12 +53,6 @@ class DisruptionBudget:
         now_s = time.monotonic()
         if spec == self._written and now_s - self._written_s < _REWRITE_EVERY_S:
             return
-        status, _ = self._api.call("PATCH", self._path, {"spec": spec}, allowed=(403, 404))
+        self._api.call("PATCH", self._path, {"spec": spec}, allowed=(404,))
         self._written = spec
         self._written_s = now_s
-        if status == 403 and not self._has_warned:
-            self._has_warned = True
-            logger.warning(
-                "The launcher may not patch the run's PodDisruptionBudget, so a drain does not wait until an"
-                " evicted group trains again. For the next run, print the manifests with this release."
-            )

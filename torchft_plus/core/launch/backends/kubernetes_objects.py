@@ -44,12 +44,12 @@ class Paths:
 
     namespace: str
     name: str
-    digest: str = ""
-    """That of the run's manifests, if they have one. An apply of others is refused, but may have added JobSets."""
+    digest: str
+    """That of the run's manifests. An apply of others is refused, but may have added JobSets."""
 
     @property
     def _selector(self) -> str:
-        return f"{RUN_LABEL}={self.name}" + (f",{DIGEST_LABEL}={self.digest}" if self.digest else "")
+        return f"{RUN_LABEL}={self.name},{DIGEST_LABEL}={self.digest}"
 
     @property
     def pods(self) -> str:

@@ -182,13 +182,8 @@ class Reconciler:
 
     # --- the comparison -------------------------------------------------------------------------------------
 
-    def plan(self, now_s: float, has_full_role: bool | None) -> Plan:
-        """Compare the objects with the desired state.
-
-        Args:
-            now_s: The time.
-            has_full_role: False with the Role of release 0.6.0, and None while that is unknown.
-        """
+    def plan(self, now_s: float) -> Plan:
+        """Compare the objects with the desired state."""
         workloads = self._workloads_by_owner()
         self._to_empty = {group for group in self._to_empty if self._awaits_emptying(group)}
         blocker = self._blocker(workloads)
@@ -208,7 +203,7 @@ class Reconciler:
         for job_set in job_sets:
             plan.writes.extend(self._switch(job_set, workloads.get(job_set.uid), blocker))
         for job_set in job_sets:
-            plan.writes.extend(self._expire(job_set, has_full_role))
+            plan.writes.extend(self._expire(job_set))
         return plan
 
     def take_losses(self) -> list[Loss]:
@@ -340,17 +335,13 @@ class Reconciler:
         }
         return [Write("PATCH", workload.path, body, "request or release Kueue's quota")]
 
-    def _expire(self, job_set: JobSet, has_full_role: bool | None) -> list[Write]:
+    def _expire(self, job_set: JobSet) -> list[Write]:
         """Make a JobSet vanish once its agents have left for want of a launcher, so that an apply creates it again."""
-        if has_full_role and not job_set.has_ttl:
-            purpose = "have finished JobSets removed"
-            return [patch_job_set(self._paths, job_set, purpose, ttlSecondsAfterFinished=0)]
-        if has_full_role is False and job_set.ending:
-            path = f"{self._paths.own_job_sets}&fieldSelector=metadata.name={job_set.name}"
-            return [
-                Write("DELETE", path, {"preconditions": {"uid": job_set.uid}}, "delete a finished JobSet")
-            ]
-        return []
+        if job_set.has_ttl:
+            return []
+        return [
+            patch_job_set(self._paths, job_set, "have finished JobSets removed", ttlSecondsAfterFinished=0)
+        ]
 
     def _has_shared_job_set(self) -> bool:
         first = self._job_sets.get("0")

@@ -38,7 +38,7 @@ class KubernetesRun:
     """The objects of one run, in the launcher's namespace.
 
     Raises:
-        ConfigError: The launcher is not running in a pod.
+        ConfigError: The launcher is not running in a pod of the run's manifests.
     """
 
     def __init__(self, name: str) -> None:
@@ -49,7 +49,13 @@ class KubernetesRun:
                 f'launch.backend is "kubernetes", but {error}: apply the manifests from'
                 " `torchft-plus kubernetes FILE`."
             ) from error
-        self.paths = Paths(self.api.namespace, name, os.environ.get(DIGEST_VARIABLE, ""))
+        digest = os.environ.get(DIGEST_VARIABLE)
+        if not digest:
+            raise ConfigError(
+                f"the launcher's pod does not set {DIGEST_VARIABLE}: remove the run, and apply the manifests from"
+                " this release's `torchft-plus kubernetes FILE`."
+            )
+        self.paths = Paths(self.api.namespace, name, digest)
         self._job = f"/apis/batch/v1/namespaces/{self.api.namespace}/jobs/{name}-launcher"
         self._config_map = f"/api/v1/namespaces/{self.api.namespace}/configmaps/{name}-run"
         self.has_ended = False
@@ -109,12 +115,7 @@ class KubernetesRun:
         return self.api.call(write.method, write.path, write.body, allowed=(404, 409))[0] < 400
 
     def _end_job_sets(self, done: set[str]) -> None:
-        try:
-            self._change_job_sets(lambda job_set: [*self._keep(job_set), self._complete(job_set)], done)
-        except ApiError as error:
-            if error.status != 403:
-                raise
-            self.api.call("DELETE", self.paths.own_job_sets)  # The Role of release 0.6.0 allows nothing else.
+        self._change_job_sets(lambda job_set: [*self._keep(job_set), self._complete(job_set)], done)
 
     def _change_job_sets(self, writes_for: Callable[[JobSet], list[Write]], done: set[str]) -> None:
         """Make the calls for each JobSet whose UID is not in ``done``, and add it there.

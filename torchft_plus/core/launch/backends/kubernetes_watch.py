@@ -20,10 +20,6 @@ _SILENT_WATCH_S = 40.0
 _PAGE_ITEMS = 500
 _FIRST_BACKOFF_S = 0.5
 _LONGEST_BACKOFF_S = 30.0
-_LIST_EVERY_S = 3.0
-_LIST_PAUSE_PER_ITEM_S = 0.02
-"""Without a watch, a long listing is repeated less often, so that its traffic stays the same."""
-_TRY_WATCH_EVERY_S = 300.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +45,7 @@ def list_all[Item](api: KubernetesApi, path: str, read: Callable[[Json], Item]) 
 
 
 class Watch[Item]:
-    """Keeps a receiver up to date. If the Role allows no watch, as that of release 0.6.0, it lists at intervals.
+    """Keeps a receiver up to date.
 
     Args:
         api: The API server.
@@ -68,11 +64,7 @@ class Watch[Item]:
         self._closing = closing
         self._version = ""
         """The resource version that the receiver has. Empty if it needs a listing."""
-        self._count = 0
-        self._watch_at_s = 0.0
         self._thread = threading.Thread(target=self._run, name="kubernetes watch", daemon=True)
-        self.is_allowed: bool | None = None
-        """Whether the Role allows the watch, or None until the server has said."""
 
     def list(self) -> None:
         """Pass all objects to the receiver. Raises ApiError."""
@@ -84,7 +76,6 @@ class Watch[Item]:
                     raise
             else:
                 self._path = path
-                self._count = len(items)
                 self._receiver.take_all(items)
                 return
 
@@ -110,7 +101,7 @@ class Watch[Item]:
                     )
             else:
                 # A watch that ends at once is no success, or the server would be called in a loop.
-                if not self.is_allowed or time.monotonic() - began_s > _FIRST_BACKOFF_S:
+                if time.monotonic() - began_s > _FIRST_BACKOFF_S:
                     backoff_s = _FIRST_BACKOFF_S
                     continue
             if backoff_s == _LONGEST_BACKOFF_S:  # A proxy may let listings pass, but no watch.
@@ -119,23 +110,15 @@ class Watch[Item]:
             backoff_s = min(2 * backoff_s, _LONGEST_BACKOFF_S)
 
     def _follow(self) -> None:
-        """List if necessary, and then watch until the server ends that, or wait until the next listing is due."""
+        """List if necessary, and then watch until the server ends that."""
         if not self._version:
             self.list()
-        if time.monotonic() < self._watch_at_s:
-            self._closing.wait(max(_LIST_EVERY_S, _LIST_PAUSE_PER_ITEM_S * self._count))
-            self._version = ""
-            return
         try:
             self._watch()
         except ApiError as error:
-            if error.status == 403:
-                self.is_allowed = False
-                self._watch_at_s = time.monotonic() + _TRY_WATCH_EVERY_S
-            elif error.status in (404, 410):
-                self._version = ""
-            else:
+            if error.status not in (404, 410):
                 raise
+            self._version = ""
 
     def _watch(self) -> None:
         # The server ends a healthy watch before the deadline, so silence means that the connection is dead.
@@ -144,14 +127,10 @@ class Watch[Item]:
         for event in self._api.stream(f"{self._path}&{query}&resourceVersion={self._version}", silence_s):
             if self._closing.is_set():
                 return
-            if event is None:
-                self.is_allowed = True
-            elif (
-                event["type"] == "ERROR"
-            ):  # Usually 410: the server no longer has the changes since that version.
+            if event["type"] == "ERROR":
+                # Usually 410: the server no longer has the changes since that version.
                 self._version = ""
                 return
-            else:
-                if event["type"] != "BOOKMARK":
-                    self._receiver.take(self._receiver.read(event["object"]), event["type"] == "DELETED")
-                self._version = event["object"]["metadata"]["resourceVersion"]
+            if event["type"] != "BOOKMARK":
+                self._receiver.take(self._receiver.read(event["object"]), event["type"] == "DELETED")
+            self._version = event["object"]["metadata"]["resourceVersion"]

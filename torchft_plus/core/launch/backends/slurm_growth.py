@@ -43,11 +43,8 @@ sleep {grace_s}
 
 
 def extra_jobs_pattern(job: str) -> str:
-    """Return an extended regular expression for the names of the jobs that add nodes to ``job``.
-
-    Version 0.6.0 gave them no number.
-    """
-    return f"{_prefix(job)}(-[0-9]+)?"
+    """Return an extended regular expression for the names of the jobs that add nodes to ``job``."""
+    return f"{_prefix(job)}-[0-9]+"
 
 
 def _prefix(job: str) -> str:
@@ -99,9 +96,7 @@ class RunJobs:
             )
         self.nodes = self._listed[job].nodes
         """Those that the first allocation has at this launcher's start."""
-        # Version 0.6.0 called the additional hosts by their nodes' names.
-        kept = {*self.nodes, *(node for extra in self._extra_jobs() for node in extra.nodes)}
-        self._lost_nodes = sorted(set(used_hosts) - kept - self._job_names.keys())
+        self._lost_nodes = sorted(set(used_hosts) - set(self.nodes) - self._job_names.keys())
         self._job_of: dict[str, str] = {}
         self._refusals: dict[str, HostStatus] = {}
         self._options: list[str] = []

@@ -9,8 +9,6 @@ The batch script starts ``commands.batch.node`` in a job step on each node, and 
     NODE.taken          the ID of the last order that the node's step has read
     NODE.exits          a line for each agent that has failed
     agent-NODE.0.log    the output of the node's steps, and what SLURM says when it ends one
-
-The script of release 0.6.0 neither writes ``lost`` nor reads ``wanted``.
 """
 
 from __future__ import annotations

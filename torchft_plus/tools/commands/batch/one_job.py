@@ -3,8 +3,6 @@
 The script finds this process by its name and signals it. In the folder of ``core/launch/backends/slurm_nodes.py``, this program
 writes ``result``: the exit status, followed by the variables of the next job if there is to be one. Before that it creates
 ``retry`` if the job is to be requeued. If it ends without a result, the script starts it again.
-
-The script of release 0.6.0 appends the names of its signals to the file ``signals`` instead.
 """
 
 from __future__ import annotations
@@ -39,7 +37,7 @@ _HERE = "--launch.host_python="
 _LIST_EVERY_S = 5.0
 _PROCESS_NAME = "torchft-batch"
 _MARK_VARIABLE = "TORCHFT_PLUS_STEP"
-"""A script that sends its signals to this process sets this variable, by which it finds the step's processes."""
+"""The script sets this variable, by which it finds the step's processes and sends them its signals."""
 
 
 class _LaterStarts:
@@ -71,20 +69,12 @@ class _LaterStarts:
 def _launch(launches: Launches, nodes: Path, name: str) -> int:
     """Return the run's exit status. An earlier step of this job may have begun the run, or even ended it."""
     later_starts = _LaterStarts(nodes)
-    has_signals_file = _MARK_VARIABLE not in os.environ
 
     def watch() -> None:
         with contextlib.suppress(OSError):
             if not launches.signal and later_starts.has_found_one():
                 say("SLURM has started this job again, so its earlier start ends.")
                 launches.end_job(signal.SIGTERM)
-        with contextlib.suppress(OSError):
-            if (
-                has_signals_file
-                and not launches.signal
-                and (names := (nodes / "signals").read_text().split())
-            ):
-                launches.end_job(signal.Signals[names[0]])
 
     if (status := launches.verdict(name, (nodes / "nodes").stat().st_mtime)) is not None:
         return status
@@ -99,8 +89,6 @@ def _report(nodes: Path, result: str) -> None:
     try:
         ownership.write_own(nodes / "result", f"{result}\n")
     except OSError:
-        if _MARK_VARIABLE not in os.environ:
-            raise
         prctl.show_as(_PROCESS_NAME, [f"result={result}"])
         time.sleep(_RESULT_FETCH_S)  # The script kills this process once it has read that.
 
@@ -112,10 +100,12 @@ def main(words: list[str]) -> None:
     parser.add_argument("--name", required=True, help="the name of the run folder")
     split = words.index("--")
     options = parser.parse_args(words[:split])
+    if _MARK_VARIABLE not in os.environ:
+        parser.error("this batch script cannot signal the launcher: print it again with `torchft-plus slurm`")
     nodes: Path = options.nodes_folder.absolute()
     os.environ[FOLDER_VARIABLE] = str(nodes)
     export_start(Start.of_folder(nodes.name))
-    launches = Launches(options, words[split + 1 :], is_replaceable=_MARK_VARIABLE in os.environ)
+    launches = Launches(options, words[split + 1 :], is_replaceable=True)
     signal.signal(signal.SIGUSR2, lambda *_: None)  # A notice for the agents reaches every step.
     with socket.socket(socket.AF_UNIX) as lock:
         if not claim_step(lock, nodes, "launcher"):

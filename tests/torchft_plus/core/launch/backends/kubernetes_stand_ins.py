@@ -88,8 +88,7 @@ class Api:
 
     namespace = "default"
 
-    def __init__(self, is_old_role=False, **objects):
-        self.is_old_role = is_old_role
+    def __init__(self, **objects):
         self.objects = {kind: {} for kind in ("pods", "jobsets", "workloads", "events", "jobs", "configmaps")}
         self.calls = []
         self.sent_objects = 0
@@ -129,8 +128,6 @@ class Api:
         with self._lock:
             self.calls.append((method, path, body))
             kind, name, query = self._parse(path)
-            if self.is_old_role and method == "PATCH" and kind == "jobsets":
-                raise refusal(403)
             if kind not in self.objects:
                 return 200, {}
             if name and name not in self.objects[kind]:
@@ -148,13 +145,10 @@ class Api:
         with self._lock:
             self.calls.append(("WATCH", path, None))
             kind, _, query = self._parse(path)
-            if self.is_old_role:
-                raise refusal(403)
             self._watches.append((kind, events))
             for changed, event in self._changes[int(query["resourceVersion"][0]) :]:
                 if changed == kind:
                     events.put(event)
-        yield None
         while (event := events.get()) is not None:
             if isinstance(event, Exception):
                 raise event

@@ -143,7 +143,7 @@ class Api:
         return self.status, {}
 
 
-@pytest.mark.parametrize("status", [200, 403])
+@pytest.mark.parametrize("status", [200, 404])
 def test_the_budget_is_written_when_it_changes_and_once_a_minute(status, monkeypatch):
     api = Api(status)
     budget = DisruptionBudget(api, "demo")

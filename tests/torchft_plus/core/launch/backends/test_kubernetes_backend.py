@@ -8,6 +8,7 @@ import pytest
 from kubernetes_stand_ins import DELETED, RUNS, Api, containers, job_set, pod, refusal, workload
 from support.launching import eventually
 
+from lighthouse.common.kubernetes import DIGEST_VARIABLE
 from lighthouse.common.web_api import ApiError, stream_json
 from torchft_plus.core.launch.backends import kubernetes, kubernetes_run, kubernetes_watch
 from torchft_plus.core.launch.backends.kubernetes_objects import Paths, read_job_set, read_pod
@@ -21,8 +22,8 @@ HOST = "host-0-0"
 def start(monkeypatch):
     monkeypatch.setattr(kubernetes, "_TURN_EVERY_S", 0.01)
     monkeypatch.setattr(kubernetes, "_TURN_PAUSE_S", 0.001)
-    for name in ("_FIRST_BACKOFF_S", "_LIST_EVERY_S", "_LIST_PAUSE_PER_ITEM_S"):
-        monkeypatch.setattr(kubernetes_watch, name, 0.01)
+    monkeypatch.setattr(kubernetes_watch, "_FIRST_BACKOFF_S", 0.01)
+    monkeypatch.setenv(DIGEST_VARIABLE, "abc")
     started = []
 
     def make(api, hosts=(HOST,), **needs):
@@ -70,11 +71,11 @@ def test_unchanged_pods_cause_no_traffic(groups, start):
 
 def test_a_turn_for_2048_hosts_is_short():
     hosts, job_sets, pods = large_run(256)
-    core = Reconciler(hosts, Paths("default", "demo"), Needs())
+    core = Reconciler(hosts, Paths("default", "demo", "abc"), Needs())
     core.take_job_sets([read_job_set(one) for one in job_sets])
     core.pods.take_all([read_pod(one) for one in pods], 0)
     began_s = time.thread_time()
-    plans = [core.plan(now_s, True) for now_s in range(10)]
+    plans = [core.plan(now_s) for now_s in range(10)]
     assert time.thread_time() - began_s < 10 * 0.05
     assert all(plans[0].statuses[host] is plans[-1].statuses[host] for host in hosts)
 
@@ -96,14 +97,19 @@ def test_a_watch_continues_from_its_bookmark_and_lists_again_only_if_it_must(sta
         eventually(lambda count=count: len(calls(api, "WATCH", "/pods")) == 3 + count)
 
 
-def test_it_lists_while_no_watch_works(start, monkeypatch):
+@pytest.mark.parametrize("status", [502, 403])
+def test_it_lists_while_no_watch_works(status, start, monkeypatch, caplog):
     monkeypatch.setattr(kubernetes_watch, "_LONGEST_BACKOFF_S", 0.04)
     api = Api(jobsets=[job_set(0)])
-    api.refusals["watch=true"] = 502
+    api.refusals["watch=true"] = status
     backend = start(api)
     api.put("pods", pod("first"))
     await_instance(backend, "first")
     assert len(calls(api, "GET", "/pods")) > 1
+    assert f"cannot follow the run's objects, and keeps trying: refused with {status}" in caplog.text
+    api.put("pods", pod("first", **DELETED))
+    await_instance(backend, "")
+    assert backend.is_ending("first")
 
 
 def test_a_job_set_that_only_has_the_label_of_the_run_is_left_alone(start):
@@ -114,18 +120,6 @@ def test_a_job_set_that_only_has_the_label_of_the_run_is_left_alone(start):
     assert backend.observe()[HOST].reason == "the JobSet demo-g0 is suspended"
     backend.close(keep_agents=False)
     assert calls(api, "PATCH", "demo-g0/status") and not calls(api, "PATCH", "demo-evaluation")
-
-
-def test_with_the_old_role_it_lists_and_deletes(start):
-    api = Api(is_old_role=True, jobsets=[job_set(0, ttl=False)], pods=[pod("first")])
-    backend = start(api)
-    api.put("pods", pod("first", **DELETED))
-    await_instance(backend, "")
-    assert backend.is_ending("first")
-    assert len(calls(api, "WATCH", "")) == 2 and api.writes == []
-    backend.prepare_to_dismiss()
-    backend.close(keep_agents=False)
-    assert api.objects["jobsets"] == {}
 
 
 def test_it_uses_the_version_of_kueue_that_the_server_has(start):
@@ -190,7 +184,7 @@ def test_a_stream_yields_each_line_at_once_and_fails_when_it_is_silent():
         thread.start()
         lines = stream_json(f"http://127.0.0.1:{server.server_port}/", timeout_s=1)
         try:
-            assert [next(lines), next(lines)] == [None, {"a": 1}]
+            assert next(lines) == {"a": 1}
             with pytest.raises(ApiError, match="timed out"):
                 next(lines)
         finally:

@@ -22,7 +22,7 @@ HOST = "host-0-0"
 
 
 def following(*listed):
-    pods = HostPods(Paths("default", "demo"))
+    pods = HostPods(Paths("default", "demo", "abc"))
     update(pods, listed, 0)
     return pods
 
@@ -179,4 +179,3 @@ def test_only_the_objects_of_the_runs_own_manifests_are_listed():
     paths = Paths("default", "demo", "abc")
     for path in (paths.agent_pods, paths.own_job_sets):
         assert "labelSelector=torchft-plus/run=demo,torchft-plus/digest=abc" in path
-    assert "digest" not in Paths("default", "demo").own_job_sets

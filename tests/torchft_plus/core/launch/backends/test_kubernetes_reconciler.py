@@ -16,7 +16,7 @@ NO_QUOTA = condition("QuotaReserved", "False", message="insufficient quota for a
 
 class Run:
     def __init__(self, hosts, job_sets, pods=(), workloads=None, **needs):
-        self.core = Reconciler(hosts, Paths("default", "demo"), Needs(**needs))
+        self.core = Reconciler(hosts, Paths("default", "demo", "abc"), Needs(**needs))
         self.show(job_sets, pods, workloads)
         self.allocations = self.core.choose_allocations()
 
@@ -29,17 +29,17 @@ class Run:
             self.core.take_workloads([read_workload(one) for one in workloads])
 
     def status(self, host, now_s=0):
-        return self.core.plan(now_s, True).statuses[host]
+        return self.core.plan(now_s).statuses[host]
 
     def changes(self):
-        return {write.path.rpartition("/")[2]: write.body["spec"] for write in self.core.plan(0, True).writes}
+        return {write.path.rpartition("/")[2]: write.body["spec"] for write in self.core.plan(0).writes}
 
 
 def test_the_layout_comes_from_the_job_sets():
     hosts = [f"host-{group}-{index}" for group in ("0", "1", "2", "roll-out") for index in range(2)]
     job_sets = [job_set(range(2), size=2), job_set(2, size=2), job_set("roll-out", size=2)]
     pods = [pod("a", host="1-1"), pod("b", host="roll-out-0"), pod("c", host="2-0", **DELETED)]
-    plan = Run(hosts, job_sets, pods).core.plan(0, True)
+    plan = Run(hosts, job_sets, pods).core.plan(0)
     jobs = ["demo-groups-hosts-0", "demo-groups-hosts-1", "demo-g2-hosts-0", "demo-w0-hosts-0"]
     assert [plan.job_of[host] for host in hosts] == [job for job in jobs for _ in range(2)]
     running = {host for host, status in plan.statuses.items() if status.phase is HostPhase.RUNNING}
@@ -87,13 +87,9 @@ def test_a_new_launcher_says_at_once_what_only_an_apply_can_repair(job_sets, pod
     assert "host-0-1" not in [loss.host for loss in run.core.take_losses()]
 
 
-def test_finished_job_sets_are_made_to_vanish_as_the_role_allows():
+def test_finished_job_sets_are_made_to_vanish():
     core = Run(TWO, [job_set(0, ttl=False), job_set(1, ttl=False, ending="Completed")]).core
-    assert core.plan(0, None).writes == []
-    assert [write.body["spec"] for write in core.plan(0, True).writes] == [{"ttlSecondsAfterFinished": 0}] * 2
-    (write,) = core.plan(0, False).writes
-    assert write.method == "DELETE"
-    assert write.path.endswith("labelSelector=torchft-plus/run=demo&fieldSelector=metadata.name=demo-g1")
+    assert [write.body["spec"] for write in core.plan(0).writes] == [{"ttlSecondsAfterFinished": 0}] * 2
 
 
 def test_a_job_set_that_an_apply_has_suspended_is_resumed():
@@ -195,7 +191,7 @@ def test_the_reserve_and_released_groups_hold_no_quota(version):
     assert run.allocations == tuple((host,) for host in THREE)
     run.core.release(("host-1-0",))
     assert run.changes() == {"jobset-demo-g1": {"active": False}, "jobset-demo-g2": {"active": False}}
-    for write in run.core.plan(0, True).writes:
+    for write in run.core.plan(0).writes:
         assert f"/{version}/" in write.path and write.body["metadata"]["resourceVersion"] == "1"
     adopted = Run(THREE, job_sets, [], workloads, reserve={"host-2-0"}, adopts=True)
     assert adopted.changes() == {}, "the earlier launcher may have scaled the run up"
@@ -212,7 +208,7 @@ def test_events_explain_what_is_stuck_at_a_rate_that_the_run_does_not_raise():
     run = Run(hosts, [job_set(0, size=500)], pods)
     asked = []
     for now_s in range(60):
-        run.core.plan(now_s, True)
+        run.core.plan(now_s)
         if subject := run.core.event_queries.take_due(now_s):
             asked.append(subject)
             run.core.event_queries.answer(subject, f"warning of {subject.name}")

@@ -7,11 +7,26 @@ import yaml
 from kubernetes_stand_ins import Api, job_set
 
 from lighthouse.common.events import EventLog
-from lighthouse.common.kubernetes import RUN_VARIABLE
+from lighthouse.common.kubernetes import DIGEST_VARIABLE, RUN_VARIABLE
 from torchft_plus.cli import main
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.launch.backends import kubernetes_run
 from torchft_plus.core.launch.backends.kubernetes_objects import read_job_set
 from torchft_plus.tools.runs.kubernetes_launcher import launch
+
+
+@pytest.fixture(autouse=True)
+def digest(monkeypatch):
+    monkeypatch.setenv(DIGEST_VARIABLE, "abc")
+
+
+def test_manifests_without_a_digest_are_refused_before_any_call(monkeypatch):
+    api = Api(jobsets=[job_set(0)])
+    monkeypatch.setattr(kubernetes_run, "KubernetesApi", lambda: api)
+    monkeypatch.delenv(DIGEST_VARIABLE)
+    with pytest.raises(ConfigError, match=f"{DIGEST_VARIABLE}: remove the run, and apply the manifests"):
+        launch(["--launch.adopt=true"], {RUN_VARIABLE: "demo"}, lambda _: 1 / 0)
+    assert api.calls == []
 
 
 @pytest.mark.parametrize(

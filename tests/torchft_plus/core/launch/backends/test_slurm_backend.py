@@ -86,13 +86,12 @@ def test_hundreds_of_nodes_need_one_listing_in_a_turn(site, monkeypatch):
     assert len(site.calls) == 1
 
 
-def test_the_next_launcher_finds_the_jobs_and_cancels_those_of_an_older_version_too(site):
+def test_the_next_launcher_finds_the_jobs_and_cancels_only_those_of_its_run(site):
     RunJobs("7", {}, 2, 60).submit(("extra-1",))
     site.jobs["8"][:2] = ["RUNNING", "x5"]
-    site.jobs["9"] = ["RUNNING", "x6", "torchft-plus-more-7"]
     site.jobs["10"] = ["RUNNING", "x7", "torchft-plus-more-77-0"]
     site.jobs["7"][1] = "n2"
-    jobs = RunJobs("7", {}, 2, 60, used_hosts={"n1", "n2", "x6", "extra-1"})
+    jobs = RunJobs("7", {}, 2, 60, used_hosts={"n1", "n2", "extra-1"})
     found = {host: (status.node, status.has_node) for host, status in jobs.look().items()}
     assert found == {
         "n1": ("n1", False),

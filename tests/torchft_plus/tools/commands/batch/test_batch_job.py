@@ -96,7 +96,7 @@ def test_a_requeued_job_names_the_autosave_that_an_earlier_launch_has_left(tmp_p
 
 @pytest.mark.parametrize(("status", "retries"), [(75, decisions.MAX_RETRIES), (1, 0)])
 def test_a_job_without_a_usable_quorum_is_requeued_but_not_for_ever(status, retries, tmp_path, monkeypatch):
-    monkeypatch.setattr(os, "environ", {"TORCHFT_PLUS_CHAIN": "7"})
+    monkeypatch.setattr(os, "environ", {"TORCHFT_PLUS_CHAIN": "7", "TORCHFT_PLUS_STEP": str(tmp_path)})
     monkeypatch.setattr(signal, "signal", lambda *_: None)
     monkeypatch.setattr(Launches, "call", lambda *_, **__: status)
     monkeypatch.setattr(one_job.prctl, "show_as", lambda *_: None)
@@ -106,6 +106,13 @@ def test_a_job_without_a_usable_quorum_is_requeued_but_not_for_ever(status, retr
         (nodes / "nodes").touch()
         one_job.main([f"--folder={tmp_path}", "--max-jobs=1", f"--nodes-folder={nodes}", "--name=7", "--"])
     assert [nodes for nodes in folders if (nodes / "retry").exists()] == folders[:retries]
+
+
+def test_a_script_that_does_not_mark_the_launchers_step_is_refused(tmp_path, monkeypatch, capsys):
+    monkeypatch.delenv("TORCHFT_PLUS_STEP", raising=False)
+    with pytest.raises(SystemExit, match="2"):
+        one_job.main([f"--folder={tmp_path}", "--max-jobs=1", f"--nodes-folder={tmp_path}", "--name=7", "--"])
+    assert "print it again with `torchft-plus slurm`" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("text", ["~/$A/${A}x", "/a$$A/`id`/$(id)/'*\"", "--image=~/a", "--image=$A/b", "~"])

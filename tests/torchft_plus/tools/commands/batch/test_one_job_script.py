@@ -285,10 +285,9 @@ def test_a_script_whose_node_was_taken_requeues_only_its_own_start(submit: Submi
     assert found == ["the node is lost", "the script died with its node"]
 
 
-def test_the_script_of_release_0_6_still_passes_on_its_warning(submit: Submit, tmp_path: Path) -> None:
-    script = (ROOT / "tests/compat/fixtures/0.6.0/slurm_one_job.sh").read_text()
+def test_the_script_of_release_0_7_passes_on_its_warning(submit: Submit, tmp_path: Path) -> None:
+    script = (ROOT / "tests/compat/fixtures/0.7.0/slurm_one_job.sh").read_text()
     script = script.replace("@DIRECTORY@", shlex.quote(str(tmp_path))).replace("@PYTHON@", "./python")
-    Path("addresses").write_text("NodeName=n1 Arch=x86_64 NodeAddr=n1\n")
     job = submit(1, script, steps="launcher")
     job.script.send_signal(signal.SIGUSR1)
     assert job.script.wait(200) == 0 and job.calls("sbatch")
