@@ -157,28 +157,10 @@ def test_a_memory_snapshot_has_its_step_and_the_stock_jobs_rank(job, monkeypatch
     assert [one.name for one in Path("dump/profiling").rglob("*.pickle")] == ["000001_step_2.pickle"]
 
 
-def test_folders_of_release_0_5_keep_their_files_and_lead_to_the_new_ones(job, monkeypatch, caplog):
-    monkeypatch.setattr("torchtitan.observability.profiler.device_module", Mock(**{"memory._snapshot": dict}))
-    own = Path("dump/replica_1/profiling")
-    earlier = [own / "traces/iteration_3/rank0_trace.json.gz", own / "memory_snapshot/notes"]
-    for file in earlier:
-        file.parent.mkdir(parents=True)
-        file.write_text("earlier")
-    flags = "--profiler.enable_memory_snapshot=true --profiler.memory_snapshot_freq=6"
-    group = job.build(7, CONSTANT, PROFILE, flags, groups=2, replica=1)
-    found = {}
-    group.after_attempt = lambda: found.update(
-        {group.state.step: sorted(one.name for one in own.glob("*/*/*"))}
-    )
-    group.train({1: refuse})
-    assert found[7] == ["000001_step_6.pickle", "rank0_trace.json.gz", "rank1_trace.json.gz"]
-    assert [file.read_text() for file in earlier] == ["earlier"] * 2
-    assert Path("dump/profiling/traces/iteration_3/rank1_trace.json.gz").exists()
-    assert sum("already exists, and keeps its files" in one for one in caplog.messages) == 2
-
-
-@pytest.mark.parametrize("is_earlier", [True, False])
-def test_a_groups_folder_leads_to_its_structured_log(tmp_path, monkeypatch, caplog, is_earlier):
+@pytest.mark.parametrize("is_taken", [True, False])
+def test_a_groups_folder_leads_to_its_structured_log_unless_the_name_is_taken(
+    tmp_path, monkeypatch, is_taken
+):
     def init_structured_logger(source, output_dir, rank):
         Path(output_dir, "structured_logs").mkdir()
         Path(output_dir, "structured_logs", f"rank_{rank}").write_text("new")
@@ -189,9 +171,10 @@ def test_a_groups_folder_leads_to_its_structured_log(tmp_path, monkeypatch, capl
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setenv("WORLD_SIZE", "1")
     own = tmp_path / "replica_1/structured_logs"
-    if is_earlier:
+    if is_taken:
         own.mkdir(parents=True)
+        (own / "kept").touch()
     settings = Mock(dump_folder=str(own.parent), parallelism=Mock(pipeline_parallel_degree=1))
     outputs.start_structured_log(Mock(replica_index=1, group_size=2, replica_name="replica_1"), settings)
-    assert (own / "rank_1").read_text() == "new"
-    assert ("already exists" in caplog.text) == is_earlier != own.is_symlink()
+    assert (tmp_path / "structured_logs/rank_1").read_text() == "new"
+    assert [one.name for one in own.iterdir()] == ["kept" if is_taken else "rank_1"]

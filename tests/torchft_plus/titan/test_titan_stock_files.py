@@ -1,10 +1,9 @@
-"""TorchTitan's tables as its own 0.2.2 files, our earlier releases and users write them."""
+"""TorchTitan's tables as its own 0.2.2 files and users write them."""
 
 import importlib.util
 from pathlib import Path
 
 import pytest
-from support.releases import RELEASES, checkout
 
 if importlib.util.find_spec("torchtitan") is None:
     pytest.skip("needs torchtitan", allow_module_level=True)
@@ -77,17 +76,6 @@ def test_float8_keeps_its_settings_except_for_precomputed_scales():
     if VERSION >= (0, 3):
         with pytest.raises(ConfigError, match=r"model\.converters"):
             settings(text)
-
-
-@pytest.mark.parametrize("release", RELEASES)
-def test_the_files_of_a_release_pass(release, capsys):
-    root = checkout(release)
-    for name in ("docs", "examples"):
-        Path(name).symlink_to(root / name)
-    files = sorted(root.glob("configs/*.toml"))
-    assert len(files) >= 7
-    for file in files:
-        assert main(["check", str(file)]) == 0, capsys.readouterr().err
 
 
 @pytest.mark.parametrize("thorough", [True, False], ids=["check", "run"])

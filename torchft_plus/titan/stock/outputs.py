@@ -13,7 +13,7 @@ import os
 import shutil
 from collections.abc import Callable, Generator, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -76,25 +76,18 @@ def job_profiler(
 ) -> Profiler:
     """Return a profiler that follows the run's steps. The arguments after ``build`` are that function's."""
     build_in_job = partial(build, config, base_folder=_job_folder(session.plugin, base_folder), **named)
-    earlier_folders: set[_EarlierFolder] = set()
-
-    def link_new_entries() -> None:
-        for earlier in earlier_folders:
-            earlier.link_new_entries()
 
     @contextmanager
     def start(step: int) -> Generator[Any]:
         with ExitStack() as stack:
-            stack.callback(link_new_entries)  # A profiler may also write when it ends.
             # A profiler reads its rank when it starts.
             with session.context.loaders.identity(session.virtual_group):
                 stock = stack.enter_context(build_in_job(global_step=step))
             for name in _folders_in(config):
-                if earlier := _lead_to_job(session.plugin, base_folder, name):
-                    earlier_folders.add(earlier)
+                _lead_to_job(session.plugin, base_folder, name)
             yield stock
 
-    return Profiler(start, _discard_trace, link_new_entries, global_step, session.profilers)
+    return Profiler(start, _discard_trace, global_step, session.profilers)
 
 
 def _discard_trace(profiler: Any) -> None:
@@ -123,54 +116,11 @@ def _folders_in(config: Any) -> Iterator[str]:
             yield value
 
 
-@dataclasses.dataclass(frozen=True)
-class _EarlierFolder:
-    """A real folder where the link to the job's folder belongs, as a run of release 0.5.0 leaves it."""
-
-    path: Path
-    job_folder: Path
-
-    def link_new_entries(self) -> None:
-        """Add a link for each entry of the job's folder whose name is free here."""
-        if self.path.is_relative_to(self.job_folder):
-            return  # That is ``dump_folder`` itself, which also holds the checkpoints and the groups' folders.
-        with contextlib.suppress(OSError):
-            for name in set(os.listdir(self.job_folder)) - set(os.listdir(self.path)):
-                _link(self.path / name, self.job_folder / name)
-
-
-def _lead_to_job(plugin: TitanConfig, folder: str, name: str) -> _EarlierFolder | None:
-    """Let the group's own ``folder`` lead to the job's files too, because programs for release 0.5.0 look there.
-
-    Returns:
-        The folder that is in the way of a single link, if there is one. It needs a link for each later entry.
-    """
-    own = Path(folder, name)
-    target = Path(os.path.realpath(Path(_job_folder(plugin, folder), name)))
-    if not os.path.isdir(target):
-        return None
-    _link(own, target)
-    place = Path(os.path.realpath(own))
-    if place == target or not os.path.isdir(place):
-        return None
-    earlier = _EarlierFolder(place, target)
-    earlier.link_new_entries()
-    if os.environ.get("RANK", "0") == "0":
-        _warn_once(earlier)
-    return earlier
-
-
-def _link(link: Path, target: Path) -> None:
-    with contextlib.suppress(OSError):  # It exists, or this storage has no links.
-        link.parent.mkdir(parents=True, exist_ok=True)
-        link.symlink_to(os.path.relpath(target, os.path.realpath(link.parent)))
-
-
-@cache
-def _warn_once(earlier: _EarlierFolder) -> None:
-    logger.warning(
-        "%s already exists, and keeps its files. This run writes to %s, and names its files by the rank in the whole job."
-        " The earlier folder gets a link to each new entry, unless it has one of that name or cannot hold the link",
-        earlier.path,
-        earlier.job_folder,
-    )
+def _lead_to_job(plugin: TitanConfig, folder: str, name: str) -> None:
+    """Give the group's own ``folder`` a link to the job's folder ``name``."""
+    link = Path(folder, name)
+    target = os.path.realpath(Path(_job_folder(plugin, folder), name))
+    if os.path.isdir(target):
+        with contextlib.suppress(OSError):  # The name is taken, or this storage has no links.
+            link.parent.mkdir(parents=True, exist_ok=True)
+            link.symlink_to(os.path.relpath(target, os.path.realpath(link.parent)))

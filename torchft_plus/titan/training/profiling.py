@@ -13,7 +13,6 @@ class Profiler:
     Args:
         start: Returns the block of a profiler that begins after the given step. It yields None if that is disabled.
         discard: Keeps a profiler from writing the trace that it is recording.
-        after_step: Is called when a profiler has counted a step, and so may have written files.
         step: The number of completed steps.
         entered: Holds this object while the trainer is within its block.
     """
@@ -22,13 +21,11 @@ class Profiler:
         self,
         start: Callable[[int], AbstractContextManager[Any]],
         discard: Callable[[Any], None],
-        after_step: Callable[[], None],
         step: int,
         entered: list[Profiler],
     ) -> None:
         self._start = start
         self._discard = discard
-        self._after_step = after_step
         self._entered = entered
         self._stack = ExitStack()
         self._stock: Any = None
@@ -72,7 +69,6 @@ class Profiler:
             self._step = self._completed
             if self._stock is not None:
                 self._stock.step()
-                self._after_step()
 
     def _start_after(self, step: int) -> None:
         self._step = step
