@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import atexit
 import gc
 import multiprocessing
 import os
@@ -7,7 +8,7 @@ import sys
 
 import pytest
 from hypothesis import HealthCheck, settings
-from support.fork_server import FINALIZE, hide_heap
+from support.fork_server import FINALIZE, hide_heap, quick_exit
 from support.seeding import RANDOM_SEED
 
 import torchft_plus.core.process.heap  # noqa: F401 - For hide_heap().
@@ -40,7 +41,14 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 # A fork server imports a script's modules once, as its __main__. Here each loader worker would import them by itself.
 multiprocessing.set_forkserver_preload(
-    ["torch", "torch._dynamo", "torchdata.stateful_dataloader", "datasets"]
+    [
+        "torch",
+        "torch._dynamo",
+        "torchdata.stateful_dataloader",
+        "datasets",
+        "pytest",
+        "torchft_plus.scripting.preload",
+    ]
 )
 
 # Tests read logs right after the fact, and log far more in a second than a run does.
@@ -118,5 +126,15 @@ def pytest_runtest_teardown(item, nextitem):
         hide_heap()
 
 
-def pytest_unconfigure():
-    gc.unfreeze()  # Otherwise triton's bindings report their frozen objects as leaks.
+def _exit_without_teardown():
+    atexit.unregister(_exit_without_teardown)
+    with quick_exit():
+        pass
+
+
+def pytest_unconfigure(config):
+    if hasattr(config, "workerinput"):
+        # A worker has sent its results, and would take seconds to free torch's objects.
+        atexit.register(_exit_without_teardown)
+    else:
+        gc.unfreeze()  # Otherwise triton's bindings report their frozen objects as leaks.

@@ -47,6 +47,7 @@ def test_torchtitan_saves_its_last_step_and_resumes_to_the_stock_jobs_weights(ma
     constant_titan.check_against_stock(run)
 
 
+@pytest.mark.long
 def test_a_script_continues_from_its_save_under_a_launcher_that_returns_meanwhile(make_run: MakeRun) -> None:
     run = make_run(2, "adopt = true", f"outage_limit_ms = {LIMIT_MS}", timeout_ms=LIMIT_MS)
     run.edit('stand_in.py"', f'constant_loop.py", {json.dumps(str(run.directory))}')

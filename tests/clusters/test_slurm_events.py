@@ -113,7 +113,9 @@ def saved_step(run: ForkedRun) -> int:
     return torch.load(run.directory / "saved")["manager"]["step"]
 
 
-@both_forms
+@pytest.mark.parametrize(
+    "form", [(), pytest.param(TWO_JOBS, marks=pytest.mark.long)], ids=["one-job", "two-jobs"]
+)
 def test_a_killed_launcher_a_preemption_and_scancel_lose_no_step(
     slurm: SlurmCluster, make_run: MakeRun, form: tuple[str, ...]
 ) -> None:

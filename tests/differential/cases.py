@@ -8,13 +8,11 @@ from differential.traits import parse
 
 _TITAN_IN_CI = {
     "titan-fsdp2-rccl-kill": "ranks=2 parallel=fsdp2 precision=bf16 accumulate=2 device=cuda rocm=True fault=kill",
-    "titan-fsdp2-rccl-donor-kill": "groups=3 ranks=2 parallel=fsdp2 device=cuda rocm=True carries_state=True fault=kill",
     "titan-fsdp2-rccl-dead-link": "groups=3 ranks=2 parallel=fsdp2 device=cuda rocm=True fault=dead_link",
     "titan-tensor-rccl-kill": "ranks=2 parallel=tensor device=cuda rocm=True validates=True fault=kill",
     "titan-pipeline-kill": "ranks=2 parallel=pipeline hook=attribute validates=True fault=kill",
     "titan-context-kill": "ranks=2 parallel=context validates=True carries_state=True fault=kill",
     "titan-diloco-stops-and-total-loss": "ranks=2 parallel=fsdp2 windows=diloco",
-    "titan-two-survivors": "groups=3 accumulate=2 validates=True fault=kill",
     "titan-stock-checkpoint-kill": "accumulate=2 audits=True from_stock_checkpoint=True fault=kill",
     "titan-stop-in-hang": "accumulate=2 audits=True fault=stop_in_hang",
     "titan-elastic-total-loss": "data=stream lora=True batch=unset other_files=True fault=total_loss",
@@ -46,7 +44,8 @@ _OTHERS_IN_CI = {
 }
 _TITAN_IN_LONG = {
     "titan-pause-of-150-s": "ranks=2 condition=sigstop paused=one_rank pause_s=150",
-    "titan-fsdp2-donor-kill": "groups=3 ranks=2 parallel=fsdp2 carries_state=True fault=kill",
+    "titan-fsdp2-rccl-donor-kill": "groups=3 ranks=2 parallel=fsdp2 device=cuda rocm=True carries_state=True fault=kill",
+    "titan-two-survivors": "groups=3 accumulate=2 validates=True fault=kill",
     "titan-hang": "hook=attribute fault=hang",
     "titan-return-after-the-last-step": "ranks=2 parallel=fsdp2 near_the_end=True fault=kill",
     "titan-own-attention-nccl-kill": (

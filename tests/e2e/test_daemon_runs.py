@@ -213,6 +213,7 @@ if versions.numbers(versions.installed("torchtitan") or "0.0") >= (0, 4):
         torch.testing.assert_close(guide.weights("outputs"), guide.weights("stock"), rtol=0, atol=0)
 
     @pytest.mark.titan
+    @pytest.mark.long
     def test_groups_without_a_seed_all_take_the_first_step_of_an_elastic_batch(guide):
         commands = [[word for word in words if "fault_tolerance.batch" not in word] for words in guide.groups]
         groups = [guide.run([*words, "--training.steps=4"]) for words in commands]

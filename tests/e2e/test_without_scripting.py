@@ -20,6 +20,7 @@ from torchft_plus.titan import assets
 pytestmark = [pytest.mark.e2e, pytest.mark.titan, pytest.mark.timeout(900)]
 
 
+@pytest.mark.long
 def test_torchtitan_survives_a_kill_and_resumes(tmp_path):
     copy_without_scripting(tmp_path / "source")
     environment = os.environ | {"PYTHONPATH": str(tmp_path / "source")}

@@ -1,4 +1,4 @@
-"""From a wheel, a TorchTitan job with default settings goes through a kill on NCCL. CI runs this on the fake CUDA."""
+"""From a wheel, a TorchTitan job with default settings goes through a kill on NCCL. ``--long`` runs it on the fake CUDA."""
 
 from __future__ import annotations
 

@@ -89,6 +89,13 @@ def test_few_variants_cover_all_combinations_and_those_of_ci_remain(pytester, si
     assert len(variants(pytester, "--all-variants")) == len(variants(pytester, f"{file}::test_it")) == 27
 
 
+def test_one_variant_remains_of_those_that_the_marks_select_in_a_named_folder(pytester):
+    pytester.makepyfile(**{"costly/test_costly": VARIANTS.format(size=1)})
+    assert variants(pytester, "--one-variant-in=costly") == {("a", "a", "a")}
+    assert variants(pytester, "--one-variant-in=costly", "--all-variants", "-m", "long") == {("a", "a", "b")}
+    assert variants(pytester, "--one-variant-in=cost") == variants(pytester)
+
+
 def test_the_cpu_time_of_a_child_is_recorded(pytester):
     busy = "import time\nwhile time.process_time() < 0.3: pass"
     pytester.makepyfile(

@@ -122,6 +122,7 @@ def same_draws(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(providers.HypothesisProvider, "_maybe_draw_constant", lambda *_, **__: None)
 
 
+@pytest.mark.slow
 def test_the_rules_hold() -> None:
     excused: list[bool] = []
 

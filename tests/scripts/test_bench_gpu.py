@@ -57,6 +57,7 @@ def test_every_case_is_a_part() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.long
 def test_the_quick_form_gives_figures(tmp_path: Path) -> None:
     parts = ["1b-2", "download", "packing"]
     options = ["--quick", "--no-torchft", "--rounds=1", "--minutes=9", f"--out={tmp_path}"]

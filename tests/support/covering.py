@@ -2,9 +2,12 @@
 
 With ``@pytest.mark.covering(1)``, each value of each parameter occurs in some variant, and with ``covering(2)`` each pair of
 values. The items of a tuple count as parameters. ``--all-variants`` runs them all, and so does naming the test.
+
+``--one-variant-in=FOLDER`` keeps only the first selected variant of each test there. ``scripts/test`` passes it in the quick tier.
 """
 
 import itertools
+import os
 import random
 from collections import defaultdict
 
@@ -31,10 +34,34 @@ def cover(features):
 
 def pytest_addoption(parser):
     parser.addoption("--all-variants", action="store_true", help="run the cross product of 'covering' tests")
+    parser.addoption(
+        "--one-variant-in",
+        action="append",
+        default=[],
+        type=os.path.abspath,
+        metavar="FOLDER",
+        help="run only the first variant of each test in this folder",
+    )
+
+
+class OneVariant:
+    def __init__(self, folders):
+        self._folders = tuple(os.path.join(folder, "") for folder in folders)
+
+    @pytest.hookimpl(wrapper=True)  # After -m and -k have removed variants.
+    def pytest_collection_modifyitems(self, config, items):
+        yield
+        variants = [one for one in items if str(one.path).startswith(self._folders)]
+        first = {(one.parent, one.originalname): one for one in reversed(variants)}
+        dropped = set(variants).difference(first.values())
+        config.hook.pytest_deselected(items=[one for one in items if one in dropped])
+        items[:] = [one for one in items if one not in dropped]
 
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "covering(size): see tests/support/covering.py")
+    if folders := config.getoption("one_variant_in"):
+        config.pluginmanager.register(OneVariant(folders))
 
 
 def _combinations(item):

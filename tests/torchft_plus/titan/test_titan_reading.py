@@ -93,6 +93,7 @@ def readme_job():
     return ranks, run["training"]["num_tokens_per_train_step"] // (ranks * RECIPE_MICRO_BATCH_TOKENS)
 
 
+@pytest.mark.slow
 def test_a_rank_of_the_readmes_job_builds_and_reads_what_the_stock_rank_does(job, built, rows_read):
     """Each rank is a group here. Only one runs, and it may not stand in for the others."""
     from torchtitan.components.data import GrainDataLoader

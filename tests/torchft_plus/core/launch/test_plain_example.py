@@ -17,7 +17,6 @@ STEPS = 300
 
 @pytest.mark.e2e
 @pytest.mark.timeout(900)
-@pytest.mark.smoke
 def test_the_plain_example_survives_a_kill_with_equal_replicas(tmp_path: Path) -> None:
     """The killed group is back by about step 100."""
     script = tmp_path / SCRIPT

@@ -105,6 +105,7 @@ def _cases(rank: Rank, names: list[str]) -> None:
     [[name for name in CASES if name != "compiled"], pytest.param(["compiled"], marks=pytest.mark.long)],
     ids=["eager", "compiled"],
 )
+@pytest.mark.slow
 def test_every_gradient_equals_plain_autograd_and_one_allreduce_each(names: list[str]) -> None:
     run_ranks(_cases, 2, names, timeout_s=110)
 

@@ -150,6 +150,7 @@ def test_a_stream_with_a_state_repeats_few_batches_at_any_age(make, age):
 
 
 @pytest.mark.parametrize(("make", "persistent"), [(WithState, True), (hugging_face, False)])
+@pytest.mark.slow
 def test_the_states_of_workers_are_restored(make, persistent, caplog):
     run = Run(lambda rank, _: DataLoader(make(rank), 2, num_workers=2, persistent_workers=persistent))
     with caplog.at_level("INFO", "torchft_plus"):
