@@ -1,9 +1,10 @@
 """Reads and decodes text files that users write."""
 
-import codecs
 import errno
 import os
 from pathlib import Path
+
+import webencodings
 
 MOST_BYTES = 1 << 20
 
@@ -43,5 +44,6 @@ def decode(data: bytes) -> str:
     Raises:
         UnicodeDecodeError: it is neither.
     """
-    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return data.decode("utf-16" if is_utf16 else "utf-8-sig")
+    # Unlike charset-normalizer, this never guesses: without a mark, what is not UTF-8 is an error.
+    text, _ = webencodings.decode(data, "utf-8", errors="strict")
+    return text

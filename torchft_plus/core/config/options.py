@@ -2,7 +2,7 @@
 
 # No `from __future__ import annotations` here: load_table reads the types of the fields.
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, fields
 from typing import Any, Literal, get_origin
 
@@ -115,7 +115,9 @@ def resolve_options(arguments: Mapping[str, Any], environment: Mapping[str, str]
         variable = variable_of(field.name)
         if get_origin(field.type) is tuple:
             items = values.get(key, environment.get(variable, field.default))
-            values[key] = items.replace(",", " ").split() if isinstance(items, str) else list(items)
+            if isinstance(items, str):
+                items = items.replace(",", " ").split()
+            values[key] = list(items) if isinstance(items, Iterable) else items
         elif key not in values and environment.get(variable):
             values[key] = override_value(environment[variable], field.type, variable)
             load_table(

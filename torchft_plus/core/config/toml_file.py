@@ -1,4 +1,4 @@
-"""Decodes and parses TOML as editors save it, within limits that keep the parser fast and its stack shallow."""
+"""Reads and parses a run file as editors save it, within the limits of ``documents.py``."""
 
 from __future__ import annotations
 
@@ -12,14 +12,6 @@ from torchft_plus.core.process import documents
 
 MAX_FILE_BYTES = 1 << 20
 _LIMITS = documents.Limits(values=125_000, characters=MAX_FILE_BYTES)
-_HINTS = {
-    r"\b(True|False|TRUE|FALSE)\b": "write true and false in lower case",
-    "[\u201c\u201d\u201e\u2018\u2019]": "replace the typographic quotes with straight ones",
-    "[\u00a0\u2000-\u200b\u202f\u3000\ufeff]": "replace the no-break or invisible space with a plain one",
-    r"^\s*```": "remove the Markdown fence",
-    r"=\s*[~$/.A-Za-z](?!rue\b|alse\b)": "put text in quotes",
-}
-"""Common causes of a syntax error, by a pattern in the line's code."""
 
 
 class TomlError(ValueError):
@@ -58,18 +50,4 @@ def parse(text: str, parse_float: Callable[[str], Any] = float) -> dict[str, Any
     except documents.OverLimit as error:
         raise TomlError(str(error)) from error
     except ValueError as error:
-        raise TomlError(f"is not valid TOML: {error}{_explain(text, str(error))}") from error
-
-
-def _explain(text: str, message: str) -> str:
-    """Return the line that tomllib's ``message`` points at, and the likely fix."""
-    place = re.search(r"at line (\d+)", message)
-    lines = text.rstrip("\n").split("\n")
-    if "at end of document" not in message and not (place and int(place[1]) <= len(lines)):
-        return ""
-    line = lines[int(place[1]) - 1 if place else -1]
-    code = documents.TOML_STRINGS_AND_COMMENTS.sub('""', line)[:200]
-    hint = next((f": {hint}" for pattern, hint in _HINTS.items() if re.search(pattern, code)), "")
-    if not hint and "\\" in line and re.search("Unescaped|hex value|Escaped", message):
-        hint = ": put text with backslashes in single quotes"
-    return f" in {line.strip(' ')[:60]!r}{hint}" if place or hint else ""
+        raise TomlError(f"is not valid TOML: {error}") from error

@@ -1,25 +1,18 @@
 """The limits within which a user's TOML and YAML is parsed, and the parser for TOML. ``yaml_documents.py`` has the other.
 
-A few hundred bytes can describe gigabytes, so each parser counts before it builds a value. Nothing here imports torch.
+A few hundred bytes of YAML can describe gigabytes, so its parser counts before it builds a value. TOML has no aliases,
+so the length of its text bounds the document, which is counted after it is parsed. Nothing here imports torch.
 """
 
 from __future__ import annotations
 
-import re
 import tomllib
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 MAX_NESTING = 32
 MAX_DIGITS = 3_500
 """Python prints no integer of more than 4,300 decimal digits, which a hexadecimal one of this length just avoids."""
-# Each closing quote is optional, so that an unterminated string is scanned only once. The repeats are possessive, since
-# the others take memory for each character.
-TOML_STRINGS_AND_COMMENTS = re.compile(
-    r'''"""(?:[^\\"]|\\.?|"(?!""))*+(?:"{3,5})?|\'\'\'.*?(?:'{3,5}|\Z)|"(?:\\.|[^"\\\n])*+"?|'[^'\n]*'?|#[^\n]*''',
-    re.DOTALL,
-)
-_LONG_NUMBER = re.compile(rf"(?<!\w)\d\w{{{MAX_DIGITS}}}")
 
 
 class OverLimit(Exception):
@@ -34,7 +27,7 @@ class TooDeep(OverLimit):
 
 
 class TooManyDigits(OverLimit):
-    """A number is longer than ``MAX_DIGITS``. A parser needs memory for each digit, or quadratic time."""
+    """An integer is longer than ``MAX_DIGITS``."""
 
     def __init__(self) -> None:
         super().__init__(f"has a number of more than {MAX_DIGITS} digits, which is the limit")
@@ -51,16 +44,12 @@ class Limits(NamedTuple):
 def parse_toml(text: str, limits: Limits, parse_float: Callable[[str], Any] = float) -> dict[str, Any]:
     """Like ``tomllib.loads``. Raises OverLimit, or ValueError if the text is not valid."""
     check_length(text, limits)
-    code = TOML_STRINGS_AND_COMMENTS.sub("", text)
-    if _LONG_NUMBER.search(code):
-        raise TooManyDigits
-    _check_signs(code, limits)
-    document = tomllib.loads(text, parse_float=parse_float)
-    level: list[Any] = [document]
-    for _ in range(MAX_NESTING + 1):
-        level = [item for parent in level for item in _children(parent) if isinstance(item, dict | list)]
-    if level:
-        raise TooDeep
+    try:
+        document = tomllib.loads(text, parse_float=parse_float)
+    except RecursionError:
+        raise TooDeep from None
+    if _count(document, level=0) > limits.values:
+        raise OverLimit(f"has more than {limits.values} keys and values, which is the limit")
     return document
 
 
@@ -86,26 +75,14 @@ def with_bounded_keys[Value](
         yield key, value
 
 
-def _children(container: Any) -> Any:
-    return cast(dict[str, Any], container).values() if isinstance(container, dict) else container
-
-
-def _check_signs(code: str, limits: Limits) -> None:
-    """tomllib recurses for each bracket, needs quadratic time for the dots in a key, and a kilobyte for each table."""
-    depth = 0
-    dots = 0
-    values = 0
-    for sign in re.findall(r"[][{}.=,\n]", code):
-        depth += (sign in "[{") - (sign in "]}")
-        # Each dot of a key adds a name and a table.
-        if sign == "=":
-            values += 2 * dots + 2
-        elif sign == "]":
-            values += 2 * dots + 1
-        elif sign == ",":
-            values += 1
-        dots = dots + 1 if sign == "." else 0
-        if max(depth, dots) > MAX_NESTING:
-            raise TooDeep
-        if values > limits.values:
-            raise OverLimit(f"has more than {limits.values} keys and values, which is the limit")
+def _count(value: object, level: int) -> int:
+    """Return the number of keys and values within ``value``. Raises TooDeep or TooManyDigits."""
+    if isinstance(value, int) and value.bit_length() > 4 * MAX_DIGITS:
+        raise TooManyDigits
+    if not isinstance(value, dict | list):
+        return 0
+    if level > MAX_NESTING:
+        raise TooDeep
+    if isinstance(value, dict):
+        return sum(2 + _count(item, level + 1) for item in value.values())
+    return sum(1 + _count(item, level + 1) for item in value)

@@ -16,6 +16,7 @@ from torchft_plus.core.config import (
     RunFile,
 )
 from torchft_plus.core.config.chaos import Chaos
+from torchft_plus.core.config.options import resolve_options
 from torchft_plus.core.config.tables import keys_of, load_table
 from torchft_plus.core.config.windows import WindowOptions
 from torchft_plus.core.config.workers import WorkerPool
@@ -122,6 +123,10 @@ def test_without_launch_the_trainer_reads_only_its_own_tables(tmp_path: Path) ->
         ("launch", "standby_memory = 'none'", ("launch.standby_memory", "launch.standbys")),
         ("launch", "spare_hosts = 1", ("launch.spare_hosts", "launch.gpus_per_rank")),
         ("launch", "stop_grace_s = 0", ("launch.stop_grace_s", "more than 0")),
+        ("launch", "stop_grace_s = inf", ("launch.stop_grace_s", "finite")),
+        ("launch", "workers = [1]", ("launch.workers", "write [[launch.workers]]")),
+        ("launch", "workers = [{}, {count = 0}]", ("launch.workers[1].count is 0", "at least 1")),
+        ("launch", "workers = [{nmae = 'w'}]", ("did you mean launch.workers[0].name?",)),
         ("lighthouse", "min_replicas = 9", ("lighthouse.min_replicas (9)", "(3)")),
     ],
 )
@@ -132,6 +137,11 @@ def test_each_mistake_gets_a_one_line_error(
     sentence = refusal(tmp_path, text.replace(f"[{table}]", f"[{table}]\n{line}"))
     for name in names:
         assert name in sentence
+
+
+def test_a_number_for_a_list_argument_is_refused_by_name() -> None:
+    with pytest.raises(ConfigError, match=r"Manager\.state_interfaces is 1 .* a list of strings"):
+        resolve_options({"state_interfaces": 1}, {})
 
 
 def test_a_standby_is_refused_for_a_single_group(tmp_path: Path) -> None:

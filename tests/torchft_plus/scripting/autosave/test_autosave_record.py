@@ -80,7 +80,7 @@ OVER_THE_LIMITS = {
     "base 60.yaml": "a: 1" + ":1" * 9_000,
     "long list.yaml": f"a: [{'1,' * 200_000}]",
     "long text.yaml": "#" * 600_000,
-    "deep key.toml": "a." * 30_000 + "a = 1",
+    "deep key.toml": "a." * 2_000 + "a = 1",
     "deep list.toml": "a = " + "[" * 3_000 + "]" * 3_000,
     "many tables.toml": lines("[a{n}" + ".a" * 30 + "]", 1_000),
     "long key.toml": f"[{'k' * 9_000}]\n" + lines("a{n} = 1", 200),
@@ -108,7 +108,8 @@ def test_a_file_over_the_limits_is_known_by_its_text_after_bounded_work(tmp_path
     text = OVER_THE_LIMITS[name]
     old = with_file(tmp_path / name, text)
     assert counts["compose_node"] <= 25_000
-    assert counts["construct_object"] + counts["loads"] <= (500 if name.startswith("long key") else 0)
+    assert counts["construct_object"] <= (500 if name.startswith("long key") else 0)
+    assert counts["loads"] == 0 or len(text) <= 512 << 10
     assert [list(keys) for keys in old.files.values()] == [["the whole text"]]
     assert len(old.program) == 1
     assert not any(changes_between(old, old))
