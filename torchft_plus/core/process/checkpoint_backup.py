@@ -26,7 +26,6 @@ from pathlib import Path
 from lighthouse.common import ownership, strict_paths
 from lighthouse.common.formats import check_format
 from lighthouse.common.reservations import Code, Reservation, warning_fields
-from torchft_plus.core.process.typed_json import validated
 
 VARIABLE = "TORCHFT_PLUS_SHELTER"
 FOLDER = "shelter"
@@ -246,7 +245,8 @@ def _read(file: Path) -> _Entry | None:
         with file.open("rb") as opened:
             fields = json.loads(opened.read(_MOST_BYTES))
         check_format(str(file), fields["format"], FORMAT)
-        return validated(_Entry, fields, required=["links"])
+        # Not by pydantic, whose import would delay the first restart on an agent that has loaded no run file.
+        return _Entry(str(fields["path"]), int(fields["step"]), int(fields["time_ns"]), str(fields["links"]))
     except (FileNotFoundError, ValueError, LookupError, TypeError, RecursionError):
         return None
 
