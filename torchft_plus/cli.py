@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import os
 import sys
 from collections.abc import Sequence
 
@@ -55,14 +56,16 @@ def _commands(until: str = "") -> dict[str, Command]:
 
 
 def _dispatch(words: list[str]) -> int:
+    if "_ARGCOMPLETE" in os.environ:  # The script of ``completion`` sets it.
+        from torchft_plus.tools.commands.completion import complete
+
+        names = [name for section in _SECTIONS.values() for name in section]
+        complete(names, lambda name: _commands(until=name)[name].parser())
     name, *rest = words or ["--help"]
     if name == "lighthouse":
         return lighthouse_cli.dispatch(rest)
     if name == "--version":
         print(version())
-        return GOOD
-    if name == "--complete":
-        print("\n".join(_completions(rest)))
         return GOOD
     commands = _commands(until=name)
     if name in commands:
@@ -83,20 +86,6 @@ def _dispatch(words: list[str]) -> int:
         )
         raise UsageError(f"{name!r} is not a command{near or f'; see {PROGRAM} --help'}")
     return GOOD
-
-
-def _completions(words: list[str]) -> list[str]:
-    """Return the completions of the last word. To keep the shell responsive, no other command is imported."""
-    *before, begun = words or [""]
-    names = [name for section in _SECTIONS.values() for name in section]
-    if not before:
-        choices = [*names, "--help", "--version"]
-    elif before[0] in names:
-        parser = _commands(until=before[0])[before[0]].parser()
-        choices = importlib.import_module("torchft_plus.tools.commands.completion").choices(parser, begun)
-    else:
-        choices = []
-    return [choice for choice in choices if choice.startswith(begun)]
 
 
 def _help(commands: dict[str, Command]) -> str:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import importlib.metadata
 
+from packaging.version import InvalidVersion, Version
+
 from torchft_plus.core.config import ConfigError
-from torchft_plus.core.config.version_numbers import numbers as numbers
 
 LEAST_TORCHTITAN = (0, 2, 2)
 TORCH_RANGES = {
@@ -92,6 +93,15 @@ def warnings() -> list[str]:
         for package, version, tested, other in found
         if numbers(version)[:2] > tested
     ]
+
+
+def numbers(version: str) -> tuple[int, int, int]:
+    """Return the first three numbers of a version. A vendor's pre-release, such as 2.15.0a0+git123, counts as its release."""
+    try:
+        parsed = Version(version)
+    except InvalidVersion:
+        raise ConfigError(f"{version!r} is not a version number: reinstall the package.") from None
+    return parsed.major, parsed.minor, parsed.micro
 
 
 def _adapter(torchtitan: str) -> tuple[int, int]:

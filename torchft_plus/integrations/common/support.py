@@ -6,7 +6,8 @@ import importlib.metadata
 import logging
 from collections.abc import Mapping
 
-from torchft_plus.core.config.version_numbers import numbers
+from packaging.version import Version
+
 from torchft_plus.core.internals.versions import OLDEST, TESTED, requirement
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.scripting.watch.stock_size import ONE_GROUP
@@ -29,7 +30,7 @@ _INSTEAD = {
 def check_version(package: str) -> None:
     """Raise SettingsError if ``package`` is older than the tested releases, and log a warning if it is newer."""
     version = importlib.metadata.version(package)
-    if numbers(version)[:2] < OLDEST.get(package, TESTED[package]):
+    if Version(version).release[:2] < OLDEST.get(package, TESTED[package]):
         raise SettingsError(f"{package} {version} is not supported: install {requirement(package)}")
     warn_if_untested(package)
 
@@ -38,7 +39,7 @@ def warn_if_untested(package: str) -> None:
     """Log a warning if ``package`` is older or newer than the tested releases."""
     version = importlib.metadata.version(package)
     newest = TESTED[package]
-    release = numbers(version)[:2]
+    release = Version(version).release[:2]
     oldest = OLDEST.get(package, newest)
     if not oldest <= release <= newest:
         relation, limit = ("newer", newest) if release > newest else ("older", oldest)

@@ -7,10 +7,10 @@ import inspect
 from typing import Any
 
 import transformers
+from packaging.version import Version
 from transformers.trainer_utils import has_length
 
 from lighthouse.common.reservations import Code, Reservation
-from torchft_plus.core.config.version_numbers import numbers
 from torchft_plus.core.internals.versions import TESTED
 from torchft_plus.integrations.common.job import Job
 
@@ -32,7 +32,7 @@ def note_step(job: Job, batches: int) -> None:
 
 @functools.cache
 def _carries_gradients_over() -> bool:
-    if numbers(transformers.__version__)[:2] >= TESTED["transformers"]:
+    if Version(transformers.__version__).release[:2] >= TESTED["transformers"]:
         return False
     return "do_sync_step = True" not in inspect.getsource(
         inspect.getmodule(transformers.Trainer) or transformers

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 import torch
+from packaging.version import Version
 from torch.optim.lr_scheduler import LRScheduler
 
-from torchft_plus.core.config.version_numbers import numbers
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.model.values import encode
 
@@ -38,7 +38,7 @@ def refuse_aliased_rate(scheduler: LRScheduler) -> None:
 
     Each step then overwrites the schedule's base rates, but not those of a joiner, which are copies.
     """
-    if numbers(torch.__version__) >= (2, 10, 0):
+    if Version(torch.__version__).release >= (2, 10):
         return
     for group in getattr(getattr(scheduler, "optimizer", None), "param_groups", ()):
         if isinstance(rate := group.get("lr"), torch.Tensor) and rate is group.get("initial_lr"):

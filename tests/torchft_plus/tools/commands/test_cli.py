@@ -169,33 +169,25 @@ def test_the_examples_are_copied_once_and_pass_check_in_their_new_place(
     assert (tmp_path / "configs" / "train.toml").read_text() == "mine"
 
 
-@pytest.mark.parametrize(
-    ("words", "offers"),
-    [
-        (["status", "--j"], ["--job-id", "--json"]),
-        (["status", "--launch."], []),
-        (["completion", ""], ["bash", "zsh", "fish"]),
-        (["run", "conf"], []),  # Files are left to the shell.
-        (["xyz", "--"], []),
-    ],
-)
-def test_completion_offers_the_expected_words(
-    words: list[str], offers: list[str], capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert main(["--complete", *words]) == 0
-    assert capsys.readouterr().out.split() == offers
-
-
-def test_bash_completes_commands_and_keys(capsys: pytest.CaptureFixture[str]) -> None:
-    offers = {"ch": "check chaos", "run my.toml --launch.ranks": "--launch.ranks_per_replica"}
+def test_bash_completes_commands_and_keys(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    offers = {
+        "ch": "check chaos",
+        "status --j": "--job-id --json",
+        "status --launch.": "",
+        "completion ": "bash zsh fish",
+        "run my": "my.toml",
+        "run my.toml --launch.ranks": "--launch.ranks_per_replica",
+        "xyz --j": "",
+    }
+    (tmp_path / "my.toml").touch()
     assert main(["completion", "bash"]) == 0
     script = capsys.readouterr().out + "function=$(complete -p torchft-plus | grep -oP -- '-F \\K\\S+')\n"
     for line in offers:
-        script += f"COMP_WORDS=(torchft-plus {line}); COMP_CWORD={len(line.split())}\n"
-        script += '"$function"; echo "${COMPREPLY[*]}"\n'
+        script += f"COMP_LINE='torchft-plus {line}'; COMP_POINT=${{#COMP_LINE}}\n"
+        script += '"$function" torchft-plus; echo ${COMPREPLY[@]}\n'
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
     done = subprocess.run(
-        ["bash", "-ec", script], env=environment, capture_output=True, text=True, timeout=110
+        ["bash", "-c", script], env=environment, cwd=tmp_path, capture_output=True, text=True, timeout=110
     )
     assert (done.stderr, done.stdout.splitlines()) == ("", list(offers.values()))
 
