@@ -7,11 +7,10 @@ stand-in in ``sys.modules``. It has only the classes that a script could have st
 from __future__ import annotations
 
 import importlib
-import importlib.util
 import sys
 from collections.abc import Mapping
-from functools import partial
 from importlib.machinery import ModuleSpec
+from types import ModuleType
 
 type StoredPaths = Mapping[str, Mapping[str, str]]
 """For each stored module, today's module of each class. A package that is gone too needs an entry without classes."""
@@ -22,12 +21,18 @@ STORED_PATHS: StoredPaths = {"lighthouse.messages": {"Head": "lighthouse.common.
 def add_stand_ins(paths: StoredPaths) -> None:
     """Let ``pickle`` find the classes in ``paths``."""
     for path, homes in paths.items():
-        stand_in = importlib.util.module_from_spec(ModuleSpec(path, None))
-        vars(stand_in)["__getattr__"] = partial(_find_class, path, homes)
-        sys.modules[path] = stand_in
+        sys.modules[path] = _StandIn(path, homes)
 
 
-def _find_class(path: str, homes: Mapping[str, str], name: str) -> type:
-    if name not in homes:
-        raise AttributeError(f"module {path!r} has no attribute {name!r}: it only serves stored pickles")
-    return getattr(importlib.import_module(homes[name]), name)
+class _StandIn(ModuleType):
+    def __init__(self, path: str, homes: Mapping[str, str]) -> None:
+        super().__init__(path)
+        self.__spec__ = ModuleSpec(path, None)
+        self._homes = homes
+
+    def __getattr__(self, name: str) -> type:
+        if name not in self._homes:
+            raise AttributeError(
+                f"module {self.__name__!r} has no attribute {name!r}: it only serves stored pickles"
+            )
+        return getattr(importlib.import_module(self._homes[name]), name)

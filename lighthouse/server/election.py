@@ -45,7 +45,7 @@ class Claim:
 
     name: str = ""
     offer: Offer | None = None
-    """None in etcd, and in a Lease of release 0.6.0 or earlier, whose holder rewrites it four times a second."""
+    """None in etcd, and in a Lease that holds only a name. Both have the fixed term."""
     expires: bool = False
     """The store removes the claim when its holder stops renewing it."""
 

@@ -60,7 +60,7 @@ def test_a_version_with_keys_that_are_gone_opens_and_can_be_updated():
     program["arguments"] += ["--launch.warm-spares=1", "--fault_tolerance.on_death", "short"]
     path.write_text(json.dumps(program))
     run = versions.described_by(VERSIONS, 2)
-    assert (run.fault_tolerance.on_death, run.chaos[0].at_event) == ("skip", "in_sync")
+    assert (run.fault_tolerance.batching.on_death, run.chaos[0].at_event) == ("skip", "in_sync")
     assert updating._add_version(VERSIONS.resolve(), 2, []) == 4
     Path("run.toml").write_text(old)
     with pytest.raises(ConfigError, match="catch_up_max_steps"):

@@ -5,7 +5,8 @@ from __future__ import annotations
 from lighthouse.common.messages import Head
 from lighthouse.migrations.pickles import StoredPaths
 
-_STEP_RESULTS = dict.fromkeys(("StepOutcome", "StepPlan"), "torchft_plus.core.manager.training.outcome")
+_OUTCOME = "torchft_plus.core.manager.training.outcome"
+_STEP_RESULTS = {"StepOutcome": _OUTCOME, "StepPlan": _OUTCOME}
 _SAMPLER = {"DistributedSampler": "torchft_plus.scripting.loaders.sampler"}
 _MODE = {"WorldSizeMode": "torchft_plus.scripting.torchft_api.manager"}
 

@@ -254,10 +254,6 @@ def share_batch(config: TitanConfig) -> TitanConfig:
     )
     if config.batch_in_tokens:
         return replace(config, notes=(*config.notes, note))
-    note += (
-        f". Only commit 5e2441e of 0.1.0 counted it for each group: if this file was written for that commit, write"
-        f" {size * groups}, and otherwise keep it"
-    )
     return replace(config, warnings=(*config.warnings, note))
 
 

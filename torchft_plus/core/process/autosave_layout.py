@@ -8,7 +8,7 @@ from typing import Any, BinaryIO, cast
 from lighthouse.common.formats import check_format
 
 SUBFOLDER = "torchft-plus-autosave"
-"""All files are in this subfolder of the folder that the user names. Release 0.4.0 had none."""
+"""All files are in this subfolder of the folder that the user names."""
 RECORD = "job.json"
 OWNER = "owner.json"
 SUSPECT = "suspect.json"

@@ -24,11 +24,10 @@ from torchft_plus.core.manager.job.saves.storage import RemoteStorage
 from torchft_plus.core.process.launch_id import launch_id
 from torchft_plus.core.process.typed_json import validated
 from torchft_plus.integrations.common.job import Job
-from torchft_plus.scripting.checkpoints.unrequested_saves import command_digest, earlier_command_digest
+from torchft_plus.migrations.checkpoint_folders import SHARED_VERSION, earlier_command_digest
+from torchft_plus.scripting.checkpoints.unrequested_saves import command_digest
 
 FORMAT = 1
-SHARED_VERSION = "torchft_plus"
-"""The version of all runs up to release 0.4.0."""
 _MOST_BYTES = 4096
 _PLACEHOLDER = "<version>"
 _LOGS = re.compile(r"metrics\.csv|hparams\.yaml|events\.out\..*")
@@ -123,7 +122,7 @@ class _Versions:
                 return number
         if self._has_saves(SHARED_VERSION) and (resumes_autosave or continues is not Continues.NONE):
             self._job.storage.warn(
-                f"this run continues in {self._root}/{SHARED_VERSION}, where an earlier release has saved: rename "
+                f"this run continues in {self._root}/{SHARED_VERSION}, where an earlier run has saved: rename "
                 "that folder to start a new run"
             )
             return SHARED_VERSION

@@ -64,7 +64,7 @@ class Identity:
     settings: dict[str, str]
     """The values with which the optimizers and schedulers were built. An autosave would overwrite them."""
     options: dict[str, str] | None = None
-    """A digest for each option. Release 0.4.0 has recorded only ``command``, and 0.5.0 none of the following."""
+    """A digest for each option. Without them, only the whole ``command`` is compared."""
     files: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
     """For each TOML or YAML file, such as "config.yaml of --model", a digest for each key."""
     paths: list[str] = field(default_factory=list[str])
@@ -245,7 +245,7 @@ def changes_between(old: Identity, new: Identity) -> Changes:
     """Compare all but the ``settings``."""
     parts = changed_parts(old.program, new.program)
     code = [name for name in parts if name.endswith(".py") or name.startswith("package ")]
-    # Releases up to 0.6.0 have recorded the keys of any file, so its new form shows no edit. For YAML, the fingerprint does.
+    # A record may have the keys of a file that is now over the limits, which shows no edit. For YAML, the fingerprint does.
     files = [
         name
         for name in sorted(old.files.keys() & new.files.keys())
@@ -269,7 +269,7 @@ def changes_between(old: Identity, new: Identity) -> Changes:
     flags: list[str] = []
     limits: list[str] = []
     for name, value in _differing(old.options, new.options).items():
-        if _is_bookkeeping(name, value.startswith(_IS_NUMBER)):  # Release 0.5.0 has recorded some.
+        if _is_bookkeeping(name, value.startswith(_IS_NUMBER)):  # A stored record may have some.
             continue
         if _LIMIT.search(name.lower()) or name in excused:
             limits.append(name)

@@ -141,7 +141,7 @@ class _Folder:
             # Without its record, no later launch resumes from those states.
             for name in (RECORD, OWNER):
                 ownership.remove_own(f"{self._root}/{name}", within=self._root, files=self._files)
-            lines.append(f"The autosaves that release 0.4.0 has left in {self._name} are no longer needed.")
+            lines.append(f"The autosaves directly in {self._name} are no longer needed.")
         self._remove()
         return lines
 

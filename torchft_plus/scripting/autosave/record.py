@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from lighthouse.common.formats import FormatError
 from torchft_plus.core.process.autosave_layout import FORMAT, MOST_BYTES, RECORD, Damaged, parse
 from torchft_plus.core.process.typed_json import validated
+from torchft_plus.migrations.autosaves import record_outside_subfolder
 from torchft_plus.scripting.autosave.evidence import Sample, Start
 from torchft_plus.scripting.autosave.identity import Identity
 from torchft_plus.scripting.checkpoints.folder import RankFolder
@@ -30,15 +31,18 @@ class Record:
     launch: str = ""
     """Identifies the launch, or the chain of SLURM jobs, that wrote last. Empty without a launcher."""
     continues_earlier: bool = False
-    """The job began in release 0.4.0, whose files are one folder up."""
+    """The job began with autosaves that lie one folder up."""
     new_settings: dict[str, int] = field(default_factory=dict[str, int])
     """The settings that were changed on purpose, each with the last step whose saves have its old value."""
 
 
 def read_record(folder: RankFolder) -> Record | None:
     """Return the folder's record, or None if it has none. Raises like ``read_json``."""
-    if (document := read_json(folder, RECORD)) is None:
-        return None
+    document = read_json(folder, RECORD)
+    return None if document is None else _record_in(document, folder)
+
+
+def _record_in(document: dict[str, Any], folder: RankFolder) -> Record:
     try:
         return validated(Record, document, required=["checkpoints"])
     except ValueError as error:
@@ -46,14 +50,13 @@ def read_record(folder: RankFolder) -> Record | None:
 
 
 def read_earlier_record(folder: RankFolder) -> Record | None:
-    """Return the record that release 0.4.0 has left in the user's own folder. Any other file of that name is not ours."""
+    """Return the record of a job that began in the user's own folder. Any other file of that name is not ours."""
     try:
-        record = read_record(folder)
+        found = read_json(folder, RECORD)
+        document = found and record_outside_subfolder(found)
+        return _record_in(document, folder) if document else None
     except (Damaged, FormatError):
         return None
-    if record is None or record.identity.options is not None:
-        return None
-    return replace(record, continues_earlier=True)
 
 
 def write_record(folder: RankFolder, record: Record) -> None:

@@ -4,7 +4,7 @@ It is a safetensors file of the rank's registered tensors. Its metadata has the 
 state, which includes all plain values, and a checksum of the description and the data.
 
 In version 2, the description also lists tensors that the file omits, after the others. A file that omits none has version 1.
-In both, the description may have the changed attributes of the modules, which release 0.3.0 and earlier ones ignore.
+In both, the description may have the changed attributes of the modules.
 
 The version is independent of the manifest that donors send. The two share the encoding of tensor entries and of plain
 values, so a change to either must keep the files in tests/compat loading.
@@ -36,8 +36,6 @@ from torchft_plus.core.state.model.values import parse_json
 FORMAT = 2
 _KEY = "torchft_plus"
 _NO_CHECKSUM = "0" * 32
-_CONSTANT_FIELDS = {"format": 5, "header_bytes": 1, "piece_bytes": 4 << 20, "moves": {}, "state_digest": ""}
-"""Part of format 1. They mean nothing, but release 0.2.0 reads only files that have them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -114,7 +112,6 @@ def read_file(content: torch.Tensor, name: str) -> tuple[Manifest, Omissions, to
 
 def _describe(manifest: Manifest, omissions: Omissions) -> bytes:
     document: dict[str, Any] = {
-        **_CONSTANT_FIELDS,
         "head": {"step": manifest.head.step, "quorum_id": manifest.head.quorum_id, "digest": ""},
         "signature": manifest.signature,
         "tensors": [spec.to_json() for spec in manifest.tensors],

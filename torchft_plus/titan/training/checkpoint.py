@@ -48,7 +48,7 @@ class SavedHead:
     run: str = ""
     """The name of the launch that wrote the checkpoint. Empty unless that launch has an ``exclude_from_loading``."""
     virtual_groups: int = 0
-    """Number of virtual groups that the virtual ranks formed. Release 0.6.0 and earlier did not store it."""
+    """Number of virtual groups that the virtual ranks formed, or 0 if the checkpoint does not say."""
     run_values: RunValues = field(default_factory=dict[str, int])
     """See ``RankRecord.values``."""
 

@@ -19,7 +19,7 @@ HOMES = {"torchft_plus": "/src/torchft_plus/torchft_plus", "python": "/env/lib/p
 MAIN = ("/src/torchft_plus/train.py", 50, "main")
 LOAD = ("/src/torchft_plus/train.py", 12, "load")
 SLEEP = ("/env/lib/python3.11/threading.py", 331, "wait")
-WAITS = [MAIN, (f"{HOMES['torchft_plus']}/manager/agent/mailbox.py", 93, "wait"), SLEEP]
+WAITS = [MAIN, (f"{HOMES['torchft_plus']}/core/manager/agent/mailbox.py", 93, "wait"), SLEEP]
 GATHERS = [
     MAIN,
     (f"{SITE}/torch/distributed/_functional_collectives.py", 9, "wait"),
@@ -59,7 +59,7 @@ def test_a_collective_of_the_script_comes_before_one_of_a_library() -> None:
 def test_a_forked_rank_equals_one_that_started_cold() -> None:
     forked = [
         ("<frozen runpy>", 1, "run"),
-        (f"{HOMES['torchft_plus']}/launch/host/zygote.py", 9, "run"),
+        (f"{HOMES['torchft_plus']}/core/launch/host/zygote.py", 9, "run"),
         MAIN,
     ]
     assert order({"a.0": forked, "b.0": [MAIN]}) == [["a.0", "b.0"]]

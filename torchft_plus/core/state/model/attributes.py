@@ -348,7 +348,7 @@ class ChangedAttributes:
     # --- receiving ---
 
     def receive(self, text: str | None, *, from_checkpoint: bool = False) -> None:
-        """Take over the result of another process's ``capture``. None, from an earlier release, changes nothing.
+        """Take over the result of another process's ``capture``. None, from a checkpoint without it, changes nothing.
 
         An attribute whose initial value differs from the sender's belongs to this group or rank, and keeps its value.
         No proof checks a job that resumes, so with ``from_checkpoint`` the flags that this sets are reported.
