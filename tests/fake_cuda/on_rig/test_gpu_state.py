@@ -16,8 +16,9 @@ from support.rank_processes import Rank, run_ranks
 from lighthouse.common.messages import Head
 from torchft_plus.core.device.threads import become_helper, note_training_thread
 from torchft_plus.core.sentinel.whole_digest import WholeDigest
-from torchft_plus.core.state.joiner import fetch_worker, siblings
-from torchft_plus.core.state.model import checksums
+from torchft_plus.core.state.joiner import fetch_worker, preparation, siblings
+from torchft_plus.core.state.model import checksums, digest
+from torchft_plus.core.state.model.batched_sums import has_kernel
 from torchft_plus.core.state.model.copies import written
 from torchft_plus.core.state.model.digest import chunk_sums, device_digest, digests_from_sums, unsigned
 from torchft_plus.core.state.model.manifest import PIECE_BYTES
@@ -149,6 +150,26 @@ def _count_a_download() -> None:
 
 def test_copies_overlap_the_wire_and_cost_one_call_a_piece() -> None:
     run_ranks(_pipeline, 1)
+
+
+def _download_after_its_preparation(rank: Rank) -> None:
+    fake, (joiner, received), (donor, model) = Fake(), _replica(0.0), _replica(1.0)
+    address = _serve(donor).address
+    preparation.cores_of_rank = lambda: 4  # The donor is in this process, and takes two of the six buffers.
+    waits = fake["host_syncs"]
+    preparation.prepare_download().join(60)
+    assert (fake["pinned_bytes_by_trainer"], fake["host_syncs"]) == (0, waits)
+    pinned_bytes = fake["pinned_bytes"]
+    misses = has_kernel.cache_info().misses, digest._table.cache_info().misses
+    fetch_state(joiner, HEAD, [address], connections_per_donor=1)
+    assert all(map(torch.equal, received, model))
+    assert fake["pinned_bytes"] - pinned_bytes < PIECE_BYTES
+    assert (has_kernel.cache_info().misses, digest._table.cache_info().misses) == misses
+    assert (fake["violations"], fake["helper_launches_on_default_stream"], fake["contexts"]) == (0, 0, 2)
+
+
+def test_a_prepared_download_pins_no_buffer_and_compiles_nothing() -> None:
+    run_ranks(_download_after_its_preparation, 1)
 
 
 def _adapters(rank: Rank) -> None:

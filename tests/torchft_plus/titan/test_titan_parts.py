@@ -364,6 +364,7 @@ def test_a_joiner_draws_weights_only_for_a_warm_up(
     context, monkeypatch, peers, trains, device, compiles, may_warm_up, needs_no_weights
 ):
     monkeypatch.setattr(session, "by_leader", lambda decide, device: peers)
+    monkeypatch.setattr(session, "prepare_download", prepare := Mock())
     plugin = Mock(replica_index=0, group_size=2)
     plugin.fault_tolerance.batching.is_constant = False
     started = session.Session(plugin)
@@ -371,6 +372,7 @@ def test_a_joiner_draws_weights_only_for_a_warm_up(
         torch.device(device), trains=trains, compiles=compiles, pipeline_degree=1, may_warm_up=may_warm_up
     )
     assert (started.relies_on_peers, started.needs_no_weights) == (peers and trains, needs_no_weights)
+    assert prepare.call_count == started.relies_on_peers
     with pytest.raises(OSError if started.relies_on_peers else KeyError):
         started.build_own_loader(Mock(side_effect=KeyError), dp_world_size=1, dp_rank=0)
 

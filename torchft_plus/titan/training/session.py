@@ -34,6 +34,7 @@ from torchft_plus.core.manager.training.outcome import Ended, Left
 from torchft_plus.core.process import standby
 from torchft_plus.core.process.own_saves import run_name
 from torchft_plus.core.process.scaling import declare_own_share
+from torchft_plus.core.state.joiner.preparation import prepare_download
 from torchft_plus.titan import program
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.manager_setup import connect, loading_together, peers_hold_state, settings_of
@@ -147,6 +148,8 @@ class Session:
         self.relies_on_peers = standby.was_one() or (
             trains and by_leader(lambda: peers_hold_state(self.plugin), device)
         )
+        if self.relies_on_peers:
+            prepare_download()
         # The other groups would wait for a joiner's first backward. On a GPU, attention is compiled in any case.
         slow_start = compiles or device.type != "cpu"
         is_slow_joiner = self.relies_on_peers and slow_start
