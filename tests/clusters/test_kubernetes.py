@@ -364,8 +364,8 @@ def test_a_real_api_server_accepts_the_objects_and_their_roles_allow_our_calls(
 
 
 def act_as_launcher(server: ControlPlane, run: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    labels = server.call("GET", f"/api/v1/namespaces/default/configmaps/{run}-run")["metadata"]["labels"]
-    monkeypatch.setenv(DIGEST_VARIABLE, labels[DIGEST_LABEL])
+    job = server.call("GET", f"/apis/batch/v1/namespaces/default/jobs/{run}-launcher")
+    monkeypatch.setenv(DIGEST_VARIABLE, job["spec"]["template"]["metadata"]["labels"][DIGEST_LABEL])
     for name, value in server.pod_variables(f"{run}-launcher").items():
         monkeypatch.setenv(name, value)
 
