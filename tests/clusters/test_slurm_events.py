@@ -166,16 +166,11 @@ def test_one_job_survives_a_lost_agents_step_and_its_live_first_node_set_down(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "slurm", [{"settings": {"PrivateData": "", "PartitionName": ""}}], indirect=True, ids=[""]
-)
-@pytest.mark.parametrize(
-    "script", ["0.5.0/slurm_two_jobs.sh", "0.6.0/slurm_two_jobs.sh", "0.6.0/slurm_one_job.sh"]
-)
+@pytest.mark.parametrize("script", ["0.7.0/slurm_two_jobs.sh", "0.7.0/slurm_one_job.sh"])
 def test_a_released_script_takes_its_chain_through_a_time_limit(
     slurm: SlurmCluster, make_run: MakeRun, script: str
 ) -> None:
-    """They were printed with --max-jobs 2. The one of one job needs the listings that a site may hide."""
+    """They were printed with --max-jobs 2."""
     run = make_run(1, f"stop_grace_s = 100\n{ENVIRONMENT}")
     text = (ROOT / "tests/compat/fixtures" / script).read_text()
     text = text.replace("@PYTHON@", sys.executable).replace("@DIRECTORY@", str(run.directory))
@@ -241,7 +236,9 @@ def use_own_environment(run: ForkedRun, form: tuple[str, ...], *options: str) ->
         outside.unlink()
 
 
+# After a node's repair, SLURM calls idle nodes busy until it pings them, which it does every third of this timeout.
 @pytest.mark.long
+@pytest.mark.parametrize("newer_slurm", [{"timeout_s": 30}], indirect=True, ids=["unstable"])
 @both_forms
 def test_a_run_in_its_own_environment_survives_lost_nodes_requeues_and_its_time_limit(
     newer_slurm: SlurmCluster, make_run: MakeRun, form: tuple[str, ...]

@@ -218,6 +218,7 @@ def test_a_death_at_every_operation_after_going_back(on_disk):
 
 @pytest.mark.timeout(400)
 @pytest.mark.torchtitan("0.3", "0.4", "0.5")
+@pytest.mark.long
 def test_lives_in_a_bucket(bucket, writer):  # noqa: F811
     numbers = itertools.count()
     search(lambda: InBucket(bucket, f"run-{next(numbers)}", writer), KEEPS, examples=2, operations=8)
