@@ -5,20 +5,20 @@ import logging
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
-from dataclasses import replace
 from datetime import timedelta
 
 import pytest
 import torch
 
 from lighthouse.common import exit_status
-from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.history.digests import Digests
 from lighthouse.history.event import Event
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, ProcessGroupGloo, prepare
+from torchft_plus.core.manager.job.saves import comparison
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.training.outcome import Ended
+from torchft_plus.core.process import deadlines
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -55,7 +55,7 @@ def play(tmp_path, monkeypatch):
     """Run a script in some groups with default settings. Return (group, weights) for each save that was written."""
     monkeypatch.setenv("TORCHFT_PLUS_EVENTS", str(tmp_path))
     # No test may pass by waiting for a deadline.
-    monkeypatch.setattr(deadlines, "OTHER_DIGESTS", replace(deadlines.OTHER_DIGESTS, s=1000.0))
+    monkeypatch.setattr(comparison, "OTHER_DIGESTS_S", 1000.0)
 
     def run(script, groups=3, **options):
         written = []
@@ -133,7 +133,7 @@ def test_a_flip_before_a_stop_is_saved_from_the_majority(play):
         group.job.saves.run("stop", group.write)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(deadlines, "OTHER_LEAVERS", replace(deadlines.OTHER_LEAVERS, s=100.0))
+        patch.setattr(deadlines, "OTHER_LEAVERS_S", 100.0)
         [(writer, weights)] = play(script)
     assert writer != 0 and weights == [-2.0, -2.0]
 
@@ -208,7 +208,7 @@ def test_a_dispute_that_the_other_groups_repair_settles_does_not_let_a_later_sav
         offered.wait()
         if group.index == 0:  # The third group does not ask for this save, so there is no majority.
             with pytest.MonkeyPatch.context() as patch:
-                patch.setattr(deadlines, "OTHER_DIGESTS", replace(deadlines.OTHER_DIGESTS, s=1.0))
+                patch.setattr(comparison, "OTHER_DIGESTS_S", 1.0)
                 group.job.saves.run("step-2", group.write)
         group.train_until(4)
         while group.manager.last_outcome.contributors < 3:

@@ -10,8 +10,7 @@ import logging
 import time
 from dataclasses import dataclass
 
-from lighthouse.common.deadlines import storage as deadlines
-from lighthouse.common.deadlines.ranks import SLOWEST_GROUP
+from lighthouse.common.deadlines import SLOWEST_GROUP
 from lighthouse.common.messages import Head
 from lighthouse.core.save_comparison import Agreement, SaveDigests
 from torchft_plus.core.manager.control.leader import LeaderControlThread
@@ -21,10 +20,13 @@ from torchft_plus.core.manager.job.peers.barriers import Barriers
 from torchft_plus.core.manager.job.peers.writer_role import WriterRole
 from torchft_plus.core.manager.job.status import RankStatus
 from torchft_plus.core.manager.runtime import Runtime
+from torchft_plus.core.process import deadlines
 from torchft_plus.core.state.model.digest import combine
 
 logger = logging.getLogger(__name__)
 
+OTHER_DIGESTS_S = 15.0
+"""The wait for another group's digest before a save, beyond three times the duration of one's own."""
 _OBJECTIONS = {
     Agreement.OUTVOTED: "this group's state differs from the majority's",
     Agreement.DISPUTED: "the groups' states differ, and there is no majority",
@@ -146,8 +148,8 @@ class SaveGate:
                 del self._objections[key]
 
     def _await_agreement(self, comparison: Comparison) -> Agreement:
-        deadline = deadlines.OTHER_LEAVERS if self._role.is_leaving else deadlines.OTHER_DIGESTS
-        patience_s = deadline.s + (SLOWEST_GROUP - 1) * comparison.digest_s
+        grace_s = deadlines.OTHER_LEAVERS_S if self._role.is_leaving else OTHER_DIGESTS_S
+        patience_s = grace_s + (SLOWEST_GROUP - 1) * comparison.digest_s
         if self._others_lack_state():
             patience_s = 0.0
         agreement, missing = self._barriers.agreement(comparison.key, patience_s, self._others_have_gone_on)
