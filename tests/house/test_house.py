@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from lighthouse import __version__
+
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted(
     [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/**/*.md"), *ROOT.glob(".github/*.md")]
@@ -221,6 +223,17 @@ def test_every_environment_variable_is_documented() -> None:
         for name in re.findall(r"TORCHFT_PLUS_\w+", path.read_text())
         if name not in pages
     } == set()
+
+
+def test_only_the_changelog_and_the_stored_formats_tell_of_earlier_releases() -> None:
+    """The version of another package does not follow the word "release"."""
+    earlier = rf"(?!{re.escape(__version__)})\d+\.\d+\.\d+"
+    history = re.compile(rf"deprecat|releases? (up to )?{earlier}|\d\.0 (or|and) earlier", re.IGNORECASE)
+    texts = {
+        str(page.relative_to(ROOT)): re.sub(r"(?s)### Stored formats.*?\n## ", "", page.read_text())
+        for page in [ROOT / "README.md", *ROOT.glob("docs/**/*.md")]
+    }
+    assert [name for name, text in texts.items() if history.search(text)] == ["docs/changelog.md"]
 
 
 def test_no_page_is_empty() -> None:
