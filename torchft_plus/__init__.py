@@ -34,4 +34,4 @@ _TORCHFT_MODULES = {
     "work",
 }
 """A star import leaves these out, because they would replace a script's own ``optim`` or ``data``."""
-__all__ = [*(name for name in _lazy_names if name not in _TORCHFT_MODULES), "Head", "__version__"]
+__all__ = sorted({*_lazy_names, "Head", "__version__"} - _TORCHFT_MODULES)  # pyright: ignore[reportUnsupportedDunderAll]

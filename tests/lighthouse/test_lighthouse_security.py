@@ -240,6 +240,12 @@ def test_the_daemon_and_its_tools_take_settings_from_the_environment(tmp_path: P
         daemon.communicate()
 
 
+def test_a_wildcard_that_becomes_loopback_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    with LighthouseServer(bind="[::]:0", security=Security()) as lighthouse:
+        assert lighthouse.address().startswith("http://127.0.0.1:")
+    assert [record.levelname for record in caplog.records if "insecure=True" in record.message] == ["WARNING"]
+
+
 def test_an_open_lighthouse_warns_once_unless_it_is_local(caplog: pytest.LogCaptureFixture) -> None:
     for bind, warnings in ((LOOPBACK, 0), ("0.0.0.0:0", 1)):
         caplog.clear()

@@ -20,6 +20,7 @@ from support.fork_server import hide_heap
 from torch.utils._pytree import tree_leaves
 
 from lighthouse.server.threaded import LighthouseServer
+from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.training.outcome import StepOutcome
 from torchft_plus.core.reduce.local_tensors import local_part
 from torchft_plus.titan import versions
@@ -206,7 +207,7 @@ def refuse(group):
     def finish_step(*_, **__):
         del manager.finish_step
         group.engine.optim.zero_grad()
-        manager.last_outcome = StepOutcome(manager.last_commit(), refused=True)
+        job_of(manager).status.last_outcome = StepOutcome(manager.last_commit(), refused=True)
         return manager.last_outcome
 
     manager.finish_step = finish_step

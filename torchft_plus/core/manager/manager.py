@@ -603,27 +603,15 @@ class Manager:
         """Whether the first step has begun."""
         return self._status.started
 
-    @started.setter
-    def started(self, value: bool) -> None:
-        self._status.started = value
-
     @property
     def windowed(self) -> bool:
         """Whether a commit covers a window of inner steps, as with DiLoCo."""
         return self._status.windowed
 
-    @windowed.setter
-    def windowed(self, value: bool) -> None:
-        self._status.windowed = value
-
     @property
     def last_outcome(self) -> StepOutcome | None:
         """The outcome of the last finished step, or None before the first has finished."""
         return self._status.last_outcome
-
-    @last_outcome.setter
-    def last_outcome(self, value: StepOutcome | None) -> None:
-        self._status.last_outcome = value
 
     def current_step(self) -> int:
         """Return the number of committed steps. In an optimizer hook during replay, return the step being replayed."""

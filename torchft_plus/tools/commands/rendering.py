@@ -121,8 +121,6 @@ def _slurm_parser() -> Parser:
     )
     parser.add_argument(
         "--max-jobs",
-        "--links",
-        dest="links",
         metavar="N",
         type=whole,
         default=1,
@@ -153,11 +151,11 @@ def _check_checkpointer(run: RunFile) -> None:
 
 def _slurm(options: argparse.Namespace) -> int:
     run, name = _load(options, "slurm")
-    if not options.minutes or not options.links:
+    if not options.minutes or not options.max_jobs:
         raise ConfigError(f"--{'max-jobs' if options.minutes else 'minutes'} is 0: give 1 or more.")
     if not 0 < options.warning_s < 60 * options.minutes or options.warning_s > 65_535:
         raise ConfigError(f"--warning-s is {options.warning_s}: give 1 to 65535, and less than --minutes.")
-    if options.links > 1 and run.launch.front_end is TORCHTITAN and not slurm.saves(run):
+    if options.max_jobs > 1 and run.launch.front_end is TORCHTITAN and not slurm.saves(run):
         _check_checkpointer(run)
     for option in (*options.for_hosts, *options.for_launcher):
         if not option.startswith("-") or option == "--" or not option.isprintable():
@@ -167,7 +165,7 @@ def _slurm(options: argparse.Namespace) -> int:
     chosen = slurm.SlurmOptions(
         options.minutes,
         options.warning_s,
-        options.links,
+        options.max_jobs,
         options.for_hosts,
         options.for_launcher,
         not options.no_check,
@@ -239,8 +237,7 @@ def _kubernetes_parser() -> Parser:
     )
     parser.add_argument(
         "--one-job-set",
-        "--restart-job",
-        dest="restart_job",
+        dest="restart_job",  # As in the Helm chart.
         action="store_true",
         help="use one JobSet for all groups, which Kueue admits together",
     )

@@ -41,7 +41,7 @@ class SlurmOptions:
 
     minutes: int
     warning_s: int
-    links: int
+    max_jobs: int
     for_hosts: Sequence[str]
     for_launcher: Sequence[str]
     check: bool = True
@@ -139,7 +139,7 @@ def batch_script(run: RunFile, name: str, python: str, directory: Path, options:
     if launch.front_end is TORCHTITAN and saves(run):
         arguments += ["--fault_tolerance.checkpoint_on_sigterm", "true"]
     folder = launch.folder or f"outputs/{name}"
-    own = [f"--folder={folder}", f"--max-jobs={options.links}", *["--check"] * options.check]
+    own = [f"--folder={folder}", f"--max-jobs={options.max_jobs}", *["--check"] * options.check]
     if launch.patch_trainers and not run.fault_tolerance.autosave:
         own.append("--share-autosave")
     variables = {"run": _array(arguments), "python": shlex.quote(python)}

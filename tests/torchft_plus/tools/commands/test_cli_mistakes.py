@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from lighthouse.common.messages import Process
 from lighthouse.common.security import without_security
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus.cli import _commands, main
@@ -183,7 +184,16 @@ def test_a_closed_port_and_an_unknown_host_get_different_errors(
     )
 
 
-def test_gone_needs_a_job(refusal: Refusal, capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize("incarnation", [[], ["f00d"]])
+def test_mark_dead_names_the_process(incarnation: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    reported = []
+    monkeypatch.setattr("lighthouse.tools.report_exit", lambda *call, **_: reported.append(call[1:]))
+    with LighthouseServer() as server:
+        assert main(["mark-dead", "a", *incarnation, "--job-id", "job", "--address", server.address()]) == 0
+    assert reported == [("job", Process("a", "".join(incarnation)))]
+
+
+def test_mark_dead_needs_a_job(refusal: Refusal, capsys: pytest.CaptureFixture[str]) -> None:
     with LighthouseServer() as server:
         assert "select one with --job-id" in refusal(f"mark-dead replica_0 --address {server.address()}")
         assert main(["mark-dead", "replica_0", "--job-id", "job", "--address", server.address()]) == 0

@@ -55,7 +55,7 @@ OF_ONE = [
     (f'{SSH} \'["a", "-oProxyCommand=x"]\'', "launch.hosts has '-oProxyCommand=x'"),
     ("slurm --minutes 0", "--minutes is 0"),
     ("slurm --minutes 1.5", "'1.5' is not a whole number"),
-    ("slurm --links 0", "--max-jobs is 0"),
+    ("slurm --max-jobs 0", "--max-jobs is 0"),
     ("slurm --minutes 5", "--warning-s is 300"),
     ("slurm --warning-s 0", "--warning-s is 0"),
     ("slurm --minutes 2000 --warning-s 65536", "--warning-s is 65536"),
@@ -102,7 +102,7 @@ MISTAKES = [
     ),
     *((f"{command} {words}", PLAIN, sentence) for command in RENDERERS for words, sentence in OF_RENDERERS),
     *((line, PLAIN, sentence) for line, sentence in OF_ONE),
-    ("slurm --links 2", TITAN, "--max-jobs needs a checkpoint"),
+    ("slurm --max-jobs 2", TITAN, "--max-jobs needs a checkpoint"),
     (
         "slurm --max-jobs 2 --no-check",
         f"{RECIPE}checkpointer = false\n{TITAN}",
