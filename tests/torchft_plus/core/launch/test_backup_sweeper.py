@@ -58,7 +58,7 @@ def test_links_remain_until_what_the_lost_script_has_cleared_is_back(tmp_path, b
 
 @pytest.mark.parametrize(("offered", "used"), [("run", "run"), ("not mounted", "pod")])
 def test_a_pod_uses_the_launchers_folder_if_it_sees_that(tmp_path, saved, monkeypatch, offered, used):
-    monkeypatch.setattr("torchft_plus.core.launch.host.startup_backup.CHECKPOINT_BACKUP", mock.Mock(s=100))
+    monkeypatch.setattr("torchft_plus.core.launch.host.startup_backup.deadlines.CHECKPOINT_BACKUP_S", 100)
     own = StartupBackup(CheckpointBackup(tmp_path / "pod" / FOLDER), mock.Mock())
     own.share(tmp_path / offered)
     eventually(lambda: own.settle() and own.prepare("start"))
