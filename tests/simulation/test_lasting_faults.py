@@ -104,6 +104,16 @@ def test_builds_that_are_slow_from_the_start_cost_one_round_of_tests_and_no_grou
     assert not run.suspects()
 
 
+def test_links_are_tested_after_a_standby_has_taken_over() -> None:
+    run = Broken(4, standbys=True)
+    run.at(2_000, lambda: run.launcher.groups["replica_1"].end("killed"))
+    run.cut([2])
+    run.play_steps(1)
+    assert run.world.hits["a standby takes over"] == 1
+    assert run.commits()[0][1] == {0, 1, 3}
+    assert run.suspects() == run.suspects(proven=True) == {2}
+
+
 def test_the_evidence_names_the_rank_whose_nic_is_dead() -> None:
     run = Broken(4, ranks=2, only_dead_nics=True)
     run.cut([2], rank=1)

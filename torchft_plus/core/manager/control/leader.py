@@ -305,11 +305,11 @@ class LeaderControlThread(ControlThread):
 
     def _start_core(self) -> None:
         """Create the step core from the ranks' reports, and let it request its first quorum."""
-        readies = [self._readies[rank] for rank in sorted(self._readies)]
-        digest = xxhash.xxh3_128("|".join(ready.initial_digest for ready in readies).encode()).hexdigest()
+        digests = "|".join(self._readies[rank].initial_digest for rank in sorted(self._readies))
+        digest = xxhash.xxh3_128(digests.encode()).hexdigest()
         # New groups are all at step 0, but may have different random weights (F13).
         head = self._head if self._head.step > 0 else Head(0, 0, digest)
-        group = self._group_info(readies)
+        group = self._group_info()
         disk_head = self._disk_head if self.has_state else None
         self.core = StepCore(group, self._timeouts.current, head, disk_head)
         self.core.progress = self._progress()
@@ -318,8 +318,9 @@ class LeaderControlThread(ControlThread):
         self._carry_out(self.core.start())
         self._spawn(self._watch_progress(self.core))
 
-    def _group_info(self, readies: list[pb.RankReady]) -> GroupInfo:
+    def _group_info(self) -> GroupInfo:
         settings = self._settings
+        readies = [self._readies[rank] for rank in sorted(self._readies)]
         return GroupInfo(
             self.process,
             settings.job_id,
@@ -351,10 +352,13 @@ class LeaderControlThread(ControlThread):
 
     def _greet(self) -> list[Up]:
         """Return the messages that open each new stream to the Lighthouse."""
-        settings = self._settings
-        # Only a standby has no core here. Its hello claims no name (rule L9).
-        messages: list[Up] = [Hello(_STANDING_BY, self._address, settings.group_world_size)]
-        if self.core is not None:
+        messages: list[Up]
+        if self.core is None:
+            # A standby's hello claims no name (rule L9). It is also the hello of the session in which it takes over.
+            group = self._group_info()
+            link_tests = group.link_test_info(self._timeouts.current.timeout_ms)
+            messages = [Hello(_STANDING_BY, group.address, group.group_world_size, link_tests=link_tests)]
+        else:
             self.core.progress = self._progress()
             messages = self.core.greet()
         return [

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from lighthouse.common.messages import Process
+from lighthouse.common.messages import LinkTestInfo, Process
 from lighthouse.common.timeouts import DEFAULT_BUSY_TIMEOUT_MS
 from torchft_plus.core.config.options import DEFAULT_NONFINITE_STEPS, DEFAULT_SPIKE_FACTOR
 from torchft_plus.core.manager.protocol.step_limit import FLOOR_MS
@@ -64,6 +64,10 @@ class GroupInfo:
         """The size of the smallest quorum in which this group takes steps."""
         needed_by_batch = self.batch.shards if self.batch.wait else 0
         return max(self.min_replica_size, needed_by_batch)
+
+    def link_test_info(self, timeout_ms: int) -> LinkTestInfo:
+        """Return what a hello says about this group's part in link tests."""
+        return LinkTestInfo(self.least_groups, max(self.busy_timeout_ms, timeout_ms), self.hosts)
 
     def siblings_of(self, rank: int) -> list[str]:
         """Return the state servers of the ranks on the host of ``rank``, beginning with its own."""

@@ -25,7 +25,6 @@ from lighthouse.common.messages import (
     Fault,
     Head,
     Hello,
-    LinkTestInfo,
     Position,
     Progress,
     Quorum,
@@ -116,14 +115,13 @@ class StepCore:
     def greet(self) -> list[Up]:
         """Return the first messages of a new stream. They hold the whole state, so nothing depends on earlier ones."""
         group = self.group
-        give_up_ms = max(group.busy_timeout_ms, self.timeouts.timeout_ms)
         hello = Hello(
             self.position(),
             group.address,
             group.group_world_size,
             self.adopted,
             predecessor=group.predecessor,
-            link_tests=LinkTestInfo(group.least_groups, give_up_ms, group.hosts),
+            link_tests=group.link_test_info(self.timeouts.timeout_ms),
         )
         request = QuorumRequest(hello.position, self._liveness.leaving)
         return [hello, request] if self._member.requested else [hello]
