@@ -19,8 +19,6 @@ jobs:
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v4
-        with:
-          fetch-depth: 0 # The compatibility tests run earlier releases.
       - uses: actions/setup-python@v5
         with:
           python-version-file: .python-version

@@ -22,8 +22,6 @@ jobs:
       options: --privileged --init --shm-size 2g
     steps:
       - uses: actions/checkout@v4
-        with:
-          fetch-depth: 0 # The compatibility tests run earlier releases.
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none

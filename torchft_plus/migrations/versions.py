@@ -26,7 +26,7 @@ _PRELOADS = {"torchft_plus.torchft_api.manager": "torchft_plus.preload"}
 
 def is_stored_copy(run_file: Path) -> bool:
     """Return whether a run file is the one that a version has stored."""
-    return run_file.parent.parent.name == "versions" and run_file.with_name("program.json").exists()
+    return run_file.match("versions/[0-9]*/run.toml")
 
 
 def current_run_file(stored: Mapping[str, Any]) -> dict[str, Any]:
