@@ -1,6 +1,6 @@
 """What we infer although nobody has declared it. Consequences for the model or a save are in bold."""
 
-from torchft_plus.core.internals.entry import Entry, Names
+from torchft_plus.core.internals.entry import Entry
 
 GUESSES = (
     Entry(
