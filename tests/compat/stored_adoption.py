@@ -42,11 +42,11 @@ def next_launcher():
     """Return a launcher that has adopted the run in the current folder. It has no hosts and no Lighthouse."""
     run, backlog = RunFile.load(Path("run.toml")), Backlog(FOLDER)
     check_adoptable(run, backlog.history, FOLDER)
-    # Releases up to 0.6.0 have the second name.
-    process = "LighthouseProcess" if hasattr(supervisor, "LighthouseProcess") else "LighthouseKeeper"
-    doubles = dict.fromkeys((process, "LighthouseProbe", "LighthouseReporter", "EventFollower"), mock.DEFAULT)
+    doubles = dict.fromkeys(
+        ("LighthouseProcess", "LighthouseProbe", "LighthouseReporter", "EventFollower"), mock.DEFAULT
+    )
     offer = SimpleNamespace(allocations=(), can_release=False, can_replace=False)
-    fleet = mock.Mock(hosts=HOSTS, can_grow=False, offer=offer)  # Releases up to 0.6.0 read can_grow.
+    fleet = mock.Mock(hosts=HOSTS, offer=offer)
     with mock.patch.multiple(supervisor, make_fleet=lambda *_: fleet, **doubles) as made:
         made["EventFollower"].return_value.after_writes = lambda write: write()
         return supervisor.Supervisor(run, FOLDER, {}, mock.Mock(), Security(), backlog)

@@ -14,7 +14,7 @@ from torchft_plus.core.config.run_file import FaultTolerance, Launch, Lighthouse
 from torchft_plus.core.process import deadlines
 from torchft_plus.tools.render import kubernetes_pods
 
-PAGE = (Path(__file__).parents[2] / "docs/deadlines.md").read_text()
+PAGE, FIXED = (Path(__file__).parents[2] / "docs/deadlines.md").read_text().split("## Fixed limits")
 FIXED_THAT_CAN_COST_THE_STATE_S = (
     nccl_settings._STUCK_KERNEL_MS / 1000,
     kubernetes_pods._HOST_POD_S,
@@ -87,6 +87,8 @@ def test_only_a_long_limit_or_an_order_to_stop_destroys_the_newest_state():
     }
     assert short == AFTER_AN_ORDER_TO_STOP
     assert min(FIXED_THAT_CAN_COST_THE_STATE_S) >= 1800
+    listed = re.findall(r"\| (\d+) min \|", FIXED.partition("**Can cost a process**")[0])
+    assert tuple(60 * int(minutes) for minutes in listed) == FIXED_THAT_CAN_COST_THE_STATE_S
 
 
 @pytest.mark.parametrize("waits_for", ROWS)

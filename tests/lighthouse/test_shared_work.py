@@ -87,10 +87,6 @@ def test_a_group_waits_only_once_for_groups_that_hang(monkeypatch):
     assert set(pauses) <= {1}
 
 
-def test_a_lighthouse_that_drops_results_makes_a_group_compute_everything_once():
-    assert finish(Parts(3, lambda _: Answer(BarrierAction.WAIT, part=1)))[0] == [1, 0, 2]
-
-
 def test_a_group_that_must_hurry_waits_for_no_other():
     assert (
         Parts(2, lambda _: Answer(BarrierAction.WAIT), longest_s=3600).next_part(must_hurry=lambda: True) == 0

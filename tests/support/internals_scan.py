@@ -61,6 +61,7 @@ NOT_FOREIGN = {
     "autopatch/lightning_trainer.py": "patch() _shows_job",
     "carried_changes.py": "_in_autosave",
     "changes.py": "_is_recorded",
+    "cli.py": "_ARGCOMPLETE",  # A documented variable of argcomplete.
     "commands/rendering.py": "walk",
     "communicators/gloo.py": "watcher",
     "communicators/nccl/api.py": "restype",

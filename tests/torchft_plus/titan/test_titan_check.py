@@ -170,7 +170,8 @@ def test_the_global_batch_is_split_between_groups_and_overrides_are_reported(tmp
     )
     config = read(["--job.config_file", str(file)], {"TORCHFT_LIGHTHOUSE": "b:1"})
     assert config.tables["training"]["global_batch_size"] == 16
-    assert "TORCHFT_LIGHTHOUSE=b:1 overrides" in config.notes[0] and "write 256" in config.warnings[0]
+    assert "TORCHFT_LIGHTHOUSE=b:1 overrides" in config.notes[0]
+    assert config.warnings[0] == "training.global_batch_size = 64 counts over all 4 groups, 16 each"
 
 
 def test_a_pipeline_of_torchtitan_0_3_is_refused_on_torch_2_13(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -86,7 +86,7 @@ class HostPods:
         """Return the calls that delete the pods which block a host, so that its Job creates another.
 
         The scheduler uses a dead node until that is marked as unreachable, and a pod that such a node has not accepted
-        would stay there for ``HOST_POD``.
+        would stay there for the 30 minutes of its toleration.
         """
         overdue = {
             uid for uid, since_s in self._unaccepted_since_s.items() if now_s - since_s > _UNACCEPTED_POD_S
