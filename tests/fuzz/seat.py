@@ -157,7 +157,7 @@ class Seat:
         """
         quorum_id, step = 0, head
         if not isinstance(head, int):
-            at = head.head()
+            at = head.last_commit()
             step, quorum_id = at.step, at.quorum_id
             if not head.is_participating():
                 self._write({"step": step, "quorum_id": quorum_id, "used": None, "parts": None})
