@@ -142,6 +142,7 @@ def test_the_api_server_refuses_other_manifests_and_no_object_changes(run: Run, 
 
 
 @needs_helm
+@pytest.mark.long
 def test_an_upgrade_with_the_same_values_keeps_the_token_and_what_the_controllers_wrote(run: Run) -> None:
     values = run.render("--values")
     run.helm("install", values)
@@ -172,6 +173,7 @@ def test_helm_refuses_other_values_before_it_touches_anything(run: Run) -> None:
 
 
 @needs_helm
+@pytest.mark.long
 def test_a_release_of_another_chart_is_not_upgraded_in_place_but_removed_and_installed_again(
     run: Run, terminal: Terminal, tmp_path: Path
 ) -> None:

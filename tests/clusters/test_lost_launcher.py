@@ -23,6 +23,7 @@ def on_hosts(run: ForkedRun, kind: str, after: float = 0.0) -> list[dict]:
     return [event for log in logs for event in read_events(log, kind, after)]
 
 
+@pytest.mark.long
 def test_torchtitan_saves_its_last_step_and_resumes_to_the_stock_jobs_weights(make_run: MakeRun) -> None:
     run = make_run(2)
     run.preload = forks.TITAN

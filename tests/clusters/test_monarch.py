@@ -208,6 +208,7 @@ def processes_with(run: ForkedRun, variable: bytes) -> list[int]:
     return found
 
 
+@pytest.mark.long
 def test_wrong_jobs_are_refused_and_a_job_of_any_kind_is_replaced(make_run: MakeRun) -> None:
     run = make_run(2, "zygote = false")
     (run.directory / "controller.py").write_text(OTHER_JOBS)

@@ -26,11 +26,6 @@ _OTHERS_IN_CI = {
         "ranks=2 lora=True workers=1 data=stream buffers=True sets_epoch=True spelling=helper batch=wait"
         " condition=slow_close fault=kill"
     ),
-    "patched-trainer-zero3-kill": (
-        "front_end=patched_trainer ranks=2 parallel=zero3 accumulate=2 lora=True best_model=True buffers=True"
-        " hook=attribute penalty=True spelling=helper batch=unset asks_to_resume=False condition=storage_pause"
-        " fault=kill"
-    ),
     "accelerate-stop-in-hang": (
         "front_end=accelerate parallel=zero0 accumulate=2 lora=True hook=attribute holds_scheduler=True"
         " spelling=helper other_files=True fault=stop_in_hang"
@@ -73,6 +68,11 @@ _OTHERS_IN_LONG = {
     # The paused group's kernel reads buffers that its peer frees.
     "trainer-nccl-pause-in-save": (
         "front_end=trainer ranks=2 device=cuda condition=gil_pause paused=each_group moment=save"
+    ),
+    "patched-trainer-zero3-kill": (
+        "front_end=patched_trainer ranks=2 parallel=zero3 accumulate=2 lora=True best_model=True buffers=True"
+        " hook=attribute penalty=True spelling=helper batch=unset asks_to_resume=False condition=storage_pause"
+        " fault=kill"
     ),
     "trainer-curriculum-kill": (
         "front_end=trainer ranks=2 parallel=zero1 precision=bf16 data=stream sets_epoch=True curriculum=True"

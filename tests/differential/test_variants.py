@@ -111,6 +111,7 @@ def test_the_number_and_the_speed_of_the_groups_change_no_bit(front_end, player,
     torch.testing.assert_close({name: found[name] for name in expected}, expected, rtol=0, atol=0)
 
 
+@pytest.mark.long
 def test_dropout_and_augmentation_depend_neither_on_a_kill_nor_on_a_faulty_host(player, tmp_path):
     """Our random numbers differ from the stock job's, so an undisturbed run takes its place."""
     case = Case(variant="dropout", workers=1, accumulate=2, fault="kill")

@@ -185,6 +185,7 @@ def guide(tmp_path, own_state_folder):
 if versions.numbers(versions.installed("torchtitan") or "0.0") >= (0, 4):
 
     @pytest.mark.titan
+    @pytest.mark.long
     def test_the_commands_for_torchtitans_guide_give_the_stock_weights_through_a_kill(guide, tmp_path):
         with (tmp_path / "my_recipes.py").open("a") as recipes:
             recipes.write(KILL_OF_THE_WRITER)

@@ -106,6 +106,7 @@ def test_every_fault_takes_effect_and_every_rare_situation_occurs() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_run_depends_only_on_its_seed() -> None:
     """In particular, it must not depend on set order, which differs between processes."""
     code = (

@@ -38,6 +38,7 @@ for step in manager.steps(100_000):
 """
 
 
+@pytest.mark.long
 def test_a_rehearsal_reports_state_on_the_wrong_device(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(LOADS_ON_THE_HOST)
     flags = ["--rehearse", "--replicas=2", "--gpus-per-rank=1", "train.py"]

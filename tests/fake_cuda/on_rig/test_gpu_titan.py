@@ -14,6 +14,7 @@ UNTIL_HEALED = {"training.steps": 30, "fault_tolerance.min_replica_size": 2}
 """The survivor waits for the restart, however fast its steps are."""
 
 
+@pytest.mark.long
 def test_a_shipped_gpu_run_takes_its_first_steps(tmp_path: Path) -> None:
     """Two groups of FSDP ranks, with the file's mixed precision, fused AdamW and checkpoints."""
     summary, logs = launch(ROOT / "configs/llama3_8b_mi300.toml", tmp_path, TWO_RANKS, rocm=True)
