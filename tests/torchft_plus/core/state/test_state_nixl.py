@@ -12,7 +12,6 @@ from state_replicas import apply, fetch, head_at, serve
 
 from lighthouse.common.security import Security
 from torchft_plus.core.state.joiner.donor_connection import DonorConnection
-from torchft_plus.core.state.transport import nixl
 from torchft_plus.core.state.transport.pieces import piece_transport
 from torchft_plus.state import StateError, StateServer
 
@@ -99,7 +98,7 @@ def test_a_cancel_lets_a_posted_read_finish(monkeypatch: pytest.MonkeyPatch) -> 
             return nixl_transport._nixl.NIXL_IN_PROG
         return result
 
-    monkeypatch.setattr(nixl, "CANCELLED_READ_S", 30)
+    monkeypatch.setattr(nixl_transport, "CANCELLED_READ_S", 30)
     monkeypatch.setattr(DonorConnection, "abort", lambda one: (abort(one), aborted.set()))
     monkeypatch.setattr(nixl_transport._Agent, "call", cancel_within_read)
     joiner, _ = big_registry(96, filled=False)
