@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Generator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import combinations
 from random import Random
 
 Groups = tuple[int, ...]
@@ -141,14 +142,15 @@ class _Clusters:
 
     def next_pairs(self) -> list[Groups]:
         """Pair each cluster with a larger one if possible. If all these tests pass, they join every cluster only once."""
-        pairs: list[Groups] = []
+        likely = () if self.has_any_passed else self._likely_pair()
+        pairs = [likely] if likely else []
         idle: list[int] = []
 
         def precedence(cluster: int) -> tuple[int, int]:
             # Of an odd number of clusters, the last is not tested, so that must not always be the same one.
             return -len(self._members[cluster]), len(self._failed_with[cluster])
 
-        for cluster in sorted(self._members, key=precedence):
+        for cluster in sorted((one for one in self._members if one not in likely), key=precedence):
             members = sorted(self._members[cluster], key=lambda group: len(self._failed_with[group]))
             apart = self._apart_from(cluster)
             untested = (
@@ -166,6 +168,17 @@ class _Clusters:
                 pairs.append(tuple(sorted(pair)))
             idle += members
         return pairs
+
+    def _likely_pair(self) -> Groups:
+        """Return two groups that have failed with the same third one and not with each other, or an empty tuple.
+
+        In a partition they are on one side. Other pairs may all cross it, which would look like an outage of all links.
+        """
+        for group in self._members:
+            for one, other in combinations(sorted(self._failed_with[group]), 2):
+                if other not in self._failed_with[one]:
+                    return one, other
+        return ()
 
     def pairs_outside(self, best: Groups) -> list[Groups]:
         """Pair each group that would be proven faulty with another one outside ``best``, unless it was tested with one."""

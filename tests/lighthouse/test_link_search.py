@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from itertools import combinations
+from itertools import combinations, product
 from pathlib import Path
 from random import Random
 
@@ -85,6 +85,15 @@ def test_the_larger_side_of_a_partition_continues(sides, attempt):
     smaller = min(sides.count(True), sides.count(False))
     assert works(finding.kept) and len(finding.left_out) == smaller
     assert rounds <= most_rounds(len(sides))
+
+
+@pytest.mark.parametrize("count", range(4, 9))
+def test_no_partition_is_taken_for_an_outage_of_all_links(count):
+    for sides, attempt in product(product((0, 1), repeat=count), range(4)):
+        finding, _ = play(
+            count, lambda test, sides=sides: len({sides[g] for g in test}) == 1, attempt=attempt
+        )
+        assert len(finding.kept) == max(sides.count(0), sides.count(1))
 
 
 @pytest.mark.parametrize("count", [3, 5, 16])
