@@ -213,6 +213,7 @@ def new_folder(tmp_path):
     reader.close()
 
 
+@pytest.mark.timeout(600)  # With --long it computes for 45 s, on cores that it shares.
 def test_lives(new_folder):
     search(new_folder, keeps=(1, 2, 2), examples=10, operations=20)
 
