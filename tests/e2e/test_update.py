@@ -77,6 +77,7 @@ def update(folder: Path, old: str, new: str, script: str = SCRIPT) -> tuple[int,
     return done.returncode, done.stdout + done.stderr
 
 
+@pytest.mark.long
 def test_bad_updates_are_reverted_and_a_good_one_leaves_the_weights_unchanged(tmp_path: Path) -> None:
     updated, plain = tmp_path / "updated", tmp_path / "plain"
     updated.mkdir()

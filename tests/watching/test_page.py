@@ -87,6 +87,7 @@ def ask(link: str, path: str, token: str = "", body: bytes | None = None, **head
         return error.code
 
 
+@pytest.mark.long
 def test_an_operator_watches_a_kill_drains_a_group_and_stops_the_run(
     browser: Any, make_run: Callable[..., ClusterRun]
 ) -> None:

@@ -37,6 +37,7 @@ def stored_result():
     return result["finding"]
 
 
+@pytest.mark.long
 def test_a_rehearsal_names_the_first_step_that_differs(tmp_path):
     status, report = verify(
         tmp_path, *REHEARSE, f"--stock={SCRIPT} stock", SCRIPT, "ported", "drops_a_sample"
