@@ -9,7 +9,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from support import forks
+from support import covering, forks
 from support.ports import free_port
 from support.shared_runs import SharedRuns
 
@@ -87,6 +87,17 @@ def test_few_variants_cover_all_combinations_and_those_of_ci_remain(pytester, si
     for places in itertools.combinations(range(3), size):
         assert len({tuple(one[place] for place in places) for one in chosen}) == 3**size
     assert len(variants(pytester, "--all-variants")) == len(variants(pytester, f"{file}::test_it")) == 27
+
+
+def test_ci_runs_the_first_variants_and_the_seed_chooses_among_the_others(pytester, monkeypatch):
+    file = pytester.makepyfile(VARIANTS.replace("covering({size})", "variants(ci=2, long=4)"))
+    assert variants(pytester, "-m", "not long") == {("a", "a", "a"), ("b", "a", "a")}
+    assert len(variants(pytester, "--all-variants")) == len(variants(pytester, f"{file}::test_it")) == 27
+    chosen = []
+    for seed in range(2):
+        monkeypatch.setattr(covering, "FIRST_SEED", seed)
+        chosen.append(variants(pytester, "-m", "long"))
+    assert chosen[0] != chosen[1] and len(chosen[0]) == len(chosen[1]) == 4
 
 
 def test_one_variant_remains_of_those_that_the_marks_select_in_a_named_folder(pytester):

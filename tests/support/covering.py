@@ -1,7 +1,12 @@
-"""Runs few of a test's ``long`` variants in place of their cross product. The run's seed chooses which.
+"""Runs few of a costly test's variants. The run's seed chooses which of the ``long`` ones.
+
+With ``@pytest.mark.variants(ci=2, long=3)``, all but the first two variants are ``long``, and three of the ``long`` ones run.
+Without ``ci`` the variants keep their own marks, and without ``long`` all run.
 
 With ``@pytest.mark.covering(1)``, each value of each parameter occurs in some variant, and with ``covering(2)`` each pair of
-values. The items of a tuple count as parameters. ``--all-variants`` runs them all, and so does naming the test.
+values. The items of a tuple count as parameters.
+
+``--all-variants`` leaves out no variant, and neither does naming the test.
 
 ``--one-variant-in=FOLDER`` keeps only the first selected variant of each test there. ``scripts/test`` passes it in the quick tier.
 """
@@ -33,7 +38,7 @@ def cover(features):
 
 
 def pytest_addoption(parser):
-    parser.addoption("--all-variants", action="store_true", help="run the cross product of 'covering' tests")
+    parser.addoption("--all-variants", action="store_true", help="leave out no variant of a costly test")
     parser.addoption(
         "--one-variant-in",
         action="append",
@@ -59,7 +64,8 @@ class OneVariant:
 
 
 def pytest_configure(config):
-    config.addinivalue_line("markers", "covering(size): see tests/support/covering.py")
+    for mark in ("covering(size)", "variants(ci, long)"):
+        config.addinivalue_line("markers", f"{mark}: see tests/support/covering.py")
     if folders := config.getoption("one_variant_in"):
         config.pluginmanager.register(OneVariant(folders))
 
@@ -74,26 +80,36 @@ def _combinations(item):
     return set(itertools.combinations(values, min(size, len(values))))
 
 
+def _is_long(item):
+    return item.get_closest_marker("long") is not None
+
+
+def _count(variants, tier):
+    mark = variants[0].get_closest_marker("variants")
+    return mark.kwargs.get(tier, len(variants)) if mark else len(variants)
+
+
 def _superfluous(name, variants):
-    optional = [one for one in variants if one.get_closest_marker("long")]
-    covered = set().union(*(_combinations(one) for one in variants if one not in optional))
+    optional = list(filter(_is_long, variants))
     random.Random(f"{FIRST_SEED} {name}").shuffle(optional)
+    if not variants[0].get_closest_marker("covering"):
+        return optional[_count(variants, "long") :]
+    covered = set().union(*(_combinations(one) for one in variants if one not in optional))
     return set(optional).difference(cover({one: _combinations(one) - covered for one in optional}))
 
 
 @pytest.hookimpl(tryfirst=True)  # Before -m and -k remove variants.
 def pytest_collection_modifyitems(config, items):
-    if config.getoption("all_variants"):
-        return
-    named = {one.partition("::")[2].partition("[")[0] for one in config.args}
     tests = defaultdict(list)
     for item in items:
-        if (
-            item.get_closest_marker("covering")
-            and hasattr(item, "callspec")
-            and item.originalname not in named
-        ):
+        if hasattr(item, "callspec") and any(map(item.get_closest_marker, ("covering", "variants"))):
             tests[item.nodeid.partition("[")[0]].append(item)
-    dropped = set().union(*itertools.starmap(_superfluous, tests.items()))
+    named = {one.partition("::")[2].partition("[")[0] for one in config.args}
+    dropped = set()
+    for name, variants in tests.items():
+        for item in list(itertools.filterfalse(_is_long, variants))[_count(variants, "ci") :]:
+            item.add_marker(pytest.mark.long)
+        if not config.getoption("all_variants") and variants[0].originalname not in named:
+            dropped.update(_superfluous(name, variants))
     config.hook.pytest_deselected(items=[one for one in items if one in dropped])
     items[:] = [one for one in items if one not in dropped]
