@@ -45,7 +45,10 @@ def test_jobs_belong_to_a_user_who_sees_little_and_is_limited(slurm: SlurmCluste
     assert sorted(tasks.split()) == [f"{UID},n1,True", f"{UID},n2,True"]
     assert "permission denied" in output("scontrol show node n1")
     assert "Hidden=YES" in slurm.ask("scontrol", "show", "partition", "train")
-    assert "Terminating" in output("srun --nodes=2 sh -c '[ $SLURM_PROCID = 0 ] && sleep 600'")
+    # A task that is still starting could miss the signal, so the other one waits for it before it fails.
+    lasting, failing = "touch started; exec sleep 600", "until [ -e started ]; do sleep 0.1; done; false"
+    tasks = f"if [ $SLURM_PROCID = 0 ]; then {lasting}; else {failing}; fi"
+    assert "Terminating" in output(f"srun --nodes=2 sh -c '{tasks}'")
     has_swap = len(Path("/proc/swaps").read_text().splitlines()) > 1  # It is not limited.
     if slurm.has_cgroups and not has_swap:
         assert "Out Of Memory" in output(f"srun --mem=50 {sys.executable} -c 'bytearray(1) * (200 << 20)'")
