@@ -11,10 +11,13 @@ from stored_records import CHAIN, NAMED, SAVES, results_of_project
 from stored_state import unpack
 from support.releases import stored_since
 
+from lighthouse.history.programs import Programs
 from torchft_plus import SettingsError
+from torchft_plus.core.launch.compared.comparison_status import comparison_status
 from torchft_plus.core.launch.compared.results import Finding
 from torchft_plus.core.manager.job.resuming.named_start import OwnSaves
 from torchft_plus.core.process.checkpoint_backup import CheckpointBackup
+from torchft_plus.tools.runs.run import load_for_launch
 
 FIXTURES = Path(__file__).with_name("fixtures")
 
@@ -42,9 +45,13 @@ def test_the_next_job_of_a_chain_finds_the_saves_of_the_last(tmp_path, release):
 def test_a_launch_knows_that_verify_has_found_a_difference(tmp_path, monkeypatch, release):
     parts = unpack(FIXTURES / release / "comparison.tar.xz", tmp_path)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    result = results_of_project().last()
+    results = results_of_project()
+    result = results.last()
     assert result.finding is Finding.DIFFERENT
     assert result.rank_parts == parts
+    run = load_for_launch(Path("run.toml"), [])
+    status = comparison_status(run, results.folder, results.launcher_parts, result, Programs())
+    assert f"{result.source} found a difference" in status.text
 
 
 @pytest.mark.parametrize("release", stored_since("0.4.0"))

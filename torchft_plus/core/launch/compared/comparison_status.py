@@ -58,13 +58,14 @@ def _judge(launcher_parts: Mapping[str, str], last: Result | None, programs: Pro
             "This program has not been compared with a stock job, with these arguments.",
         )
     changed = {*changed_parts(last.launcher_parts, launcher_parts), *programs.changed_from(last.rank_parts)}
+    how = "found a difference" if last.finding is Finding.DIFFERENT else "failed"
     if changed:
+        since = last.source if last.finding is Finding.SAME else f"{last.source} {how}"
         return State.CHANGED, (
             "This program has not been compared with its stock job in its present form:"
-            f" since {last.source}, it has changed in {some(changed)}."
+            f" since {since}, it has changed in {some(changed)}."
         )
     if last.finding is not Finding.SAME:
-        how = "found a difference" if last.finding is Finding.DIFFERENT else "failed"
         return (
             State.FAILED,
             f"This program has NOT passed a comparison with its stock job: {last.source} {how}.",
