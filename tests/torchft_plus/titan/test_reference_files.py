@@ -84,6 +84,7 @@ def test_the_slurm_file_renders(capsys):
         assert "--nodes=16\n" in script and "--gpus-per-node=8" in script
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("name", ["h100", "mi300", "mi300_diloco"])
 def test_the_llama_files_render_as_shipped(name, capsys):
     file = f"configs/llama3_8b_{name}.toml"
@@ -99,6 +100,7 @@ def test_the_llama_files_render_as_shipped(name, capsys):
     assert ("nvidia.com/gpu" if name == "h100" else "amd.com/gpu") in capsys.readouterr().out
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("name", ["h100", "mi300"])
 def test_a_shipped_recipe_has_the_settings_of_the_file_with_tables(name, capsys):
     files = [f"configs/{folder}llama3_8b_{name}.toml" for folder in ("", "recipes/")]
@@ -144,6 +146,7 @@ def titan_fields(file, *flags):
     return dict(leaves(load_adapter(version).settings(config)))
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("file", [SLURM, KUBERNETES])
 def test_a_reference_recipe_describes_the_job_of_the_file_with_tables(file, monkeypatch):
     tables, recipe = (RunFile.load(ROOT / name) for name in (file, RECIPES[file]))

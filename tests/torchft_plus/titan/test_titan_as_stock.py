@@ -113,6 +113,7 @@ def test_the_stock_job_continues_a_stream_from_an_export_and_we_from_its_states(
     assert distance(runs, "back", "whole") < 1e-7 and not reservations(runs)
 
 
+@pytest.mark.variants(long=1)
 @pytest.mark.torchtitan("0.4", "0.5")
 @pytest.mark.parametrize(("axis", "seeds_in_a_group"), [("pp", 1), ("dp_shard", 2)])
 def test_the_ranks_of_a_group_share_a_seed_only_if_they_do_in_the_stock_job(runs, axis, seeds_in_a_group):
@@ -138,6 +139,7 @@ FAMILIES = {
 """The recipes of flux, kimi and qwen3_5 to qwen3_8 need torchvision, and muse_spark does not run in float32."""
 
 
+@pytest.mark.variants(long=2)
 @pytest.mark.torchtitan("0.4", "0.5")
 @pytest.mark.parametrize(
     ("family", "doubt"),

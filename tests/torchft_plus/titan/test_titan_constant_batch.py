@@ -118,6 +118,7 @@ def test_one_group_matches_the_stock_trainer_bit_for_bit(runs: Runs) -> None:
     assert not runs.result("stock")["plugin"]
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.e2e
 @pytest.mark.torchtitan("0.4", "0.5")
 @pytest.mark.parametrize(

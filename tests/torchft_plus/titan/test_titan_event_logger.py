@@ -13,6 +13,7 @@ from torchft_plus.titan.stock import event_logger
 pytestmark = [pytest.mark.titan, pytest.mark.torchtitan("0.4", "0.5")]
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize(("mode", "faults"), [("", {2: refuse}), (CONSTANT, {}), (DILOCO, {})])
 def test_each_logged_step_and_validation_is_an_event_without_tensorboard(job, mode, faults):
     from torchtitan.components.validator import Validator

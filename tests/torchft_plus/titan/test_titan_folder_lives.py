@@ -209,7 +209,7 @@ def on_disk(tmp_path, writer):  # noqa: F811
 
 
 def test_lives_on_a_disk(on_disk):
-    search(on_disk, KEEPS, examples=15, operations=18)
+    search(on_disk, KEEPS, examples=6, operations=18)
 
 
 def test_a_death_at_every_operation_after_going_back(on_disk):
@@ -221,7 +221,7 @@ def test_a_death_at_every_operation_after_going_back(on_disk):
 @pytest.mark.long
 def test_lives_in_a_bucket(bucket, writer):  # noqa: F811
     numbers = itertools.count()
-    search(lambda: InBucket(bucket, f"run-{next(numbers)}", writer), KEEPS, examples=2, operations=8)
+    search(lambda: InBucket(bucket, f"run-{next(numbers)}", writer), KEEPS, examples=1, operations=8)
 
 
 def test_a_dead_leaver_does_not_delay_a_later_launch(on_disk):

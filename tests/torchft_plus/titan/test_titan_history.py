@@ -35,6 +35,7 @@ def step_of_launch(job, *flags):
     return group.state.step
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("mode", ["disabled", "async"])
 def test_after_a_rollback_the_discarded_checkpoints_are_neither_counted_nor_resumed(job, caplog, mode):
     job.train(7, saving(2))

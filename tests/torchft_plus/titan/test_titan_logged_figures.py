@@ -62,6 +62,7 @@ def test_a_lone_group_logs_every_figure_of_the_stock_trainer(job, mode):
         assert group.curve(name) == pytest.approx(stock.curve(name), rel=1e-4), name
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("mode", [DILOCO, LOCAL_SGD, STREAMING], ids=["diloco", "local_sgd", "streaming"])
 def test_two_groups_log_the_stock_jobs_tokens_at_and_between_syncs(job, mode):
     stock = job.train(8, STOCK, micro_batches(2))
@@ -110,6 +111,7 @@ def resumed_after_total_loss(job, monkeypatch, written, change=with_tensorboard)
     return job.train(6, saving(100), change=change)
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize(
     ("written", "lost"), [(0, "after step 0 up to step 2"), (1, "after step 1 up"), (2, "")]
 )
@@ -120,6 +122,7 @@ def test_points_that_are_older_than_a_checkpoints_rows_get_a_reservation(job, mo
     assert all(lost in one["text"] for one in group.events("warning") if one.get("reservation"))
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize(("written", "every", "is_lost"), [(3, 2, True), (4, 2, False), (1, 3, False)])
 def test_a_lost_validation_of_the_resumed_step_gets_a_reservation(job, monkeypatch, written, every, is_lost):
     from torchtitan.components.validator import Validator

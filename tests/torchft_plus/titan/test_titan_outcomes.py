@@ -162,6 +162,7 @@ def test_one_group_computes_the_constant_batch_of_the_groups_that_are_absent(job
     assert not whole.reservations()
 
 
+@pytest.mark.variants(ci=2)
 @pytest.mark.parametrize("mode", ["", CONSTANT, DILOCO], ids=["elastic", "constant", "diloco"])
 def test_the_end_of_the_data_ends_the_run_with_its_own_status(job, monkeypatch, mode):
     from torchtitan.components.data import GrainDataLoader
@@ -178,6 +179,7 @@ def test_the_end_of_the_data_ends_the_run_with_its_own_status(job, monkeypatch, 
     assert group.state.step == 3
 
 
+@pytest.mark.variants(ci=2)
 @pytest.mark.parametrize(
     ("flags", "window"),
     [(saving(1000), 1), (f"{saving(1000)} {DILOCO}", 2), ("", 0)],

@@ -171,6 +171,7 @@ def test_data_that_cannot_be_read_is_blamed_on_the_configuration_only_in_a_new_r
         job.train(2, CONSTANT, saving(1))
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize(("exact_sums", "loaders"), [("false", 1), ("true", 2)])
 def test_a_placeholder_that_was_read_without_work_is_trained_on_only_if_it_needs_no_seed(
     job, built, exact_sums, loaders
@@ -190,6 +191,7 @@ def test_a_placeholder_that_was_read_without_work_is_trained_on_only_if_it_needs
     assert places(built) == [(0, 1)] * loaders
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("mode", [CONSTANT, ""], ids=["constant", "elastic"])
 def test_the_next_steps_batches_are_read_while_this_one_computes(job, monkeypatch, mode):
     from torchtitan.components.data.collators import TextCollator
@@ -243,6 +245,7 @@ UNTHREADED = "--dataloader.num_prefetch_microbatches=0"
 MODES = {"constant": CONSTANT, "standing in": f"{CONSTANT} --fault_tolerance.virtual_groups=2", "elastic": ""}
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("mode", MODES.values(), ids=MODES)
 def test_reading_ahead_changes_no_batch_random_number_or_metric(job, on_a_gpu, collated, mode):
     def train():
@@ -261,6 +264,7 @@ def test_reading_ahead_changes_no_batch_random_number_or_metric(job, on_a_gpu, c
     assert (read_late, read_early) == ([4, 8, 8, 12], [8, 12, 12, 12])
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("mode", [CONSTANT, ""], ids=["constant", "elastic"])
 def test_a_batch_that_cannot_be_read_ahead_fails_the_step_that_needs_it(job, on_a_gpu, collated, mode):
     flags = (UNTHREADED, micro_batches(2))
@@ -310,6 +314,7 @@ def test_the_garbage_collector_runs_as_often_as_in_the_stock_job(job, monkeypatc
     assert collections(CONSTANT) == collections(STOCK) == 1
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("exact_sums", ["true", "false"])
 def test_a_deferred_reduction_that_has_no_effect_gives_a_warning(job, exact_sums):
     flags = f"--parallelism.fsdp_defer_gradient_reduction=true --fault_tolerance.exact_sums={exact_sums}"

@@ -58,6 +58,7 @@ def test_a_run_resumes_from_its_newest_intact_checkpoint(job, damaged):
     )
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("written", [1, 2], ids=["last point lost", "nothing lost"])
 def test_a_resumed_run_adds_the_points_that_were_not_written_before_its_checkpoint(job, monkeypatch, written):
     def write_until_killed(sink, rows):
@@ -102,6 +103,7 @@ def test_a_constant_batch_keeps_the_checkpoints_split_and_an_elastic_one_refuses
     assert not resumed.events("samples_lost")
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize(
     "excluded", [("dataloader", "optimizer", "lr_scheduler"), ("train_state", "lr_scheduler")], ids="-".join
 )

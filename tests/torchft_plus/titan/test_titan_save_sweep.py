@@ -132,6 +132,7 @@ def test_the_first_save(sweep):
     sweep.run(None)
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("is_last", [False, True], ids=["periodic", "final"])
 def test_a_save_that_prunes(sweep, is_last):
     for step in (OLDEST, OLD):

@@ -64,6 +64,7 @@ def open_stream(tmp_path, shuffle):
     return config.build(**named)
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("shuffle", [False, True])
 def test_a_streamed_dataset_resumes_from_a_state_in_json(tmp_path, shuffle):
     states = find("torchft_plus.titan.v04.loader_state")

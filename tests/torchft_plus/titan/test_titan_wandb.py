@@ -62,6 +62,8 @@ def cut_within(file, step):
     file.write_bytes(data[:end])
 
 
+@pytest.mark.long
+@pytest.mark.variants(long=1)
 @pytest.mark.parametrize("is_named", [False, True], ids=["within init", "before the first flush"])
 def test_a_writer_that_was_killed_at_its_start_does_not_spoil_the_upload(server, tmp_path, is_named):
     trained(tmp_path, range(1, 3), 1, FIRST)
@@ -74,7 +76,8 @@ def test_a_writer_that_was_killed_at_its_start_does_not_spoil_the_upload(server,
     assert file.with_suffix(".unusable").exists()
 
 
-@pytest.mark.parametrize("kept", [0, 4, 7], ids=["no row", "some rows", "all rows"])
+@pytest.mark.variants(ci=1, long=1)
+@pytest.mark.parametrize("kept", [4, 0, 7], ids=["some rows", "no row", "all rows"])
 def test_each_step_arrives_once_after_a_writer_was_killed(server, tmp_path, kept):
     trained(tmp_path, range(1, 9), 1, FIRST)
     (file,) = tmp_path.glob("*/wandb/offline-run-*/*.wandb")
@@ -83,6 +86,7 @@ def test_each_step_arrives_once_after_a_writer_was_killed(server, tmp_path, kept
     assert synced(server, tmp_path) == [(step, 1 if step <= kept else 2) for step in range(1, 13)]
 
 
+@pytest.mark.long
 def test_rows_that_a_replaced_writer_adds_late_move_no_step(server, tmp_path):
     trained(tmp_path, range(1, 9), 1, FIRST)
     (file,) = tmp_path.glob("*/wandb/offline-run-*/*.wandb")
@@ -98,6 +102,7 @@ def test_rows_that_a_replaced_writer_adds_late_move_no_step(server, tmp_path):
     assert synced(server, tmp_path) == [(step, 1 if step <= 4 else 2) for step in range(1, 11)]
 
 
+@pytest.mark.long
 def test_steps_that_were_rolled_back_keep_their_first_points_and_move_no_later_one(server, tmp_path):
     trained(tmp_path, range(1, 9), 1, FIRST)
     assert not trained(tmp_path, range(4, 7), 2, Term("1", "2", 3, 3))
@@ -116,6 +121,7 @@ def test_a_new_writer_reads_only_the_end_of_a_long_file(server, tmp_path, monkey
     assert sum(read) < 500_000 < file.stat().st_size / 10
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("damage", ["cut", "removed", "other format"])
 def test_points_that_no_group_holds_get_a_reservation(server, tmp_path, damage):
     trained(tmp_path, range(1, 8), 1, FIRST)
@@ -131,6 +137,7 @@ def test_points_that_no_group_holds_get_a_reservation(server, tmp_path, damage):
     assert expected in loss and loss.endswith("[metrics_lost]")
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("mode", ["offline", "online"])
 def test_after_a_total_loss_wandb_alone_has_the_stock_jobs_points(server, job, monkeypatch, mode):
     from torchtitan.observability import metrics

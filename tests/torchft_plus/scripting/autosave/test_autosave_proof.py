@@ -412,7 +412,27 @@ def crash(tmp_path_factory):
     return leave_files
 
 
-@pytest.mark.parametrize("name", CHANGES)
+IN_CI = {
+    "nothing",
+    "interval in a file",
+    "own weights",
+    "more steps",
+    "moved data, flat loop",
+    "drawn seed",
+    "requeue restarts a sweep by flag",
+    "seed by variable",
+    "other weights",
+    "other targets",
+    "other loss",
+    "other text in a file",
+    "lower rate",
+}
+
+
+@pytest.mark.variants(long=20)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=() if name in IN_CI else pytest.mark.long) for name in CHANGES]
+)
 def test_a_change_between_two_launches(name, crash):
     first, second, outcome, text = CHANGES[name]
     crash(first)
@@ -430,7 +450,8 @@ def test_a_change_between_two_launches(name, crash):
         assert weights == undisturbed()
 
 
-@pytest.mark.parametrize("name", ["own weights", "job id", "new torch", "drawn seed", "seed by variable"])
+@pytest.mark.variants(ci=2)
+@pytest.mark.parametrize("name", ["job id", "seed by variable", "own weights", "new torch", "drawn seed"])
 def test_a_change_after_a_launch_of_the_last_release(name):
     first, second, outcome, _ = CHANGES[name]
     first.run("leave")
@@ -447,6 +468,7 @@ def test_a_change_after_a_launch_of_the_last_release(name):
         assert any("resumed by itself" in text for text in second.run(steps=0)[2])
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("has_keys", [False, True], ids=["0.5.0", "0.6.0"])
 @pytest.mark.parametrize(("name", "line"), [("large.yaml", "clip: {}"), ("large.toml", "clip = {}")])
 def test_a_file_that_an_earlier_release_has_read_without_limits(monkeypatch, capsys, name, line, has_keys):
@@ -485,6 +507,7 @@ def test_a_file_that_an_earlier_release_has_read_without_limits(monkeypatch, cap
     assert weights == undisturbed() and len(reservations) == 1
 
 
+@pytest.mark.variants(ci=2)
 @pytest.mark.parametrize(
     ("schedule", "factor"),
     [
@@ -532,6 +555,7 @@ def test_check_tells_what_the_launch_would(capsys):
         checked("--lr 1 --data s/1")
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("job", [Job(kernel_noise=0.3), Job(data_noise=1.0), Job(seeds_late=True)])
 def test_noise_gives_a_reservation(job):
     job.run("leave")
@@ -557,6 +581,7 @@ def test_a_chain_continues_whatever_differs_but_another_chain_does_not(monkeypat
         other.run()
 
 
+@pytest.mark.variants(long=2)
 @pytest.mark.long
 @pytest.mark.parametrize(
     "job",

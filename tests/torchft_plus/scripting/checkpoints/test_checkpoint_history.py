@@ -91,6 +91,7 @@ def test_a_damaged_history_is_refused_with_its_remedy(saved):
         launch(saved, 0)
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("layout", [{"groups": 2}, {"ranks": 2}], ids=str)
 def test_all_groups_and_ranks_go_back_together(tmp_path, layout):
     def go_back(job):

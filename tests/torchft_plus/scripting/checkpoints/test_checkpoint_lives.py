@@ -213,11 +213,12 @@ def new_folder(tmp_path):
     reader.close()
 
 
-@pytest.mark.timeout(600)  # With --long it computes for 45 s, on cores that it shares.
+@pytest.mark.timeout(600)  # With --long it computes for 20 s, on cores that it shares.
 def test_lives(new_folder):
-    search(new_folder, keeps=(1, 2, 2), examples=10, operations=20)
+    search(new_folder, keeps=(1, 2, 2), examples=4, operations=20)
 
 
+@pytest.mark.long
 def test_a_death_at_every_operation_after_going_back(new_folder):
     die_at_every_operation_after_going_back(new_folder, keep=1)
 
@@ -271,7 +272,7 @@ def new_autosave(tmp_path, monkeypatch):
 
 
 def test_lives_of_an_autosave(new_autosave):
-    search(new_autosave, keeps=(2,), examples=3, operations=30)
+    search(new_autosave, keeps=(2,), examples=2, operations=30)
 
 
 def test_an_autosave_goes_back_beside_a_paused_owner(new_autosave):

@@ -13,6 +13,7 @@ from lighthouse.server.threaded import LighthouseServer
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
 
+@pytest.mark.variants(ci=2)
 @pytest.mark.parametrize(
     ("mode", "statuses"),
     [

@@ -194,6 +194,7 @@ def root(tmp_path):
     return folder
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.each_row_once
 @pytest.mark.parametrize("previous", [None, OLD], ids=["first", "pruning"])
 @pytest.mark.parametrize(
@@ -214,6 +215,7 @@ def test_a_save_in_the_background(groups_of, root, prefix):
     sweep.run(OLD)
 
 
+@pytest.mark.variants(ci=2)
 @pytest.mark.parametrize(
     ("prefix", "ranks"),
     [

@@ -250,6 +250,7 @@ DAMAGE = {
 }
 
 
+@pytest.mark.variants(ci=3)
 @pytest.mark.parametrize("damage", DAMAGE)
 def test_a_damaged_checkpoint_falls_back_to_an_older_one(saved, events, damage):
     DAMAGE[damage](file_of(saved, 6))
@@ -288,6 +289,7 @@ def test_a_newer_format_is_refused_and_the_wire_format_does_not_matter(saved, mo
         resume(saved)
 
 
+@pytest.mark.variants(ci=2)
 @pytest.mark.parametrize("form", ["folder", "file", "copied folder", "copied file"])
 def test_a_named_checkpoint_is_loaded_or_refused(saved, form):
     named = file = file_of(saved, 4)
@@ -338,6 +340,7 @@ def impatient(monkeypatch):
     monkeypatch.setattr(deadlines, "LISTING_S", 1)
 
 
+@pytest.mark.variants(ci=1, long=2)
 @pytest.mark.parametrize("folder", ["damaged", "silent", "empty", "named and damaged"])
 def test_a_group_whose_peers_hold_the_state_needs_no_checkpoint(saved, folder, impatient, monkeypatch):
     answers, reads, read = threading.Event(), [], LocalStorage.read
@@ -526,6 +529,7 @@ def test_a_save_waits_for_the_one_in_the_background_before_it_copies(tmp_path, d
     assert resume(tmp_path) == (4, plain_weights(8))
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("ending", ["shutdown", "every group", "other folder", "more steps"])
 def test_silent_storage_costs_periodic_checkpoints_but_not_the_last(
     tmp_path, disk, events, impatient, ending
@@ -645,6 +649,7 @@ def train_windows(method, folder, save_after=None, late_schedulers=False, **opti
     return first_sync, torch.nn.utils.parameters_to_vector(model.parameters())
 
 
+@pytest.mark.variants(ci=2)
 @pytest.mark.parametrize(
     ("method", "save_after", "options"),
     [

@@ -30,6 +30,7 @@ def resume(folder):
         return job.manager.current_step(), job.train(8)
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("background", [False, True])
 def test_two_ranks_save_prune_and_resume(bucket, tmp_path, monkeypatch, background):
     monkeypatch.chdir(tmp_path)
@@ -56,6 +57,7 @@ def test_only_a_committed_and_intact_checkpoint_is_chosen(bucket):
     assert resume(f"{bucket.url}/{key_of(bucket, 6)}") == (6, plain_weights(8))
 
 
+@pytest.mark.long
 def test_the_copy_of_a_local_folder_loads_without_markers(bucket, tmp_path):
     with lone_job() as job:
         job.train(4, tmp_path)
@@ -64,6 +66,7 @@ def test_the_copy_of_a_local_folder_loads_without_markers(bucket, tmp_path):
     assert resume(f"{bucket.url}/run") == (4, plain_weights(8))
 
 
+@pytest.mark.long
 def test_an_interrupted_upload_keeps_the_earlier_file_of_its_step(bucket, monkeypatch):
     monkeypatch.setattr(s3fs.S3FileSystem, "default_block_size", 5 << 20)
     large, write = {"table": torch.arange(5 << 20, dtype=torch.int32)}, s3fs.S3File.write
@@ -88,6 +91,7 @@ def test_an_interrupted_upload_keeps_the_earlier_file_of_its_step(bucket, monkey
     assert torch.equal(loaded["table"], large["table"])
 
 
+@pytest.mark.long
 def test_a_missing_bucket_is_an_error_and_is_not_created(bucket):
     with pytest.raises(FileNotFoundError, match="bucket does not exist"), lone_job() as job:
         job.train(3, f"{bucket.url}-missing/run")

@@ -53,6 +53,7 @@ def named(tmp_path, monkeypatch):
     return next(tmp_path.glob("out/step-2-*"))
 
 
+@pytest.mark.variants(ci=3)
 @pytest.mark.parametrize(
     ("stop", "habit", "expected"),
     [

@@ -45,10 +45,12 @@ class OfAutosave(OfScript):
             return loaded_by(job.manager, job.net)
 
 
+@pytest.mark.variants(ci=4)
 def test_save_checkpoint(play_fault, tmp_path):  # noqa: F811
     play_fault(OfScript(tmp_path / "out"))
 
 
+@pytest.mark.variants(ci=2)
 def test_autosave(play_fault, tmp_path, monkeypatch):  # noqa: F811
     monkeypatch.setenv("TORCHFT_PLUS_AUTOSAVE", str(tmp_path / "out"))
     play_fault(OfAutosave(tmp_path / "out"))

@@ -120,9 +120,8 @@ def test_batches_prefetched_by_workers_are_not_counted() -> None:
     assert committed(world) == Counter(range(64))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.timeout(300)  # the worker imports torch
-@pytest.mark.slow
 def test_workers_may_be_spawned() -> None:
     world = world_of(8, 1, batch_size=4, epochs=1, num_workers=1, multiprocessing_context="spawn")
     world.finish()

@@ -149,6 +149,7 @@ def test_a_stream_with_a_state_repeats_few_batches_at_any_age(make, age):
     assert WORK["rows"] <= 2 * 45 and not run.manager.events.emitted
 
 
+@pytest.mark.variants(ci=1, long=1)
 @pytest.mark.parametrize(("make", "persistent"), [(WithState, True), (hugging_face, False)])
 @pytest.mark.slow
 def test_the_states_of_workers_are_restored(make, persistent, caplog):
@@ -159,6 +160,7 @@ def test_the_states_of_workers_are_restored(make, persistent, caplog):
     assert len(skipped) == 2 and max(skipped) <= 45
 
 
+@pytest.mark.variants(ci=2)
 @pytest.mark.parametrize("make", [Counting, Lossy, Failing, NeedsArguments])
 def test_a_state_that_does_not_work_costs_only_time(make):
     run = Run(lambda rank, _: DataLoader(make(rank), 2))

@@ -65,6 +65,7 @@ def train(script_seed, stop, data=shuffled, progress=None, in_framework=False, *
         return seen, manager.progress()
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("options", [{}, {"batch": "wait"}, {"in_framework": True}])
 def test_the_order_the_augmentation_and_the_dropout_follow_the_seed_of_the_script(options):
     first, other = (list(zip(*train(seed, 4, **options)[0], strict=True)) for seed in (1, 2))

@@ -43,6 +43,7 @@ def make_world(monkeypatch):
     )
 
 
+@pytest.mark.variants(ci=6)
 @pytest.mark.parametrize("seed", range(20))
 def test_every_sample_is_trained_on_once_per_epoch_whichever_groups_run(make_world, seed):
     draw = random.Random(seed)

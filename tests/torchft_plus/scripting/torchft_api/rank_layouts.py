@@ -695,13 +695,14 @@ class Result:
     warnings: list[str] = field(default_factory=list)
 
 
-def run_all(process, lighthouse):
-    """One process runs every script, first those that do without ``torch.distributed``."""
+def run_all(process, lighthouse, names):
+    """One process runs the named scripts, first those that do without ``torch.distributed``."""
     heap.freeze()  # As the zygote does: each Manager searches the heap.
     group, rank = divmod(process.rank, RANKS)
     results, handler = {}, logging.Handler(logging.WARNING)
     logging.getLogger("torchft_plus").addHandler(handler)
-    ordered = sorted(SCRIPTS.items(), key=lambda named: named[1].needs_torch_distributed)
+    chosen = [(name, script) for name, script in SCRIPTS.items() if name in names]
+    ordered = sorted(chosen, key=lambda named: named[1].needs_torch_distributed)
     for number, (name, script) in enumerate(ordered):
         if script.needs_torch_distributed and not dist.is_initialized():
             dist.init_process_group(

@@ -249,6 +249,7 @@ def test_a_save_before_the_update_is_postponed_and_progress_is_json(manager, tmp
         assert resumed.last_commit() == manager.last_commit()
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.each_row_once
 @pytest.mark.slow
 @pytest.mark.parametrize("loop", ["epochs", "range"])

@@ -189,6 +189,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "methods"),

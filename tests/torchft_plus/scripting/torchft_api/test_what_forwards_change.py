@@ -120,6 +120,7 @@ def resumed(folder, change, between=nothing):
     return weight
 
 
+@pytest.mark.variants(ci=2)
 @pytest.mark.parametrize("effect", EFFECTS)
 def test_what_the_first_forward_sets_up_happens_once_in_a_resumed_job(effect, tmp_path, reservations):
     change = once(EFFECTS[effect])
@@ -187,6 +188,7 @@ def reset(net, step):
         net.normalizer = 5.0
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.each_row_once
 @pytest.mark.slow
 @pytest.mark.parametrize("change", [normalize, once(EFFECTS["gradient hook"])], ids=["value", "flag"])
@@ -211,6 +213,7 @@ def test_a_restart_changes_nothing(change, options, reservations, monkeypatch):
     assert not reservations()
 
 
+@pytest.mark.variants(ci=4)
 @pytest.mark.parametrize("virtual_groups", [1, 2])
 @pytest.mark.parametrize(
     ("name", "change"),

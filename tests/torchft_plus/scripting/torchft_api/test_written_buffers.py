@@ -166,6 +166,7 @@ def test_the_broadcast_matters():
         assert not torch.allclose(stock(write), stock(write, broadcast_buffers=False), atol=1e-3)
 
 
+@pytest.mark.variants(ci=1, long=3)
 @pytest.mark.parametrize("write", [*WRITES, filled_once])
 def test_two_groups(write, reservations):
     weights = both(lambda manager, _: train(manager, write, batch="wait", groups=2, accumulate=2))
@@ -179,6 +180,7 @@ def test_one_group_computes_both_ranks(write, reservations):
     assert not reservations()
 
 
+@pytest.mark.variants(ci=1, long=2)
 @pytest.mark.parametrize("masked", [0, 1])
 @pytest.mark.parametrize("write", [in_place, constant])
 def test_only_one_group_has_a_mask(write, masked, reservations):
@@ -250,6 +252,7 @@ def test_a_queue_with_a_plain_pointer_is_named_once_a_group_stands_in(reservatio
     assert "'queue'" in reservations()
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("write", "batch", "replays"),
@@ -271,6 +274,7 @@ def test_a_restart_changes_nothing(write, batch, replays, reservations):
     assert not reservations()
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize(("write", "gains_mask"), [(assigned, True), (lazy_bank, False)])
 def test_an_autosave_has_the_buffers(write, gains_mask, tmp_path, monkeypatch, reservations):
     monkeypatch.setenv("TORCHFT_PLUS_AUTOSAVE", str(tmp_path / "autosave"))
@@ -288,6 +292,7 @@ def test_an_autosave_has_the_buffers(write, gains_mask, tmp_path, monkeypatch, r
     assert re.fullmatch(r"the job resumed by itself from step \d", reservations())
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize(("write", "quiet_from"), [(constant, 1), (filled_once, 19)])
 def test_a_constant_causes_no_traffic(write, quiet_from, monkeypatch):
     def run(manager, _):

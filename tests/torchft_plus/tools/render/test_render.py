@@ -380,6 +380,7 @@ def test_skypilot_installs_a_torch_for_the_accelerator(call: Call, words: str, i
     assert yaml.safe_load(call(f"skypilot --accelerator {words} --setup ''"))["setup"] == ""
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("refuses_more_time", [False, True])
 def test_a_job_that_times_out_in_the_queue_asks_for_more_time_and_finally_gives_up(

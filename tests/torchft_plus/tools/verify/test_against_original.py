@@ -8,8 +8,12 @@ from pathlib import Path
 import pytest
 from support import forks
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900), pytest.mark.usefixtures("own_state_folder")]
-LONG = pytest.mark.long
+pytestmark = [
+    pytest.mark.e2e,
+    pytest.mark.long,
+    pytest.mark.timeout(900),
+    pytest.mark.usefixtures("own_state_folder"),
+]
 ROOT = Path(__file__).parents[4]
 SCRIPT = Path(__file__).with_name("two_jobs.py")
 REHEARSE = ("--rehearse", "--autosave=saves")
@@ -37,20 +41,6 @@ def stored_result():
     return result["finding"]
 
 
-@pytest.mark.long
-def test_a_rehearsal_names_the_first_step_that_differs(tmp_path):
-    status, report = verify(
-        tmp_path, *REHEARSE, f"--stock={SCRIPT} stock", SCRIPT, "ported", "drops_a_sample"
-    )
-    assert (
-        status == 7 and "Not stock: step 10 is the first that differs: the batches hold other data" in report
-    )
-    assert stored_result() == "different"
-    log = next(tmp_path.glob("outputs/*/stock/console.log")).read_text()
-    assert log.endswith("The stock job has ended.\n") and "Manager" not in log
-
-
-@LONG
 def test_a_rehearsal_finds_no_difference_in_a_right_port(tmp_path):
     traits = ["unseeded", "workers", "bf16"]
     stock = f"torchrun --nproc-per-node 4 {SCRIPT} stock {' '.join(traits)}"
@@ -61,16 +51,27 @@ def test_a_rehearsal_finds_no_difference_in_a_right_port(tmp_path):
     assert stored_result() == "same"
 
 
-@LONG
+DIFFERENCES = {
+    "rehearsal": (
+        REHEARSE,
+        "drops_a_sample",
+        "Not stock: step 10 is the first that differs: the batches hold other data",
+    ),
+    "verify": (["--steps=50"], "shifts_labels", "step 4 is the first that differs: the loss is"),
+}
+
+
+@pytest.mark.variants(long=1)
+@pytest.mark.parametrize(("options", "flaw", "text"), DIFFERENCES.values(), ids=DIFFERENCES)
+def test_the_first_step_that_differs_is_named(tmp_path, options, flaw, text):
+    status, report = verify(tmp_path, *options, f"--stock={SCRIPT} stock", SCRIPT, "ported", flaw)
+    assert status == 7 and text in report
+    assert stored_result() == "different"
+    if "--rehearse" in options:
+        log = next(tmp_path.glob("outputs/*/stock/console.log")).read_text()
+        assert log.endswith("The stock job has ended.\n") and "Manager" not in log
+
+
 def test_a_port_is_not_accepted_as_its_own_original(tmp_path):
     status, report = verify(tmp_path, *REHEARSE, f"--stock={SCRIPT} ported", SCRIPT, "ported")
     assert status == 5 and "it creates a Manager" in report
-
-
-@LONG
-def test_verify_compares_a_port_with_its_original(tmp_path):
-    status, report = verify(
-        tmp_path, "--steps=50", f"--stock={SCRIPT} stock", SCRIPT, "ported", "shifts_labels"
-    )
-    assert status == 7 and "step 4 is the first that differs: the loss is" in report
-    assert stored_result() == "different"

@@ -62,6 +62,7 @@ def test_a_safe_script_is_cut_short_and_leaves_an_earlier_run_alone(tmp_path, mo
     assert is_untouched()
 
 
+@pytest.mark.variants(long=1)
 @e2e
 @long
 @pytest.mark.parametrize(
@@ -75,6 +76,7 @@ def test_the_verdict(flaw, status, text):
     assert os.listdir() == ["outputs"]
 
 
+@pytest.mark.variants(long=1)
 @e2e
 @long
 @pytest.mark.parametrize(
@@ -95,6 +97,7 @@ def test_all_groups_are_killed_beside_the_real_autosave(options, flaws, status, 
     assert is_untouched() and os.listdir() == ["outputs"]
 
 
+@pytest.mark.variants(long=1)
 @e2e
 @long
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])

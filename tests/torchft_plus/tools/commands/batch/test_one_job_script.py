@@ -177,6 +177,7 @@ def submit(
         yield start
 
 
+@pytest.mark.long
 def test_the_calls_to_the_controller_are_few_at_256_nodes(submit: Submit) -> None:
     """docs/reference/slurm-jobs.md states these counts."""
     job = submit(256)
