@@ -9,6 +9,7 @@ from typing import Any
 
 from cluster_run import ROOT, ClusterRun
 from support import forks
+from support.shared_runs import SharedRuns
 
 from torchft_plus.titan import assets
 
@@ -33,27 +34,36 @@ def hurry(run: ClusterRun) -> None:
     (run.directory / "slow").unlink()
 
 
-def check_against_stock(run: ClusterRun) -> dict[str, Any]:
+def check_against_stock(run: ClusterRun, shared: SharedRuns) -> dict[str, Any]:
     """The run must have finished with the stock job's weights. Return its summary."""
     import torch
-    from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
-    def last_checkpoint(name: str) -> dict[str, Any]:
-        file = run.directory / f"{name}.pt"
-        dcp_to_torch_save(run.directory / name / f"checkpoints/step-{STEPS}", file)
-        return torch.load(file)
+    def train_stock(folder: Path) -> Path:
+        (folder / "assets").symlink_to(run.directory / "assets")
+        forks.run(
+            ["python", forks.TORCHRUN, "--standalone", "--nproc-per-node=2", str(_RECIPE)],
+            preload=(*forks.TORCH, "clusters.unchanged_recipe"),
+            cwd=folder,
+            env=run.environment,
+            check=True,
+            timeout=600,
+        )
+        return _export_last_checkpoint(folder / "stock")
 
     summary = json.loads((run.folder / "summary.json").read_text())
     assert (summary["exit_code"], summary["steps"], summary["lost_steps"]) == (0, STEPS, []), summary
-    forks.run(
-        ["python", forks.TORCHRUN, "--standalone", "--nproc-per-node=2", str(_RECIPE)],
-        preload=(*forks.TORCH, "clusters.unchanged_recipe"),
-        cwd=run.directory,
-        env=run.environment,
-        check=True,
-        timeout=600,
-    )
-    stock = last_checkpoint("stock")
+    inputs = [file.read_bytes() for file in sorted(run.directory.glob("assets/*/*.json"))]
+    stock = torch.load(shared((_RECIPE, inputs), train_stock))
     assert any(name.endswith(".weight") for name in stock)
-    torch.testing.assert_close(last_checkpoint("ours"), stock, rtol=0, atol=1e-5)
+    ours = torch.load(_export_last_checkpoint(run.directory / "ours"))
+    torch.testing.assert_close(ours, stock, rtol=0, atol=1e-5)
     return summary
+
+
+def _export_last_checkpoint(dump_folder: Path) -> Path:
+    """Return a file for ``torch.load``."""
+    from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
+
+    file = dump_folder.with_suffix(".pt")
+    dcp_to_torch_save(dump_folder / f"checkpoints/step-{STEPS}", file)
+    return file

@@ -14,7 +14,7 @@ from kube.cluster import running_control_plane
 from kube.control_plane import CORE, JOBS, PODS, ControlPlane
 from kube.job_sets import JOB_SETS, end_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]
 PREFIX = "jobset.sigs.k8s.io"
 
 

@@ -105,6 +105,7 @@ def run(server: ControlPlane, tmp_path: Path, capfd: pytest.CaptureFixture[str])
 
 
 @pytest.mark.parametrize("flag", ["--server-side=false", "--server-side=true"])
+@pytest.mark.variants(ci=1)
 def test_applying_the_same_manifests_keeps_what_the_launcher_wrote(run: Run, flag: str) -> None:
     manifests = run.render()
     run.apply(manifests, flag)
@@ -121,6 +122,7 @@ def test_the_guides_commands_for_a_queue_submit_only_the_hosts(run: Run, termina
     assert queued == {f"{JOB_SETS}/demo-g{group}" for group in range(4)}
 
 
+@pytest.mark.long
 def test_the_api_server_refuses_other_manifests_and_no_object_changes(run: Run, tmp_path: Path) -> None:
     (tmp_path / "patch.yaml").write_text("host: {spec: {hostNetwork: true}}")
     patch = f"--pod-patch={tmp_path}/patch.yaml"

@@ -26,8 +26,9 @@ from kube.pods import Pod
 from kube.terminal import GUIDE, Terminal
 from pod_run import LOOP_FILE, MOST_WRITES_PER_MINUTE, PATCHES, PodRun, stage
 from reference_experiment import KUBERNETES, Experiment
+from support.shared_runs import SharedRuns
 
-# An idle cluster takes a good part of a core. With several at once, pods need minutes to import torch.
+# With several clusters at once, pods need minutes to import torch.
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800), pytest.mark.xdist_group("kubernetes")]
 IDLE = ("sleep", "9999")
 """The command of a group that needs no torch."""
@@ -103,7 +104,7 @@ def stop_as_printed(cluster: Cluster, terminal: Terminal) -> int:
 
 
 def test_torchtitan_ends_with_the_stock_jobs_weights_after_a_drain_and_a_dead_node(
-    cluster: Cluster, terminal: Terminal
+    cluster: Cluster, terminal: Terminal, shared: SharedRuns
 ) -> None:
     def check_survivor_is_protected() -> None:
         assert not cluster.evict(survivor, dry_run=True), (
@@ -130,7 +131,7 @@ def test_torchtitan_ends_with_the_stock_jobs_weights_after_a_drain_and_a_dead_no
 
     constant_titan.hurry(run)
     assert cluster.await_end(900) == 0
-    assert constant_titan.check_against_stock(run)["total_losses"] == []
+    assert constant_titan.check_against_stock(run, shared)["total_losses"] == []
     assert followed_log.read_text().splitlines()[-1].startswith("Exit status 0: ")
     assert f"step: {constant_titan.STEPS}" in cluster.pods("g0")[-1].log, (
         "kubectl logs shows the trainer's output"
@@ -140,8 +141,9 @@ def test_torchtitan_ends_with_the_stock_jobs_weights_after_a_drain_and_a_dead_no
 
 
 @pytest.mark.long
+@pytest.mark.turn(2)
 def test_torchtitan_loses_no_step_to_a_preemption_and_the_deletion_of_its_job(
-    cluster: Cluster, terminal: Terminal
+    cluster: Cluster, terminal: Terminal, shared: SharedRuns
 ) -> None:
     run = PodRun(cluster)
     run.use_torchtitan()
@@ -164,10 +166,11 @@ def test_torchtitan_loses_no_step_to_a_preemption_and_the_deletion_of_its_job(
     constant_titan.hurry(run)
     run.start_as_printed(terminal)
     assert cluster.await_end(900) == 0
-    assert constant_titan.check_against_stock(run)["first_step"] == last_step
+    assert constant_titan.check_against_stock(run, shared)["first_step"] == last_step
 
 
 @pytest.mark.long
+@pytest.mark.turn(0)
 def test_the_reference_experiment_survives_a_dead_node(cluster: Cluster) -> None:
     experiment = Experiment(cluster.data, KUBERNETES, mounted_at="/data", launch={"evicted_timeout_s": 20})
     cluster.apply(experiment.file, f"--pod-patch={PATCHES}/rdma.yaml", "--no-check")
@@ -178,6 +181,7 @@ def test_the_reference_experiment_survives_a_dead_node(cluster: Cluster) -> None
 
 
 @pytest.mark.long
+@pytest.mark.turn(1)
 def test_a_restricted_helm_release_loses_no_step_when_each_pod_and_then_all_are_deleted(
     cluster: Cluster, terminal: Terminal
 ) -> None:
@@ -262,6 +266,7 @@ def test_a_restricted_helm_release_loses_no_step_when_each_pod_and_then_all_are_
 
 
 @pytest.mark.long
+@pytest.mark.turn(0)
 def test_a_loop_ends_as_the_stock_job_after_an_apply_and_the_failures_of_its_pods(cluster: Cluster) -> None:
     run = PodRun(cluster)
     run.apply(cluster.patch_option({"host": {"container": {"resources": {"limits": {"memory": "2Gi"}}}}}))
@@ -311,6 +316,7 @@ def test_a_loop_ends_as_the_stock_job_after_an_apply_and_the_failures_of_its_pod
 
 
 @pytest.mark.long
+@pytest.mark.turn(2)
 def test_a_loop_loses_no_step_without_its_launcher(cluster: Cluster) -> None:
     run = PodRun(cluster, "", "outage_limit_ms = 90000")
     run.apply()
@@ -341,6 +347,7 @@ def test_a_loop_loses_no_step_without_its_launcher(cluster: Cluster) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.turn(1)
 def test_idle_pods_write_little_and_are_replaced_whatever_else_runs_in_them(cluster: Cluster) -> None:
     def await_replacement(pod: Pod, part: str) -> None:
         cluster.until(lambda: not pod.holds_resources, f"the end of {pod.name}")
@@ -373,6 +380,7 @@ def test_idle_pods_write_little_and_are_replaced_whatever_else_runs_in_them(clus
 
 
 @pytest.mark.long
+@pytest.mark.turn(1)
 def test_the_launcher_says_why_a_pod_cannot_be_scheduled(cluster: Cluster) -> None:
     stage("A pod cannot be scheduled")
     run = PodRun(cluster, "zygote = false", command=IDLE)

@@ -45,6 +45,7 @@ def test_the_tests_play_each_row_of_the_manuals_table_of_failures() -> None:
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.xdist_group("kubernetes")
+@pytest.mark.turn(1)
 def test_a_pod_is_guarded_and_has_the_clusters_names_but_no_route_out(cluster: Cluster) -> None:
     main = {"name": "main", "image": IMAGE, "command": ["sleep", "9999"]}
     made = {
@@ -68,6 +69,7 @@ def test_a_pod_is_guarded_and_has_the_clusters_names_but_no_route_out(cluster: C
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
+@pytest.mark.turn(0)
 def test_a_killed_test_leaves_no_process_and_the_next_cluster_removes_its_cgroups(tmp_path: Path) -> None:
     def descendants(pid: int) -> set[int]:
         children = set()

@@ -10,6 +10,7 @@ import pytest
 from cluster_run import kill, read_events
 from forked_run import ForkedRun
 from support import forks
+from support.shared_runs import SharedRuns
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 MakeRun = Callable[..., ForkedRun]
@@ -24,7 +25,10 @@ def on_hosts(run: ForkedRun, kind: str, after: float = 0.0) -> list[dict]:
 
 
 @pytest.mark.long
-def test_torchtitan_saves_its_last_step_and_resumes_to_the_stock_jobs_weights(make_run: MakeRun) -> None:
+@pytest.mark.turn(0)
+def test_torchtitan_saves_its_last_step_and_resumes_to_the_stock_jobs_weights(
+    make_run: MakeRun, shared: SharedRuns
+) -> None:
     run = make_run(2)
     run.preload = forks.TITAN
     constant_titan.prepare(run, "adopt = true")
@@ -45,10 +49,11 @@ def test_torchtitan_saves_its_last_step_and_resumes_to_the_stock_jobs_weights(ma
         run.start_agent(host)
     assert run.launcher.wait(600) == 0
     assert min(event["step"] for event in on_hosts(run, "commit")) == last_step + 1
-    constant_titan.check_against_stock(run)
+    constant_titan.check_against_stock(run, shared)
 
 
 @pytest.mark.long
+@pytest.mark.turn(1)
 def test_a_script_continues_from_its_save_under_a_launcher_that_returns_meanwhile(make_run: MakeRun) -> None:
     run = make_run(2, "adopt = true", f"outage_limit_ms = {LIMIT_MS}", timeout_ms=LIMIT_MS)
     run.edit('stand_in.py"', f'constant_loop.py", {json.dumps(str(run.directory))}')

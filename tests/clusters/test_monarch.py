@@ -17,6 +17,7 @@ from guide_commands import blocks, commands
 from guide_shell import HOSTS, Shell
 from monarch_cluster import PYTHON, MonarchCluster
 from slurm_cluster import CONTROLLER, SlurmCluster, running_cluster, why_no_slurm
+from support.shared_runs import SharedRuns
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
 MakeRun = Callable[..., ForkedRun]
@@ -42,6 +43,7 @@ def await_hosts(run: ForkedRun, count: int, since: float = 0.0) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.turn(2)
 def test_the_groups_outlive_the_controllers_link_and_two_controllers(
     make_run: MakeRun, make_cluster: MakeCluster
 ) -> None:
@@ -120,6 +122,7 @@ with pytest.raises(ConfigError, match="attach to workers that are running"):
 
 
 @pytest.mark.long
+@pytest.mark.turn(0)
 def test_a_script_keeps_its_mesh_after_refusals_a_stop_and_a_host_that_dies_while_it_starts(
     make_run: MakeRun, make_cluster: MakeCluster
 ) -> None:
@@ -209,6 +212,7 @@ def processes_with(run: ForkedRun, variable: bytes) -> list[int]:
 
 
 @pytest.mark.long
+@pytest.mark.turn(0)
 def test_wrong_jobs_are_refused_and_a_job_of_any_kind_is_replaced(make_run: MakeRun) -> None:
     run = make_run(2, "zygote = false")
     (run.directory / "controller.py").write_text(OTHER_JOBS)
@@ -275,7 +279,7 @@ def saved_step(run: ForkedRun) -> int:
 
 @pytest.mark.xdist_group("slurm")
 def test_torchtitan_loses_a_groups_job_and_ends_with_the_stock_jobs_weights(
-    slurm: SlurmCluster, make_run: MakeRun
+    slurm: SlurmCluster, make_run: MakeRun, shared: SharedRuns
 ) -> None:
     run = make_run(2)
     constant_titan.prepare(run, ENVIRONMENT)
@@ -299,7 +303,7 @@ def test_torchtitan_loses_a_groups_job_and_ends_with_the_stock_jobs_weights(
     run.launcher = None
     assert not jobs(slurm)
 
-    summary = constant_titan.check_against_stock(run)
+    summary = constant_titan.check_against_stock(run, shared)
     assert [(one["replica_id"], one["healed"]) for one in summary["failures"]] == [("replica_1", True)]
     gone = run.events("launcher", "scheduler", phase="gone")[0]
     assert (gone["nodes"], gone["reason"].split()[:2]) == ([node], ["job", first["group1"]])
@@ -309,6 +313,7 @@ def test_torchtitan_loses_a_groups_job_and_ends_with_the_stock_jobs_weights(
 
 @pytest.mark.long
 @pytest.mark.xdist_group("slurm")
+@pytest.mark.turn(2)
 def test_a_new_job_may_have_the_old_node_and_the_last_cancelled_job_saves(
     slurm: SlurmCluster, make_run: MakeRun
 ) -> None:
@@ -335,6 +340,7 @@ def test_a_new_job_may_have_the_old_node_and_the_last_cancelled_job_saves(
 
 @pytest.mark.long
 @pytest.mark.xdist_group("slurm")
+@pytest.mark.turn(2)
 def test_one_job_for_all_groups_gets_a_warning_and_saves_when_it_is_cancelled(
     slurm: SlurmCluster, make_run: MakeRun
 ) -> None:

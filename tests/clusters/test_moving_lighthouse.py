@@ -88,6 +88,7 @@ def ask(etcd: Etcd, path: str, **body: object) -> dict:
 
 
 @needs_etcd
+@pytest.mark.long
 def test_renewals_add_no_revisions_and_a_full_etcd_is_reported(tmp_path: Path, caplog) -> None:
     with contextlib.closing(Etcd(tmp_path, 1)) as etcd:
         etcd.leader()
@@ -155,6 +156,7 @@ def test_the_store_works_with_etcd_authentication(tmp_path: Path, monkeypatch: p
 
 @needs_etcd
 @pytest.mark.skipif(os.geteuid() != 0, reason="a PID namespace needs root")
+@pytest.mark.long
 def test_a_standby_that_is_pid_1_exits_on_sigterm(make_run: MakeRun, tmp_path: Path) -> None:
     with contextlib.closing(Etcd(tmp_path, 1)) as etcd:
         run, url = make_run(0), f"etcd://{etcd.addresses[0]}/test"
@@ -189,6 +191,7 @@ def test_groups_find_a_lighthouse_that_restarts_elsewhere_with_an_empty_store(
 
 @needs_etcd
 @pytest.mark.long
+@pytest.mark.turn(0)
 def test_a_pause_of_etcd_frees_the_members_to_look_for_a_successor_and_loses_none(
     make_run: MakeRun, tmp_path: Path
 ) -> None:

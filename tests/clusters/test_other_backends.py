@@ -96,6 +96,7 @@ def test_a_successor_keeps_a_drain_and_the_ranks_find_its_lighthouse(make_run: M
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="a PID namespace needs root")
+@pytest.mark.long
 def test_an_agent_resolves_an_interface_and_exits_its_pod_without_a_launcher(make_run: MakeRun) -> None:
     run, server = make_run(1, "zygote = false"), AgentServer("127.0.0.1:0", Security(TOKEN))
     run.environment["TORCHFT_PLUS_TOKEN"] = TOKEN

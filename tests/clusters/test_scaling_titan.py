@@ -64,6 +64,7 @@ runpy.run_module("torchft_plus.titan", run_name="__main__")
 '''
 
 
+@pytest.mark.turn(1)
 def test_torchtitan_scales_from_two_to_four_to_three_groups_with_a_constant_batch(
     make_run: Callable[..., ForkedRun], tmp_path: Path
 ) -> None:

@@ -71,6 +71,7 @@ def skypilot(tmp_path):
             print(f"== {log}\n{log.read_text(errors='replace')[-3000:]}")
 
 
+@pytest.mark.turn(1)
 def test_sky_launch_trains_on_slurm_and_restarts_a_killed_agent(skypilot, make_run):
     run = make_run(2)
     activate = f"export PATH={Path(sys.executable).parent}:$PATH PYTHONPATH={run.environment['PYTHONPATH']}"
@@ -123,6 +124,7 @@ def start_attempt(
     ]
 
 
+@pytest.mark.turn(2)
 def test_a_failed_launcher_ends_the_task_and_the_next_attempt_restarts_a_pools_host(network, make_run):
     run = make_run(1, '[[launch.workers]]\nname = "a"\ncommand = ["sleep", "600"]\nhosts = 1')
     task = render(run)

@@ -69,6 +69,8 @@ def follow(run: ClusterRun, link: int) -> None:
     run.folder = max(run.directory.glob("run/[0-9]*"), key=lambda path: [*map(int, path.name.split("-"))])
 
 
+@pytest.mark.long
+@pytest.mark.turn(1)
 def test_a_run_survives_losing_the_lighthouse_the_controller_a_worker_and_a_link(
     slurm: SlurmCluster, make_run: MakeRun
 ) -> None:
@@ -112,6 +114,8 @@ def test_a_run_survives_losing_the_lighthouse_the_controller_a_worker_and_a_link
 
 # The count of a partition's nodes is private by default.
 @pytest.mark.parametrize("slurm", [{"settings": {"PrivateData": "jobs"}}], ids=["hidden"], indirect=True)
+@pytest.mark.long
+@pytest.mark.turn(0)
 def test_two_jobs_are_refused_if_the_partition_can_never_grant_them(
     slurm: SlurmCluster, make_run: MakeRun
 ) -> None:
@@ -130,6 +134,7 @@ def test_two_jobs_are_refused_if_the_partition_can_never_grant_them(
 
 @pytest.mark.long
 @pytest.mark.timeout(2400)
+@pytest.mark.turn(0)
 def test_the_guides_commands_rehearse_stop_and_resume_torchtitan(
     slurm: SlurmCluster, make_run: MakeRun
 ) -> None:
@@ -190,6 +195,7 @@ def test_the_guides_commands_rehearse_stop_and_resume_torchtitan(
 
 
 @pytest.mark.long
+@pytest.mark.turn(0)
 def test_the_launcher_runs_in_an_allocation(slurm: SlurmCluster, make_run: MakeRun) -> None:
     run = make_run(2, f"zygote = false\n{ENVIRONMENT}")
     [command] = commands(SLURM, "Use an existing allocation")
@@ -201,6 +207,7 @@ def test_the_launcher_runs_in_an_allocation(slurm: SlurmCluster, make_run: MakeR
 
 
 @pytest.mark.long
+@pytest.mark.turn(0)
 def test_a_chain_survives_its_time_limit_in_the_queue_and_watches_the_nodes_own_limit(
     slurm: SlurmCluster, make_run: MakeRun
 ) -> None:
@@ -238,6 +245,7 @@ def test_a_chain_survives_its_time_limit_in_the_queue_and_watches_the_nodes_own_
 
 @pytest.mark.long
 @pytest.mark.parametrize("slurm", [{"timeout_s": 10}], indirect=True)
+@pytest.mark.turn(1)
 def test_scale_gets_and_returns_nodes_and_the_launcher_keeps_them_after_the_batch_node_has_died(
     slurm: SlurmCluster, make_run: MakeRun
 ) -> None:

@@ -18,13 +18,19 @@ from forked_run import ForkedRun
 from guide_commands import commands
 from guide_shell import SLURM, Shell
 from slurm_cluster import SlurmCluster
+from support.shared_runs import SharedRuns
 from test_slurm import ENVIRONMENT, TWO_JOBS, MakeRun, follow, sbatch, submit
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(3000), pytest.mark.xdist_group("slurm")]
 slurm = test_slurm.slurm
 newer_slurm = test_slurm.newer_slurm
-both_forms = pytest.mark.parametrize("form", [(), TWO_JOBS], ids=["one-job", "two-jobs"])
 PATIENCE_S = 600
+
+
+def both_forms(*, one_job_turn: int, two_jobs_turn: int) -> pytest.MarkDecorator:
+    one_job = pytest.param((), id="one-job", marks=pytest.mark.turn(one_job_turn))
+    two_jobs = pytest.param(TWO_JOBS, id="two-jobs", marks=pytest.mark.turn(two_jobs_turn))
+    return pytest.mark.parametrize("form", [one_job, two_jobs])
 
 
 class Events:
@@ -113,8 +119,9 @@ def saved_step(run: ForkedRun) -> int:
     return torch.load(run.directory / "saved")["manager"]["step"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
-    "form", [(), pytest.param(TWO_JOBS, marks=pytest.mark.long)], ids=["one-job", "two-jobs"]
+    "form", [(), pytest.param(TWO_JOBS, marks=pytest.mark.turn(0))], ids=["one-job", "two-jobs"]
 )
 def test_a_killed_launcher_a_preemption_and_scancel_lose_no_step(
     slurm: SlurmCluster, make_run: MakeRun, form: tuple[str, ...]
@@ -137,7 +144,13 @@ def test_a_killed_launcher_a_preemption_and_scancel_lose_no_step(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("version", ["slurm", "newer_slurm"])
+@pytest.mark.parametrize(
+    "version",
+    [
+        pytest.param("slurm", marks=pytest.mark.turn(1)),
+        pytest.param("newer_slurm", marks=pytest.mark.turn(2)),
+    ],
+)
 def test_one_job_survives_a_lost_agents_step_and_its_live_first_node_set_down(
     request: pytest.FixtureRequest, make_run: MakeRun, version: str
 ) -> None:
@@ -186,6 +199,7 @@ def test_a_released_script_takes_its_chain_through_a_time_limit(
 
 
 @pytest.mark.long
+@pytest.mark.turn(0)
 def test_two_jobs_save_and_end_although_the_launchers_job_is_gone(
     slurm: SlurmCluster, make_run: MakeRun
 ) -> None:
@@ -239,7 +253,7 @@ def use_own_environment(run: ForkedRun, form: tuple[str, ...], *options: str) ->
 # After a node's repair, SLURM calls idle nodes busy until it pings them, which it does every third of this timeout.
 @pytest.mark.long
 @pytest.mark.parametrize("newer_slurm", [{"timeout_s": 30}], indirect=True, ids=["unstable"])
-@both_forms
+@both_forms(one_job_turn=1, two_jobs_turn=2)
 def test_a_run_in_its_own_environment_survives_lost_nodes_requeues_and_its_time_limit(
     newer_slurm: SlurmCluster, make_run: MakeRun, form: tuple[str, ...]
 ) -> None:
@@ -280,9 +294,9 @@ def test_a_run_in_its_own_environment_survives_lost_nodes_requeues_and_its_time_
 
 
 @pytest.mark.long
-@both_forms
+@both_forms(one_job_turn=2, two_jobs_turn=1)
 def test_torchtitan_in_its_own_environment_ends_with_the_stock_jobs_weights_after_a_preemption(
-    newer_slurm: SlurmCluster, make_run: MakeRun, form: tuple[str, ...]
+    newer_slurm: SlurmCluster, make_run: MakeRun, shared: SharedRuns, form: tuple[str, ...]
 ) -> None:
     slurm = newer_slurm
     run = make_run(2)
@@ -300,4 +314,4 @@ def test_torchtitan_in_its_own_environment_ends_with_the_stock_jobs_weights_afte
     constant_titan.hurry(run)
     assert events.next_launch() == last
     events.await_empty_queue()
-    constant_titan.check_against_stock(run)
+    constant_titan.check_against_stock(run, shared)
