@@ -94,6 +94,7 @@ class Cluster:
         self.script = script
         self.port = free_port()
         self._min_replicas, self._expected = min_replicas, expected
+        self._parsed: dict[str, tuple[str, list[Event]]] = {}
 
     # --- processes ---------------------------------------------------------------------------------------------
 
@@ -220,7 +221,13 @@ class Cluster:
         path = self.events_folder / name
         if not path.exists():
             return []
-        found = parse_events(path.read_text(encoding="utf-8"))
+        # Tests poll their logs, so each line is parsed only once.
+        text = path.read_text(encoding="utf-8")
+        known, found = self._parsed.get(name, ("", []))
+        if not text.startswith(known):
+            known, found = "", []
+        found = found + parse_events(text[len(known) :])
+        self._parsed[name] = (text[: text.rfind("\n") + 1], found)
         return [event for event in found if kind is None or event["kind"] == kind]
 
     def step(self, replica: str) -> int:

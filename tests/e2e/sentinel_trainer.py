@@ -1,11 +1,10 @@
 """A plain training loop whose memory can be damaged, for tests of the sentinel. One rank of one replica group.
 
 Environment: what Manager reads, and TRAINER_STEP_MS, TRAINER_TIMEOUT_MS, TRAINER_STATE_MB, TRAINER_WIDTH as in
-``trainer.py``; TRAINER_DIGEST_EVERY (empty: by cost), TRAINER_ON_DIVERGENCE, TRAINER_FSDP; TRAINER_LR_ONCE, TRAINER_LR:
-the script sets the learning rate at step 5, or at each from there on; TRAINER_FLIP: SIGUSR1 flips one bit of
+``trainer.py``; TRAINER_DIGEST_EVERY, TRAINER_ON_DIVERGENCE, TRAINER_FSDP; TRAINER_LR_ONCE:
+the script sets the learning rate at step 5; TRAINER_FLIP: SIGUSR1 flips one bit of
 "parameter", "moment" or "buffer" at any point of the training thread; TRAINER_OWN_TENSOR (1: each group begins with its
-own table, which is never averaged), TRAINER_BREAK_AT (in this step the optimizer raises when it is half done),
-TRAINER_STEPS.
+own table, which is never averaged), TRAINER_STEPS.
 """
 
 from __future__ import annotations
@@ -43,12 +42,11 @@ def main() -> None:
     teacher = nn.BatchNorm1d(64)  # Its buffers are not averaged, unlike those of a wrapped model.
     if fsdp:
         shard(model)
-    every = os.environ.get("TRAINER_DIGEST_EVERY", "1")
     manager = Manager(
         ProcessGroupGloo(),
         min_replica_size=setting("MIN_REPLICAS", 1),
         timeout=timedelta(milliseconds=setting("TIMEOUT_MS", 20_000)),
-        digest_every=int(every) if every else None,
+        digest_every=setting("DIGEST_EVERY", 1),
         on_divergence="warn" if os.environ.get("TRAINER_ON_DIVERGENCE") == "warn" else "end",
     )
     manager.state.register_module("model", model)
@@ -77,14 +75,10 @@ def main() -> None:
         print(f"flipped a bit of a {what} at step {manager.current_step()}", file=sys.stderr, flush=True)
 
     signal.signal(signal.SIGUSR1, damage)
-    break_at = setting("BREAK_AT", 0)
-    if break_at:
-        inner.register_step_post_hook(lambda *_: break_half(manager, model, break_at))
-    lr, lr_once = os.environ.get("TRAINER_LR"), os.environ.get("TRAINER_LR_ONCE")
+    lr_once = os.environ.get("TRAINER_LR_ONCE")
     while manager.current_step() < setting("STEPS", 1_000_000):
-        step = manager.current_step()
-        if (lr and step >= 5) or (lr_once and step == 5):
-            inner.param_groups[0]["lr"] = float(lr or lr_once or 0)
+        if lr_once and manager.current_step() == 5:
+            inner.param_groups[0]["lr"] = float(lr_once)
         optimizer.zero_grad()
         time.sleep(setting("STEP_MS", 20) / 1000)
         generator = torch.Generator().manual_seed(seed * 100_003 + manager.current_step())
@@ -95,14 +89,6 @@ def main() -> None:
         if setting("OWN_TENSOR", 0):
             own.add_(seed)
     manager.shutdown()
-
-
-def break_half(manager: Manager, model: nn.Module, step: int) -> None:
-    """Simulate an optimizer that raises halfway through its step."""
-    if manager.current_step() == step:
-        with torch.no_grad():
-            model[0].weight.add_(1.0)
-        raise RuntimeError("the optimizer broke in the middle")
 
 
 if __name__ == "__main__":

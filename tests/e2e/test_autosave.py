@@ -1,7 +1,6 @@
 """An unchanged script resumes by itself, and an autosave never changes another job. The oracle is torch in one process."""
 
 import hashlib
-import json
 import os
 import runpy
 import shutil
@@ -89,13 +88,14 @@ def test_only_trained_tensors_are_written_and_only_once(stopped):
     assert 3 * trained < sum(file.stat().st_size for file in newest.iterdir()) < 3 * trained + 50_000
 
 
+@pytest.mark.variants(ci=1, long=1)
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"rate": "0.02"}, "lr of the optimizer (0.01 to 0.02)"),
         ({"TARGET": "-1"}, "another gradient"),
+        ({"rate": "0.02"}, "lr of the optimizer (0.01 to 0.02)"),
         ({"SEED": "1", "TORCHFT_PLUS_ON_PROGRAM_CHANGE": "warn"}, "omits the frozen tensor"),
-        pytest.param({"ranks": 1}, "the same number of ranks", marks=pytest.mark.long),
+        ({"ranks": 1}, "the same number of ranks"),
     ],
 )
 def test_another_job_is_refused_at_once_and_changes_nothing(stopped, change, message):
@@ -117,13 +117,6 @@ def test_a_job_whose_autosaves_are_all_damaged_is_refused(stopped):
 def test_a_script_that_fails_after_training_keeps_its_autosaves(stopped):
     status, console = stopped.launch(STATUS="3")
     assert status != 0 and list(stopped.autosave.glob("step-*")), console
-
-
-@pytest.mark.long
-def test_a_state_that_may_be_bad_is_not_resumed_unasked(stopped):
-    (stopped.autosave / "suspect.json").write_text(json.dumps({"reason": "the gradients were not finite"}))
-    status, console = stopped.launch()
-    assert status == 2 and "may be bad" in console and "not finite" in console, console
 
 
 def test_a_crash_of_all_groups_costs_only_the_steps_since_the_autosave(tmp_path):

@@ -19,6 +19,7 @@ def test_torchs_reconfigurable_gloo_survives_a_kill_and_a_return(make_cluster: M
     assert "could not find gloo's sockets" not in cluster.logs()
 
 
+@pytest.mark.long
 @pytest.mark.timeout(240)
 def test_a_return_uses_the_communicator_that_was_built_ahead(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch

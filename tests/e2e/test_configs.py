@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -35,17 +36,23 @@ def test_a_shipped_run_survives_its_kill(tmp_path: Path) -> None:
     assert starts == ["zygote"] and not list(tmp_path.rglob(".metadata"))
 
 
-@pytest.mark.long
-def test_a_standby_takes_over_under_fsdp_and_the_stop_saves_the_last_step(tmp_path: Path) -> None:
+def a_standby_takes_over_under_fsdp_and_the_stop_saves_the_last_step(tmp_path: Path) -> None:
     more = "--launch.standbys 1 --checkpoint.enable true --checkpoint.interval 1000"
     summary, starts, _ = run_through_the_kill(ROOT / "configs/llama3_debug_cpu_fsdp.toml", tmp_path, more)
     assert starts == ["standby"]
     assert {path.parent.name for path in tmp_path.rglob(".metadata")} == {f"step-{summary['steps']}"}
 
 
-@pytest.mark.long
-def test_diloco_survives_its_kill(tmp_path: Path) -> None:
+def diloco_loses_no_inner_step(tmp_path: Path) -> None:
     text = (ROOT / "configs/llama3_debug_cpu_diloco.toml").read_text()
     (file := tmp_path / "run.toml").write_text(text.replace("every_s = 60", "at_step = 8"))
     summary, _, output = run_through_the_kill(file, tmp_path, "--fault_tolerance.sync_steps 4")
     assert summary["steps_per_commit"] == 4 and "Inner steps lost by survivors: 0." in output
+
+
+@pytest.mark.variants(ci=0, long=1)
+@pytest.mark.parametrize(
+    "play", [a_standby_takes_over_under_fsdp_and_the_stop_saves_the_last_step, diloco_loses_no_inner_step]
+)
+def test_the_other_shipped_runs_survive_their_kills(tmp_path: Path, play: Callable[[Path], None]) -> None:
+    play(tmp_path)

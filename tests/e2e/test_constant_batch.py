@@ -94,6 +94,7 @@ def until_shares(cluster: Cluster, **shares: int) -> None:
     until(lambda: all(map(has, shares)), 90, f"the shares did not become {shares}", cluster)
 
 
+@pytest.mark.long
 def test_a_straggler_and_kills_do_not_change_the_result(make_cluster: MakeCluster) -> None:
     cluster = prepared(make_cluster, 3)
     bring_in(cluster, "abc")
@@ -123,6 +124,7 @@ def test_a_death_during_a_top_up_does_not_change_the_result(make_cluster: MakeCl
     assert_as_without_failures(cluster)
 
 
+@pytest.mark.long
 def test_a_hot_spare_has_the_lost_shards_in_the_next_step(make_cluster: MakeCluster) -> None:
     cluster = prepared(make_cluster, 3, active_groups=2, on_death="skip", max_micro_batches=3)
     bring_in(cluster, "abc")
@@ -134,6 +136,7 @@ def test_a_hot_spare_has_the_lost_shards_in_the_next_step(make_cluster: MakeClus
     assert_each_batch_once(cluster)
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize(("tolerance", "wrong"), [(0, "bit"), (1e-5, "element")])
 def test_an_audit_names_the_group_with_wrong_gradients(
     make_cluster: MakeCluster, tolerance: float, wrong: str
@@ -150,6 +153,7 @@ def test_an_audit_names_the_group_with_wrong_gradients(
     assert_as_without_failures(cluster)
 
 
+@pytest.mark.long
 def test_dropout_does_not_fail_an_audit(make_cluster: MakeCluster) -> None:
     cluster = prepared(make_cluster, 3, noisy=1, audit_every=1)
     bring_in(cluster, "abc")

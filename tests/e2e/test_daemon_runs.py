@@ -73,6 +73,7 @@ def cluster(tmp_path):
             group.wait(120)
 
 
+@pytest.mark.long
 def test_another_run_is_refused_although_each_group_has_its_own_flags(cluster, tmp_path):
     (hold := tmp_path / "hold.replica_0.0.1").touch()
     groups = [cluster.start(index, "--note", str(index)) for index in range(2)]
@@ -84,6 +85,7 @@ def test_another_run_is_refused_although_each_group_has_its_own_flags(cluster, t
     assert fetch_report(cluster.address)["replicas"] == 2
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize(
     ("ranks", "flags"), [(2, []), (1, ["--no-shutdown"])], ids=["two ranks", "no shutdown"]
 )

@@ -77,6 +77,7 @@ def test_every_sample_of_an_epoch_is_committed_once_through_a_kill_and_an_evicti
     assert (found == 1).all(), {i: n for i, n in enumerate(found.tolist()) if n != 1}
 
 
+@pytest.mark.long
 def test_a_restart_of_the_whole_job_resumes_from_the_checkpoint(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:

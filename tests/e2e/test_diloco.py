@@ -47,7 +47,8 @@ def test_undisturbed_replicas_share_one_global_copy(make_cluster: MakeCluster) -
     assert not cluster.events("replica_0", "fault") and [step for step in bases if step < 12] == [0]
 
 
-@pytest.mark.parametrize("phase", ["launch", pytest.param("finish", marks=pytest.mark.smoke), "apply"])
+@pytest.mark.variants(ci=1, long=1)
+@pytest.mark.parametrize("phase", [pytest.param("finish", marks=pytest.mark.smoke), "launch", "apply"])
 def test_a_survivor_loses_no_inner_step_when_one_of_two_dies_in_a_sync(
     make_cluster: MakeCluster, phase: str
 ) -> None:
@@ -86,6 +87,7 @@ def test_a_joiner_is_in_sync_between_two_syncs_and_counts_from_its_first_full_wi
     end_together(cluster, TWO, ["replica_0"])
 
 
+@pytest.mark.long
 @pytest.mark.feature("FSDP2", "diloco")
 def test_a_group_of_two_ranks_with_fsdp_dies_and_returns_over_the_communicator(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch

@@ -13,14 +13,10 @@ GROUPS = ["replica_0", "replica_1"]
 WAITED_FOR = "all groups will wait"
 
 
+@pytest.mark.variants(ci=1, long=1)
 @pytest.mark.parametrize(
     ("habit", "waits"),
-    [
-        pytest.param("schedules", False, marks=pytest.mark.long),
-        ("average by hook", False),
-        ("clipping", True),
-        pytest.param("sam", False, marks=pytest.mark.long),
-    ],
+    [("average by hook", False), ("clipping", True), ("schedules", False), ("sam", False)],
 )
 def test_a_restarted_group_is_bit_identical_in_all_its_state(
     make_cluster: MakeCluster, habit: str, waits: bool
@@ -44,6 +40,7 @@ def test_a_restarted_group_is_bit_identical_in_all_its_state(
     finish(cluster, GROUPS, GROUPS[:1])
 
 
+@pytest.mark.long
 def test_one_rank_that_cannot_replay_makes_its_whole_group_wait_for_the_state(
     make_cluster: MakeCluster,
 ) -> None:

@@ -22,10 +22,13 @@ def test_a_hang_is_named_and_repaired(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_hang_is_named_and_repaired_wherever_it_occurs(tmp_path: Path) -> None:
-    play(tmp_path, [("gil", 0), ("collective", 1), ("save", 0)], TRAINER_FSDP="1")
+@pytest.mark.variants(long=1)
+@pytest.mark.parametrize(("place", "rank"), [("gil", 0), ("collective", 1), ("save", 0)])
+def test_a_hang_is_named_and_repaired_wherever_it_occurs(tmp_path: Path, place: str, rank: int) -> None:
+    play(tmp_path, [(place, rank)], TRAINER_FSDP="1")
 
 
+@pytest.mark.long
 def test_without_a_launcher_a_rank_prints_its_own_stack(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(script=Path(hanging_trainer.__file__), expected=1, fsdp=1)
     cluster.start("a", 2)

@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 GROUPS = ["replica_0", "replica_1", "replica_2"]
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("rank", [pytest.param(0, marks=pytest.mark.smoke), 2])
 def test_survivors_lose_no_step_and_a_killed_group_rejoins(make_cluster: MakeCluster, rank: int) -> None:
     """No limit can expire during this test, so the survivors must notice the death by themselves."""
@@ -30,6 +31,7 @@ def test_survivors_lose_no_step_and_a_killed_group_rejoins(make_cluster: MakeClu
     finish(cluster, GROUPS, survivors)
 
 
+@pytest.mark.long
 def test_a_loop_on_the_low_level_calls_survives_kills(make_cluster: MakeCluster) -> None:
     cluster = started(make_cluster, GROUPS, manual=1)
     for victim in ("replica_0", "replica_2"):
@@ -39,6 +41,7 @@ def test_a_loop_on_the_low_level_calls_survives_kills(make_cluster: MakeCluster)
     finish(cluster, GROUPS, GROUPS)
 
 
+@pytest.mark.long
 def test_a_group_killed_while_it_heals_rejoins(make_cluster: MakeCluster) -> None:
     cluster = started(make_cluster, GROUPS, state_mb=64)
     when = cluster.kill("replica_2")
@@ -63,6 +66,7 @@ def test_training_continues_while_the_lighthouse_is_down(make_cluster: MakeClust
     )
 
 
+@pytest.mark.long
 def test_training_continues_when_the_lighthouse_and_a_group_are_killed_together(
     make_cluster: MakeCluster,
 ) -> None:
@@ -76,6 +80,7 @@ def test_training_continues_when_the_lighthouse_and_a_group_are_killed_together(
     finish(cluster, GROUPS, ["replica_0", "replica_2"])
 
 
+@pytest.mark.long
 def test_a_killed_rank_ends_only_its_own_group(make_cluster: MakeCluster) -> None:
     groups = GROUPS[:2]
     cluster = started(make_cluster, groups, ranks=2, fsdp=1)
@@ -135,6 +140,7 @@ def test_after_a_total_loss_all_groups_resume_from_the_newest_checkpoint(
     cluster.assert_digests_equal(GROUPS, at_least=10)
 
 
+@pytest.mark.long
 def test_random_kills_lose_no_step(make_cluster: MakeCluster) -> None:
     """Random victims at random moments, one or two at a time, some of them killed again while they heal."""
     cluster = started(make_cluster, GROUPS, state_mb=8)
@@ -179,6 +185,7 @@ def is_in_sync(cluster: Cluster, group: str) -> bool:
     )
 
 
+@pytest.mark.long
 def test_a_group_with_a_frozen_rank_is_evicted_and_rejoins(make_cluster: MakeCluster) -> None:
     groups = GROUPS[:2]
     cluster = started(make_cluster, groups, ranks=2, fsdp=1, timeout_ms=12_000)

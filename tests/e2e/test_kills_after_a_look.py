@@ -35,9 +35,8 @@ def kill_at_random(cluster: Cluster, kills: int, ranks: int, seed: int) -> None:
         cluster.until_event(victim, "in_sync", timeout_s=90, after=when)
 
 
-@pytest.mark.parametrize(
-    ("look", "ranks"), [("ddp", 1), pytest.param("early", 1, marks=pytest.mark.long), ("parts", 2)]
-)
+@pytest.mark.variants(ci=0, long=1)
+@pytest.mark.parametrize(("look", "ranks"), [("ddp", 1), ("early", 1), ("parts", 2)])
 def test_all_groups_commit_the_averages_that_a_script_has_copied(
     make_cluster: MakeCluster, look: str, ranks: int
 ) -> None:

@@ -45,6 +45,7 @@ def torchrun(folder, flags):
         forks.run(command, env=os.environ | variables, check=True, timeout=280)
 
 
+@pytest.mark.long
 def test_a_manager_created_first_trains_under_the_launcher(tmp_path):
     launch(tmp_path, ["--init"])
     manager_first.assert_trained(tmp_path, 4)

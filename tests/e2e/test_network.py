@@ -102,6 +102,7 @@ def test_a_group_cut_off_from_everything_is_evicted_and_rejoins(cluster: Cluster
     assert_all_is_well(cluster, cut, survivors)
 
 
+@pytest.mark.long
 def test_a_group_cut_off_from_its_peers_but_not_from_the_lighthouse_is_evicted(
     cluster: Cluster, network: Network
 ) -> None:
@@ -121,6 +122,7 @@ def test_a_group_cut_off_from_its_peers_but_not_from_the_lighthouse_is_evicted(
     assert_all_is_well(cluster, cut, survivors)
 
 
+@pytest.mark.long
 def test_a_group_cut_off_from_the_lighthouse_but_not_from_its_peers_is_evicted(
     cluster: Cluster, network: Network
 ) -> None:
@@ -140,6 +142,7 @@ def test_a_group_cut_off_from_the_lighthouse_but_not_from_its_peers_is_evicted(
     assert_all_is_well(cluster, cut, survivors)
 
 
+@pytest.mark.long
 def test_training_continues_while_all_groups_are_cut_off_from_the_lighthouse(
     cluster: Cluster, network: Network
 ) -> None:
@@ -178,6 +181,7 @@ def test_connection_resets_need_no_restart(cluster: Cluster, network: Network) -
     assert_all_is_well(cluster, reset, others(victim))
 
 
+@pytest.mark.long
 def test_training_stays_correct_with_thirty_percent_packet_loss(cluster: Cluster, network: Network) -> None:
     """Training is slow and the group may be evicted at times, but the results stay equal."""
     victim = "replica_1"
@@ -189,6 +193,7 @@ def test_training_stays_correct_with_thirty_percent_packet_loss(cluster: Cluster
     assert_all_is_well(cluster, lossy, others(victim))
 
 
+@pytest.mark.long
 def test_a_joiner_behind_a_slow_link_does_not_stall_the_others(cluster: Cluster, network: Network) -> None:
     """8 MB at 1 MB/s: the others keep training during the download (P4)."""
     joiner, survivors = "replica_2", others("replica_2")
@@ -206,6 +211,7 @@ def test_a_joiner_behind_a_slow_link_does_not_stall_the_others(cluster: Cluster,
     assert_all_is_well(cluster, when, survivors)
 
 
+@pytest.mark.long
 def test_the_rendezvous_host_dies_while_a_quorum_is_built(cluster: Cluster) -> None:
     """The group that hosts the communicators' store is killed just as the others adopt a new quorum.
 

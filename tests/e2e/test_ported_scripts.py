@@ -46,6 +46,7 @@ def start(tmp_path, monkeypatch):
         process.wait()
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.e2e
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(

@@ -36,6 +36,7 @@ def _end(cluster: Cluster, how: str, ranks: int = 1) -> None:
     cluster.until_step(SURVIVOR, cluster.step(SURVIVOR) + 3)
 
 
+@pytest.mark.long
 def test_every_ending_of_a_script_is_clean(make_cluster: MakeCluster) -> None:
     cluster = started(make_cluster, [SURVIVOR], **PLAIN)
     for how in STATUS:
@@ -46,6 +47,7 @@ def test_every_ending_of_a_script_is_clean(make_cluster: MakeCluster) -> None:
     finish(cluster, GROUPS, [SURVIVOR])
 
 
+@pytest.mark.long
 def test_an_exception_in_another_thread_does_not_end_the_group(make_cluster: MakeCluster) -> None:
     cluster = started(make_cluster, GROUPS, ending="thread", **PLAIN)
     finish(cluster, GROUPS, GROUPS)

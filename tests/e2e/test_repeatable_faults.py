@@ -41,9 +41,9 @@ def test_a_repeated_hang_ends_the_run_at_the_scripts_own_timeout(tmp_path):
     assert "8 s (the timeout of the script's process group)" in end, console
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
-    ("fault", "cause"),
-    [("refuse", "is not empty"), pytest.param("skip", "status 0 before training", marks=pytest.mark.long)],
+    ("fault", "cause"), [("refuse", "is not empty"), ("skip", "status 0 before training")]
 )
 def test_the_others_finish_if_a_restarted_script_refuses_the_output_folder(tmp_path, fault, cause):
     status, console = launch(tmp_path, fault)

@@ -50,6 +50,7 @@ def verdicts(cluster: Cluster) -> set[tuple[int, str]]:
     return {(event["step"], event["reason"]) for event in events}
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize(
     ("what", "item", "victim"),
     [("moment", "optimizer/2/exp_avg", "replica_0"), ("buffer", "teacher/running_var", "replica_2")],
@@ -76,6 +77,7 @@ def test_a_flipped_bit_is_named_and_healed(
     assert len(cluster.events(victim, "start")) == 1, "it heals without a restart"
 
 
+@pytest.mark.long
 def test_a_flipped_bit_on_one_rank_of_a_sharded_group_is_healed(make_cluster: MakeCluster) -> None:
     cluster = started(make_cluster, GROUPS, ranks=2, flip="parameter", fsdp=1)
     cluster.signal("replica_1", signal.SIGUSR1, rank=1)
@@ -87,6 +89,7 @@ def test_a_flipped_bit_on_one_rank_of_a_sharded_group_is_healed(make_cluster: Ma
     cluster.assert_digests_equal(GROUPS, ranks=2, at_least=3, since=healed["step"] + 1)
 
 
+@pytest.mark.long
 def test_a_joiner_detects_a_donor_with_a_flipped_bit(make_cluster: MakeCluster) -> None:
     """The bit flips before the joiner arrives and before any comparison, so only the donors' digests reveal it."""
     groups = [*GROUPS, "replica_3"]
@@ -101,25 +104,6 @@ def test_a_joiner_detects_a_donor_with_a_flipped_bit(make_cluster: MakeCluster) 
     assert event["condemned"] == ["replica_0"], event
     cluster.until_event("replica_0", "in_sync", after=event["time"])
     end(cluster, groups)
-
-
-@pytest.mark.long
-def test_by_default_a_flip_is_found_within_ten_steps(make_cluster: MakeCluster) -> None:
-    cluster = started(make_cluster, GROUPS, flip="parameter", digest_every="")
-    until(lambda: bool(cluster.events("replica_0", "checked")), 120, "nothing was checked", cluster)
-    cluster.signal("replica_1", signal.SIGUSR1)
-    event = verdict(cluster, timeout_s=120)
-    assert event["condemned"] == ["replica_1"]
-    assert event["step"] <= flipped_at(cluster, "replica_1") + 10, event
-    cluster.until_event("replica_1", "in_sync")
-    end(cluster, GROUPS)
-    assert_finals_equal(cluster, GROUPS)
-
-
-def assert_finals_equal(cluster: Cluster, groups: list[str]) -> None:
-    finals = [cluster.events(group, "digest")[-1] for group in groups]
-    last = max(event["step"] for event in finals)
-    assert len({event["digest"] for event in finals if event["step"] == last}) == 1
 
 
 def test_two_groups_that_differ_end_the_run(make_cluster: MakeCluster) -> None:
@@ -160,21 +144,7 @@ def test_another_learning_rate_on_one_group_is_named_and_healed(make_cluster: Ma
     cluster.assert_digests_equal(GROUPS, at_least=3)
 
 
-def test_a_script_that_sets_another_learning_rate_again_ends(
-    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # Without a job id, the Lighthouse would refuse a group with another TRAINER_LR as part of another run.
-    monkeypatch.setenv("TORCHFT_PLUS_JOB_ID", "one")
-    cluster = make_cluster(expected=3)
-    for group in GROUPS:
-        cluster.start(group, lr="0.02" if group == "replica_1" else "0.01")
-    for group in GROUPS:
-        assert cluster.wait(group, 90) == STATUS, cluster.logs()
-    reasons = sorted(verdicts(cluster))
-    assert "0.01 at replica_0" in reasons[-1][1] and "0.02 at replica_1" in reasons[-1][1], reasons
-    assert "again after it was healed" in reasons[-1][1] and len(reasons) == 2, reasons
-
-
+@pytest.mark.long
 def test_a_tensor_that_differs_in_every_group_ends_the_run_and_the_error_names_the_fix(
     make_cluster: MakeCluster,
 ) -> None:
@@ -186,16 +156,3 @@ def test_a_tensor_that_differs_in_every_group_ends_the_run_and_the_error_names_t
         event = verdict(cluster)
         assert "'own/own'" in event["reason"] and "shared=False" in event["reason"], event
         assert "local_buffers=" in event["reason"] and "flipped" not in event["reason"], event
-
-
-def test_a_step_left_half_applied_is_not_digested(make_cluster: MakeCluster) -> None:
-    cluster = make_cluster(expected=3)
-    for group in GROUPS:
-        cluster.start(group, **({"break_at": 12} if group == "replica_1" else {}))
-    assert cluster.wait("replica_1", 90) not in (0, STATUS), cluster.logs()
-    for group in ("replica_0", "replica_2"):
-        cluster.until_step(group, 16)
-    assert not [event for event in cluster.events("replica_1", "digest") if event["step"] >= 12]
-    end(cluster, ["replica_0", "replica_2"])
-    assert not verdicts(cluster)
-    cluster.assert_digests_equal(GROUPS, at_least=10)

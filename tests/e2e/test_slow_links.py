@@ -46,6 +46,7 @@ def until_slow_commit(cluster: Cluster, contributors: int) -> None:
     until(found, 120, "no slow step was committed", cluster)
 
 
+@pytest.mark.long
 def test_diloco_commits_a_sync_of_three_timeouts_and_still_evicts_a_frozen_peer(
     make: MakeCluster, network: Network
 ) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -66,11 +67,19 @@ def train(folder: Path, deaths: str, steps: int, more: str) -> dict[str, list[di
     return events
 
 
-def test_while_the_others_wait_only_the_new_rank_fetches(tmp_path: Path) -> None:
+def while_the_others_wait_only_the_new_rank_fetches(tmp_path: Path) -> None:
     events = train(tmp_path, "1:backward", 16, WAITING)
     fetched = {one["process"]: one["size_bytes"] for one in events["fetched"]}
     assert fetched["replica_1.0"] == 0 and fetched["replica_1.1"] > 1e5
 
 
-def test_tensor_parallelism_continues_with_one_new_rank(tmp_path: Path) -> None:
+def tensor_parallelism_continues_with_one_new_rank(tmp_path: Path) -> None:
     train(tmp_path, "0:optimizer 1:exception", 40, f"{NO_FSDP} --parallelism.tensor_parallel_degree 2")
+
+
+@pytest.mark.variants(long=1)
+@pytest.mark.parametrize(
+    "play", [while_the_others_wait_only_the_new_rank_fetches, tensor_parallelism_continues_with_one_new_rank]
+)
+def test_a_dead_rank_is_replaced_alone(tmp_path: Path, play: Callable[[Path], None]) -> None:
+    play(tmp_path)

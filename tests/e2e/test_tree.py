@@ -8,6 +8,7 @@ from cluster import MakeCluster, finish, started
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
 
+@pytest.mark.long
 def test_survivors_lose_no_step_when_a_relay_and_the_root_die(make_cluster: MakeCluster) -> None:
     groups = list("abcdefghijk")
     cluster = started(make_cluster, groups, timeout_ms=120_000, step_ms=100)

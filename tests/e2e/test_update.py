@@ -77,8 +77,7 @@ def update(folder: Path, old: str, new: str, script: str = SCRIPT) -> tuple[int,
     return done.returncode, done.stdout + done.stderr
 
 
-@pytest.mark.long
-def test_bad_updates_are_reverted_and_a_good_one_leaves_the_weights_unchanged(tmp_path: Path) -> None:
+def bad_updates_are_reverted_and_a_good_one_leaves_the_weights_unchanged(tmp_path: Path) -> None:
     updated, plain = tmp_path / "updated", tmp_path / "plain"
     updated.mkdir()
     plain.mkdir()
@@ -171,8 +170,7 @@ def assert_trained_by_torch_alone(folder: Path, steps: int) -> None:
     torch.testing.assert_close(torch.load(folder / "replica_0.pt"), model.state_dict(), rtol=0, atol=1e-5)
 
 
-@pytest.mark.long
-def test_a_group_returns_with_the_old_configuration_and_only_after_an_audit(tmp_path: Path) -> None:
+def a_group_returns_with_the_old_configuration_and_only_after_an_audit(tmp_path: Path) -> None:
     (tmp_path / "power.yaml").write_text("2")
     (tmp_path / "factor.txt").write_text("1")
     keys = ("--launch.copy_code=true", "--launch.env.PAUSE_S=0.2", "--launch.max_restarts=30")
@@ -193,8 +191,7 @@ def test_a_group_returns_with_the_old_configuration_and_only_after_an_audit(tmp_
     assert_trained_by_torch_alone(tmp_path, last)
 
 
-@pytest.mark.long
-def test_a_version_that_crashes_repeatedly_after_its_update_is_reverted(tmp_path: Path) -> None:
+def a_version_that_crashes_repeatedly_after_its_update_is_reverted(tmp_path: Path) -> None:
     save = """\
     if os.path.exists("save") and manager.current_step() % 5 == 0:
         manager.save_checkpoint("checkpoints")
@@ -220,8 +217,7 @@ torch.save("""
     assert_trained_by_torch_alone(tmp_path, last)
 
 
-@pytest.mark.long
-def test_an_update_that_adds_clipping_is_told_to_stop_and_resume(tmp_path: Path) -> None:
+def an_update_that_adds_clipping_is_told_to_stop_and_resume(tmp_path: Path) -> None:
     with start(tmp_path, "--launch.copy_code=true", "--launch.env.PAUSE_S=0.2", *SPARE) as run:
         try:
             wait_for(run, lambda: commits(tmp_path))
@@ -234,3 +230,17 @@ def test_an_update_that_adds_clipping_is_told_to_stop_and_resume(tmp_path: Path)
         finally:
             run.terminate()
     assert_trained_by_torch_alone(tmp_path, last)
+
+
+@pytest.mark.variants(ci=0, long=1)
+@pytest.mark.parametrize(
+    "play",
+    [
+        bad_updates_are_reverted_and_a_good_one_leaves_the_weights_unchanged,
+        a_group_returns_with_the_old_configuration_and_only_after_an_audit,
+        a_version_that_crashes_repeatedly_after_its_update_is_reverted,
+        an_update_that_adds_clipping_is_told_to_stop_and_resume,
+    ],
+)
+def test_a_bad_update_is_reverted(tmp_path: Path, play: Callable[[Path], None]) -> None:
+    play(tmp_path)

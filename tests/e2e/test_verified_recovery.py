@@ -12,7 +12,6 @@ from test_diloco import assert_no_inner_step_lost
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 HERE = Path(__file__).parent
 A, B = GROUPS = ["replica_0", "replica_1"]
-LONG = pytest.mark.long
 
 
 def around(inner: str) -> dict[str, Path]:
@@ -27,11 +26,12 @@ def bring_back(cluster: Cluster, group: str, ranks: int = 1, **settings: object)
     return [event["recorded_steps"] for event in cluster.events(group, "caught_up") if event["time"] > when]
 
 
+@pytest.mark.variants(ci=0, long=1)
 @pytest.mark.parametrize(
     ("inner", "ranks", "options"),
     [
         ("trainer.py", 2, {"fsdp": 1, "state_mb": 12, "skips_ballast": 1}),
-        pytest.param("diloco_trainer.py", 1, {"step_ms": 3, "fragments": 2}, marks=LONG),
+        ("diloco_trainer.py", 1, {"step_ms": 3, "fragments": 2}),
     ],
     ids=["fsdp", "diloco"],
 )
@@ -54,7 +54,7 @@ def test_a_wrong_replay_is_dropped_once_and_later_recoveries_do_not_replay(
         assert_no_inner_step_lost(cluster, A)
 
 
-@LONG
+@pytest.mark.long
 def test_a_replay_that_cannot_be_digested_is_dropped(make_cluster: MakeCluster) -> None:
     cluster = started(make_cluster, GROUPS, replay="undigestable", **around("trainer.py"))
     replayed, fetched_exactly = bring_back(cluster, B, must_replay=1)
@@ -72,6 +72,7 @@ def test_a_constant_batch_with_a_wrong_replay_matches_plain_torch(make_cluster: 
     assert_as_without_failures(cluster)
 
 
+@pytest.mark.long
 def test_muon_on_fsdp_with_an_evaluation_replays_in_lock_step_and_passes_its_check(
     make_cluster: MakeCluster,
 ) -> None:
@@ -92,6 +93,7 @@ def test_noise_from_the_global_generator_survives_a_recovery(make_cluster: MakeC
     assert cluster.events(A, "commit")[-1]["contributors"] == 2
 
 
+@pytest.mark.long
 def test_a_group_that_can_never_be_equal_exits_and_the_others_continue(make_cluster: MakeCluster) -> None:
     cluster = started(make_cluster, GROUPS, noise="own", script=HERE / "noisy_trainer.py")
     cluster.kill(B)
@@ -105,7 +107,7 @@ def test_a_group_that_can_never_be_equal_exits_and_the_others_continue(make_clus
     assert sum(one["contributors"] == 2 for one in cluster.events(A, "commit") if one["step"] > since) == 1
 
 
-@LONG
+@pytest.mark.long
 def test_a_group_whose_replay_hangs_exits_and_rejoins_without_a_replay(make_cluster: MakeCluster) -> None:
     cluster = started(
         make_cluster, GROUPS, 2, replay="hangs", timeout_ms=8_000, fsdp=1, **around("trainer.py")

@@ -36,6 +36,7 @@ def start(disk: FileCalls, cleanup: contextlib.ExitStack) -> list[subprocess.Pop
     return processes
 
 
+@pytest.mark.long
 def test_vital_threads_touch_no_file_through_a_pause_and_a_kill(tmp_path: Path) -> None:
     disk = FileCalls(tmp_path)
 

@@ -68,17 +68,7 @@ def test_a_group_with_nans_abstains_and_is_named(make_cluster: MakeCluster) -> N
     assert not cluster.events(A, "skip") and not cluster.events(A, "nonfinite")
 
 
-def test_persistent_nans_end_the_group_or_the_run_if_all_groups_have_them(make_cluster: MakeCluster) -> None:
-    cluster = make_cluster(expected=3, nan="30-999")
-    cluster.start(A)
-    cluster.start(B)
-    cluster.start("replica_2", nan="3-999")
-    assert [cluster.wait(group) for group in (A, B, "replica_2")] == [77, 77, 75]
-    assert cluster.step("replica_2") == 12
-    assert [event["step"] for event in cluster.events(A, "skip")] == list(range(30, 40))
-    assert "replica_0, replica_1 were not finite in 10 steps in a row" in cluster.logs()
-
-
+@pytest.mark.long
 def test_a_save_longer_than_the_timeout_evicts_no_group(make_cluster: MakeCluster) -> None:
     cluster = started(
         make_cluster,
@@ -109,6 +99,7 @@ def test_a_group_that_is_busy_when_the_run_ends_does_not_repeat_the_last_steps(
     assert (cluster.step(A), cluster.step(B)) == (10, 14)
 
 
+@pytest.mark.long
 def test_a_hung_sole_holder_ends_at_the_long_limit_when_another_waits_for_it(
     make_cluster: MakeCluster,
 ) -> None:

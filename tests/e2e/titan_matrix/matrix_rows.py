@@ -28,7 +28,6 @@ class Row:
     """No group's gradients of step 1 are finite, nor are replica_1's of step 3."""
     lock_step: bool = False
     """The optimizer's step may communicate, so it is not replayed in the background."""
-    in_ci: bool = False
 
 
 PIPELINE = "--parallelism.pipeline_parallel_degree 2 --parallelism.pipeline_parallel_schedule"
@@ -48,7 +47,6 @@ ROWS = [
         ranks=2,
         function="torchtitan_recipes.tests.models.llama3:llama3_debugmodel",
         shows=("dp_shard=2",),
-        in_ci=True,
     ),
     Row(
         "hsdp",

@@ -169,9 +169,8 @@ def judge_own_record(row: Row, folder: Path, window: int) -> None:
 
 @pytest.mark.e2e
 @pytest.mark.feature("FSDP2", "titan")
-@pytest.mark.parametrize(
-    "row", [pytest.param(row, id=row.name, marks=() if row.in_ci else pytest.mark.long) for row in ROWS]
-)
+@pytest.mark.variants(ci=0, long=2)
+@pytest.mark.parametrize("row", ROWS, ids=lambda row: row.name)
 def test_a_killed_group_rejoins_with_each_set_of_features(row: Row, tmp_path: Path) -> None:
     log = play(row, tmp_path)
     assert [pattern for pattern in row.shows if not re.search(pattern, log, re.IGNORECASE)] == []
