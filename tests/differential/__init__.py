@@ -30,7 +30,8 @@ TorchTitan's groups use DDP, FSDP2, or tensor, pipeline, expert or context paral
 With the trait ``windows``, a DiLoCo or LocalSGD job is stopped and resumed twice, and then loses all groups. Each saved model
 must be within 1e-6 of ``jobs/outer_loop.py``, which follows DiLoCo's documented rules in plain torch.
 
-``cases.py`` lists what CI and ``--long`` play. At least a third of each tier's cases are TorchTitan's. ``--long`` adds three
-seeded cases, one hang and one pause of 150 s. ``tests/simulation/test_simulated_pauses.py`` plays every cause, scope and moment
-of a pause in virtual time. ``scripts/differential --seeds 0-2999 --pairs`` plays all pairs of values.
+``cases.py`` lists the cases, of which at least a third are TorchTitan's, also in CI. The seed of a ``--long`` run chooses
+which of the ``long`` ones it plays, and draws two more. With ``--all-variants`` it plays them all, including one hang and one
+pause of 150 s. ``tests/simulation/test_simulated_pauses.py`` plays every cause, scope and moment of a pause in virtual time.
+``scripts/differential --seeds 0-2999 --pairs`` plays all pairs of values.
 """

@@ -1,6 +1,7 @@
 """The cases that the suite plays, by name. ``scripts/differential`` takes the same words.
 
-To keep a regression, add its trait to a case that can carry it. A new case must fit the suite's budget.
+To keep a regression, add its trait to a case that can carry it. CI plays all of ``IN_CI``, and has Trainer in
+``test_variants.py`` and Accelerate in ``test_accelerate_guide.py``. Each ``--long`` run plays a part of ``IN_LONG``.
 """
 
 from differential import seeds
@@ -13,24 +14,13 @@ _TITAN_IN_CI = {
     "titan-pipeline-kill": "ranks=2 parallel=pipeline hook=attribute validates=True fault=kill",
     "titan-context-kill": "ranks=2 parallel=context validates=True carries_state=True fault=kill",
     "titan-diloco-stops-and-total-loss": "ranks=2 parallel=fsdp2 windows=diloco",
-    "titan-stock-checkpoint-kill": "accumulate=2 audits=True from_stock_checkpoint=True fault=kill",
-    "titan-stop-in-hang": "accumulate=2 audits=True fault=stop_in_hang",
-    "titan-elastic-total-loss": "data=stream lora=True batch=unset other_files=True fault=total_loss",
+    "titan-elastic-kill": "batch=unset fault=kill",
 }
 _OTHERS_IN_CI = {
     "plain-two-survivors": (
         "groups=3 accumulate=2 reader=one_buffer sets_epoch=True holds_scheduler=True spelling=helper"
         " hook=unfreeze fault=dead_link"
     ),
-    "plain-wait-kill": (
-        "ranks=2 lora=True workers=1 data=stream buffers=True sets_epoch=True spelling=helper batch=wait"
-        " condition=slow_close fault=kill"
-    ),
-    "accelerate-stop-in-hang": (
-        "front_end=accelerate parallel=zero0 accumulate=2 lora=True hook=attribute holds_scheduler=True"
-        " spelling=helper other_files=True fault=stop_in_hang"
-    ),
-    "lightning-kill": "front_end=lightning best_model=True reader=one_buffer clears_output=True fault=kill",
     "patched-lightning-kills": (
         "front_end=patched_lightning accumulate=2 workers=1 data=stream reader=litdata best_model=True"
         " buffers=True hook=unfreeze penalty=True spelling=property other_files=True asks_to_resume=False"
@@ -50,7 +40,9 @@ _TITAN_IN_LONG = {
     "titan-expert-kill": "ranks=2 parallel=expert validates=True fault=kill",
     "titan-streaming-diloco": "windows=streaming",
     "titan-kill-in-the-last-validation": "validates=True near_the_end=True fault=kill",
-    "titan-elastic-kill": "batch=unset fault=kill",
+    "titan-stock-checkpoint-kill": "accumulate=2 audits=True from_stock_checkpoint=True fault=kill",
+    "titan-stop-in-hang": "accumulate=2 audits=True fault=stop_in_hang",
+    "titan-elastic-total-loss": "data=stream lora=True batch=unset other_files=True fault=total_loss",
 }
 _OTHERS_IN_LONG = {
     "plain-local-sgd": "groups=3 windows=local_sgd",
@@ -97,6 +89,15 @@ _OTHERS_IN_LONG = {
     "accelerate-fsdp2-kill": "front_end=accelerate ranks=2 parallel=fsdp2 fault=kill",
     "lightning-fsdp2-kill": "front_end=lightning ranks=2 parallel=fsdp2 fault=kill",
     "fabric-kill": "front_end=fabric batch=unset curriculum=True spelling=method condition=late_rank fault=kill",
+    "plain-wait-kill": (
+        "ranks=2 lora=True workers=1 data=stream buffers=True sets_epoch=True spelling=helper batch=wait"
+        " condition=slow_close fault=kill"
+    ),
+    "accelerate-stop-in-hang": (
+        "front_end=accelerate parallel=zero0 accumulate=2 lora=True hook=attribute holds_scheduler=True"
+        " spelling=helper other_files=True fault=stop_in_hang"
+    ),
+    "lightning-kill": "front_end=lightning best_model=True reader=one_buffer clears_output=True fault=kill",
     "known-read-ahead": "data=stream shuffle_buffer=True curriculum=True",
     "known-autosave-of-a-stream": (
         "front_end=accelerate data=stream shuffle_buffer=True curriculum=True asks_to_resume=False fault=stop"
@@ -114,6 +115,6 @@ IN_LONG = _parsed(_TITAN_IN_LONG, "front_end=titan") | _parsed(_OTHERS_IN_LONG)
 
 
 def seeded(seed):
-    """Return the further cases of ``--long``. Their names are the same for every seed."""
-    titan, other = (seeds.short_cases(seed, is_titan) for is_titan in (True, False))
-    return {"titan-seeded-1": next(titan), "titan-seeded-2": next(titan), "seeded": next(other)}
+    """Return the drawn cases of ``--long``. Their names are the same for every seed."""
+    titan, other = (next(seeds.short_cases(seed, is_titan)) for is_titan in (True, False))
+    return {"titan-seeded": titan, "seeded": other}

@@ -69,6 +69,7 @@ def of_the_return(folder, name):
     return max(row[name] for row in rows[2:] if row["step"] % SAVE_EVERY != 1)
 
 
+@pytest.mark.variants(long=1)
 @pytest.mark.parametrize(
     ("front_end", "device"),
     [

@@ -86,6 +86,7 @@ def grow_and_kill(launch, case):
 @pytest.mark.feature("Resuming with another number of groups", "plain", *FRAMEWORKS)
 @pytest.mark.feature("`warm_up` before a group joins", *FRAMEWORKS)
 @pytest.mark.feature("`ReduceLROnPlateau`", *FRAMEWORKS)
+@pytest.mark.variants(long=1)
 @pytest.mark.parametrize(
     "front_end",
     ["trainer", *(pytest.param(one, marks=pytest.mark.long) for one in ("plain", "accelerate", "lightning"))],
