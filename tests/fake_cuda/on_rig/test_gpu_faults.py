@@ -61,21 +61,19 @@ FAULTS = {
 }
 
 
-IN_CI = [
+CASES = [
+    ("in flight", "kill", "4, two victims"),
+    ("rebuild", "kill", "RCCL, 2x2 FSDP"),
     ("build", "kill", "3"),
     ("first use", "hang", "2"),
-    ("in flight", "kill", "4, two victims"),
     ("abort", "error", "4, two victims"),
-    ("rebuild", "kill", "RCCL, 2x2 FSDP"),
     ("growth", "stop", "4, two victims"),
-]
-"""Each phase and each fault. ``IN_LONG`` has the remaining layouts."""
-IN_LONG = [
     ("in flight", "kill", "2x2 FSDP"),
     ("in flight", "stop", "2x2 FSDP, monitored"),
     ("rebuild", "kill", "3 without revoke"),
     ("rebuild", "kill", "RCCL, 3 with shrink"),
 ]
+"""Each phase, each fault and each layout."""
 
 
 @pytest.fixture
@@ -84,9 +82,8 @@ def make(tmp_path: Path) -> Iterator[MakeCluster]:
 
 
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize(
-    ("phase", "fault", "name"), [*IN_CI, *(pytest.param(*one, marks=pytest.mark.long) for one in IN_LONG)]
-)
+@pytest.mark.variants(ci=2, long=2)
+@pytest.mark.parametrize(("phase", "fault", "name"), CASES)
 def test_survivors_recover_from_each_fault_in_each_phase(
     make: MakeCluster, phase: str, fault: str, name: str
 ) -> None:
@@ -147,6 +144,7 @@ def test_survivors_recover_from_each_fault_in_each_phase(
     cluster.assert_digests_equal(groups, layout.ranks, at_least=2)
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize(("ranks", "bucket"), [(1, 1), (2, 0)])
 def test_a_member_that_cannot_revoke_notifies_its_peers_before_it_aborts(
     make: MakeCluster, ranks: int, bucket: int
@@ -163,6 +161,7 @@ def test_a_member_that_cannot_revoke_notifies_its_peers_before_it_aborts(
     cluster.assert_digests_equal(groups, ranks, at_least=2)
 
 
+@pytest.mark.long
 def test_a_killed_group_returns_by_shrink_and_grow(make: MakeCluster) -> None:
     ranks = 2
     variables, fake = {"TORCHFT_PLUS_NCCL_WITH": "shrink,grow"}, json.dumps({"jitter_us": 100})
@@ -188,10 +187,8 @@ def test_a_sticky_error_ends_its_process_and_no_other(make: MakeCluster) -> None
     cluster.assert_clean(["a", "c"])
 
 
-@pytest.mark.parametrize(
-    "loop",
-    ["scaler", "diloco", *(pytest.param(loop, marks=pytest.mark.long) for loop in ("torch ddp", "by hand"))],
-)
+@pytest.mark.variants(ci=1, long=1)
+@pytest.mark.parametrize("loop", ["diloco", "scaler", "torch ddp", "by hand"])
 def test_typical_loops_stay_bit_identical_across_a_kill(make: MakeCluster, loop: str) -> None:
     """There are only two groups, so the survivor is alone for a while."""
     cluster = started(make, list("ab"), timeout_ms=60_000, script="gpu_loops.py", loop=loop)

@@ -18,6 +18,7 @@ CALLS_FOR_A_TENSOR = {"plain_loop": 5, "loop_over_steps": 2, "trainer": 2, "ligh
 """A gradient's hook is one call in each of two micro-batches. Within ``no_sync()`` it also notes the gradient's version."""
 
 
+@pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(not PYTHON.exists(), reason="scripts/test --ci creates .venv-frameworks-cuda")
 def test_a_step_waits_only_at_its_ends_and_launches_nothing_for_each_tensor(tmp_path: Path) -> None:

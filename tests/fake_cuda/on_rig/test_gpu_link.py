@@ -101,6 +101,7 @@ def _count(rank: Rank, name):
     return {name: count / (256 * MB) for name, count in counts.items()}
 
 
+@pytest.mark.long
 def test_the_state_passes_no_host_and_needs_no_copy() -> None:
     *donors, joiner = run_ranks(_count, 3, "rccl", timeout_s=180)
     assert all(one["host"] < 0.01 and one["extra"] < 0.05 for one in (*donors, joiner))

@@ -50,6 +50,7 @@ def test_a_rehearsal_reports_state_on_the_wrong_device(tmp_path: Path) -> None:
     assert "'average/weight' is on cpu here and on cuda in the other groups" in report
 
 
+@pytest.mark.long
 def test_a_zygote_whose_imports_wake_the_driver_forks_nothing(tmp_path: Path) -> None:
     (tmp_path / "careless.py").write_text("import torch; torch.cuda.init()")
     told = []
@@ -73,6 +74,7 @@ print(counts.with_nvml, counts.with_runtime, torch.cuda.get_device_name(1), torc
 """
 
 
+@pytest.mark.long
 def test_ranks_start_warm_although_the_imports_count_gpus(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -100,6 +102,7 @@ def test_ranks_start_warm_although_the_imports_count_gpus(
         until(zygote.close, 30, "it did not end")
 
 
+@pytest.mark.variants(long=1)
 @pytest.mark.parametrize(
     ("rccl", "exported", "expected"),
     [

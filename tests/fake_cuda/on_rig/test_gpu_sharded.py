@@ -6,6 +6,7 @@ from support.sharded_job import run
 pytestmark = [pytest.mark.long, pytest.mark.timeout(200)]
 
 
+@pytest.mark.variants(long=1)
 @pytest.mark.parametrize("gpu", ["cuda", "rocm"])
 def test_sharded_gradients_give_the_result_of_ddp(gpu):
     results = run(2, gpu)

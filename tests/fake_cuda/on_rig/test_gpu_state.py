@@ -70,6 +70,7 @@ def _donate(rank: Rank, memory_mb: int, ahead: bool) -> int:
     return added // MB
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize(
     ("memory_mb", "ahead", "added_mb"), [(320, False, 0), (320, True, 0), (4_000, True, 48)]
 )
@@ -245,6 +246,7 @@ def _record(rank: Rank, spare_mb: int) -> int:
     return copied // MB
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize(("spare_mb", "host_mb"), [(4, 192), (78, 120), (300, 0)])
 def test_the_record_goes_through_the_ring_only_without_headroom(spare_mb: int, host_mb: int) -> None:
     assert run_ranks(_record, 1, spare_mb) == [host_mb]
@@ -324,5 +326,6 @@ def _share_a_download(rank: Rank) -> list[int]:
     return shared_mb
 
 
+@pytest.mark.long
 def test_ranks_pass_on_what_they_have_received_on_the_device() -> None:
     assert run_ranks(_share_a_download, 1) == [[24, 24]]

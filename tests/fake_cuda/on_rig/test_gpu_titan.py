@@ -13,15 +13,6 @@ pytestmark = [SHARES_IMPORTS, pytest.mark.timeout(600)]
 UNTIL_HEALED = {"training.steps": 30, "fault_tolerance.min_replica_size": 2}
 """The survivor waits for the restart, however fast its steps are."""
 
-
-@pytest.mark.long
-def test_a_shipped_gpu_run_takes_its_first_steps(tmp_path: Path) -> None:
-    """Two groups of FSDP ranks, with the file's mixed precision, fused AdamW and checkpoints."""
-    summary, logs = launch(ROOT / "configs/llama3_8b_mi300.toml", tmp_path, TWO_RANKS, rocm=True)
-    assert summary["steps"] >= 3 and not summary["failures"]
-    assert all(f"fake H100 {device}" in logs for device in range(4))
-
-
 AFTER_THE_PRELOAD = """
 from unittest import mock
 from fake_cuda.control import Fake
@@ -38,6 +29,7 @@ def test_the_preload_starts_no_nvml_and_hashes_torch(tmp_path: Path) -> None:
     run_python([str(tmp_path / "look.py")], tmp_path, rocm=True)
 
 
+@pytest.mark.variants(long=1)
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["mi300_slurm", "mi355_kubernetes"])
 def test_a_reference_run_survives_its_communicator_failure(name: str, tmp_path: Path) -> None:
@@ -47,7 +39,8 @@ def test_a_reference_run_survives_its_communicator_failure(name: str, tmp_path: 
     # The fault is due at once, and so is injected after the first sync.
     (tmp_path / "run.toml").write_text(text.replace("every_s = 180,", "every_s = 0.1, times = 1,"))
     settings = TWO_RANKS | {"fault_tolerance.sync_steps": 2, "training.steps": 12}
-    summary, _ = launch(tmp_path / "run.toml", tmp_path, settings, rocm=True)
+    summary, logs = launch(tmp_path / "run.toml", tmp_path, settings, rocm=True)
+    assert all(f"fake H100 {device}" in logs for device in range(4))
     assert summary["steps"] == 6 and not summary["failures"] and not summary["missed_faults"]
     events = events_in(tmp_path / "run/events/lighthouse.jsonl")
     quorums = [one for one in events if one["kind"] == "formed" and len(one["members"]) == 2]
