@@ -35,7 +35,7 @@ def _mutate(root: Path, *arguments: str) -> tuple[int, str]:
     return done.returncode, done.stdout + done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_untested_effect_fails_the_run_until_it_is_listed(tmp_path: Path) -> None:
     (tmp_path / "tests/mutation/survivors").mkdir(parents=True)
     for name, text in PROJECT.items():

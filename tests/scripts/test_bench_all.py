@@ -134,7 +134,7 @@ sys.exit(__main__.main(["all", "--only", "compression", "--out", sys.argv[1]]))
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_sigterm_to_bench_all_also_ends_the_running_bench(tmp_path: Path) -> None:
     command = [sys.executable, "-c", ENDED, str(tmp_path)]
     env = {**ENVIRONMENT, "TMPDIR": str(tmp_path)}  # A terminated bench leaves its logs there.

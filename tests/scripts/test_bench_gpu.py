@@ -58,11 +58,14 @@ def test_every_case_is_a_part() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.long
-def test_the_quick_form_gives_figures(tmp_path: Path) -> None:
-    parts = ["1b-2", "download", "packing"]
+@pytest.mark.variants(long=1)
+@pytest.mark.parametrize("parts", [["1b-2"], ["download", "packing"]], ids="+".join)
+def test_the_quick_form_gives_figures(tmp_path: Path, parts: list[str]) -> None:
     options = ["--quick", "--no-torchft", "--rounds=1", "--minutes=9", f"--out={tmp_path}"]
     assert main(["gpu", *options, "--parts", *parts]) == 0
     figures = json.loads((tmp_path / "gpu.json").read_text())["parts"]
     assert list(figures) == parts
-    assert figures["1b-2"]["step_ms"].keys() == {"stock", "torchft_plus"}
-    assert figures["download"].keys() == {"tcp", "torchft_plus"}
+    if "1b-2" in parts:
+        assert figures["1b-2"]["step_ms"].keys() == {"stock", "torchft_plus"}
+    else:
+        assert figures["download"].keys() == {"tcp", "torchft_plus"}

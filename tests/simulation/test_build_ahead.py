@@ -101,6 +101,7 @@ def test_no_group_uses_communicators_that_one_lacks(monkeypatch: pytest.MonkeyPa
     assert _stalls_until_in_sync(run) == 1 and not run.events("fault") and not run.world.hits[USED]
 
 
+@pytest.mark.variants(long=10)
 @pytest.mark.parametrize(
     "profile",
     [

@@ -103,6 +103,7 @@ def test_a_rank_stuck_in_a_replay_exits_after_its_leader_shut_down_on_an_error(
     assert not stuck[0].alive
 
 
+@pytest.mark.variants(ci=6, long=6)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 10, 17])
 @pytest.mark.parametrize(

@@ -66,6 +66,7 @@ def index_of(name: str) -> int:
     return int(name.rpartition("_")[2])
 
 
+@pytest.mark.variants(ci=2)
 @pytest.mark.parametrize(
     ("symptom", "culprit", "limit_ms"),
     [

@@ -21,7 +21,7 @@ def test_planted_bug_is_found_by_its_seed(mutation: Mutation, monkeypatch: pytes
     assert mutation.fails(seed), f"run: {RECORD_SEED} {mutation.name}"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("mutation", [pytest.param(m, id=m.name) for m in MUTATIONS if m.schedule])
 def test_rare_planted_bug_is_found_by_its_schedule(
     mutation: Mutation, monkeypatch: pytest.MonkeyPatch

@@ -79,6 +79,7 @@ def test_a_pause_loses_no_step_and_no_batch(cause, scope, moment, seconds):
     assert len(run.launcher.all) <= 2 + may_be_replaced
 
 
+@pytest.mark.variants(long=4)
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("mode", "moment", "seconds"), with_lengths(MODES, MOMENTS))

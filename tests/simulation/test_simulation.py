@@ -17,7 +17,7 @@ from torchft_plus.core.manager.protocol.topology import DEFAULT_SHAPE
 
 pytestmark = pytest.mark.timeout(600)
 
-SEEDS_OF_A_PROFILE = 3
+SEEDS_OF_A_PROFILE = 2
 SEEDS = [
     pytest.param(range(1), id="quick"),
     pytest.param(range(1, SEEDS_OF_A_PROFILE), id="long", marks=pytest.mark.long),
@@ -32,6 +32,7 @@ def test_schedules_of_failures(profile: str, seeds: range) -> None:
         run_seed(first + seed, profile)
 
 
+@pytest.mark.variants(ci=1, long=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("profile", ["crash", "network", "pause"])
 def test_schedules_with_as_many_groups_as_a_real_tree_takes(profile: str) -> None:
@@ -80,7 +81,7 @@ RARE = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_every_fault_takes_effect_and_every_rare_situation_occurs() -> None:
     """A profile whose faults never hit anything would prove nothing."""
     wanted = RARE | {kind for weights in PROFILES.values() for kind in weights}

@@ -200,6 +200,7 @@ def test_a_failure_that_no_death_explains_is_followed_by_a_download(monkeypatch)
     assert run.world.hits[CARRIED] == 1 and len(run.events("quorum", 0)) == 3
 
 
+@pytest.mark.variants(ci=4, long=10)
 @pytest.mark.slow
 @pytest.mark.parametrize("profile", sorted(set(PROFILES) - {"torchft"}))
 def test_schedules_of_failures(profile: str) -> None:
