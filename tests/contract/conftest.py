@@ -1,9 +1,9 @@
-"""Chooses the front end, and the ranks in a group, with which a promise is tested.
+"""Chooses the front ends, and the ranks in a group, with which a promise is tested.
 
-A promise runs once in each environment: in one of the frameworks, which take turns, and in TorchTitan, or where it does not
-apply there, in the plain loop. For a row of the manual's table of features, the long tier adds the plain loop or DiLoCo.
+CI plays only the promises with the marker ``in_ci``, each in one front end. The long tier plays every promise: in TorchTitan,
+or where it does not apply there in the plain loop, or else in a framework. On every fourth turn it adds one of the frameworks.
+For a row of the manual's table of features, it adds the plain loop or DiLoCo on every third turn.
 The run's seed rotates the turns. Naming the test runs all its front ends and ranks, and so does ``--all-variants``.
-A promise whose marker says ``each=True`` always runs in all its front ends.
 """
 
 import inspect
@@ -22,9 +22,12 @@ collect_ignore = ["test_update_front_ends.py"] if ENVIRONMENT == "frameworks" el
 
 
 def pytest_configure(config):
-    config.addinivalue_line(
-        "markers", "front_ends(*names, ranks=(1, 2), each=False): the promise applies only to these"
-    )
+    for mark in (
+        "front_ends(*names, ranks=(1, 2)): the promise applies only to these",
+        "in_ci(environment): CI plays the promise in this key of contract_rig.FRONT_ENDS",
+        "turn(number): a marker of test_slurm.py, which test_update_front_ends.py imports",
+    ):
+        config.addinivalue_line("markers", mark)
 
 
 def pytest_generate_tests(metafunc):
@@ -34,12 +37,13 @@ def pytest_generate_tests(metafunc):
     front_ends = [one for one in FRONT_ENDS[ENVIRONMENT] if only is None or one in only.args]
     sizes = only.kwargs.get("ranks", (1, 2)) if only else (1, 2)
     if not front_ends:
-        layouts = [pytest.param(None, id="elsewhere")]
-    elif _wants_all(metafunc) or (only and only.kwargs.get("each")):
+        layouts = []
+    elif _wants_all(metafunc):
         layouts = [_layout(front_end, ranks) for front_end in front_ends for ranks in sizes]
     else:
-        layouts = list(_chosen_layouts(metafunc, front_ends, sizes))
-    metafunc.parametrize("layout", layouts)
+        needs_framework = only is not None and set(only.args).isdisjoint(FRONT_ENDS["own"])
+        layouts = list(_chosen_layouts(metafunc, front_ends, sizes, needs_framework))
+    metafunc.parametrize("layout", layouts or [pytest.param(None, id="elsewhere")])
 
 
 def _wants_all(metafunc):
@@ -47,18 +51,22 @@ def _wants_all(metafunc):
     return metafunc.config.getoption("all_variants") or metafunc.function.__name__ in named
 
 
-def _chosen_layouts(metafunc, front_ends, sizes):
+def _chosen_layouts(metafunc, front_ends, sizes, needs_framework):
     turn = _turn(metafunc)
     ranks = _first_allowed(_RANKS, turn, sizes)
+    in_ci = metafunc.definition.get_closest_marker("in_ci")
+    is_in_ci = in_ci is not None and in_ci.args == (ENVIRONMENT,)
+    marks = () if is_in_ci else (pytest.mark.long,)
     if ENVIRONMENT == "frameworks":
-        yield _layout(_first_allowed(FRONT_ENDS[ENVIRONMENT], turn, front_ends), ranks)
+        if is_in_ci or needs_framework or turn % 4 == 0:
+            yield _layout(_first_allowed(FRONT_ENDS[ENVIRONMENT], turn, front_ends), ranks, *marks)
     elif "titan" in front_ends:
-        yield _layout("titan", ranks)
+        yield _layout("titan", ranks, *marks)
         loop = _first_allowed(("plain", "diloco"), turn, front_ends)
-        if loop and metafunc.definition.get_closest_marker("feature"):
+        if loop and turn % 3 == 0 and metafunc.definition.get_closest_marker("feature"):
             yield _layout(loop, ranks, pytest.mark.long)
     else:
-        yield _layout(front_ends[0], ranks)
+        yield _layout(front_ends[0], ranks, *marks)
 
 
 def _turn(metafunc):
@@ -83,7 +91,7 @@ def _layout(front_end, ranks, *marks):
 
 
 def pytest_collection_modifyitems(items):
-    """Drop the promises of front ends that the other environment runs."""
+    """Drop the promises that only the other environment plays in this run."""
     items[:] = [one for one in items if not ("[elsewhere" in one.name and "layout" in one.fixturenames)]
 
 

@@ -1,6 +1,6 @@
 """Runs a small job in one front end through the real launcher, and reads what it has left on disk.
 
-To add a promise, write a test that takes the fixture ``job``; ``conftest.py`` chooses its front ends and ranks.
+To add a promise, write a test that takes the fixture ``job``; ``conftest.py`` chooses its front ends, ranks and tier.
 ``job.launch(Fault(...), ...)`` returns a ``Run``. New kinds of faults and records go into ``contract_probe.py``.
 
 To add a front end, list it in ``FRONT_ENDS``, and write a module ``contract_NAME.py`` with these members:

@@ -25,6 +25,7 @@ def undisturbed_run(once):
 
 
 @pytest.mark.feature("A slow final save is waited for")
+@pytest.mark.in_ci("frameworks")
 def test_a_slow_final_save_is_waited_for(undisturbed_run):
     job, run = undisturbed_run
     assert run.status == 0 and NOT_WRITTEN not in run.codes and not run.summary["failures"], run
@@ -39,6 +40,7 @@ def test_a_slow_final_save_is_waited_for(undisturbed_run):
     )  # TorchTitan does not prune after its last save.
 
 
+@pytest.mark.in_ci("frameworks")
 def test_the_manager_has_the_documented_members(undisturbed_run):
     job, run = undisturbed_run
     rows = run.rows("members")
@@ -47,6 +49,7 @@ def test_the_manager_has_the_documented_members(undisturbed_run):
 
 
 @pytest.mark.front_ends(*FRAMEWORKS)
+@pytest.mark.in_ci("frameworks")
 def test_barriers_before_and_after_training_cover_the_job(undisturbed_run):
     job, run = undisturbed_run
     found = sorted((row["name"], row["found"]) for row in run.rows("barrier"))
@@ -105,6 +108,7 @@ def troubled_run(once):
 
 
 @pytest.mark.feature("Training continues after a failed save")
+@pytest.mark.in_ci("own")
 def test_training_continues_after_a_failed_save(troubled_run):
     job, run = troubled_run
     assert run.status == 0 and NOT_WRITTEN in run.codes and run.summary["failure_count"] == 1, run
@@ -124,6 +128,7 @@ def interrupted_run(once):
 
 
 @pytest.mark.feature("A killed group returns")
+@pytest.mark.in_ci("own")
 def test_a_writer_that_dies_in_a_save_returns_and_the_checkpoint_is_written_or_reported(interrupted_run):
     job, run = interrupted_run
     assert run.status == 0 and run.killed_groups_returned(), run
@@ -133,6 +138,7 @@ def test_a_writer_that_dies_in_a_save_returns_and_the_checkpoint_is_written_or_r
 
 @pytest.mark.feature("Another group takes over a periodic save")
 @pytest.mark.front_ends("plain", "titan", *FRAMEWORKS)
+@pytest.mark.in_ci("own")
 def test_another_group_takes_over_a_periodic_save(interrupted_run):
     job, run = interrupted_run
     assert NOT_WRITTEN not in run.codes, run
@@ -164,6 +170,7 @@ def evaluating_run(once):
 
 
 @pytest.mark.front_ends("trainer", "lightning")
+@pytest.mark.in_ci("frameworks")
 def test_the_best_checkpoint_outlives_a_writer_that_dies_in_its_evaluation(evaluating_run):
     job, run = evaluating_run
     assert run.status == 0 and NOT_WRITTEN not in run.codes, run
@@ -217,6 +224,7 @@ def test_a_restarted_group_that_counts_its_own_steps_stops_with_the_others(job):
     torch.testing.assert_close(saved, dict(plain_torch(steps=steps)), rtol=0, atol=1e-5)
 
 
+@pytest.mark.in_ci("own")
 def test_a_failed_last_save_gives_status_8(job):
     run = job.launch(Fault("full_disk", "write", STEPS, rank=None, always=True))
     assert run.status == 8 and "all promises kept" not in run.verdict, run
@@ -224,6 +232,7 @@ def test_a_failed_last_save_gives_status_8(job):
 
 
 @pytest.mark.feature("Another group takes over the final save")
+@pytest.mark.in_ci("own")
 def test_another_group_takes_over_if_the_writer_dies_in_the_final_save(job, tmp_path):
     run = job.launch(Fault("kill", "write", STEPS))
     assert run.status == 0, run
@@ -236,6 +245,7 @@ def test_another_group_takes_over_if_the_writer_dies_in_the_final_save(job, tmp_
 @pytest.mark.long
 @pytest.mark.front_ends("trainer", ranks=(1,))
 @pytest.mark.parametrize("is_late", [False, True], ids=["joins the last quorum", "comes too late"])
+@pytest.mark.variants(long=1)
 def test_a_restarted_writer_does_not_train_again_while_another_group_finishes(job, is_late):
     """The other group works for longer than the Lighthouse waits for it to return, and then saves the model slowly."""
     faults = [
@@ -275,6 +285,7 @@ def test_a_job_that_resumes_from_its_last_step_writes_its_output(job, undisturbe
 
 
 @pytest.mark.front_ends("plain", "diloco", "titan", "trainer", "lightning")
+@pytest.mark.in_ci("own")
 def test_a_job_without_a_usable_quorum_saves_its_last_step_and_asks_for_another_try(job):
     """Neither group may train alone. Both links are dead, because either group may become the suspect, whose restart
     ends its injected fault. The other one keeps the state, so no repair may restart it.
@@ -315,6 +326,7 @@ def named(job, step):
     return {"step": step, "path": str(job.checkpoints()[step])}
 
 
+@pytest.mark.in_ci("own")
 def test_a_restarted_group_does_not_need_the_newest_checkpoint(troubled_run):
     _, run = troubled_run
     assert run.status == 0 and run.killed_groups_returned(), run
@@ -322,6 +334,7 @@ def test_a_restarted_group_does_not_need_the_newest_checkpoint(troubled_run):
 
 @pytest.mark.feature("Callbacks' state reaches a restarted group")
 @pytest.mark.front_ends("trainer", "lightning")
+@pytest.mark.in_ci("frameworks")
 def test_the_state_of_a_callback_reaches_a_restarted_group(evaluating_run):
     job, run = evaluating_run
     assert run.killed_groups_returned(), run
@@ -329,6 +342,7 @@ def test_the_state_of_a_callback_reaches_a_restarted_group(evaluating_run):
 
 
 @pytest.mark.feature("Resuming skips a damaged checkpoint")
+@pytest.mark.in_ci("own")
 def test_a_lost_job_falls_back_from_a_damaged_checkpoint(job, lost_run):
     damage(job.checkpoints()[3 * SAVE_EVERY])
     run = job.launch()
@@ -343,6 +357,7 @@ def assert_failed_to_load(job, run):
     assert "launch.deadline_s" not in run.console, run
 
 
+@pytest.mark.in_ci("own")
 def test_a_lost_job_with_only_damaged_checkpoints_does_not_start_over(job, lost_run):
     for checkpoint in {*job.checkpoints().values(), *job.output.rglob("*.ckpt")}:
         damage(checkpoint)
@@ -387,7 +402,8 @@ def test_a_damaged_named_checkpoint_is_refused(job, lost_run):
     assert any(checkpoint.name in log for log in run.logs.values()), run
 
 
-@pytest.mark.front_ends("plain", "diloco", "titan", *FRAMEWORKS, ranks=(1,), each=True)
+@pytest.mark.front_ends("plain", "diloco", "titan", *FRAMEWORKS, ranks=(1,))
+@pytest.mark.in_ci("own")
 def test_a_new_field_of_the_run_record_reaches_a_joiner_and_a_resumed_job(job):
     """The group restarts before the first checkpoint, so the value has to come from its peer."""
     run = job.launch(Fault("kill", "step", 1, group=1), Fault("await_restart", "step", 2, group=0), record=7)

@@ -43,13 +43,8 @@ def assert_best(job, run, step):
 
 
 @pytest.mark.front_ends("trainer", "lightning")
-@pytest.mark.parametrize(
-    ("step", "has_autosave"),
-    [
-        (EPOCH, True),
-        pytest.param(STEPS, False, marks=pytest.mark.long),
-    ],
-)
+@pytest.mark.parametrize(("step", "has_autosave"), [(EPOCH, True), (STEPS, False)])
+@pytest.mark.variants(long=1)
 def test_an_interrupted_evaluation_is_repeated(job, step, has_autosave):
     """That evaluation has the best score, and a scheduler follows the scores."""
     keys = f'fault_tolerance.autosave = "{job.folder}/autosave"' * has_autosave

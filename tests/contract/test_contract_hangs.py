@@ -48,5 +48,6 @@ def test_a_hang_is_named_and_repaired_and_the_output_is_right(job):
 @pytest.mark.long
 @pytest.mark.front_ends("titan", ranks=(2,))
 @pytest.mark.parametrize(("place", "rank"), [("collective", 1), ("save", 0)])
+@pytest.mark.variants(long=1)
 def test_a_hang_of_torchtitan_is_named_and_repaired(job, place, rank):
     check_hang(job, place, rank)

@@ -31,6 +31,7 @@ def check_moves(job, *faults):
 
 
 @pytest.mark.front_ends("plain", ranks=(1,))
+@pytest.mark.in_ci("own")
 def test_a_successor_takes_over_from_a_drained_writer(job):
     check_moves(job, DRAIN)
 

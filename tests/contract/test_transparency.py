@@ -43,6 +43,7 @@ def stock_record(shared, case):
         if case.environment == ENVIRONMENT
     ],
 )
+@pytest.mark.variants(long=2)
 def test_each_rank_has_the_record_of_the_stock_job(case, shared, tmp_path):
     stock = stock_record(shared, case)
     for rank in range(GROUPS * case.ranks):

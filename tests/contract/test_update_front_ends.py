@@ -143,6 +143,7 @@ def print_gaps(run):
     ("name", "way"),
     [("titan", "successors"), pytest.param("plain", "slurm", marks=pytest.mark.xdist_group("slurm"))],
 )
+@pytest.mark.variants(long=1)
 def test_an_update_leaves_the_saved_weights_unchanged(tmp_path, request, name, way):
     run = prepare(tmp_path / "updated", name, WAYS[way])
     launcher = None
