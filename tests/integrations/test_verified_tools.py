@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from support import forks
 from support.seeding import FIRST_SEED
 from torch.distributed import TCPStore
 
@@ -13,6 +14,7 @@ from torchft_plus.core.launch.host.rank_environment import patching_path
 from torchft_plus.core.process.recorder_notes import NOTES, VARIABLE, RecorderSettings
 from torchft_plus.tools.verify.rehearsal import one_job
 
+FORKED_VERIFY = str(forks.ROOT / "tests/torchft_plus/tools/verify/forked_verify.py")
 STEPS = "batches, losses, gradient norms, learning rates"
 SCRIPT = """
 import os, sys, torch
@@ -54,9 +56,11 @@ else:
 def verify(folder, script, package, *options):
     (folder / "train.py").write_text(script)
     preload = f'--launch.preload=["torchft_plus.preload", "torchft_plus.integrations.{package}"]'
-    command = [sys.executable, "-m", "torchft_plus", "verify", "--patch-trainers", "--replicas=2", *options]
-    return subprocess.run(
+    launcher = forks.LAUNCHER if "--rehearse" in options else FORKED_VERIFY
+    command = [sys.executable, launcher, "verify", "--patch-trainers", "--replicas=2", *options]
+    return forks.run(
         [*command, preload, "train.py", package],
+        preload=forks.FRAMEWORKS,
         cwd=folder,
         env=os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])},
         capture_output=True,
