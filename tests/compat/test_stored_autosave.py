@@ -82,6 +82,7 @@ def test_a_job_continues_in_a_folder_whose_name_now_means_off(tmp_path, monkeypa
         ("threading.Timer(2, os._exit, [1]).start()", 1),
     ],
 )
+@pytest.mark.variants(long=2)
 def test_without_a_launcher_only_a_failed_job_can_resume(tmp_path, ending, status):
     unpack(Path(__file__).with_name("fixtures") / "0.4.0/autosave.tar.xz", tmp_path)
     code = f"import atexit, os, sys, threading, stored_autosave; stored_autosave.job(); {ending}"

@@ -7,13 +7,11 @@ import pytest
 import torch
 import transformers
 from forked_groups import rows, run, weights
-from support.seeding import FIRST_SEED
 
 from torchft_plus.integrations.hf import short_steps
 from torchft_plus.integrations.hf.trainer_evaluation import sharing_evaluations, split_samples
 from torchft_plus.state import StateError, StateRegistry
 
-LONG = pytest.mark.long
 MOST_CALLS = {"trainer": 1.03, "accelerate": 1.06, "lightning": 1.03}
 """Calls of Python and C functions on the training thread in a step, over the stock job's."""
 
@@ -33,9 +31,8 @@ def both(folder, job, groups, ranks=1, **options):
 
 @pytest.mark.e2e
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    "job", ["trainer", pytest.param(("accelerate", "lightning")[FIRST_SEED % 2], marks=LONG)]
-)
+@pytest.mark.parametrize("job", MOST_CALLS)
+@pytest.mark.variants(ci=0, long=1)
 def test_a_step_makes_few_more_calls_than_the_stock_jobs(tmp_path, monkeypatch, job):
     """The state's digests are off, because their work differs from slice to slice."""
     monkeypatch.setenv("TORCHFT_PLUS_DIGEST_EVERY", "0")
@@ -45,9 +42,8 @@ def test_a_step_makes_few_more_calls_than_the_stock_jobs(tmp_path, monkeypatch, 
 
 @pytest.mark.e2e
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    "collects", [False, pytest.param(True, marks=LONG)], ids=["dispatched", "a model that collects"]
-)
+@pytest.mark.parametrize("collects", [False, True], ids=["dispatched", "a model that collects"])
+@pytest.mark.variants(ci=0, long=1)
 def test_late_failures_repeat_little_work_and_change_nothing(tmp_path, even_shares, collects):
     """The first epoch ends after the first failure, mostly with a padded batch."""
     # An older transformers would carry a short last step over into the next epoch.
@@ -84,10 +80,10 @@ def test_late_failures_repeat_little_work_and_change_nothing(tmp_path, even_shar
     assert sum(batches) < 2 * alone["batches"], "a group repeats only the part of one that is very slow"
 
 
-@LONG
 @pytest.mark.e2e
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("job", ["lightning_absence", "zero_absence"])
+@pytest.mark.variants(ci=0, long=1)
 def test_survivors_share_the_batches_of_an_absent_group(tmp_path, monkeypatch, even_shares, job):
     """Two of three groups compute twelve batches."""
     monkeypatch.setenv("DS_ACCELERATOR", "cpu")

@@ -40,6 +40,7 @@ def last_steps(file):
 
 
 @pytest.mark.parametrize(("example", "run_file"), [("hf_trainer", "frameworks"), ("grpo", "grpo")])
+@pytest.mark.variants(long=1)
 def test_the_example_survives_the_kill_of_its_run_file(example, run_file, tmp_path):
     command = json.dumps(["python", shortened(example, tmp_path)])
     options = ["--launch.command", command, "--launch.folder", "run"]

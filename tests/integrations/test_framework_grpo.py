@@ -20,7 +20,7 @@ def grpo(folder, arguments, **options):
     return folder
 
 
-@pytest.mark.long
+@pytest.mark.e2e
 def test_without_a_failure_the_result_is_that_of_trls_ddp(tmp_path):
     arguments = {"loss_type": "grpo", "num_iterations": 2, "max_steps": 7, "save_strategy": "no"}
     stock = grpo(tmp_path / "stock", arguments, groups=1, ranks=2, stock=True, same_samples=True)
@@ -34,6 +34,7 @@ def test_without_a_failure_the_result_is_that_of_trls_ddp(tmp_path):
 
 
 @pytest.mark.e2e
+@pytest.mark.long
 def test_a_killed_group_returns_and_the_reward_rises_without_a_repeated_prompt(tmp_path):
     arguments = {"max_steps": 30, "save_steps": 4, "log_completions": True, "num_completions_to_print": 1}
     grpo(tmp_path, arguments, kill=5, resume=True)

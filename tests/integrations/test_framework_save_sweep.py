@@ -173,6 +173,7 @@ class FinalModelSweep(TrainerSweep):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("old_step", [1, 2], ids=["pruning", "replacing"])
+@pytest.mark.variants(ci=1)
 def test_a_checkpoint_of_trainer(new_manager, root, old_step):
     class Saves(transformers.TrainerCallback):
         def on_step_end(self, args, state, control, **kwargs):
@@ -290,6 +291,7 @@ class TwoRankSweep(AccelerateSweep):
 
 
 @pytest.mark.parametrize("first_rank", [0, 1])
+@pytest.mark.variants(ci=1)
 def test_a_state_of_accelerate_to_which_another_rank_adds(new_manager, root, first_rank):
     sweep = TwoRankSweep(root, new_manager, is_numbered=False)
     sweep.first_rank = first_rank

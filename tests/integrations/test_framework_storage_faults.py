@@ -162,6 +162,6 @@ def test_hugging_face(play_fault, new_manager, tmp_path, kind):  # noqa: F811
     play_fault(kind(tmp_path / "out", new_manager))
 
 
-@pytest.mark.parametrize("kind", [OfLightning, OfFabric])
+@pytest.mark.parametrize("kind", [OfLightning, pytest.param(OfFabric, marks=pytest.mark.long)])
 def test_lightning(play_fault, new_manager, as_rank_0, tmp_path, kind):  # noqa: F811
     play_fault(kind(tmp_path / "out", new_manager))

@@ -11,14 +11,8 @@ from support import forks
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 
 
-@pytest.mark.parametrize(
-    "framework",
-    [
-        "lightning",
-        pytest.param("accelerate", marks=pytest.mark.long),
-        pytest.param("transformers", marks=pytest.mark.long),
-    ],
-)
+@pytest.mark.parametrize("framework", ["lightning", "accelerate", "transformers"])
+@pytest.mark.variants(ci=1, long=1)
 def test_groups_of_two_ranks_train_like_one_process(framework, tmp_path):
     """On the fake CUDA, or with GPUs, this uses NCCL."""
     gpu = torch.cuda.device_count() >= 4

@@ -21,10 +21,11 @@ def results(folder, job, habit, groups, ranks, **options):
         ("lightning", "divided batch", 2, 1, True),
         ("trainer", "tokens per rank", 2, 1, True),
         ("trainer", "evaluation", 2, 1, False),
-        long("trainer", "stored", 2, 1, True),
-        long("trainer", "drop_last", 3, 1, False),
+        ("trainer", "stored", 2, 1, True),
+        ("trainer", "drop_last", 3, 1, False),
     ],
 )
+@pytest.mark.variants(ci=2, long=1)
 def test_the_result_is_the_stock_jobs(tmp_path, job, habit, groups, ranks, patched):
     [stock] = results(tmp_path / "stock", job, habit, 1, groups * ranks, stock=True)
     for ours in results(tmp_path / "ours", job, habit, groups, ranks, patched=patched):

@@ -17,8 +17,7 @@ from torchft_plus.integrations.common.public_sizes import PublicSizes
 from torchft_plus.integrations.lightning import FaultTolerantStrategy
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("lightning_data")]
-IN_CI = ["weighted", "stream", "teacher", "one_cycle", "wrapped_stream", "wrapped_stream_that_advances"]
-IN_CI += [name for name in recipes.RECIPES if name.startswith("patched")]
+IN_CI = ["weighted", "stream", "wrapped_stream_that_advances", "patched_by_rank"]
 OTHERS = [name for name in recipes.RECIPES if name not in IN_CI]
 
 
@@ -29,7 +28,7 @@ def stock(tmp_path_factory):
 
     def result(name):
         if name not in results:
-            folder, names = tmp_path_factory.mktemp("stock"), IN_CI if name in IN_CI else OTHERS
+            folder, names = tmp_path_factory.mktemp("stock"), IN_CI if name in IN_CI else [name]
             run(folder, "lightning_recipes.py", "lightning", 1, 3, stock=True, names=names)
             results.update(torch.load(folder / "results.pt"))
         return results[name]
@@ -66,7 +65,8 @@ def assert_same_weights(trainer, expected):
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize("name", IN_CI + [pytest.param(name, marks=pytest.mark.long) for name in OTHERS])
+@pytest.mark.parametrize("name", IN_CI + OTHERS)
+@pytest.mark.variants(ci=len(IN_CI), long=4)
 def test_weights_and_logged_values_are_those_of_ddp(stock, train, name, request):
     if name.startswith("patched"):
         request.getfixturevalue("as_patched")

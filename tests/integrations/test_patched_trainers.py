@@ -13,6 +13,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 @pytest.mark.feature("No changed line (`--patch-trainers`)", "trainer", "lightning")
+@pytest.mark.long
 def test_every_trainer_gets_the_mixin_first_and_every_strategy_is_replaced_or_refused(tmp_path):
     """The rank is a new interpreter, so that the frameworks are patched while they are imported."""
     options = ["--patch-trainers", "--launch.folder=run", "--launch.zygote=false"]

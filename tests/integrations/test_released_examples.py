@@ -20,6 +20,7 @@ ACCELERATE = {"8_000": "160", "% 200": "% 10"}
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
+@pytest.mark.variants(ci=1)
 def test_the_example_of_a_release_runs(release, name, edits, steps, saved, tmp_path):
     summary = run_example(release, name, "frameworks.toml", tmp_path, edits, forks.FRAMEWORKS)
     assert summary["steps"] == steps and list((tmp_path / "saved").rglob(saved))

@@ -19,7 +19,7 @@ from torchft_plus.core.manager.job.resuming.loading import CheckpointMismatch
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600), pytest.mark.xdist_group("stock_checkpoints")]
 IN_CI = ("trainer", "trainer_stream", "lightning", "lightning_stream")
-"""The stock runs of these jobs are played together, and so are those of the others."""
+"""The stock runs of these jobs are played together, for each framework."""
 
 
 def play(folder, runs, stock=True):
@@ -36,15 +36,15 @@ def stock(tmp_path_factory):
     played = {}
 
     def result(name, checkpoint):
-        kind = (JOBS[name].framework, name in IN_CI)
-        if kind not in played:
+        if name not in played:
             folder, runs = tmp_path_factory.mktemp("stock"), []
-            for other, job in JOBS.items():
-                if (job.framework, other in IN_CI) == kind:
-                    runs += [(other, other, None)]
-                    runs += [(other, f"{other} {one}", str(folder / other / one)) for one in job.checkpoints]
-            played[kind] = folder, play(folder, runs)
-        folder, results = played[kind]
+            alike = [one for one in IN_CI if JOBS[one].framework == JOBS[name].framework]
+            names = alike if name in IN_CI else [name]
+            for job in names:
+                runs += [(job, job, None)]
+                runs += [(job, f"{job} {one}", str(folder / job / one)) for one in JOBS[job].checkpoints]
+            played.update(dict.fromkeys(names, (folder, play(folder, runs))))
+        folder, results = played[name]
         return folder / name / checkpoint, results.get(f"{name} {checkpoint}")
 
     return result
@@ -89,6 +89,7 @@ def assert_same(result, expected):
         for checkpoint in job.checkpoints
     ],
 )
+@pytest.mark.variants(long=5)
 def test_a_stock_checkpoint_is_resumed_as_by_the_stock_job(stock, ours, tmp_path, caplog, name, checkpoint):
     path, expected = stock(name, checkpoint)
     if JOBS[name].manual:  # It waits for all groups.

@@ -6,13 +6,16 @@ from stored_sharded import ARCHIVES, BATCH, RANKS, SAVED_STEP, STEPS, train
 from support.releases import ROOT, stored_since
 from support.stored_forms import one_of_each_form
 
+IN_CI = ("trainer-zero3", "accelerate-fsdp", "lightning-fsdp")
+"""Each framework and each kind of sharding."""
+
 
 @pytest.mark.e2e
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     ("release", "archive", "job"),
     [
-        case
+        case if job in IN_CI else pytest.param(*case.values, marks=pytest.mark.long)
         for archive, jobs in ARCHIVES.items()
         for job in jobs
         for case in one_of_each_form(stored_since("0.3.0"), f"{archive}.tar.xz", job, archive, job)

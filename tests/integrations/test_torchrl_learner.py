@@ -85,6 +85,7 @@ def test_two_groups_train_like_one_process_with_both_batches():
 
 
 @pytest.mark.parametrize("algorithm", ["dqn", "sac", "td3", "ppo", "hooks"])
+@pytest.mark.variants(ci=2)
 def test_a_replicated_trainer_follows_the_schedules_of_a_plain_one(manager, algorithm):
     plain, ours = make_trainer(algorithm, 12), make_trainer(algorithm, 12)
     plain.train()

@@ -10,7 +10,7 @@ from support.forks import FRAMEWORKS
 from lighthouse.history.event import parse_event
 from lighthouse.history.record import RunRecord
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300), pytest.mark.xdist_group("torchrl")]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(300), pytest.mark.xdist_group("torchrl")]
 PRELOAD = (*FRAMEWORKS, "torchft_plus.rl.torchrl", "torchrl.trainers.algorithms", "gymnasium")
 
 
@@ -53,7 +53,6 @@ def test_ppo_with_a_group_that_is_killed_in_the_middle_of_a_round(tmp_path):
     assert record.digests.verdict(True).compared >= steps - 1 and not record.digests.verdict(True).unequal
 
 
-@pytest.mark.long
 def test_a_stock_trainer_in_groups_of_two_ranks_keeps_its_targets_and_schedules(tmp_path):
     first, healed = run_rl(tmp_path, "stock_trainer", PRELOAD, ranks=2, algorithm="td3", kill=5, steps=48)
     for one in [*first, *healed]:
