@@ -25,7 +25,6 @@ def pytest_configure(config):
     for mark in (
         "front_ends(*names, ranks=(1, 2)): the promise applies only to these",
         "in_ci(environment): CI plays the promise in this key of contract_rig.FRONT_ENDS",
-        "turn(number): a marker of test_slurm.py, which test_update_front_ends.py imports",
     ):
         config.addinivalue_line("markers", mark)
 

@@ -100,6 +100,14 @@ def test_ci_runs_the_first_variants_and_the_seed_chooses_among_the_others(pytest
     assert chosen[0] != chosen[1] and len(chosen[0]) == len(chosen[1]) == 4
 
 
+def test_a_test_runs_in_its_turn_or_on_request(pytester, monkeypatch):
+    file = pytester.makepyfile(VARIANTS.replace("covering({size})", "turn(1)"))
+    for seed, count in ((4, 27), (5, 0)):
+        monkeypatch.setattr(covering, "FIRST_SEED", seed)
+        assert len(variants(pytester)) == count
+    assert len(variants(pytester, "--all-variants")) == len(variants(pytester, f"{file}::test_it")) == 27
+
+
 def test_one_variant_remains_of_those_that_the_marks_select_in_a_named_folder(pytester):
     pytester.makepyfile(**{"costly/test_costly": VARIANTS.format(size=1)})
     assert variants(pytester, "--one-variant-in=costly") == {("a", "a", "a")}

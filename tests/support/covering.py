@@ -6,7 +6,10 @@ Without ``ci`` the variants keep their own marks, and without ``long`` all run.
 With ``@pytest.mark.covering(1)``, each value of each parameter occurs in some variant, and with ``covering(2)`` each pair of
 values. The items of a tuple count as parameters.
 
-``--all-variants`` leaves out no variant, and neither does naming the test.
+The costliest ``long`` tests of the clusters take turns: one with ``@pytest.mark.turn(1)`` runs if the seed modulo 3 is 1.
+Keep the turns about equally long, on SLURM and on Kubernetes.
+
+``--all-variants`` leaves nothing out, and neither does naming the test.
 
 ``--one-variant-in=FOLDER`` keeps only the first selected variant of each test there. ``scripts/test`` passes it in the quick tier.
 """
@@ -19,6 +22,8 @@ from collections import defaultdict
 import pytest
 
 from support.seeding import FIRST_SEED
+
+_TURNS = 3
 
 
 def cover(features):
@@ -64,7 +69,7 @@ class OneVariant:
 
 
 def pytest_configure(config):
-    for mark in ("covering(size)", "variants(ci, long)"):
+    for mark in ("covering(size)", "variants(ci, long)", "turn(number)"):
         config.addinivalue_line("markers", f"{mark}: see tests/support/covering.py")
     if folders := config.getoption("one_variant_in"):
         config.pluginmanager.register(OneVariant(folders))
@@ -98,18 +103,25 @@ def _superfluous(name, variants):
     return set(optional).difference(cover({one: _combinations(one) - covered for one in optional}))
 
 
+def _awaits_its_turn(item):
+    turn = item.get_closest_marker("turn")
+    return turn is not None and turn.args != (FIRST_SEED % _TURNS,)
+
+
 @pytest.hookimpl(tryfirst=True)  # Before -m and -k remove variants.
 def pytest_collection_modifyitems(config, items):
     tests = defaultdict(list)
     for item in items:
         if hasattr(item, "callspec") and any(map(item.get_closest_marker, ("covering", "variants"))):
             tests[item.nodeid.partition("[")[0]].append(item)
-    named = {one.partition("::")[2].partition("[")[0] for one in config.args}
-    dropped = set()
+    dropped = set(filter(_awaits_its_turn, items))
     for name, variants in tests.items():
         for item in list(itertools.filterfalse(_is_long, variants))[_count(variants, "ci") :]:
             item.add_marker(pytest.mark.long)
-        if not config.getoption("all_variants") and variants[0].originalname not in named:
-            dropped.update(_superfluous(name, variants))
+        dropped.update(_superfluous(name, variants))
+    if config.getoption("all_variants"):
+        return
+    named = {one.partition("::")[2].partition("[")[0] for one in config.args}
+    dropped = {one for one in dropped if one.originalname not in named}
     config.hook.pytest_deselected(items=[one for one in items if one in dropped])
     items[:] = [one for one in items if one not in dropped]
