@@ -9,9 +9,11 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from product_syntax import ONE_WORKER, nodes_of
 
 from lighthouse import __version__
 
+pytestmark = ONE_WORKER
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted(
     [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/**/*.md"), *ROOT.glob(".github/*.md")]
@@ -51,14 +53,14 @@ PARTS = ("core", "scripting", "tools")
 
 
 def _nodes(source: str) -> list[ast.AST]:
-    """Return the nodes that the checks here look at."""
-    kinds = (ast.Import, ast.ImportFrom, ast.Attribute, ast.Call)
-    return [node for node in ast.walk(ast.parse(source)) if isinstance(node, kinds)]
+    return list(ast.walk(ast.parse(source)))
 
 
 @pytest.fixture(scope="module")
 def product() -> dict[Path, list[ast.AST]]:
-    return {path: _nodes(path.read_text()) for path in PRODUCT}
+    """The nodes that the checks here look at."""
+    kinds = (ast.Import, ast.ImportFrom, ast.Attribute, ast.Call)
+    return {path: [node for node in nodes_of(path) if isinstance(node, kinds)] for path in PRODUCT}
 
 
 @pytest.fixture(scope="module")

@@ -7,9 +7,11 @@ import sys
 from pathlib import Path
 
 import pytest
+from product_syntax import ONE_WORKER, nodes_of
 
 from torchft_plus.core.process.code_origin import INSTALL_FOLDERS, is_library
 
+pytestmark = ONE_WORKER
 PACKAGE = Path(__file__).resolve().parents[2] / "torchft_plus"
 
 
@@ -18,7 +20,7 @@ def findings():
     """The files that list libraries, and those that have a search."""
     lists, searches = set(), set()
     for path in PACKAGE.rglob("*.py"):
-        for node in ast.walk(ast.parse(path.read_text())):
+        for node in nodes_of(path):
             if type(node) in (ast.Constant, ast.Tuple, ast.List, ast.Set) and _lists_libraries(node):
                 lists.add(str(path.relative_to(PACKAGE)))
             elif type(node) in (ast.While, ast.For) and _is_search(node):

@@ -52,6 +52,7 @@ def stale(entry, texts, findings):
     return files + ([] if entry in INTERFACES else sorted(names.difference(*present.values())))
 
 
+@pytest.mark.slow
 def test_the_table_matches_the_source(texts):
     findings = internals_scan.candidates(texts)
     assert unlisted(findings) == [], "add these to the table (docs/internals.md)"

@@ -6,7 +6,10 @@ import ast
 import re
 from pathlib import Path
 
-ROOT = Path(__file__).parents[2]
+from product_syntax import ONE_WORKER, nodes_of
+
+pytestmark = ONE_WORKER
+ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs" / "pytorch.md").read_text()
 
 
@@ -14,7 +17,7 @@ def sentences() -> str:
     """Return all string literals of the product, one per line, without their formatted parts."""
     found: list[str] = []
     for path in [*ROOT.glob("torchft_plus/**/*.py"), *ROOT.glob("lighthouse/**/*.py")]:
-        for node in ast.walk(ast.parse(path.read_text())):
+        for node in nodes_of(path):
             if isinstance(node, ast.Constant) and isinstance(node.value, str):
                 found.append(node.value)
             elif isinstance(node, ast.JoinedStr):

@@ -9,14 +9,16 @@ import re
 from pathlib import Path
 
 import pytest
+from product_syntax import ONE_WORKER, nodes_of
 
+pytestmark = ONE_WORKER
 PACKAGE = Path(__file__).resolve().parents[2] / "torchft_plus"
 
 
 def _parsed(*folders):
     """Return the syntax tree of each module in ``folders``, by the module's name."""
     return {
-        ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts): ast.parse(path.read_text())
+        ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts): nodes_of(path)[0]
         for folder in folders
         for path in (PACKAGE / folder).rglob("*.py")
     }
@@ -24,8 +26,7 @@ def _parsed(*folders):
 
 @pytest.fixture(scope="module")
 def core():
-    yield _parsed("core")
-    _classes.cache_clear()  # The trees have a million objects, which each later search of the heap would visit.
+    return _parsed("core")
 
 
 @pytest.fixture(scope="module")
