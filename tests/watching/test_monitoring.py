@@ -11,8 +11,9 @@ import shutil
 import signal
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
@@ -27,11 +28,44 @@ MakeRun = Callable[..., ClusterRun]
 PORTS = PortPicker()
 
 
+@pytest.fixture
+def collector() -> Iterator[tuple[str, list[Any]]]:
+    """An endpoint for OpenTelemetry, and the spans that it has received."""
+    from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
+
+    spans = []
+
+    class Collector(http.server.BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            request = ExportTraceServiceRequest.FromString(
+                self.rfile.read(int(self.headers["Content-Length"]))
+            )
+            spans.extend(
+                span for one in request.resource_spans for scope in one.scope_spans for span in scope.spans
+            )
+            self.send_response(200)
+            self.end_headers()
+
+    with http.server.HTTPServer(("127.0.0.1", 0), Collector) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield f"http://127.0.0.1:{server.server_port}", spans
+        server.shutdown()
+
+
+@pytest.mark.skipif(
+    importlib.util.find_spec("opentelemetry.sdk") is None
+    if importlib.util.find_spec("opentelemetry")
+    else True,
+    reason="needs the extra otel",
+)
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="prometheus not found: install it")
-def test_prometheus_scrapes_a_run_and_an_alert_fires_and_resolves(make_run: MakeRun, tmp_path: Path) -> None:
+def test_a_kill_fires_an_alert_that_resolves_and_its_recovery_is_a_trace(
+    make_run: MakeRun, collector: tuple[str, list[Any]], tmp_path: Path
+) -> None:
+    endpoint, spans = collector
     own, lighthouse, prometheus = (f"127.0.0.1:{PORTS.pick()}" for _ in range(3))
     run = make_run(2, f'http_bind = "{own}"\nzygote = false\n[lighthouse]\nhttp_bind = "{lighthouse}"')
-    run.launch()
+    run.launch(OTEL_EXPORTER_OTLP_ENDPOINT=endpoint)
     run.await_all()
     # The rules are the shipped ones, but they wait for seconds where those wait for minutes.
     (tmp_path / "alerts.yaml").write_text(
@@ -61,44 +95,13 @@ def test_prometheus_scrapes_a_run_and_an_alert_fires_and_resolves(make_run: Make
     alert = "ALERTS{alertname='TorchftPlusGroupAway',alertstate='firing',replica_id='replica_1'}"
     run.until(lambda: values("torchft_plus_groups{state='training'}") == ["2", "2"], "both to be scraped")
     assert values(alert) == []
-    kill(run.life("replica_1")["pids"])
+    since = kill(run.life("replica_1")["pids"])
     run.until(lambda: values(alert), "the alert")
     run.until(lambda: values(alert) == [], "the alert to be resolved")
     assert values("torchft_plus_failures_total") == ["1", "1"]
     server.kill()
-    run.finish()
-
-
-@pytest.mark.skipif(
-    importlib.util.find_spec("opentelemetry.sdk") is None
-    if importlib.util.find_spec("opentelemetry")
-    else True,
-    reason="needs the extra otel",
-)
-def test_a_recovery_is_a_trace(make_run: MakeRun) -> None:
-    from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
-
-    spans = []
-
-    class Collector(http.server.BaseHTTPRequestHandler):
-        def do_POST(self) -> None:
-            request = ExportTraceServiceRequest.FromString(
-                self.rfile.read(int(self.headers["Content-Length"]))
-            )
-            spans.extend(
-                span for one in request.resource_spans for scope in one.scope_spans for span in scope.spans
-            )
-            self.send_response(200)
-            self.end_headers()
-
-    with http.server.HTTPServer(("127.0.0.1", 0), Collector) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        run = make_run(2)
-        run.launch(OTEL_EXPORTER_OTLP_ENDPOINT=f"http://127.0.0.1:{server.server_port}")
-        run.await_all()
-        run.await_life("replica_1", kill(run.life("replica_1")["pids"]))
-        (failure,) = run.finish()["failures"]
-        server.shutdown()
+    run.await_life("replica_1", since)
+    (failure,) = run.finish()["failures"]
     (root,) = [span for span in spans if span.name == "recovery"]
     assert {span.name for span in spans if span.parent_span_id == root.span_id} == {
         one["name"] for one in failure["moments"]

@@ -13,7 +13,7 @@ import socket
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -24,6 +24,7 @@ from cluster_run import PROGRAM, ROOT, ClusterRun, kill
 from forked_run import ForkedRun
 from made_up import BEGAN, begin, event, history_of, step, with_a_death
 from run_security import TOKEN, make_tls
+from support import forks
 from support.terminal import terminal
 
 from lighthouse.common.security import Security
@@ -89,9 +90,11 @@ def ask(link: str, path: str, token: str = "", body: bytes | None = None, **head
 
 @pytest.mark.long
 def test_an_operator_watches_a_kill_drains_a_group_and_stops_the_run(
-    browser: Any, make_run: Callable[..., ClusterRun]
+    browser: Any, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    run = make_run(3, 'env = { SLOW = "replica_2" }', timeout_ms=60_000)
+    run = ForkedRun(tmp_path, 3, 'env = { SLOW = "replica_2" }')
+    run.preload = forks.COMMANDS  # With torch, triton would report leaks after the launcher's last line.
+    request.addfinalizer(run.close)
     run.launch()
     run.await_all()
     link, write_link = run.tool("dashboard", "run").strip(), run.tool("dashboard", "run", "--write").strip()
@@ -242,6 +245,7 @@ def served(history: RunHistory) -> Iterator[tuple[str, LauncherPage]]:
         yield link, server
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("has_ended", [True, False])
 def test_an_open_page_shows_the_verdict_or_else_that_its_server_has_gone(
     browser: Any, has_ended: bool
@@ -270,6 +274,7 @@ def test_a_running_job_shows_its_reservations_about_the_model(browser: Any) -> N
     assert not wrong
 
 
+@pytest.mark.long
 def test_the_timeline_marks_versions_migrations_and_spikes_and_shows_their_text_as_text(browser: Any) -> None:
     names, markup = ["replica_0", "replica_1", "replica_2"], "<img src=x onerror=alert(1)>"
     changes = {
@@ -315,6 +320,7 @@ def test_a_suspect_is_shown_with_its_host_its_evidence_and_its_repair_as_text(br
         assert page.locator("img").count() == 0 and not wrong
 
 
+@pytest.mark.long
 def test_a_thousand_groups_render_quickly_and_markup_in_names_is_escaped(browser: Any) -> None:
     names = ["<img src=x onerror=alert(1)>", *(f"replica_{index}" for index in range(1, 1_024))]
     death = [
@@ -367,6 +373,7 @@ def test_stacks_name_the_place_of_a_hang_and_are_escaped(browser: Any) -> None:
         check_looks(page)
 
 
+@pytest.mark.long
 def test_the_scale_button_sends_a_valid_number(browser: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scale(_: object, job_id: str, replicas: object) -> str:
         return f"asked for {replicas!r}"
@@ -387,6 +394,7 @@ def test_the_scale_button_sends_a_valid_number(browser: Any, monkeypatch: pytest
         assert wrong == []
 
 
+@pytest.mark.long
 def test_a_group_that_returns_during_the_confirmation_is_not_declared_gone(
     browser: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
