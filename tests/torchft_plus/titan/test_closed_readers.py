@@ -62,6 +62,8 @@ def training(manager, data):
     return loader, train
 
 
+@pytest.mark.variants(ci=2)
+@pytest.mark.slow
 @pytest.mark.each_row_once
 @either_kind
 @pytest.mark.parametrize("kind", ["split", "function", "stream"])
@@ -83,6 +85,7 @@ def test_each_virtual_rank_has_workers_until_it_is_handed_back(manager, workers,
     assert not workers()
 
 
+@pytest.mark.slow
 @either_kind
 def test_a_committed_loader_is_closed_with_its_manager(manager, workers, options):
     next(CommittedDataLoader(manager, Numbers(64), 2, **options))
@@ -91,6 +94,8 @@ def test_a_committed_loader_is_closed_with_its_manager(manager, workers, options
     assert not workers()
 
 
+@pytest.mark.variants(ci=1)
+@pytest.mark.slow
 @either_kind
 def test_a_committed_stream_ends_only_the_workers_of_its_pass(manager, workers, options):
     own = DataLoader(Stream(), 2, **options)
@@ -106,6 +111,7 @@ def test_a_generator_of_the_script_stays_open(manager, workers):
     assert list(own)[-1] == 7
 
 
+@pytest.mark.slow
 def test_loaders_that_the_script_keeps_stay_usable_with_the_workers_that_it_has_started(manager, workers):
     own = [DataLoader(Stream(), 2, **PERSISTENT) for _ in range(2)]
     next(iter(own[0]))
@@ -115,6 +121,8 @@ def test_loaders_that_the_script_keeps_stay_usable_with_the_workers_that_it_has_
     assert workers() == started and [len(list(loader)) for loader in own] == [4, 4]
 
 
+@pytest.mark.variants(ci=1)
+@pytest.mark.slow
 @either_kind
 def test_torchtitan_has_workers_only_for_the_shards_that_it_holds(manager, workers, options):
     table = SimpleNamespace(reader_state_every=16, batching=SimpleNamespace(is_constant=True))

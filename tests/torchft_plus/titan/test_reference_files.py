@@ -77,6 +77,7 @@ def test_check_only_warns_about_the_tokenizer_unless_files_are_required(file, ca
     assert main(["check", file, "--require-files", "--model.hf_assets_path", "."]) == 0
 
 
+@pytest.mark.slow
 def test_the_slurm_file_renders(capsys):
     for file in both_forms(SLURM):
         script = render(file, capsys)
@@ -146,6 +147,7 @@ def titan_fields(file, *flags):
     return dict(leaves(load_adapter(version).settings(config)))
 
 
+@pytest.mark.slow
 @pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("file", [SLURM, KUBERNETES])
 def test_a_reference_recipe_describes_the_job_of_the_file_with_tables(file, monkeypatch):
@@ -171,6 +173,7 @@ def test_a_reference_recipe_describes_the_job_of_the_file_with_tables(file, monk
         }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", both_forms(KUBERNETES))
 def test_the_kubernetes_file_renders(file, capsys):
     job_sets = [one for one in yaml.safe_load_all(render(file, capsys)) if one["kind"] == "JobSet"]

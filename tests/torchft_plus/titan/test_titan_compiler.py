@@ -40,6 +40,7 @@ def test_a_layer_that_chooses_its_attention_is_cached_under_that_choice():
     assert first == again != other
 
 
+@pytest.mark.slow
 def test_hashing_the_sources_starts_no_thread_and_leaves_no_file_to_read():
     hashes = [codecache.torch_key]
     if importlib.util.find_spec("triton"):

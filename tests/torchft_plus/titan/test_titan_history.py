@@ -35,6 +35,7 @@ def step_of_launch(job, *flags):
     return group.state.step
 
 
+@pytest.mark.slow
 @pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("mode", ["disabled", "async"])
 def test_after_a_rollback_the_discarded_checkpoints_are_neither_counted_nor_resumed(job, caplog, mode):
@@ -58,6 +59,7 @@ def test_after_a_rollback_the_discarded_checkpoints_are_neither_counted_nor_resu
     assert stock.attempts[0].before.weights == continued.attempts[0].after.weights
 
 
+@pytest.mark.slow
 def test_a_launch_that_never_trains_discards_nothing_and_one_that_saves_nothing_does(job):
     job.train(4, DILOCO, saving(2))
     assert step_of_launch(job, DILOCO, BACK) == 2 and step_of_launch(job, DILOCO) == 4
@@ -81,6 +83,7 @@ def test_a_damaged_history_and_a_load_step_without_checkpoints_are_refused_with_
         step_of_launch(job)
 
 
+@pytest.mark.slow
 def test_a_second_launch_is_refused_before_it_trains_and_a_reader_is_not(job, told, monkeypatch):
     monkeypatch.setattr(owner, "_HEARTBEAT_EVERY_S", 0.05)
     monkeypatch.setattr(owner, "_POLL_S", 0.05)
@@ -97,6 +100,7 @@ def test_a_second_launch_is_refused_before_it_trains_and_a_reader_is_not(job, to
     assert saved_steps() == [1, 2] and step_of_launch(job) == 2
 
 
+@pytest.mark.slow
 def test_the_launcher_learns_of_damaged_checkpoints_although_no_manager_starts(job, told):
     job.train(2, saving(1))
     for file in FOLDER.glob("step-*/*.distcp"):
@@ -106,6 +110,7 @@ def test_the_launcher_learns_of_damaged_checkpoints_although_no_manager_starts(j
     assert told == [{"checkpoint": f"{FOLDER}/step-{step}"} for step in (2, 1)]
 
 
+@pytest.mark.slow
 def test_a_rehearsal_may_start_from_an_earlier_run_but_not_in_its_folder(job, monkeypatch):
     def end_now(message, status):
         raise SystemExit(message)

@@ -54,7 +54,8 @@ def syncing_with_peer(group, is_present=lambda sync: True):
     return group
 
 
-@pytest.mark.parametrize("mode", ["", CONSTANT, LOCAL_SGD], ids=["elastic", "constant", "local_sgd"])
+@pytest.mark.variants(ci=2)
+@pytest.mark.parametrize("mode", [CONSTANT, "", LOCAL_SGD], ids=["constant", "elastic", "local_sgd"])
 def test_a_lone_group_logs_every_figure_of_the_stock_trainer(job, mode):
     stock = job.train(4, STOCK, micro_batches(2))
     group = job.train(4, mode, micro_batches(2))
@@ -62,6 +63,7 @@ def test_a_lone_group_logs_every_figure_of_the_stock_trainer(job, mode):
         assert group.curve(name) == pytest.approx(stock.curve(name), rel=1e-4), name
 
 
+@pytest.mark.slow
 @pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("mode", [DILOCO, LOCAL_SGD, STREAMING], ids=["diloco", "local_sgd", "streaming"])
 def test_two_groups_log_the_stock_jobs_tokens_at_and_between_syncs(job, mode):
@@ -75,6 +77,7 @@ def test_the_logged_tokens_follow_a_group_that_leaves_and_returns(job):
     assert [tokens / TOKENS for tokens in group.curve("n_tokens_seen")] == [2, 4, 6, 6, 7, 10, 12, 14]
 
 
+@pytest.mark.slow
 def test_a_checkpoint_within_a_window_has_the_tokens_of_the_last_sync(job):
     straight = with_peer(job.build(6, DILOCO, saving(3), groups=2)).train()
     assert entry_in("dump/checkpoint/step-3", "train_state.ntokens_seen", 0) == 2 * 2 * TOKENS
@@ -111,7 +114,8 @@ def resumed_after_total_loss(job, monkeypatch, written, change=with_tensorboard)
     return job.train(6, saving(100), change=change)
 
 
-@pytest.mark.variants(ci=1)
+@pytest.mark.long
+@pytest.mark.variants(long=2)
 @pytest.mark.parametrize(
     ("written", "lost"), [(0, "after step 0 up to step 2"), (1, "after step 1 up"), (2, "")]
 )
@@ -122,7 +126,8 @@ def test_points_that_are_older_than_a_checkpoints_rows_get_a_reservation(job, mo
     assert all(lost in one["text"] for one in group.events("warning") if one.get("reservation"))
 
 
-@pytest.mark.variants(ci=1)
+@pytest.mark.long
+@pytest.mark.variants(long=2)
 @pytest.mark.parametrize(("written", "every", "is_lost"), [(3, 2, True), (4, 2, False), (1, 3, False)])
 def test_a_lost_validation_of_the_resumed_step_gets_a_reservation(job, monkeypatch, written, every, is_lost):
     from torchtitan.components.validator import Validator

@@ -132,6 +132,7 @@ def test_a_tensor_parallel_rank_reports_its_share_of_a_constant_batchs_loss(job,
     assert job.train(1, CONSTANT).curve("loss") == [pytest.approx(whole / 2)]
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize(
     ("half", "groups", "scale", "factor"),
     [("", 2, "linear", 0.5), (f"{CONSTANT} --fault_tolerance.max_micro_batches=1", 1, "sqrt", 0.5**0.5)],
@@ -268,6 +269,7 @@ def test_the_outer_step_of_diloco_is_nesterovs_and_the_run_ends_with_the_global_
     torch.testing.assert_close(group.weights, initial + 0.5 * 1.8 * moved, rtol=0, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_a_window_that_is_not_finite_is_dropped_with_its_moments_and_leaves_the_ema_finite(job):
     group = job.train(6, DILOCO, EMA, faults={3: not_finite})
     synced, dropped = group.attempts[1], group.attempts[3]
@@ -292,6 +294,7 @@ def wait_until_the_lighthouse_knows_of_a_commit(group):
         time.sleep(0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "mode",
     [f"{EMA} --fault_tolerance.weighting=tokens", CONSTANT, DILOCO],

@@ -93,7 +93,7 @@ def readme_job():
     return ranks, run["training"]["num_tokens_per_train_step"] // (ranks * RECIPE_MICRO_BATCH_TOKENS)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_rank_of_the_readmes_job_builds_and_reads_what_the_stock_rank_does(job, built, rows_read):
     """Each rank is a group here. Only one runs, and it may not stand in for the others."""
     from torchtitan.components.data import GrainDataLoader
@@ -131,18 +131,21 @@ def test_a_rank_of_the_readmes_job_builds_and_reads_what_the_stock_rank_does(job
     assert ours[0] == stock[0] < from_start[0], "the first file is read only for its schema"
 
 
+@pytest.mark.slow
 def test_with_accumulation_only_the_stock_jobs_loader_is_built(job, built):
     stock = job.train(2, STOCK, micro_batches(4))
     assert job.train(2, CONSTANT, micro_batches(4)).batches == stock.batches
     assert places(built) == [(0, 1), (0, 1)]
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("replica", [1, 2], ids=["one that starts", "a spare"])
 def test_room_for_further_groups_changes_no_loaders_arguments(job, built, replica):
     job.train(1, CONSTANT, micro_batches(4), "--fault_tolerance.active_groups=2", groups=3, replica=replica)
     assert sorted(places(built)) == [(0, 2), (1, 2)]
 
 
+@pytest.mark.slow
 def test_an_audit_takes_the_first_batch_of_the_stock_job(job, built):
     first, second, third, fourth = job.train(2, STOCK, micro_batches(2)).batches
     group = job.train(2, CONSTANT, micro_batches(2), "--fault_tolerance.audit_every=1")
@@ -150,6 +153,7 @@ def test_an_audit_takes_the_first_batch_of_the_stock_job(job, built):
     assert places(built) == [(0, 1)] * 3
 
 
+@pytest.mark.long
 def test_an_audit_follows_the_split_of_the_checkpoint(job, built):
     job.train(1, CONSTANT, micro_batches(2), saving(1), "--fault_tolerance.virtual_groups=2")
     first = job.train(1, CONSTANT, micro_batches(2), "--fault_tolerance.virtual_groups=2").batches[0]
@@ -171,7 +175,7 @@ def test_data_that_cannot_be_read_is_blamed_on_the_configuration_only_in_a_new_r
         job.train(2, CONSTANT, saving(1))
 
 
-@pytest.mark.variants(ci=1)
+@pytest.mark.long
 @pytest.mark.parametrize(("exact_sums", "loaders"), [("false", 1), ("true", 2)])
 def test_a_placeholder_that_was_read_without_work_is_trained_on_only_if_it_needs_no_seed(
     job, built, exact_sums, loaders
@@ -245,6 +249,7 @@ UNTHREADED = "--dataloader.num_prefetch_microbatches=0"
 MODES = {"constant": CONSTANT, "standing in": f"{CONSTANT} --fault_tolerance.virtual_groups=2", "elastic": ""}
 
 
+@pytest.mark.slow
 @pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("mode", MODES.values(), ids=MODES)
 def test_reading_ahead_changes_no_batch_random_number_or_metric(job, on_a_gpu, collated, mode):
@@ -264,6 +269,7 @@ def test_reading_ahead_changes_no_batch_random_number_or_metric(job, on_a_gpu, c
     assert (read_late, read_early) == ([4, 8, 8, 12], [8, 12, 12, 12])
 
 
+@pytest.mark.slow
 @pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("mode", [CONSTANT, ""], ids=["constant", "elastic"])
 def test_a_batch_that_cannot_be_read_ahead_fails_the_step_that_needs_it(job, on_a_gpu, collated, mode):
@@ -302,6 +308,7 @@ def test_a_loader_whose_prefetching_is_off_stays_so(job, built):
     assert [loader.config.num_prefetch_microbatches for loader in built] == [0]
 
 
+@pytest.mark.slow
 def test_the_garbage_collector_runs_as_often_as_in_the_stock_job(job, monkeypatch):
     def collections(*flags):
         group = job.build(2, *flags, micro_batches(4), "--garbage_collector.gc_freq=2")
@@ -314,7 +321,7 @@ def test_the_garbage_collector_runs_as_often_as_in_the_stock_job(job, monkeypatc
     assert collections(CONSTANT) == collections(STOCK) == 1
 
 
-@pytest.mark.variants(ci=1)
+@pytest.mark.long
 @pytest.mark.parametrize("exact_sums", ["true", "false"])
 def test_a_deferred_reduction_that_has_no_effect_gives_a_warning(job, exact_sums):
     flags = f"--parallelism.fsdp_defer_gradient_reduction=true --fault_tolerance.exact_sums={exact_sums}"

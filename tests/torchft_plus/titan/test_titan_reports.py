@@ -58,6 +58,7 @@ def loss_of(batches):
     return pytest.approx(sum(one[1] for one in batches) / sum(one[2] for one in batches), rel=1e-6)
 
 
+@pytest.mark.variants(ci=2)
 @pytest.mark.parametrize(
     ("mode", "ranks"), [("", 3), (CONSTANT, 3), (DILOCO, 1)], ids=["elastic", "constant", "diloco"]
 )
@@ -93,6 +94,7 @@ def test_the_ranks_count_by_their_valid_tokens_even_if_one_has_none(job, monkeyp
     assert losses == [loss_of(expected)] and expected[0][2] > 3 * expected[-1][2]
 
 
+@pytest.mark.slow
 def test_two_groups_compute_each_batch_of_the_stock_job_once(job, monkeypatch):
     monkeypatch.setattr(shared_work, "OTHER_PARTS_S", 60)
     expected = stock_batches(job, range(2), of=2)
@@ -112,6 +114,7 @@ def test_two_groups_compute_each_batch_of_the_stock_job_once(job, monkeypatch):
     assert losses == other_losses == [loss_of(expected)]
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("calls_stock", [True, False])
 def test_a_subclass_runs_once_and_its_own_validation_has_a_reservation(job, calls_stock):
     from torchtitan.components.validator import Validator
@@ -137,6 +140,7 @@ def test_metrics_are_combined_by_their_names():
     assert combined(parts) == {"z/mean": 5.0, "z/max": 8.0, "z/min": 4.0}
 
 
+@pytest.mark.long
 def test_a_trace_has_its_step_and_the_stock_jobs_rank_although_steps_are_refused(job):
     def traces(folder="dump"):
         return sorted(f"{one.parent.name}/{one.name}" for one in Path(folder).glob("profiling/traces/*/*"))
@@ -150,6 +154,7 @@ def test_a_trace_has_its_step_and_the_stock_jobs_rank_although_steps_are_refused
     assert traces() == traces("dump/replica_1") == expected != []
 
 
+@pytest.mark.long
 def test_a_memory_snapshot_has_its_step_and_the_stock_jobs_rank(job, monkeypatch):
     monkeypatch.setattr("torchtitan.observability.profiler.device_module", Mock(**{"memory._snapshot": dict}))
     flags = "--profiler.enable_memory_snapshot=true --profiler.memory_snapshot_freq=2"

@@ -58,6 +58,7 @@ def test_a_run_resumes_from_its_newest_intact_checkpoint(job, damaged):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("written", [1, 2], ids=["last point lost", "nothing lost"])
 def test_a_resumed_run_adds_the_points_that_were_not_written_before_its_checkpoint(job, monkeypatch, written):
@@ -77,6 +78,7 @@ def test_a_resumed_run_adds_the_points_that_were_not_written_before_its_checkpoi
     assert list(logged) == [1, 2, 3] and shown(run)[name] == pytest.approx(logged)
 
 
+@pytest.mark.slow
 def test_diloco_resumes_at_the_last_sync_with_the_global_weights_and_the_outer_momentum(job):
     straight = job.train(4, DILOCO, saving(1))
     assert saved_steps() == [2, 3, 4]
@@ -92,6 +94,7 @@ def test_diloco_resumes_at_the_last_sync_with_the_global_weights_and_the_outer_m
     assert within.state == replace(straight.state, weights=within.state.weights, moments=within.state.moments)
 
 
+@pytest.mark.slow
 def test_a_constant_batch_keeps_the_checkpoints_split_and_an_elastic_one_refuses_another(job):
     flags = (micro_batches(6), saving(1))
     straight = job.train(2, CONSTANT, *flags, groups=2)
@@ -103,6 +106,7 @@ def test_a_constant_batch_keeps_the_checkpoints_split_and_an_elastic_one_refuses
     assert not resumed.events("samples_lost")
 
 
+@pytest.mark.slow
 @pytest.mark.variants(ci=1)
 @pytest.mark.parametrize(
     "excluded", [("dataloader", "optimizer", "lr_scheduler"), ("train_state", "lr_scheduler")], ids="-".join
@@ -122,6 +126,7 @@ def test_exclude_from_loading_has_the_stock_trainers_effect_once(job, monkeypatc
     assert (again.state, again.batches) == (stock.state, stock.batches[-1:])
 
 
+@pytest.mark.slow
 def test_the_stock_trainer_continues_from_an_export_and_we_from_its_checkpoint(job, capsys):
     ours = job.train(3, CONSTANT, micro_batches(2), saving(1, "ours"), SHARE_STATES)
     folders = ["dump/ours/step-1", str(FOLDER / "step-1")]
@@ -140,6 +145,7 @@ def test_the_stock_trainer_continues_from_an_export_and_we_from_its_checkpoint(j
     assert (split.manager.current_step(), split.manager.positions) == (2, {}) and split.events("samples_lost")
 
 
+@pytest.mark.slow
 def test_an_export_has_the_tokens_and_the_position_of_each_stock_rank(job):
     from torchft_plus.titan.training.checkpoint_origin import data_ranks_of, entry_in, head_in
 
@@ -153,6 +159,7 @@ def test_an_export_has_the_tokens_and_the_position_of_each_stock_rank(job):
     assert not back.events("samples_lost")
 
 
+@pytest.mark.long
 def test_a_checkpoint_of_another_loader_is_resumed_with_a_doubt(job):
     job.train(1, saving(1), CONSTANT)
     group = job.build(2, saving(1), CONSTANT)
@@ -162,6 +169,7 @@ def test_a_checkpoint_of_another_loader_is_resumed_with_a_doubt(job):
     assert len(group.events("samples_lost")) == 1
 
 
+@pytest.mark.slow
 def test_a_checkpoint_that_cannot_be_resumed_is_refused_with_the_setting_to_change(job):
     job.train(1, saving(1), "--checkpointer.last_save_model_only=true")
     (weights,) = FOLDER.glob("**/step-1")  # 0.5 keeps it apart.
@@ -194,6 +202,7 @@ def test_the_first_group_of_a_launch_writes_the_seed_checkpoint_and_the_verdict_
         assert (summary.exit_code, bool(summary.reservations), saved_steps()) == (status, bool(status), steps)
 
 
+@pytest.mark.slow
 def test_a_seed_checkpoint_needs_no_lighthouse_and_is_no_fallback_for_a_damaged_one(job):
     seeding = job.build(1, saving(1), "--create_seed_checkpoint", "--debug.seed=2")
     assert (
@@ -207,6 +216,7 @@ def test_a_seed_checkpoint_needs_no_lighthouse_and_is_no_fallback_for_a_damaged_
         loaded(job, 2, saving(1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["disabled", "async"])
 def test_a_full_disk_costs_one_checkpoint_and_not_the_run(job, mode):
     (full := FOLDER / "step-2").mkdir(parents=True)
@@ -218,6 +228,7 @@ def test_a_full_disk_costs_one_checkpoint_and_not_the_run(job, mode):
     assert saved_steps() == [4] and unfinished.exists() and not full.exists()
 
 
+@pytest.mark.slow
 def test_a_save_that_always_raises_costs_only_its_checkpoints(job, monkeypatch):
     monkeypatch.setattr("torch.distributed.checkpoint.async_save", lambda *_, **__: 1 / 0)
     group = job.train(3, saving(1), "--checkpointer.async_mode=async")

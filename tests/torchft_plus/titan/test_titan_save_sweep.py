@@ -132,6 +132,7 @@ def test_the_first_save(sweep):
     sweep.run(None)
 
 
+@pytest.mark.slow
 @pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("is_last", [False, True], ids=["periodic", "final"])
 def test_a_save_that_prunes(sweep, is_last):
@@ -142,6 +143,7 @@ def test_a_save_that_prunes(sweep, is_last):
     assert is_last or not (sweep.root / f"step-{OLDEST}").exists()
 
 
+@pytest.mark.slow
 def test_a_second_save_of_the_same_step(sweep):
     sweep.save(OLD)
     sweep.run(OLD)

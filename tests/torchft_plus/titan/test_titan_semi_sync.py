@@ -49,6 +49,7 @@ def compared_digests(runs: Runs) -> int:
     return sum(len(found) > 1 for found in digests.values())
 
 
+@pytest.mark.long
 @pytest.mark.e2e
 def test_a_killed_group_heals_and_the_survivor_loses_no_inner_step(runs: Runs) -> None:
     """Two groups are needed for a sync, so the survivor waits in it for the one that was killed."""

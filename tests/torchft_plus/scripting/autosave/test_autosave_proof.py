@@ -165,6 +165,8 @@ class Job:
         return weights_of(net), forwards, [text for text in reservations if text]
 
 
+@pytest.mark.variants(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["leave", "crash"])
 def test_the_same_job_resumes_with_a_new_flag_and_computes_no_batch_twice(ending):
     expected, _, _ = Job().run()
@@ -468,6 +470,7 @@ def test_a_change_after_a_launch_of_the_last_release(name):
         assert any("resumed by itself" in text for text in second.run(steps=0)[2])
 
 
+@pytest.mark.slow
 @pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("has_keys", [False, True], ids=["0.5.0", "0.6.0"])
 @pytest.mark.parametrize(("name", "line"), [("large.yaml", "clip: {}"), ("large.toml", "clip = {}")])
@@ -507,6 +510,7 @@ def test_a_file_that_an_earlier_release_has_read_without_limits(monkeypatch, cap
     assert weights == undisturbed() and len(reservations) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.variants(ci=2)
 @pytest.mark.parametrize(
     ("schedule", "factor"),
@@ -562,6 +566,7 @@ def test_noise_gives_a_reservation(job):
     assert any("not proven" in text for text in job.run(steps=0)[2])
 
 
+@pytest.mark.slow
 def test_a_batch_that_is_computed_again_counts_once():
     expected, _, _ = Job().run()
     Job().run("crash")

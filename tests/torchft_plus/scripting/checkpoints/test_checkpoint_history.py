@@ -49,6 +49,7 @@ def launch(source, steps, folder=None, **options):
     return first
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("is_clock_behind", [False, True])
 def test_discarded_checkpoints_are_neither_resumed_nor_counted_nor_pruned(
     saved, monkeypatch, caplog, is_clock_behind
@@ -91,6 +92,7 @@ def test_a_damaged_history_is_refused_with_its_remedy(saved):
         launch(saved, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("layout", [{"groups": 2}, {"ranks": 2}], ids=str)
 def test_all_groups_and_ranks_go_back_together(tmp_path, layout):
@@ -112,6 +114,7 @@ def closing_manager(lighthouse, group):
         manager.shutdown(wait=False)
 
 
+@pytest.mark.long
 def test_a_group_that_joins_late_records_the_rollback_if_it_saves_first(tmp_path, monkeypatch):
     monkeypatch.setenv("NUM_REPLICA_GROUPS", "2")
 

@@ -271,6 +271,7 @@ def new_autosave(tmp_path, monkeypatch):
     return lambda: AutosaveFolder(tmp_path / str(next(numbers)))
 
 
+@pytest.mark.long
 def test_lives_of_an_autosave(new_autosave):
     search(new_autosave, keeps=(2,), examples=2, operations=30)
 

@@ -64,6 +64,7 @@ def test_a_reader_and_a_launch_whose_files_cannot_collide_are_not_affected(tmp_p
     assert steps_in(tmp_path) == [2, 3] and not endings
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("background", [False, True])
 def test_the_groups_of_a_launch_share_the_folder_and_leave_no_claim(tmp_path, endings, background):
     results = run_all(lambda job: job.train(6, tmp_path, background=background), groups=2)

@@ -135,6 +135,7 @@ def test_a_wrong_folder_raises_only_in_the_first_save(tmp_path, events):
     assert [event["step"] for event in events("not_saved")] == [2, 4]
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("background", [False, True])
 def test_a_failure_on_one_rank_leaves_the_older_checkpoint_on_all(tmp_path, disk, background):
     disk.on_write = fail(FULL, [4, 6], ranks=[1])
@@ -165,6 +166,7 @@ def test_shutdown_raises_if_no_group_can_write_the_last_checkpoint(tmp_path, dis
     assert ["last save is missing" in str(result) for result in results].count(True) == 1
 
 
+@pytest.mark.slow
 def test_a_failed_second_save_of_a_step_leaves_the_first_until_a_later_one(tmp_path, disk):
     def script(job):
         job.train(2, tmp_path)
@@ -340,6 +342,7 @@ def impatient(monkeypatch):
     monkeypatch.setattr(deadlines, "LISTING_S", 1)
 
 
+@pytest.mark.slow
 @pytest.mark.variants(ci=1, long=2)
 @pytest.mark.parametrize("folder", ["damaged", "silent", "empty", "named and damaged"])
 def test_a_group_whose_peers_hold_the_state_needs_no_checkpoint(saved, folder, impatient, monkeypatch):
@@ -388,6 +391,7 @@ def test_a_restarted_group_has_the_checkpoint_s_weights_and_positions_after_its_
         assert (weights_of(job.net), job.manager.positions) == (plain_weights(2), {"layout": 3})
 
 
+@pytest.mark.slow
 def test_a_group_whose_peers_die_after_its_load_resumes_from_the_checkpoint(
     tmp_path, impatient, monkeypatch, events
 ):

@@ -106,6 +106,7 @@ def test_each_epoch_and_seed_has_its_own_order() -> None:
     assert GroupSamples(5, 0, 1, shuffle=False).indices(3).tolist() == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.slow
 def test_batches_prefetched_by_workers_are_not_counted() -> None:
     world = world_of(64, 1, batch_size=4, epochs=1, num_workers=2, prefetch_factor=4)
     for _ in range(3):
@@ -211,6 +212,7 @@ def test_a_group_that_has_finished_its_share_abstains() -> None:
     assert batch.tolist() == world.trained[-1][1].tolist(), "its last batch once more"
 
 
+@pytest.mark.slow
 def test_the_global_generator_is_not_advanced() -> None:
     torch.manual_seed(5)
     expected = torch.rand(3)

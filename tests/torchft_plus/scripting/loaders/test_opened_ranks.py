@@ -141,6 +141,7 @@ def stock(loader, steps):
     return [[plain(batch)] for batch in itertools.islice(loader, steps)]
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize(("make", "age"), [(WithState, 1003), (hugging_face, 303)])
 def test_a_stream_with_a_state_repeats_few_batches_at_any_age(make, age):
     run = Run(lambda rank, _: DataLoader(make(rank), 2))

@@ -394,6 +394,7 @@ EXACT += [
 ]
 
 
+@pytest.mark.variants(ci=2)
 @pytest.mark.parametrize("kind", [Curriculum, GlobalDraws, OneObject, SeedOfRank, PrivateAugmentation])
 def test_without_a_failure_each_rank_has_the_batches_of_the_stock_loop(kind):
     assert ours(kind, NEVER) == ([stock(kind, 0), stock(kind, 1)], set())
@@ -442,6 +443,7 @@ def test_a_change_through_a_variable_that_was_not_restored_is_a_reservation(abse
     assert "(range)" in dict(ours(ChangedInClass, absence)[1])["data_change_missed"]
 
 
+@pytest.mark.each_row_once
 @pytest.mark.parametrize("absence", [NEVER, range(1, 3), range(5, 9), range(45, 58)], ids=str)
 @pytest.mark.parametrize("kind", [ChangedAtStart, ToldAtStart, GlobalDraws])
 def test_a_pass_that_begins_before_the_hooks_misses_their_changes(kind, absence):

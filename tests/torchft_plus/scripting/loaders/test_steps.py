@@ -89,6 +89,7 @@ def decorated_texts(rank, ranks):
     return Texts(rank, ranks)
 
 
+@pytest.mark.slow
 @pytest.mark.variants(ci=1, long=2)
 @pytest.mark.parametrize("build", [Texts, TextDataset, functools.partial(Texts), decorated_texts])
 def test_a_class_with_a_state_is_a_loader_that_resumes_from_that_state(tmp_path, monkeypatch, build):

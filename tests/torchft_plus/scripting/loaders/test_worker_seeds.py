@@ -22,14 +22,17 @@ def load(seed=0, share=0, epoch=0, start=0, **options):
         loader.close()
 
 
+@pytest.mark.slow
 def test_the_seeds_of_workers_vary_with_the_run_the_rank_and_the_epoch():
     assert len({load(**change)[0] for change in ({}, {"seed": 1}, {"share": 1}, {"epoch": 1})}) == 4
 
 
+@pytest.mark.slow
 def test_persistent_workers_have_the_same_seeds_in_whichever_epoch_they_start():
     assert load(epoch=2, persistent_workers=True) == load(persistent_workers=True)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:This DataLoader will create")
 def test_a_group_that_takes_over_gives_each_batch_to_the_same_worker():
     whole = load(num_workers=2)

@@ -19,6 +19,7 @@ from lighthouse.server.threaded import LighthouseServer
 from torchft_plus.core.manager.control import compiler
 
 
+@pytest.mark.slow
 def test_each_compilation_of_a_forward_or_backward_is_a_phase() -> None:
     seen: list[bool] = []
 

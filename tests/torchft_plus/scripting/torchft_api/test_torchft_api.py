@@ -84,7 +84,7 @@ def test_every_unsupported_name_is_in_the_guide() -> None:
     assert not missing, f"docs/from-torchft.md does not say what to do instead of {missing}"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.skipif(
     TORCHFT_PYTHON is None, reason="no torchft: set TORCHFT_PYTHON to a Python with torchft 0.2.0"
 )
@@ -115,7 +115,7 @@ def run(code: str) -> str:
     return done.stdout.strip()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_under_the_alias_both_names_are_one_module() -> None:
     said = run(
         "import torchft_plus.compat.install\n"

@@ -174,6 +174,7 @@ def test_two_groups(write, reservations):
     assert not reservations()
 
 
+@pytest.mark.variants(ci=3)
 @pytest.mark.parametrize("write", [*WRITES, filled_once])
 def test_one_group_computes_both_ranks(write, reservations):
     torch.testing.assert_close(alone(write, accumulate=2), stock(write, 2))
