@@ -3,7 +3,7 @@
     PYTHONPATH=tests python -m support.budget check RECORD
         print the costs, and fail if the work exceeds budget.toml or a run of mission.toml has not passed
     PYTHONPATH=tests python -m support.budget update RECORD
-        write the costs of a --long run, whole or of some paths, to costs.tsv
+        write the costs of a run with --long --all-variants, whole or of some paths, to costs.tsv
 
 ``costs.tsv`` has a row for each test function: the mean seconds of a variant, and the work of all its variants in all
 environments. A function counts with at least that work even if a run leaves it out. So a move to ``--long`` saves nothing.
