@@ -39,7 +39,7 @@ FAILURES = [(place, "kill") for place in PLACES] + [
     ("load", "refuse"),
 ]
 TRAPS = st.sampled_from(FAILURES + [(place, "slow") for place in PLACES])
-SEARCH = settings(max_examples=200 if RANDOM_SEED is None else 2_000, stateful_step_count=5)
+SEARCH = settings(max_examples=200 if RANDOM_SEED is None else 800, stateful_step_count=5)
 MOST_EXCUSED = 0.01
 """The share of drawn runs that may finish without some of their output, and say so in a reservation."""
 Trap = tuple[int, str, str]

@@ -40,6 +40,7 @@ def test_without_a_home_directory_the_error_asks_for_the_store_option(
     assert "give --store FILE" in capsys.readouterr().err
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_core_memory_does_not_grow_over_a_month_of_failures() -> None:
     core, sizes = QuorumCore(CoreConfig(min_replicas=2), None, 1.8e9, 0), []

@@ -207,6 +207,7 @@ def test_failures_that_no_test_reproduces_evict_nobody_and_end_the_run():
     assert "b reported: network error" in event["reason"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("gap_ms", "commits"), [(60_000, True), (500_000, False)])
 def test_failures_with_commits_or_long_windows_between_them_do_not_end_the_run(gap_ms, commits):
     driver = four()

@@ -20,6 +20,7 @@ import grpc
 import pytest
 from fake_member import QUIET_HOST, START, FakeMember, start, until_status
 from grpc_health.v1 import health_pb2, health_pb2_grpc
+from support import forks
 
 from lighthouse.calls import LighthouseUnreachable, fetch_status, report_exit
 from lighthouse.common import wire
@@ -298,8 +299,9 @@ def test_a_port_in_use_is_an_error() -> None:
 
 
 def run_cli(*arguments: str, environment: dict[str, str] | None = None) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
+    return forks.run(
         [sys.executable, "-m", "lighthouse", *arguments],
+        preload=forks.COMMANDS,
         env=os.environ | (environment or {}),
         capture_output=True,
         text=True,

@@ -10,7 +10,7 @@ import subprocess
 import sys
 import time
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -40,11 +40,8 @@ class Launched:
         lines = [
             line for log in (self.folder / "events").glob("*.jsonl") for line in log.read_text().splitlines()
         ]
-        return [
-            event
-            for event in (json.loads(line) for line in lines if line.endswith("}"))
-            if event["kind"] == kind
-        ]
+        events = (json.loads(line) for line in lines if f'"{kind}"' in line and line.endswith("}"))
+        return [event for event in events if event["kind"] == kind]
 
     def came_back(self, group: str) -> bool:
         """Whether a later incarnation of the group has committed a step."""
@@ -92,6 +89,11 @@ def eventually(condition: Callable[[], bool], deadline_s: float = DEADLINE_S) ->
         time.sleep(0.02)
 
 
+def fork_command(command: Sequence[str], **options: Any) -> subprocess.Popen:
+    """``subprocess.Popen`` for one of our commands, whose imports are done already. They do not include torch."""
+    return forks.Popen(command, preload=forks.COMMANDS, **options)
+
+
 def launch(
     tmp_path: Path,
     *,
@@ -105,11 +107,13 @@ def launch(
     lighthouse: bool = False,
     address: str = NO_LIGHTHOUSE,
     forked: bool = False,
+    cold: bool = False,
     **env: str,
 ) -> Launched:
     """Start ``python -m torchft_plus run`` on a run file made of the parts.
 
-    With ``forked``, torch is imported already, but ``left_behind`` finds nothing.
+    The launcher is a fork without torch, unless ``cold`` is set. With ``forked``, the zygote and the Lighthouse are forks too
+    and torch is imported already, but ``left_behind`` finds nothing.
     """
     mark = f"mark-{uuid.uuid4().hex}"
     folder = tmp_path / "run"
@@ -142,9 +146,8 @@ digest_every = 1
         "MARK": mark,
         **env,
     }
-    start, launcher = (
-        (forks.Popen, [forks.LAUNCHER]) if forked else (subprocess.Popen, ["-m", "torchft_plus"])
-    )
+    start = subprocess.Popen if cold else forks.Popen if forked else fork_command
+    launcher = [forks.LAUNCHER] if forked else ["-m", "torchft_plus"]
     process = start(
         [sys.executable, *launcher, "run", str(path)],
         env=environment,

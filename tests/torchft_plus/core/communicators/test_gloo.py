@@ -205,6 +205,7 @@ def _held() -> tuple[int, int]:
     return len(os.listdir("/proc/self/fd")), len(os.listdir("/proc/self/task"))
 
 
+@pytest.mark.slow
 def test_hundred_rebuilds_leave_no_threads_and_no_descriptors() -> None:
     for early, late in run_ranks(_rebuild, 2, 100):
         assert late[0] <= early[0] + 1

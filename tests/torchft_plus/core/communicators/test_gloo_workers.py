@@ -39,6 +39,7 @@ process_end.end_with_process(type("Ending", (), {"end": lambda self, reason: Non
 """
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("job", ["ours", "stock"])
 def test_a_script_that_ends_while_a_worker_frees_a_tensor_exits_normally(job):

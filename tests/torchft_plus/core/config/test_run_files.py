@@ -153,6 +153,7 @@ def test_invalid_files_get_one_short_error_and_create_nothing(check, command, te
     assert part in line and sorted(os.listdir()) == ["run.toml", "w.py"]
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_the_largest_tables_are_checked_in_linear_time():
     """A quadratic check takes minutes, and runs into the limit of every test."""

@@ -116,11 +116,14 @@ def test_restarts_do_not_change_the_batches(kind, lives):
     assert events == []
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.e2e
 @pytest.mark.parametrize("dataset", [hugging_face, Looping])
 def test_workers_read_whole_epochs_after_a_restart(dataset):
     def make():
-        return StatefulDataLoader(dataset(), batch_size=2, num_workers=1, persistent_workers=True)
+        return StatefulDataLoader(
+            dataset(), batch_size=2, num_workers=1, persistent_workers=True, multiprocessing_context="fork"
+        )
 
     assert run(make, (55, 80)) == (uninterrupted(make(), 135), [])
 

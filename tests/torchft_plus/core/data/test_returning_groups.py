@@ -69,6 +69,7 @@ def assert_as_torch_alone(group):
     torch.testing.assert_close(list(group.net.parameters()), list(expected.parameters()))
 
 
+@pytest.mark.variants(ci=2)
 @pytest.mark.each_row_once
 @LOOPS
 @pytest.mark.parametrize(
@@ -98,6 +99,7 @@ def test_a_healthy_group_returns_without_a_reservation(with_loader, tmp_path):
     assert_as_torch_alone(first)
 
 
+@pytest.mark.slow
 def test_a_return_costs_the_survivor_one_micro_batch():
     first, late, _ = play(Script(accumulate=4), Script(accumulate=4), contributions=3)
     in_sync = [outcome.head.step for outcome, _ in late.steps if not outcome.catching_up]
@@ -122,6 +124,7 @@ def test_a_value_that_each_forward_advances_is_not_taken_for_noise(tmp_path):
     assert ended is None and warning["code"] == "proof_drifts"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("scale", "outcome"), [(1 - 1e-4, "passed"), (1.01, "failed")])
 def test_two_proven_groups_show_what_a_healthy_difference_is(scale, outcome, tmp_path):
     """The second group's kernels change after its proof."""
@@ -154,6 +157,7 @@ def test_a_difference_is_found_despite_small_noise():
     assert play(script, replace(script, scale=1.1))[2].code == exit_status.NOT_REPRODUCIBLE
 
 
+@pytest.mark.slow
 def test_a_group_that_changes_the_weights_by_scores_that_it_has_lost_leaves_before_its_next_gradient_counts():
     script = Script(prunes_every=25)
     first, _, ended = play(script, script, contributions=1000)
@@ -161,6 +165,7 @@ def test_a_group_that_changes_the_weights_by_scores_that_it_has_lost_leaves_befo
     assert_as_torch_alone(first)
 
 
+@pytest.mark.variants(long=1)
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(

@@ -151,6 +151,7 @@ def test_a_slow_final_save_is_waited_for(tmp_path: Path, ranks: int, after: str)
     assert status == 0 and (tmp_path / "model").exists() and "killed" not in output, output
 
 
+@pytest.mark.variants(ci=3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("table", "after"),

@@ -140,6 +140,7 @@ def first_process(unshare: subprocess.Popen[bytes]) -> int:
     return int(Path(f"/proc/{unshare.pid}/task/{unshare.pid}/children").read_text())
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize(("cause", "status"), [("the run is over", 0), (REPLACED, 3), ("SIGINT", 130)])
 def test_the_ranks_save_before_the_agent_exits(host: Host, cause: str, status: int) -> None:
     agent = host.start()
@@ -155,6 +156,7 @@ def test_the_ranks_save_before_the_agent_exits(host: Host, cause: str, status: i
     assert not (host.folder / "run" / ADMITTED_FILE).exists()
 
 
+@pytest.mark.long
 def test_an_agent_that_has_missed_its_sigterm_does_not_complete_its_pod(host: Host) -> None:
     agent = host.start("--launch.backend=kubernetes")
     host.await_arrival()
@@ -184,6 +186,7 @@ def test_an_orphan_in_a_pod_saves_and_says_why_it_completes(host: Host) -> None:
     assert "exits with status 0: no launcher has answered" in host.output()[-1]
 
 
+@pytest.mark.long
 def test_an_orphan_stays_if_a_launcher_has_returned_during_the_save(host: Host) -> None:
     host.start(*SHORT_OUTAGE)
     host.await_arrival()
@@ -197,6 +200,7 @@ def test_an_orphan_stays_if_a_launcher_has_returned_during_the_save(host: Host) 
     host.start_rank("second")
 
 
+@pytest.mark.long
 def test_a_blocked_output_stalls_neither_the_rank_nor_the_agent(host: Host) -> None:
     reading, writing = os.pipe()
     with os.fdopen(reading), os.fdopen(writing, "w"):
@@ -220,6 +224,7 @@ def test_the_command_ends_on_sigterm_as_pid_1_while_it_imports(host: Host, progr
     assert agent.wait(DEADLINE_S) == 143
 
 
+@pytest.mark.long
 @needs_root
 def test_an_agent_ends_on_sigterm_as_pid_1_while_its_zygote_imports(host: Host) -> None:
     (host.folder / "slow.py").write_text("import time\nopen('importing', 'w').close()\ntime.sleep(600)")
@@ -231,6 +236,7 @@ def test_an_agent_ends_on_sigterm_as_pid_1_while_its_zygote_imports(host: Host) 
     assert agent.wait(DEADLINE_S) == 143
 
 
+@pytest.mark.long
 def test_the_imports_of_the_zygote_are_no_outage_of_the_launcher(host: Host) -> None:
     (host.folder / "slow.py").write_text("import time\ntime.sleep(4)")
     agent = host.start(*SHORT_OUTAGE, launch='command = ["python", "slow.py"]\npreload = ["slow"]')

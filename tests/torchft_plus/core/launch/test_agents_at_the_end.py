@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from support.launching import ROOT, Launched, eventually, scripted
+from support.launching import ROOT, Launched, eventually, fork_command, scripted
 
 from torchft_plus.core.launch.host.ports import PortPicker
 
@@ -43,7 +43,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
         ]
         environment = {**os.environ, "PYTHONPATH": str(ROOT), **VARIABLES, **variables}
         for host in () if processes else ("host-0-0", "host-1-0"):
-            processes.append(subprocess.Popen([*agent, "--host", host], cwd=tmp_path, env=environment))
+            processes.append(fork_command([*agent, "--host", host], cwd=tmp_path, env=environment))
         processes.append(run.process)
         return run
 
@@ -84,6 +84,7 @@ if (GROUP, LIFE, step) == (1, 1, 2):
     assert status == 0 and (tmp_path / "written").exists() and len(run.events("killing")) == 1, output
 
 
+@pytest.mark.variants(long=1)
 @pytest.mark.long
 @pytest.mark.parametrize("paused", ["agents", "launcher"])
 def test_a_pause_before_the_first_step_costs_no_host(start: Start, tmp_path: Path, paused: str) -> None:

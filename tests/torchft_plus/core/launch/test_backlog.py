@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from pathlib import Path
 
+import pytest
+
 from lighthouse.history.event import Event, line_of
 from lighthouse.history.summary import End
 from torchft_plus.core.launch.events.backlog import Backlog
@@ -26,6 +28,7 @@ def append(folder: Path, events: list[Event]) -> None:
         file.writelines(map(line_of, events))
 
 
+@pytest.mark.slow
 def test_old_steps_are_read_later_even_if_their_log_grows_and_rotates(tmp_path: Path) -> None:
     (tmp_path / "events").mkdir()
     for group in "ab":

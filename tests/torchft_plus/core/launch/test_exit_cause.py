@@ -65,6 +65,7 @@ def test_a_refusal_is_shown_although_a_library_prints_at_exit(tmp_path: Path) ->
     assert run.summary()["reason"] == "step-4 is unusable."
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_an_exception_before_the_manager_is_an_event(tmp_path: Path) -> None:
     trainer = tmp_path / "train.py"

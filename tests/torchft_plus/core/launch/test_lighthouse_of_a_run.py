@@ -46,6 +46,7 @@ def test_a_lighthouse_that_dies_restarts_at_the_same_address(tmp_path: Path) -> 
     assert not run.left_behind()
 
 
+@pytest.mark.slow
 def test_a_lighthouse_that_cannot_listen_ends_the_run_before_it_begins(tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from support import forks
 from support.launching import ROOT, eventually, launch
 from support.policy_driver import IDS, LIMITS, STOP, A, B, C, Policy, exited, gone, hosts_of, start
 
@@ -147,6 +148,7 @@ def test_no_checkpoint_is_ordered_once_a_successor_has_taken_over() -> None:
     assert orders(policy.tick(50_000)) == []
 
 
+@pytest.mark.variants(long=1)
 @pytest.mark.e2e
 @pytest.mark.long
 @pytest.mark.timeout(600)
@@ -198,7 +200,8 @@ def test_every_step_has_all_groups_and_the_result_is_unchanged(tmp_path: Path, d
             "--address",
             str(run.folder),
         ]
-        assert "successor on host_2" in subprocess.check_output(drain, cwd=ROOT, text=True)
+        drained = forks.run(drain, cwd=ROOT, check=True, stdout=subprocess.PIPE, text=True, timeout=200)
+        assert "successor on host_2" in drained.stdout
         await_("moved", 1)
         (tmp_path / "notice.host_1").write_text("500\n")
         await_("moved", 2)

@@ -33,6 +33,7 @@ Path("weight").write_text(str(model.weight.item()))
 """
 
 
+@pytest.mark.variants(long=1)
 @pytest.mark.e2e
 @pytest.mark.parametrize(
     ("fault", "is_hang"),

@@ -10,7 +10,7 @@ import sys
 from multiprocessing.connection import wait
 
 import pytest
-from support.launching import ROOT, eventually
+from support.launching import ROOT, eventually, fork_command
 
 from torchft_plus.cli import main
 from torchft_plus.core.process.pidfd import open_pidfd
@@ -30,7 +30,7 @@ def start(tmp_path):
         command += ["--launch.folder=run", "--launch.preload=[]", *words]
         environment = os.environ | {"PYTHONPATH": str(ROOT)} | variables
         started.append(
-            subprocess.Popen(command, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, text=True)
+            fork_command(command, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, text=True)
         )
         return started[-1]
 
@@ -50,6 +50,7 @@ def spawns(folder):
     return [one for one in events if one["kind"] == "spawn" and one["replica_id"] != "lighthouse"]
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("zygote", [True, False])
 def test_a_console_script_without_a_trainer_fails_and_keeps_its_sitecustomize(zygote, start, tmp_path):
     (own := tmp_path / "own").mkdir()
@@ -67,6 +68,7 @@ def test_a_console_script_without_a_trainer_fails_and_keeps_its_sitecustomize(zy
     assert "is made fault tolerant" in output and len(spawns(tmp_path)) == 1
 
 
+@pytest.mark.long
 def test_a_nested_torchrun_runs_one_worker_for_each_rank(start, tmp_path):
     (tmp_path / "worker.py").write_text(
         "import os\nwith open('seen', 'a') as file:\n"
@@ -154,6 +156,7 @@ def test_an_interpreter_that_ignores_the_path_is_refused(capsys):
     assert "which -uI turns off" in capsys.readouterr().err
 
 
+@pytest.mark.long
 def test_an_agent_gets_the_command_and_the_option_without_a_run_file(start, tmp_path):
     (tmp_path / "ssh").write_text('for word; do :; done\nexec sh -c "$word"\n')
     (tmp_path / "show.py").write_text(

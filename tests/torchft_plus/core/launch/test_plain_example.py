@@ -15,6 +15,7 @@ SCRIPT = "docs/examples/plain_pytorch.py"
 STEPS = 300
 
 
+@pytest.mark.long
 @pytest.mark.e2e
 @pytest.mark.timeout(900)
 def test_the_plain_example_survives_a_kill_with_equal_replicas(tmp_path: Path) -> None:

@@ -54,6 +54,7 @@ def found(run: Launched) -> dict[str, Any]:
     return run.events("stacks")[0]
 
 
+@pytest.mark.variants(ci=1, long=2)
 @pytest.mark.parametrize(
     ("how", "line", "words"),
     [

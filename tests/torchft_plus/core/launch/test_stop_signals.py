@@ -37,6 +37,7 @@ def saving(tmp_path: Path, number: int) -> Launched:
     return run
 
 
+@pytest.mark.slow
 def test_a_forwarded_sigterm_lets_the_save_finish(tmp_path: Path) -> None:
     run = saving(tmp_path, SIGTERM)
     for number in (SIGTERM, SIGUSR1, SIGINT):

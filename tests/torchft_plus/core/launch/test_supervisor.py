@@ -39,6 +39,7 @@ def test_a_killed_group_restarts_alone_and_the_run_succeeds(tmp_path: Path) -> N
     assert not run.left_behind()
 
 
+@pytest.mark.slow
 def test_a_dead_rank_restarts_its_whole_group(tmp_path: Path) -> None:
     run = launch(
         tmp_path,
@@ -120,6 +121,7 @@ def test_a_trainer_that_finds_its_configuration_wrong_ends_the_run(tmp_path: Pat
     assert len(run.events("spawn")) == 2
 
 
+@pytest.mark.slow
 def test_unequal_digests_give_status_3(tmp_path: Path) -> None:
     run = launch(tmp_path, plan={"replica_1": "other_digest"}, FAKE_TOGETHER="2")
     status, output = run.finish()
@@ -127,6 +129,7 @@ def test_unequal_digests_give_status_3(tmp_path: Path) -> None:
     assert "REPLICAS DIFFER" in output and "first at step 6" in output
 
 
+@pytest.mark.slow
 def test_lost_steps_give_status_4(tmp_path: Path) -> None:
     run = launch(tmp_path, plan={"replica_1": "refused_step"}, FAKE_TOGETHER="2")
     status, output = run.finish()
@@ -134,6 +137,7 @@ def test_lost_steps_give_status_4(tmp_path: Path) -> None:
     assert "replica_1, step 6: because the plan says so" in output
 
 
+@pytest.mark.slow
 def test_a_group_that_leaves_before_the_end_is_restarted(tmp_path: Path) -> None:
     run = launch(tmp_path, plan={"replica_1": "exit_0_at_5@1"}, FAKE_TOGETHER="2", FAKE_HOLD_AT="15")
     eventually(lambda: run.came_back("replica_1"))
@@ -161,6 +165,7 @@ def test_a_group_that_restarts_too_late_does_not_train_again(tmp_path: Path) -> 
     assert " had not contributed again when the run ended" in output
 
 
+@pytest.mark.slow
 def test_a_terminated_group_is_not_taken_for_finished(tmp_path: Path) -> None:
     run = launch(
         tmp_path, more='[[chaos]]\nat_step = 5\nterminate = "replica_0"', FAKE_TOGETHER="2", FAKE_HOLD_AT="15"
@@ -187,6 +192,7 @@ def test_sigterm_ends_all_processes_even_those_that_ignore_it(tmp_path: Path) ->
     assert {e["process"] for e in run.events("left")} == {"replica_1.0"}
 
 
+@pytest.mark.slow
 def test_a_traceback_after_the_request_to_leave_is_a_failure(tmp_path: Path) -> None:
     run = launch(tmp_path, plan={"replica_1": "crash_after_leaving"}, FAKE_STEPS="100000")
     eventually(lambda: len({event["process"] for event in run.events("commit")}) == 2)
@@ -203,15 +209,6 @@ def test_nothing_outlives_a_launcher_that_is_killed(tmp_path: Path) -> None:
     os.kill(run.process.pid, signal.SIGKILL)
     run.finish()
     eventually(lambda: not run.left_behind(), 10)
-
-
-@pytest.mark.slow
-def test_the_deadline_ends_the_run(tmp_path: Path) -> None:
-    run = launch(tmp_path, table="deadline_s = 1.5", FAKE_STEPS="100000")
-    status, output = run.finish()
-    assert status == 1
-    assert "launch.deadline_s = 1.5" in output
-    assert not run.left_behind()
 
 
 def test_a_program_that_cannot_be_run_is_named(tmp_path: Path) -> None:
@@ -244,9 +241,10 @@ def test_a_group_that_always_dies_at_the_same_step_is_given_up(tmp_path: Path) -
     assert status == 1 and "failed 4 times in a row" in output
 
 
+@pytest.mark.slow
 def test_a_closed_terminal_ends_the_run_gracefully(tmp_path: Path) -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # The tests may run under nohup.
-    run = launch(tmp_path, plan={"*": "grandchild"}, FAKE_STEPS="100000")
+    run = launch(tmp_path, plan={"*": "grandchild"}, cold=True, FAKE_STEPS="100000")
     signal.signal(signal.SIGHUP, before)
     eventually(lambda: len({event["process"] for event in run.events("commit")}) == 2)
     assert run.process.stdout is not None

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch.distributed as dist
+from support import forks
 from support.ports import free_port
 
 from torchft_plus.core.config import RunFile
@@ -40,10 +41,12 @@ def test_a_rank_has_all_variables_of_torchrun(variables, tmp_path):
         f"--nnodes 2 --nproc-per-node 2 --master-addr 127.0.0.1 --master-port {port} --no-python".split()
     )
     # The parent's variables include those that importing torch has set, but not those that torchrun adds later.
-    program = "import os, sys; from torch.distributed import run; print(*os.environ, flush=True); run.main(sys.argv[1:])"
+    (tmp_path / "host.py").write_text(
+        "import os, sys; from torch.distributed import run; print(*os.environ, flush=True); run.main(sys.argv[1:])"
+    )
     hosts = [
-        subprocess.Popen(
-            [sys.executable, "-c", program, f"--node-rank={host}", *options, "sh", "-c", "env > $RANK"],
+        forks.Popen(
+            [sys.executable, "host.py", f"--node-rank={host}", *options, "sh", "-c", "env > $RANK"],
             cwd=tmp_path,
             env=inherited,
             stdout=subprocess.PIPE,

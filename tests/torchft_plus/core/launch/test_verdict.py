@@ -144,6 +144,7 @@ def test_each_incident_appears_in_the_summary_and_the_verdict(more: Event, told:
     assert told in "\n".join(lines) and verdict in lines[-1]
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_the_record_of_a_month_is_no_larger_than_that_of_two_weeks() -> None:
     """A kill every six minutes. The record's size includes everything that it references."""

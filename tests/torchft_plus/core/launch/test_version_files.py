@@ -94,6 +94,8 @@ def output_of(run: RunFile) -> str:
     return done.stdout
 
 
+@pytest.mark.variants(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["script", "module", "patched console script"])
 def test_a_version_prints_what_the_stock_command_did_before_the_edits(project: Path, form: str) -> None:
     write(PROJECT)

@@ -177,18 +177,19 @@ GO_ON = "\nif (GROUP, step) == (0, 2): keep_moving(); emit('quorum', quorum_id=2
 WRITE = "[(Path('data').write_bytes(bytes(50_000)), time.sleep(0.1)) for _ in range(55)]"
 
 
+@pytest.mark.variants(ci=2, long=2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("pause", "is_killed"),
     [
         (f"{EVICT}; time.sleep(50)", True),
+        (f"{EVICT}; {WRITE}; {WRITE}", False),
         (f"{EVICT}; [(print('x' * 50_000), time.sleep(0.1)) for _ in range(500)]", True),
         ("emit('left'); time.sleep(50)", True),
         (f"{EVICT}; emit('busy', activity='saving'); os.kill(os.getpid(), signal.SIGSTOP)", True),
         (f"{EVICT}; emit('busy', activity='saving'); time.sleep(9)", False),
-        (f"{EVICT}; {WRITE}; {WRITE}", False),
     ],
-    ids=["hangs", "only prints", "has left", "frozen while busy", "busy", "writes"],
+    ids=["hangs", "writes", "only prints", "has left", "frozen while busy", "busy"],
 )
 def test_an_evicted_group_is_restarted_unless_it_makes_progress(
     tmp_path: Path, pause: str, is_killed: bool

@@ -67,6 +67,7 @@ def run(tmp_path, monkeypatch):
     return run_groups
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on_spike", ["report", "skip", "off"])
 def test_an_elastic_batch_loses_the_spike_only_with_skip(run, on_spike):
     start = nn.Linear(4, 1).double()
@@ -90,6 +91,7 @@ def test_an_elastic_batch_loses_the_spike_only_with_skip(run, on_spike):
     assert [(one["step"], one["action"]) for one in spikes] == [(BAD + 1, action) for action in actions]
 
 
+@pytest.mark.slow
 @pytest.mark.each_row_once
 @pytest.mark.parametrize("exact_sums", [False, True])
 @pytest.mark.parametrize("cause", ["host", "data"])

@@ -125,6 +125,7 @@ def test_results_that_no_script_has_read_are_retried_and_committed() -> None:
     assert first[2] >= 1, "the group whose communicator broke posted twice"
 
 
+@pytest.mark.slow
 def test_ranks_that_wait_for_each_other_in_a_cycle_do_not_deadlock() -> None:
     """Rank 0 of one group and rank 1 of the other fail in operation 7 of 40.
 
@@ -268,6 +269,7 @@ WAITS: dict[str, Callable[[Any], object]] = {
 }
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("way", list(WAITS))
 def test_a_group_that_blocks_a_script_is_named_at_the_step_deadline(

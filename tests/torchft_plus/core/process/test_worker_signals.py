@@ -127,6 +127,7 @@ def signal_the_whole_job(method):
     os.kill(os.getpid(), signal.SIGKILL)
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["spawn", "forkserver"])
 def test_workers_that_are_not_forked_outlive_a_signal_to_all_processes(method):

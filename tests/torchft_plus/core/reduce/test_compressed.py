@@ -219,6 +219,7 @@ def _sharded(rank: Rank) -> str:
     return digest.hexdigest()
 
 
+@pytest.mark.slow
 def test_shards_are_equal_on_all_replicas() -> None:
     results = run_ranks(_sharded, 4)
     assert results[:2] == results[2:]
@@ -261,6 +262,7 @@ def _mean_errors(rank: Rank) -> dict[str, list[float]]:
     }
 
 
+@pytest.mark.slow
 def test_error_feedback_reduces_the_mean_error_of_a_constant_gradient() -> None:
     first, second = run_ranks(_mean_errors, 2)
     assert first == second
@@ -332,6 +334,7 @@ def _retry(rank: Rank, stage: str) -> list[str]:
     return result
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stage", ["first", "second"])
 def test_a_retry_after_a_death_in_either_stage_gives_the_undisturbed_result(stage: str) -> None:
     with start_ranks(_retry, 3, stage) as ranks:

@@ -110,6 +110,7 @@ def test_every_gradient_equals_plain_autograd_and_one_allreduce_each(names: list
     run_ranks(_cases, 2, names, timeout_s=110)
 
 
+@pytest.mark.slow
 def test_gradients_are_averaged_over_four_replicas() -> None:
     run_ranks(_case, 4, "mixture")
 
@@ -252,6 +253,7 @@ def _fsdp(rank: Rank) -> None:
     dist.destroy_process_group()
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_fsdp2_shards_are_averaged_between_replicas() -> None:
     run_ranks(_fsdp, 4)

@@ -177,6 +177,7 @@ batched_sums.check_kernel(torch.device("cpu"))
 """
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.skipif(find_spec("triton") is None, reason="Triton is not installed")
 def test_the_triton_kernel_computes_the_same_sums_in_its_interpreter() -> None:

@@ -222,6 +222,7 @@ def test_a_reallocated_tensor_is_sent_from_and_received_into_its_new_memory() ->
     server.close()
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.slow
 def test_a_donor_killed_half_way_is_replaced() -> None:
     with donor_processes(2, 180, HEAD) as (processes, addresses):
@@ -247,6 +248,7 @@ def test_a_donor_killed_half_way_is_replaced() -> None:
             fetch(joiner, HEAD, *addresses)
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.slow
 @pytest.mark.usefixtures("slow_donors_are_replaced")
 def test_a_donor_that_freezes_is_replaced() -> None:

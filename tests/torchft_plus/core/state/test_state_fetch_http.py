@@ -82,6 +82,7 @@ def test_a_broken_connection_refetches_only_the_piece_in_flight(
     proxy.close()
 
 
+@pytest.mark.slow
 def test_a_donor_whose_bytes_are_always_corrupted_is_dropped(
     big_donor: tuple[StateServer, StateRegistry],
 ) -> None:
@@ -100,6 +101,7 @@ def test_a_donor_whose_bytes_are_always_corrupted_is_dropped(
     proxy.close()
 
 
+@pytest.mark.slow
 def test_a_joiner_resumes_after_being_briefly_cut_off_from_all_donors() -> None:
     """All connections, including new ones, break for a second. Verified pieces are not fetched again."""
     with donor_processes(2, 96, HEAD) as (_, addresses):

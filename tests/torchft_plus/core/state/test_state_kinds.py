@@ -547,6 +547,7 @@ def test_parameters_and_buffers_that_consist_of_parts_arrive_in_place():
     assert torch.equal(module.graph.to_dense(), torch.eye(2))
 
 
+@pytest.mark.slow
 def test_wrappers_and_hooks_that_add_no_state_keep_the_replay(one_rank):
     mesh, calls = init_device_mesh("cpu", (1,)), []
 

@@ -25,6 +25,7 @@ def _wire(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setenv("UCX_TLS", request.param)
 
 
+@pytest.mark.variants(ci=2, long=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["none", "flip", "break", "donor without"])
 def test_pieces_bypass_http_and_arrive_intact(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -49,6 +50,7 @@ def test_pieces_bypass_http_and_arrive_intact(fault: str, monkeypatch: pytest.Mo
     server.close()
 
 
+@pytest.mark.variants(ci=1, long=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP, None], ids=["kill", "freeze", "cancel"])
 def test_a_read_in_progress_ends_on_a_cancel_or_a_donor_fault(
@@ -83,6 +85,7 @@ def test_a_read_in_progress_ends_on_a_cancel_or_a_donor_fault(
             )
 
 
+@pytest.mark.variants(ci=1)
 @pytest.mark.slow
 def test_a_cancel_lets_a_posted_read_finish(monkeypatch: pytest.MonkeyPatch) -> None:
     """UCX may end the donor of an abandoned read. It does so only now and then, so this checks the joiner's side."""

@@ -49,6 +49,7 @@ manager.shutdown()
 """
 
 
+@pytest.mark.variants(long=1)
 @pytest.mark.e2e
 @pytest.mark.long
 @pytest.mark.timeout(400)

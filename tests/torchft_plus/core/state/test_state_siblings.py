@@ -91,6 +91,7 @@ def before_sending(monkeypatch, servers, call):
     monkeypatch.setattr(HttpChannel, "send", watched)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seeds", "donors"), [((1, 1, 1, 1), 1), ((1, 1, 1), 3), ((1, 2), 1), ((1, 2, 1, 2), 1)], ids=str
 )

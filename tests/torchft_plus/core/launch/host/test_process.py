@@ -31,6 +31,7 @@ def test_the_proc_stat_line_is_parsed_for_any_command_name(flags: int, code: int
     assert parse_exiting(f"77 (a) b (c)) {' '.join(fields)}\n".encode()) == status
 
 
+@pytest.mark.slow
 def test_a_death_is_detected_before_a_large_process_is_reaped(tmp_path: Path) -> None:
     code = "import time; b = bytearray(b'x') * (1 << 29); print('big', flush=True); time.sleep(600)"
     child = ChildProcess([sys.executable, "-c", code], os.environ, tmp_path / "log")

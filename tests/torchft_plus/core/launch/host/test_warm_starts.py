@@ -78,6 +78,7 @@ def make(tmp_path, monkeypatch):
 ALL = ["first", "middle", "last"]
 
 
+@pytest.mark.variants(ci=2)
 @pytest.mark.parametrize(
     ("middle", "between", "loaded", "seen"),
     [

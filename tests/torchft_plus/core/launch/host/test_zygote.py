@@ -102,6 +102,7 @@ def test_a_fork_ends_as_a_cold_start_ends(make: Make, end: str) -> None:
     assert host.run() == (True, *host.run(cold=True)[1:])
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_forks_have_independent_random_generators_and_may_use_threads(make: Make) -> None:
     source = (

@@ -283,6 +283,7 @@ def test_find_slow_names_slow_groups_and_whether_the_others_are_faster_without_t
     assert [(int(one.replica_id), one.is_dispensable) for one in slow] == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 def test_a_successor_scales_as_its_predecessor_would(seed, monkeypatch):
     monkeypatch.setattr("torchft_plus.core.launch.policy.restart_policy.KILL_DEADLINE_MS", 1)

@@ -246,6 +246,7 @@ def play(run, kind, value):
     run.turn()
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(
     size=st.integers(1, 2),

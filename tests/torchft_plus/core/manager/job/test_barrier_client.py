@@ -18,6 +18,7 @@ with LighthouseServer(bind="127.0.0.1:0") as lighthouse:
 """
 
 
+@pytest.mark.variants(long=1)
 @pytest.mark.long
 @pytest.mark.parametrize(("connected", "pause_s"), [(True, 8), (False, 45)])
 def test_a_paused_lighthouse_is_awaited_and_a_dead_one_is_not(connected, pause_s):

@@ -347,6 +347,7 @@ def test_a_save_that_decides_the_output_is_taken_over_after_the_next_commit_too(
     assert written == [asked]
 
 
+@pytest.mark.variants(ci=3)
 @pytest.mark.parametrize("fate", ["lives", "fails", pytest.param("dies", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("in_background", [False, True])
 def test_groups_that_leave_during_a_save_stay_until_it_is_written_once(

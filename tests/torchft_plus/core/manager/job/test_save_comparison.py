@@ -138,6 +138,7 @@ def test_a_flip_before_a_stop_is_saved_from_the_majority(play):
     assert writer != 0 and weights == [-2.0, -2.0]
 
 
+@pytest.mark.slow
 def test_a_writer_with_a_flip_is_repaired_in_the_next_step_and_its_save_is_taken_over(play, tmp_path):
     def script(group):
         group.train_until(2)
@@ -196,6 +197,7 @@ def test_such_a_difference_costs_only_one_save_beside_others_that_agree(play):
     assert play(script, groups=2) == [(0, [-2.0, -2.0]), (0, [-3.0, -3.0])]
 
 
+@pytest.mark.slow
 def test_a_dispute_that_the_other_groups_repair_settles_does_not_let_a_later_save_through(play, tmp_path):
     offered = threading.Barrier(3, timeout=120)
     later = []

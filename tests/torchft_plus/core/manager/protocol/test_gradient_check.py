@@ -112,6 +112,7 @@ def in_bf16(seed, block, scale=1.0):
     return found
 
 
+@pytest.mark.slow
 def test_fifty_returns_with_other_block_sizes_pass_at_once_and_a_lost_factor_never_does():
     for seed in range(50):
         own, theirs = in_bf16(seed, 32), in_bf16(seed, 64)
