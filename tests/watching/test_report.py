@@ -103,6 +103,7 @@ def test_an_absence_is_charged_what_it_costs_a_constant_batch(whole, micro_batch
     assert report["goodput_now"] == pytest.approx(useful_s / seconds)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("whole", "seconds"), [(3, 1.0), (4, 2.0)])
 def test_jitter_does_not_change_the_charge_for_a_long_absence(whole, seconds) -> None:
     noise = random.Random(0)
@@ -184,6 +185,7 @@ def test_a_group_that_has_left_is_not_slow_any_more() -> None:
     assert history.charts.slow() == {}
 
 
+@pytest.mark.slow
 def test_the_size_of_the_history_does_not_grow_with_the_run() -> None:
     history, sizes = history_of(begin(["a"], 10**6)), []
     for number in range(1, 12_801):

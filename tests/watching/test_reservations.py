@@ -104,6 +104,7 @@ def test_a_difference_that_was_seen_replaces_the_suspicion_of_it(kind):
     assert known_so_far(history.record) == [seen]
 
 
+@pytest.mark.slow
 def test_every_code_is_raised_and_no_event_gets_a_reservation_without_one():
     used = set()
     for path in [*ROOT.glob("lighthouse/**/*.py"), *ROOT.glob("torchft_plus/**/*.py")]:
