@@ -62,24 +62,12 @@ def verify(folder: Path, recipe: str, *options: str) -> tuple[int, str]:
     return done.returncode, done.stdout.splitlines()[-1]
 
 
-def torchtitan_with_a_constant_batch_is_safe_and_equals_the_stock_job(tmp_path):
+def test_torchtitan_with_a_constant_batch_is_safe_and_equals_the_stock_job(tmp_path):
     status, verdict = verify(tmp_path, RECIPE.format(steps=36, interval=17, seed=1))
     assert status == 0 and verdict.startswith("Safe: the stock job has the same") and "weights" in verdict
 
 
-def a_rehearsal_names_the_step_from_which_an_unseeded_recipe_with_dropout_differs(tmp_path):
+def test_a_rehearsal_names_the_step_from_which_an_unseeded_recipe_with_dropout_differs(tmp_path):
     recipe = RECIPE.format(steps=100_000, interval=500, seed=None) + DROPOUT
     status, verdict = verify(tmp_path, recipe, "--rehearse")
     assert status == 7 and verdict.startswith("Not stock: step 6 is the first that differs")
-
-
-@pytest.mark.variants(long=1)
-@pytest.mark.parametrize(
-    "play",
-    [
-        torchtitan_with_a_constant_batch_is_safe_and_equals_the_stock_job,
-        a_rehearsal_names_the_step_from_which_an_unseeded_recipe_with_dropout_differs,
-    ],
-)
-def test_the_verdict_on_a_recipe(tmp_path, play):
-    play(tmp_path)
