@@ -11,6 +11,8 @@ from lighthouse.common.queued_logging import say
 
 REFUSED = 2
 """The configuration, token or certificate is wrong, so a restart would fail the same way."""
+MODEL_DIFFERS = 9
+"""Training has finished with a known difference from the stock job, which the user has not accepted."""
 TRY_AGAIN = 75
 """The group cannot continue, but a restart can fix that (EX_TEMPFAIL in sysexits)."""
 REPLICAS_DIFFER = 76

@@ -158,7 +158,6 @@ _CONCERNS = {
     Code.GROUP_KEPT_OUT: Concern.TIME,
     Code.UPDATE_NOT_APPLIED: Concern.TIME,
     Code.FAULT_NOT_INJECTED: Concern.TIME,
-    Code.VALIDATION_DIFFERS: Concern.TIME,
     Code.METRICS_LOST: Concern.TIME,
     Code.UNKNOWN: Concern.UNKNOWN,
 }

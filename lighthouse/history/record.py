@@ -122,6 +122,10 @@ class RunRecord:
         """The groups with a spike that reached the model while most others had none. Their hosts may be faulty."""
         self.reservations: dict[Reservation, None] = {}
         """What the warnings ask the verdict to say, in the order of their first occurrence."""
+        self.accepted: set[Code] | None = None
+        """The differences that the user accepts. None if no event says, as in the logs of 0.7.0, which had no policy."""
+        self.halted_for = ""
+        """The code of the difference that has stopped the run, if one has."""
         self.has_short_steps = False
         self.unseen_events = 0
         self.skipped_samples = 0
@@ -228,6 +232,10 @@ class RunRecord:
         match event.kind:
             case "stock_comparison":
                 self.stock_comparison = StockComparison.read(event)
+            case "run" | "quorum" if "accepted" in event.fields:
+                self.accepted = {*(self.accepted or ()), *map(Code.read, event.texts("accepted"))}
+            case "gave_up":
+                self.halted_for = self.halted_for or event.text("code")
             case "autosaving":
                 self.autosave_folders.append(event)
             case "fatal":

@@ -121,7 +121,7 @@ class RunHistory:
         failed = [replica for replica in progress.replicas.values() if replica.failed]
         status = next((replica.status for replica in failed if replica.status in BY_TRAINER), 0)
         if self.gave_up and not (status or progress.stopped):
-            return End(False, self.gave_up, exit_status.TRY_AGAIN)
+            return End(False, self.gave_up, self.gave_up_status)
         reasons = ["an operator stopped the run"] if progress.stopped else []
         reasons += [f"{', '.join(replica.replica_id for replica in failed)} failed"] if failed else []
         return End(False, "; ".join(reasons) or "all groups have left", status)
@@ -149,6 +149,11 @@ class RunHistory:
             else:
                 summary.set_reservations(Reservation(Code.UNKNOWN, text) for text in summary.reservations)
         return summary
+
+    @property
+    def gave_up_status(self) -> int:
+        """The exit status of the ranks that have left because of ``gave_up``."""
+        return exit_status.REFUSED if self.record.halted_for else exit_status.TRY_AGAIN
 
     def _follow_giving_up(self, event: Event) -> None:
         if event.kind == "gave_up":

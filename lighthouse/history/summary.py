@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field, replace
 from enum import IntEnum
 from typing import Any
 
-from lighthouse.common import exit_status
+from lighthouse.common import exit_status, policy
 from lighthouse.common.reservations import Code, Concern, Reservation
 from lighthouse.history.digests import DigestVerdict, Divergence
 from lighthouse.history.event import Event
@@ -37,6 +37,7 @@ class ExitCode(IntEnum):
     NOT_FINITE = 6
     OUT_OF_DATA = 7
     NOT_SAVED = 8
+    MODEL_DIFFERS = exit_status.MODEL_DIFFERS
     TRY_AGAIN = exit_status.TRY_AGAIN
 
 
@@ -125,6 +126,10 @@ class Summary:
     """If the run is unfinished and another launch has its checkpoint folder, "folder_in_use" or "folder_taken_over"."""
     standstills: list[Standstill] = field(default_factory=list[Standstill])
     """The periods in which too few groups were present to train, in order."""
+    halted_for: str = ""
+    """The code of the difference from the stock job that the run has stopped for, instead of training it."""
+    unaccepted: list[str] = field(default_factory=list[str])
+    """The codes of the known differences in the model that the user has not accepted. Any rules out status 0."""
 
     @property
     def is_refused_start(self) -> bool:
@@ -178,6 +183,7 @@ def summarise(
         abandoned=end.abandoned,
         lost_output=end.lost_output,
         lost_folder="" if end.finished else record.lost_folder,
+        halted_for="" if end.finished else record.halted_for,
         steps=record.step,
         first_step=record.first_step,
         ignored_checkpoint=record.ignored_checkpoint,
@@ -222,13 +228,15 @@ def summarise(
     summary.set_reservations(
         [*recorded(record, is_over=True), *of_standstills, *_of_the_end(summary, record)]
     )
+    if record.accepted is not None:
+        summary.unaccepted = list(map(str, policy.unaccepted(summary.coded_reservations, record.accepted)))
     summary.exit_code = 128 + signal if signal else _exit_code(summary, end, record)
     return summary
 
 
 def _reason_of(end: End, record: RunRecord) -> str:
     # A single group may have ended with ``TRY_AGAIN`` earlier, for a reason of its own.
-    if end.status in (0, exit_status.TRY_AGAIN):
+    if end.status in (0, exit_status.TRY_AGAIN) or record.halted_for:
         return end.reason
     return record.fatal_messages.get(end.status, end.reason)
 
@@ -299,4 +307,6 @@ def _exit_code(summary: Summary, end: End, record: RunRecord) -> int:
         return ExitCode.REPLICAS_DIFFER
     if record.unsaved:
         return ExitCode.NOT_SAVED
-    return ExitCode.STEPS_LOST if summary.lost_steps or record.unrepaired_losses else ExitCode.GOOD
+    if summary.lost_steps or record.unrepaired_losses:
+        return ExitCode.STEPS_LOST
+    return ExitCode.MODEL_DIFFERS if summary.unaccepted else ExitCode.GOOD

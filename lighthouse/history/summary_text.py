@@ -5,8 +5,9 @@ from __future__ import annotations
 import statistics
 from collections.abc import Sequence
 
+from lighthouse.common import policy
 from lighthouse.common.event_schema import Refusal
-from lighthouse.common.reservations import Concern, Reservation
+from lighthouse.common.reservations import Code, Concern, Reservation
 from lighthouse.history.digests import DigestVerdict, Divergence
 from lighthouse.history.model_reservations import HEADING, SUSPICION_HEADING, heading_of
 from lighthouse.history.record import Incident
@@ -277,6 +278,8 @@ def _verdict_line(summary: Summary) -> str:
         else "the run did not finish",
         ExitCode.REFUSED: "another launch has the checkpoint folder"
         if summary.lost_folder
+        else f"the run has stopped for a difference from the stock job [{summary.halted_for}]"
+        if summary.halted_for
         else "the trainer rejected its configuration",
         ExitCode.REPLICAS_DIFFER: "the replicas could not be verified as equal",
         ExitCode.STEPS_LOST: "steps were lost"
@@ -285,6 +288,8 @@ def _verdict_line(summary: Summary) -> str:
         ExitCode.DIVERGED: "the replicas differ, and no majority identifies the correct state",
         ExitCode.NOT_FINITE: "all groups had non-finite gradients",
         ExitCode.OUT_OF_DATA: "the data ran out before the last step",
+        ExitCode.MODEL_DIFFERS: "the run finished with a known difference from the stock job. To accept that, "
+        + policy.how_to_accept(*map(Code.read, summary.unaccepted)),
         ExitCode.TRY_AGAIN: "the groups could form no usable quorum, so start the run again when the fault has passed",
         ExitCode.NOT_SAVED: f"the output may be missing, because {summary.lost_output}"
         if summary.lost_output

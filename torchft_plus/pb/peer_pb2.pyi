@@ -186,7 +186,7 @@ class MovedDigest(_message.Message):
     def __init__(self, latest: _Optional[int] = ..., known_names: _Optional[int] = ..., known: _Optional[int] = ...) -> None: ...
 
 class ControlBlock(_message.Message):
-    __slots__ = ("quorum_id", "step", "round", "head", "weight", "stale", "finite", "change_wanted", "scalars", "positions", "replaced", "abstains", "evidence", "digest_slices", "warns", "warned", "healed", "inspects", "nonfinite_too_often", "fetching", "fetch_failed", "reader_states", "ranks", "heaviest", "work", "unverified", "state", "returned", "on_trial", "balances", "speeds", "leaves", "loop_phase", "arriving", "canary", "version", "norms", "history", "spiked", "unproven")
+    __slots__ = ("quorum_id", "step", "round", "head", "weight", "stale", "finite", "change_wanted", "scalars", "positions", "replaced", "abstains", "evidence", "digest_slices", "warns", "warned", "healed", "inspects", "nonfinite_too_often", "fetching", "fetch_failed", "reader_states", "ranks", "heaviest", "work", "unverified", "state", "returned", "on_trial", "balances", "speeds", "leaves", "loop_phase", "arriving", "canary", "version", "norms", "history", "spiked", "unproven", "halt")
     class ScalarsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -241,6 +241,7 @@ class ControlBlock(_message.Message):
     HISTORY_FIELD_NUMBER: _ClassVar[int]
     SPIKED_FIELD_NUMBER: _ClassVar[int]
     UNPROVEN_FIELD_NUMBER: _ClassVar[int]
+    HALT_FIELD_NUMBER: _ClassVar[int]
     quorum_id: int
     step: int
     round: int
@@ -281,7 +282,18 @@ class ControlBlock(_message.Message):
     history: NormHistory
     spiked: bool
     unproven: bool
-    def __init__(self, quorum_id: _Optional[int] = ..., step: _Optional[int] = ..., round: _Optional[int] = ..., head: _Optional[_Union[PeerHead, _Mapping]] = ..., weight: _Optional[float] = ..., stale: bool = ..., finite: bool = ..., change_wanted: bool = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., replaced: bool = ..., abstains: bool = ..., evidence: _Optional[_Iterable[_Union[RankEvidence, _Mapping]]] = ..., digest_slices: _Optional[int] = ..., warns: bool = ..., warned: bool = ..., healed: _Optional[_Iterable[str]] = ..., inspects: bool = ..., nonfinite_too_often: bool = ..., fetching: _Optional[_Union[PeerHead, _Mapping]] = ..., fetch_failed: bool = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., ranks: _Optional[_Iterable[int]] = ..., heaviest: _Optional[float] = ..., work: _Optional[_Iterable[_Union[ShardWork, _Mapping]]] = ..., unverified: bool = ..., state: _Optional[_Iterable[_Union[StateDigests, _Mapping]]] = ..., returned: bool = ..., on_trial: bool = ..., balances: bool = ..., speeds: _Optional[_Iterable[_Union[GroupSpeed, _Mapping]]] = ..., leaves: bool = ..., loop_phase: _Optional[int] = ..., arriving: bool = ..., canary: bool = ..., version: _Optional[int] = ..., norms: _Optional[_Iterable[_Union[GroupNorm, _Mapping]]] = ..., history: _Optional[_Union[NormHistory, _Mapping]] = ..., spiked: bool = ..., unproven: bool = ...) -> None: ...
+    halt: Halt
+    def __init__(self, quorum_id: _Optional[int] = ..., step: _Optional[int] = ..., round: _Optional[int] = ..., head: _Optional[_Union[PeerHead, _Mapping]] = ..., weight: _Optional[float] = ..., stale: bool = ..., finite: bool = ..., change_wanted: bool = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., replaced: bool = ..., abstains: bool = ..., evidence: _Optional[_Iterable[_Union[RankEvidence, _Mapping]]] = ..., digest_slices: _Optional[int] = ..., warns: bool = ..., warned: bool = ..., healed: _Optional[_Iterable[str]] = ..., inspects: bool = ..., nonfinite_too_often: bool = ..., fetching: _Optional[_Union[PeerHead, _Mapping]] = ..., fetch_failed: bool = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., ranks: _Optional[_Iterable[int]] = ..., heaviest: _Optional[float] = ..., work: _Optional[_Iterable[_Union[ShardWork, _Mapping]]] = ..., unverified: bool = ..., state: _Optional[_Iterable[_Union[StateDigests, _Mapping]]] = ..., returned: bool = ..., on_trial: bool = ..., balances: bool = ..., speeds: _Optional[_Iterable[_Union[GroupSpeed, _Mapping]]] = ..., leaves: bool = ..., loop_phase: _Optional[int] = ..., arriving: bool = ..., canary: bool = ..., version: _Optional[int] = ..., norms: _Optional[_Iterable[_Union[GroupNorm, _Mapping]]] = ..., history: _Optional[_Union[NormHistory, _Mapping]] = ..., spiked: bool = ..., unproven: bool = ..., halt: _Optional[_Union[Halt, _Mapping]] = ...) -> None: ...
+
+class Halt(_message.Message):
+    __slots__ = ("code", "reason", "keeps_out")
+    CODE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    KEEPS_OUT_FIELD_NUMBER: _ClassVar[int]
+    code: str
+    reason: str
+    keeps_out: bool
+    def __init__(self, code: _Optional[str] = ..., reason: _Optional[str] = ..., keeps_out: bool = ...) -> None: ...
 
 class GroupNorm(_message.Message):
     __slots__ = ("replica_rank", "norm", "weight", "added", "suspect")
@@ -620,23 +632,25 @@ class RankHello(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., replica_id: _Optional[str] = ..., group_rank: _Optional[int] = ..., group_world_size: _Optional[int] = ...) -> None: ...
 
 class RankReady(_message.Message):
-    __slots__ = ("initial_digest", "layout_digest", "state_address", "windowed", "batch", "host")
+    __slots__ = ("initial_digest", "layout_digest", "state_address", "windowed", "batch", "host", "accepted")
     INITIAL_DIGEST_FIELD_NUMBER: _ClassVar[int]
     LAYOUT_DIGEST_FIELD_NUMBER: _ClassVar[int]
     STATE_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     WINDOWED_FIELD_NUMBER: _ClassVar[int]
     BATCH_FIELD_NUMBER: _ClassVar[int]
     HOST_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTED_FIELD_NUMBER: _ClassVar[int]
     initial_digest: str
     layout_digest: str
     state_address: str
     windowed: bool
     batch: BatchPolicy
     host: str
-    def __init__(self, initial_digest: _Optional[str] = ..., layout_digest: _Optional[str] = ..., state_address: _Optional[str] = ..., windowed: bool = ..., batch: _Optional[_Union[BatchPolicy, _Mapping]] = ..., host: _Optional[str] = ...) -> None: ...
+    accepted: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, initial_digest: _Optional[str] = ..., layout_digest: _Optional[str] = ..., state_address: _Optional[str] = ..., windowed: bool = ..., batch: _Optional[_Union[BatchPolicy, _Mapping]] = ..., host: _Optional[str] = ..., accepted: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class RankPosted(_message.Message):
-    __slots__ = ("attempt", "stale", "finite", "weight", "scalars", "positions", "abstains", "replaced", "reposts", "evidence", "digest_slices", "warns", "reader_states", "shards", "fingerprint", "state", "state_names", "own_us", "inner_steps", "compute_us", "opened", "loop_phase", "norm", "history", "proof", "proof_names", "shard_norms")
+    __slots__ = ("attempt", "stale", "finite", "weight", "scalars", "positions", "abstains", "replaced", "reposts", "evidence", "digest_slices", "warns", "reader_states", "shards", "fingerprint", "state", "state_names", "own_us", "inner_steps", "compute_us", "opened", "loop_phase", "norm", "history", "proof", "proof_names", "shard_norms", "halt")
     class ScalarsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -678,6 +692,7 @@ class RankPosted(_message.Message):
     PROOF_FIELD_NUMBER: _ClassVar[int]
     PROOF_NAMES_FIELD_NUMBER: _ClassVar[int]
     SHARD_NORMS_FIELD_NUMBER: _ClassVar[int]
+    HALT_FIELD_NUMBER: _ClassVar[int]
     attempt: Attempt
     stale: bool
     finite: bool
@@ -705,7 +720,8 @@ class RankPosted(_message.Message):
     proof: Proof
     proof_names: _containers.RepeatedScalarFieldContainer[str]
     shard_norms: _containers.RepeatedCompositeFieldContainer[ShardNorm]
-    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., stale: bool = ..., finite: bool = ..., weight: _Optional[float] = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., abstains: bool = ..., replaced: bool = ..., reposts: _Optional[int] = ..., evidence: _Optional[_Union[RankEvidence, _Mapping]] = ..., digest_slices: _Optional[int] = ..., warns: bool = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., shards: _Optional[_Iterable[int]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., state: _Optional[_Union[StateDigests, _Mapping]] = ..., state_names: _Optional[_Iterable[str]] = ..., own_us: _Optional[int] = ..., inner_steps: _Optional[int] = ..., compute_us: _Optional[int] = ..., opened: _Optional[_Iterable[int]] = ..., loop_phase: _Optional[int] = ..., norm: _Optional[float] = ..., history: _Optional[_Union[NormHistory, _Mapping]] = ..., proof: _Optional[_Union[Proof, _Mapping]] = ..., proof_names: _Optional[_Iterable[str]] = ..., shard_norms: _Optional[_Iterable[_Union[ShardNorm, _Mapping]]] = ...) -> None: ...
+    halt: Halt
+    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., stale: bool = ..., finite: bool = ..., weight: _Optional[float] = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., abstains: bool = ..., replaced: bool = ..., reposts: _Optional[int] = ..., evidence: _Optional[_Union[RankEvidence, _Mapping]] = ..., digest_slices: _Optional[int] = ..., warns: bool = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., shards: _Optional[_Iterable[int]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., state: _Optional[_Union[StateDigests, _Mapping]] = ..., state_names: _Optional[_Iterable[str]] = ..., own_us: _Optional[int] = ..., inner_steps: _Optional[int] = ..., compute_us: _Optional[int] = ..., opened: _Optional[_Iterable[int]] = ..., loop_phase: _Optional[int] = ..., norm: _Optional[float] = ..., history: _Optional[_Union[NormHistory, _Mapping]] = ..., proof: _Optional[_Union[Proof, _Mapping]] = ..., proof_names: _Optional[_Iterable[str]] = ..., shard_norms: _Optional[_Iterable[_Union[ShardNorm, _Mapping]]] = ..., halt: _Optional[_Union[Halt, _Mapping]] = ...) -> None: ...
 
 class ShardNorm(_message.Message):
     __slots__ = ("shard", "norm", "weight")
@@ -918,10 +934,12 @@ class TakeOverCommand(_message.Message):
     def __init__(self) -> None: ...
 
 class SaveCommand(_message.Message):
-    __slots__ = ("failure",)
+    __slots__ = ("failure", "status")
     FAILURE_FIELD_NUMBER: _ClassVar[int]
+    STATUS_FIELD_NUMBER: _ClassVar[int]
     failure: str
-    def __init__(self, failure: _Optional[str] = ...) -> None: ...
+    status: int
+    def __init__(self, failure: _Optional[str] = ..., status: _Optional[int] = ...) -> None: ...
 
 class EndLinkTestCommand(_message.Message):
     __slots__ = ()

@@ -2,11 +2,15 @@
 
 # No `from __future__ import annotations` here: load_table reads the types of the fields.
 
+import difflib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, fields
 from typing import Any, Literal, get_origin
 
+from lighthouse.common import policy
+from lighthouse.common.reservations import Code
 from lighthouse.common.timeouts import DEFAULT_BUSY_TIMEOUT_MS, DEFAULT_TIMEOUT_MS, Timeouts
+from torchft_plus.core.config.errors import ConfigError
 from torchft_plus.core.config.overrides import override_value
 from torchft_plus.core.config.spellings import OFF_WORDS
 from torchft_plus.core.config.tables import load_table, number
@@ -29,6 +33,8 @@ class Options:
     outage_limit_ms: int = Timeouts.__dataclass_fields__["outage_limit_ms"].default
     digest_every: int | None = number(None, 0, most=MAX_DIGEST_EVERY)
     """Compare the groups' whole state once in this many commits. 0 disables it; None picks a rate that costs little time."""
+    accept_differences: tuple[str, ...] = ()
+    """The codes of the known differences from the stock job that neither stop the run nor change its exit status."""
     on_divergence: Literal["end", "warn"] = "end"
     """Whether to end the run or only warn when replicas differ and there is no majority."""
     on_program_change: Literal["warn", "refuse"] | None = None
@@ -80,6 +86,26 @@ class Options:
     """A path or URL where the job saves its state and resumes from it by itself, or "off". Empty: the launcher's default."""
     autosave_every_s: float | None = number(None, 0, above=True)
     """Seconds between two autosaves. None: at least 600, and more if the saves are slow."""
+
+    def __post_init__(self) -> None:
+        codes = [code.value for code in Code if code is not Code.UNKNOWN]
+        for name in self.accept_differences:
+            if name not in codes:
+                near = difflib.get_close_matches(name.lower(), codes, n=1)
+                advice = f'did you mean "{near[0]}"?' if near else "docs/reservations.md lists them."
+                raise ConfigError(
+                    f'{policy.KEY} has "{name}", which is not the code of a reservation; {advice}'
+                )
+
+    def accepted(self, *of_loop: policy.Choice) -> frozenset[Code]:
+        """Return the differences from the stock job that these settings accept, together with the loop's choices."""
+        is_chosen = {
+            policy.Choice.SKIP_SPIKES: self.on_spike == "skip",
+            policy.Choice.WARN_OF_DIVERGENCE: self.on_divergence == "warn",
+            policy.Choice.WARN_OF_PROGRAM_CHANGE: self.on_program_change == "warn",
+        }
+        choices = [choice for choice in is_chosen if is_chosen[choice]]
+        return policy.accepted_by(self.accept_differences, [*choices, *of_loop])
 
     @property
     def names_autosave(self) -> bool:

@@ -61,6 +61,8 @@ def load_table[T](cls: type[T], table: Mapping[str, Any], where: str) -> T:
         return _validator(cls).validate_python(table)
     except ValidationError as errors:
         error = errors.errors()[0]
+        if isinstance(of_class := error.get("ctx", {}).get("error"), ConfigError):
+            raise ConfigError(f"{where}.{of_class}") from None
         raise ConfigError(_explain(error, error["loc"], cls, table, where)) from None
 
 

@@ -10,7 +10,6 @@ from collections.abc import Mapping
 from dataclasses import replace
 from enum import Enum
 
-from lighthouse.common import exit_status
 from lighthouse.history.output import Claim, writer_failed
 from lighthouse.history.progress import Activity, ReplicaProgress
 from lighthouse.history.run import RunHistory
@@ -168,7 +167,7 @@ class JobEnd:
         """Return how the job has ended, given how its processes have according to the restart policy."""
         progress = self._history.progress
         if end.reason == self.reason_without_quorum and not (end.finished or end.status):
-            return replace(end, status=exit_status.TRY_AGAIN)
+            return replace(end, status=self._history.gave_up_status)
         if self._is_stock_job or not end.finished:
             return end
         if (output := self._history.record.output).is_seed:

@@ -300,6 +300,7 @@ class Supervisor:
             steps_per_commit=run.fault_tolerance.steps_per_commit,
             digests_expected=bool(run.fault_tolerance.digest_every) and run.launch.replicas > 1,
             adopted=bool(self._history.hosts),
+            accepted=sorted(run.fault_tolerance.accepted()),
             placed={name: list(group.hosts) for name, group in self._incarnations.current.items()},
             chaos=[describe(entry) for entry in self._faults.entries],
             **self._state.workers.description(),

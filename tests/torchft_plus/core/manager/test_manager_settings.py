@@ -114,6 +114,7 @@ CHOSEN = Options(
     outage_limit_ms=8_000,
     digest_every=0,
     on_divergence="warn",
+    accept_differences=("diverged", "same_data"),
     on_program_change="refuse",
     catch_up_max_mb=1.5,
     state_interfaces=("ib0", "ib1"),

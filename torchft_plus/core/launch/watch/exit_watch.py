@@ -96,7 +96,7 @@ class ExitWatch:
         fault = self._fault_of(incarnation, exit_, description)
         status = self._announced_status(incarnation, exit_) or exit_.status
         # The rank has left as told. A failure would get the others killed, which may still be saving.
-        has_obeyed = status == exit_status.TRY_AGAIN and bool(history.gave_up) and not incarnation.errors
+        has_obeyed = status == history.gave_up_status and bool(history.gave_up) and not incarnation.errors
         exited = RankExited(
             incarnation.replica_id,
             exit_.rank,

@@ -97,4 +97,5 @@ class Dispatcher:
         # No scheduler may repeat a run that an operator has stopped.
         if not self._mailbox.save_is_wanted:
             self._mailbox.failure = save.failure
+            self._mailbox.failure_status = save.status
         self._mailbox.save_is_wanted = True

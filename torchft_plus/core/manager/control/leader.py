@@ -26,6 +26,7 @@ from torch.distributed import Store
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, report_exit, tell_events_of
 from lighthouse.client import LighthouseClient
+from lighthouse.common import exit_status
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import (
     STANDBY,
@@ -346,6 +347,7 @@ class LeaderControlThread(ControlThread):
             batch=readies[0].batch,
             state_addresses=tuple(ready.state_address for ready in readies),
             hosts=tuple(ready.host for ready in readies),
+            accepted=frozenset(map(Code.read, readies[0].accepted)),
         )
 
     # --- the stream to the Lighthouse -----------------------------------------------------------------------
@@ -478,7 +480,7 @@ class LeaderControlThread(ControlThread):
         """Save and leave, because no quorum works (rule L18)."""
         logger.error("the run saves and ends, because %s", reason)
         self._events.emit("gave_up", reason=reason)
-        self._tell_all_ranks(pb.Command(save=pb.SaveCommand(failure=reason)))
+        self._tell_all_ranks(pb.Command(save=pb.SaveCommand(failure=reason, status=exit_status.TRY_AGAIN)))
         self._carry_out(core.leave_wanted(idle=False))
 
     def _follow_order(self, core: StepCore, order: Order) -> None:

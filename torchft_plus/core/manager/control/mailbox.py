@@ -22,9 +22,10 @@ class Mailbox:
     def __init__(self, system: System = SYSTEM) -> None:
         # True if the run is being stopped. Set before the command to leave arrives.
         self.save_is_wanted = False
-        # Why the run is stopped, if the Lighthouse has given up on it (rule L18). Set with ``save_is_wanted``.
+        # Why the run is stopped, if it cannot continue (rules L18, M34), and the exit status. Set with ``save_is_wanted``.
         self.failure = ""
-        # The first command that told of the group's leaving, or None. It and the two fields above are final from
+        self.failure_status = 0
+        # The first command that told of the group's leaving, or None. It and the fields above are final from
         # then on, so the ranks reach the same conclusions whenever each of them looks.
         self.left: pb.LeftCommand | None = None
         # A rank of this group that takes no more steps. Set after all commands that preceded its end are queued.

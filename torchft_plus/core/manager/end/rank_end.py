@@ -79,10 +79,11 @@ class RankEnd:
             finish_report.send(self._runtime.settings, finish)
 
     def _fail_if_given_up(self) -> None:
-        """Make the process fail if this group has left because no usable quorum exists (rule L18)."""
+        """Make the process fail if this group has left because the run cannot continue (rules L18, M34)."""
         # A group that has not left has taken its last step all the same.
-        if self._runtime.mailbox.failure and self._loop.core.ended:
-            _exit_with_try_again(self._runtime.mailbox.failure, self._job.parts.get(Exits).ranks_at_exit)
+        mailbox = self._runtime.mailbox
+        if mailbox.failure and self._loop.core.ended:
+            _fail_at_exit(mailbox.failure, mailbox.failure_status, self._job.parts.get(Exits).ranks_at_exit)
 
     def _prepare_verdict(self, has_finished: bool) -> None:
         role = self._job.writer.role
@@ -123,13 +124,16 @@ class RankEnd:
             )
 
 
-def _exit_with_try_again(reason: str, ranks: Rendezvous | None) -> None:
-    """Make the process print the reason last, and exit with ``TRY_AGAIN`` after a barrier with the other ``ranks``.
+def _fail_at_exit(reason: str, status: int, ranks: Rendezvous | None) -> None:
+    """Make the process print the reason last, and exit with ``status`` after a barrier with the other ``ranks``.
 
     Scripts and frameworks catch ``GracefulExit`` in order to save, and then return. Status 0 would pass that for a
     finished run.
     """
-    message = f"torchft-plus: the run has not finished, and can be started again: {reason}"
+    outcome = (
+        "has not finished, and can be started again" if status == exit_status.TRY_AGAIN else "has stopped"
+    )
+    message = f"torchft-plus: the run {outcome}: {reason}"
 
     def last_act() -> int:
         if ranks is not None:
@@ -138,6 +142,6 @@ def _exit_with_try_again(reason: str, ranks: Rendezvous | None) -> None:
                 ranks.barrier_before_exit()
         with contextlib.suppress(OSError, ValueError):
             print(message, file=sys.stderr, flush=True)
-        return exit_status.TRY_AGAIN
+        return status
 
     process_end.fail_at_exit(last_act)

@@ -6,21 +6,26 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from lighthouse.common.events import EventLog
-from lighthouse.common.reservations import Code, Reservation, warning_fields
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.manager.end import exit_report
+from torchft_plus.core.manager.job.differences import Differences
 from torchft_plus.core.manager.job.status import RankStatus
 from torchft_plus.core.manager.settings import Settings
+from torchft_plus.pb import peer_pb2 as pb
 
 
 class JobEvents:
     """Writes to the Manager's event ``log``, and directly to its file once the Manager has closed it."""
 
-    def __init__(self, settings: Settings, status: RankStatus, log: EventLog) -> None:
+    def __init__(
+        self, settings: Settings, status: RankStatus, log: EventLog, halt: Callable[[pb.Halt], None]
+    ) -> None:
         self._settings = settings
         self._status = status
         self._log = log
         self.listeners: list[Callable[[str, dict[str, Any]], None]] = []
         """They are called before an event is logged."""
+        self.differences = Differences(settings, self.emit, halt)
 
     def emit(self, kind: str, **fields: Any) -> None:
         """Log an event, also after the Manager has shut down."""
@@ -32,9 +37,13 @@ class JobEvents:
             self._log.emit(kind, **fields)
 
     def warn(self, text: str, reservation: Reservation | None = None) -> None:
-        """Put a warning into the launcher's output and the summary, once for the group, and ``reservation`` into the verdict."""
-        if self._settings.group_rank == 0:
-            self.emit("warning", **warning_fields(text, reservation))
+        """Put a warning into the launcher's output and the summary, or report a difference. Only rank 0's call counts."""
+        if self._settings.group_rank != 0:
+            return
+        if reservation is None:
+            self.emit("warning", text=text)
+        else:
+            self.differences.report(reservation, text)
 
     def report_lost_state(self, names: Sequence[str]) -> None:
         """Give the verdict a reservation, because this group continues without these parts of the run's state."""

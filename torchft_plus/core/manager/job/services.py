@@ -96,7 +96,8 @@ class JobServices:
             current_communicator=runtime.communicators.current,
         )
         self.record = RankRecord(runtime.readers, runtime.state)
-        self.events = JobEvents(settings, status, runtime.events)
+        self.events = JobEvents(settings, status, runtime.events, runtime.loop.core.halt)
+        self.differences = self.events.differences
 
         role = WriterRole(settings.replica_id)
         held_values = HeldValues()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from lighthouse.common.messages import LinkTestInfo, Process
+from lighthouse.common.reservations import Code
 from lighthouse.common.timeouts import DEFAULT_BUSY_TIMEOUT_MS
 from torchft_plus.core.config.options import DEFAULT_NONFINITE_STEPS, DEFAULT_SPIKE_FACTOR
 from torchft_plus.core.manager.protocol.step_limit import FLOOR_MS
@@ -58,6 +59,8 @@ class GroupInfo:
     """How long the group can count on after it was asked to leave."""
     hosts: tuple[str, ...] = ()
     """The name of each rank's machine."""
+    accepted: frozenset[Code] = frozenset()
+    """The differences from the stock job that the user accepts."""
 
     @property
     def least_groups(self) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from enum import Enum, auto
 
+from lighthouse.common import exit_status
 from lighthouse.common.messages import Fault, Head, Position, Process, Quorum, QuorumRequest
 from torchft_plus.core.manager.protocol import transport_choice
 from torchft_plus.core.manager.protocol.control_blocks import from_head
@@ -164,6 +165,7 @@ class Membership:
             in_sync=self._replica.in_sync,
             reason=quorum.reason,
             reload=quorum.reload,
+            accepted=sorted(self.group.accepted),
         )
 
     def configure(
@@ -301,6 +303,16 @@ class Membership:
         self.end(reason)
         self._out.emit("left", reason=reason)
         self._out.tell(self.left_command())
+
+    def halt(self, halt: pb.Halt) -> None:
+        """Leave a run that a difference from the stock job has halted, and have the ranks save its last commit (rule M34)."""
+        self._out.emit("gave_up", reason=halt.reason, code=halt.code)
+        self._out.tell(pb.Command(save=pb.SaveCommand(failure=halt.reason, status=exit_status.REFUSED)))
+        self.leave("the run stops before it trains a difference from the stock job")
+
+    def has_older_holder(self) -> bool:
+        """Return True if a member of the quorum holds the state, and has missed fewer of the run's steps than this one."""
+        return any(self.missed_steps[rank] < self._replica.missed_steps for rank in self._holders())
 
     def left_command(self, succeeded: bool = False) -> pb.Command:
         """Return the command that tells the ranks that the group has left, and whether its successor has taken over."""

@@ -133,6 +133,7 @@ class RankCore:
         """This group's part in the comparison of the step after the head, if it has one (rule M29)."""
         self._pinned: int | None = None
         """With ``batch.wait``, the micro-batch that this group computes whatever a command assigns."""
+        self._halt: pb.Halt | None = None
         self._audits_canary = False
         self._patience_ms = patience_ms
         self._round = 0
@@ -311,6 +312,10 @@ class RankCore:
         self.batch = policy
         self._pinned = pinned
 
+    def halt(self, halt: pb.Halt) -> None:
+        """Let no group commit a step that this rank posts from now on (rule M34). Any thread may call this."""
+        self._halt = halt
+
     def end(self) -> None:
         """Record that all ranks of the group end here, so no final command needs to be awaited."""
         self.ended = True
@@ -464,6 +469,8 @@ class RankCore:
         report.weight = step.weight
         report.finite = step.finite
         report.reposts = step.reposts
+        if self._halt is not None:
+            report.halt.CopyFrom(self._halt)
         if self.batch.shards:
             report.MergeFrom(
                 pb.RankPosted(shards=self.microbatches + step.top_up, fingerprint=step.fingerprint)

@@ -1,4 +1,4 @@
-"""The step in flight: control block, vote and commit (rules M1, M2, M3, M11, M13, M14, M15, M17, M22, M23, M29). Pure.
+"""The step in flight: control block, vote and commit (rules M1, M2, M3, M11, M13, M14, M15, M17, M22, M23, M29, M34). Pure.
 
 ``Voting.advance`` takes an ordinary step through three stages:
 
@@ -313,6 +313,10 @@ class Voting:
         member = self._member
         reports = [attempt.posted[rank] for rank in sorted(attempt.posted)]
         block = self._make_block(reports)
+        if block.halt.keeps_out and member.has_older_holder():
+            reason = f"this group stays out, and the others continue: {block.halt.reason}"
+            member.end_fatally(reason, exit_status.NOT_REPRODUCIBLE)
+            return
         attempt.phase = Phase.POSTED
         attempt.since_ms = now_ms
         attempt.heard.add_block(member.rank, block, member.topology.members)
@@ -378,6 +382,8 @@ class Voting:
         )
         if self._liveness.drained or self._liveness.leaving or self._liveness.successor_is_ready:
             block.leaves = True
+        if halts := [report.halt for report in reports if report.HasField("halt")]:
+            block.halt.CopyFrom(halts[0])
         if self._group.version:
             block.version = self._group.version
             block.canary = self._is_canary
@@ -416,6 +422,9 @@ class Voting:
                 f"{member.names[mismatched]} contributed a gradient computed from a different committed step",
                 mismatched,
             )
+            return
+        if halts := [block.halt for block in blocks if block.HasField("halt")]:
+            member.halt(halts[0])
             return
         if any(block.loop_phase for block in blocks) and not self._is_in_phase(blocks):
             return

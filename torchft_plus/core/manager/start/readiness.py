@@ -51,6 +51,7 @@ def report_ready(job: JobServices, runtime: Runtime, data_groups: Callable[[], i
     note_training_thread()
     # Every rank builds the table, whatever its log level, because a script's state_dict may be a collective.
     logger.info("%s", memory_table(job.state, job.status.attached, runtime.catch_up.max_bytes))
+    job.differences.training_begins(runtime.loop.core.batch, job.status.windowed)
     ready = _ready_report(job, runtime)
     if runtime.settings.version:
         fixed_settings.check(runtime.settings, job.state, ready)
@@ -111,4 +112,5 @@ def _ready_report(job: JobServices, runtime: Runtime) -> pb.RankReady:
         windowed=job.status.windowed,
         batch=batch,
         host=socket.gethostname(),
+        accepted=sorted(job.differences.accepted),
     )

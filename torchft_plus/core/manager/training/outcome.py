@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
-from lighthouse.common import exit_status
 from lighthouse.common.messages import Head
 from torchft_plus.pb import peer_pb2 as pb
 
@@ -100,7 +99,7 @@ class UnsupportedLoopError(RegistrationError):
 class Left(SystemExit):
     """Raised on the training thread when this group has left gracefully.
 
-    It exits the process with status 0, or with 75 if the run ends because no usable quorum exists.
+    It exits the process with status 0, with 75 if no usable quorum exists, or with 2 if a difference has halted the run.
     """
 
     def __init__(self, save: bool = False) -> None:
@@ -114,13 +113,14 @@ class _Orders(Protocol):
 
     save_is_wanted: bool
     failure: str
+    failure_status: int
 
 
 def left_after(mailbox: _Orders) -> Left:
     """Return the exception for a group that has left, given what its leader has said about the cause."""
     left = Left(mailbox.save_is_wanted)
     if mailbox.failure:
-        left.code = exit_status.TRY_AGAIN
+        left.code = mailbox.failure_status
     return left
 
 
