@@ -144,7 +144,7 @@ def check_layout(config: TitanConfig, version: tuple[int, int], ranks: int | Non
             "parallelism.pipeline_parallel_degree is above 1, which torchtitan 0.3 cannot run on a torch before 2.14:"
             " use torchtitan 0.2.2, or a newer torch."
         )
-    constant = config.fault_tolerance.enable and config.fault_tolerance.batching.is_constant
+    constant = config.fault_tolerance.enable and config.is_constant
     if constant and degrees["pipeline_parallel"] > 1 and version < (0, 3):
         raise ConfigError(
             'fault_tolerance.batch = "constant" needs gradients that are normalized by token count, and the pipeline of'

@@ -80,6 +80,11 @@ class TitanConfig:
         return bool(self.tables.get("training", {}).get("enable_cpu_offload"))
 
     @property
+    def is_constant(self) -> bool:
+        """Whether the configuration has a constant batch, by name or by default. See ``Session.built`` for the exceptions."""
+        return self.fault_tolerance.batch_mode == "constant"
+
+    @property
     def group_size(self) -> int:
         """Number of groups that share the data."""
         return max(1, self.fault_tolerance.group_size)
@@ -170,10 +175,10 @@ def for_group(config: TitanConfig) -> TitanConfig:
         )
     if config.group_size == 1:
         return config
-    if config.batch_groups < config.group_size and not config.fault_tolerance.batching.is_constant:
+    if config.batch_groups < config.group_size and not config.is_constant:
         warning = (
             f"the data is split for launch.max_replicas = {config.group_size} groups, and the data of a group is read"
-            ' only while that group runs. With fault_tolerance.batch = "constant" any number of groups read all of it'
+            " only while that group runs. With a constant batch, any number of groups read all of it"
         )
         config = replace(config, warnings=(*config.warnings, warning))
     return share_batch(
@@ -241,7 +246,7 @@ def share_batch(config: TitanConfig) -> TitanConfig:
     training = config.tables.get("training", {})
     groups = config.batch_groups
     size = training.get("global_batch_size", -1)
-    if size <= 0 or groups == 1 or config.fault_tolerance.batching.is_constant:
+    if size <= 0 or groups == 1 or config.is_constant:
         return config
     key = config.global_batch_key
     if size % groups:

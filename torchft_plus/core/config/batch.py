@@ -42,7 +42,7 @@ class LoaderOptions(MicrobatchOptions):
     """The keys that the launcher passes on to the loader of a script, as variables."""
 
     batch: BatchMode | None = None
-    """None: the front end's default, which is "elastic" for ``prepare`` and TorchTitan."""
+    """None: "constant" if the loop allows it, and otherwise "wait"."""
     virtual_groups: int = number(0, 0, most=MAX_MICRO_BATCHES)
     """0: as in the checkpoint, else the most groups that the launcher may run."""
 
@@ -63,9 +63,9 @@ class BatchOptions(LoaderOptions):
     budget: Literal["steps", "tokens"] = "steps"
 
     @property
-    def is_constant(self) -> bool:
-        """True if the remaining groups compute the micro-batches of missing groups."""
-        return self.batch == "constant"
+    def needs_constant(self) -> bool:
+        """True if a key asks for a constant batch, so that no other mode may take its place."""
+        return self.batch == "constant" or bool(_constant_keys(self))
 
     def lr_factor(self, share: float) -> float:
         """Return the learning-rate factor for a step that has ``share`` of the full batch."""
@@ -80,8 +80,10 @@ def check_batch(options: BatchOptions, windowed: bool, groups: int) -> None:
             f"fault_tolerance.{keys[0]} applies only when gradients are averaged in every step, which"
             " semi_sync_method turns off: remove one of the two."
         )
-    if not options.is_constant and (keys := _constant_keys(options)):
-        raise ConfigError(f'fault_tolerance.{keys[0]} needs batch = "constant": set that, or remove it.')
+    if options.batch not in (None, "constant") and (keys := _constant_keys(options)):
+        raise ConfigError(
+            f'fault_tolerance.{keys[0]} needs a constant batch, but batch is "{options.batch}": remove one of the two.'
+        )
     if options.active_groups > groups > 0:
         raise ConfigError(
             f"fault_tolerance.active_groups is {options.active_groups}, but there are only {groups} groups: lower it."

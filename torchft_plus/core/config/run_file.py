@@ -22,7 +22,7 @@ from lighthouse.common.security import TOKEN_VARIABLE, VARIABLES, Security, Secu
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.communicators.backends import AUTO, BACKENDS, needs_gpu
 from torchft_plus.core.config import toml_file
-from torchft_plus.core.config.batch import BatchOptions, check_batch
+from torchft_plus.core.config.batch import BatchMode, BatchOptions, check_batch
 from torchft_plus.core.config.chaos import Chaos, check_chaos, check_targets, respell_chaos
 from torchft_plus.core.config.cluster import ClusterOptions, check_cluster
 from torchft_plus.core.config.conflicts import conflict_with_exact_sums
@@ -76,8 +76,8 @@ class FaultTolerance(Options):
     """The global batch. Its keys are written directly in ``[fault_tolerance]``."""
     lighthouse: str = ""
     """Address ("host:port") of a Lighthouse that is already running. ``TORCHFT_LIGHTHOUSE`` overrides it."""
-    weighting: Literal["equal", "tokens"] = "equal"
-    """Whether the groups' gradients are weighted equally, or by their number of tokens in the step."""
+    weighting: Literal["equal", "tokens"] | None = None
+    """How groups that compute their own batches are weighted. None: as the stock job weights its ranks, which is by tokens."""
     reader_state_every: int = number(DEFAULT_READER_STATE_EVERY, 1)
     """A data reader shares its state with the other groups every N batches, so a restart rereads at most N."""
     checkpoint_on_sigterm: bool = False
@@ -87,6 +87,11 @@ class FaultTolerance(Options):
     def timeouts(self) -> Timeouts:
         """All deadlines, derived from ``timeout_ms`` and ``outage_limit_ms``."""
         return Timeouts(timeout_ms=self.timeout_ms, outage_limit_ms=self.outage_limit_ms)
+
+    @property
+    def batch_mode(self) -> BatchMode:
+        """``batch`` or its default. A loop that does not allow the default waits instead. Windows leave out absent groups."""
+        return self.batching.batch or ("elastic" if self.windows.semi_sync_method else "constant")
 
     @property
     def replica_name(self) -> str:
@@ -480,7 +485,7 @@ def _check_fault_tolerance(table: FaultTolerance) -> None:
         _ = table.timeouts
     except ValueError as error:
         raise ConfigError(f"fault_tolerance.{error}.") from error
-    if table.windows.semi_sync_method and table.weighting != "equal":
+    if table.windows.semi_sync_method and table.weighting == "tokens":
         raise ConfigError(
             'fault_tolerance.weighting = "tokens" applies only when gradients are averaged in every step, which'
             " semi_sync_method turns off: remove one of the two."
@@ -555,7 +560,7 @@ def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
             f"fault_tolerance.group_size is {table.group_size}, but launch.{key} is {launch.most_replicas}: "
             "leave group_size out, or make them equal."
         )
-    if launch.restarts.on_slow != "report" and table.batching.is_constant:
+    if launch.restarts.on_slow != "report" and table.batching.batch == "constant":
         raise ConfigError(
             'launch.on_slow applies to an elastic batch. With batch = "constant" a slow group gets fewer'
             " micro-batches instead: remove it."

@@ -59,7 +59,7 @@ class VirtualGroupReader:
             saver=context.port.loader_state(loader),
             epochs=1,
             # With a constant batch another group may take the virtual group over at any step, and needs a recent state.
-            note_every=1 if options.batching.is_constant else state_every,
+            note_every=1 if context.plugin.is_constant else state_every,
             state_every=state_every,
             iterate=self._one_pass,
         )

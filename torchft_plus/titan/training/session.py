@@ -176,7 +176,7 @@ class Session:
                 raise OSError(f"the data that other groups read cannot be opened: {error!r}") from error
 
         self._data_rank = dp_rank
-        stands_in = self.plugin.fault_tolerance.batching.is_constant
+        stands_in = self.plugin.is_constant
         own = self.virtual_group
         if stands_in:
             # With a constant batch, the number of virtual groups may differ from that of the groups.
@@ -216,7 +216,7 @@ class Session:
         """Return the loaders of ``build_own_loader``, or else wrap the one that the trainer has built by itself."""
         if self._loaders is not None:
             return self._loaders
-        if self.plugin.fault_tolerance.batching.is_constant:
+        if self.plugin.is_constant:
             raise ConfigError(
                 'fault_tolerance.batch is "constant", but the trainer has not built its dataloader from its config, so'
                 " no group could build one for another: call config.dataloader.build."
@@ -228,7 +228,7 @@ class Session:
     def _build_mode(self) -> StepMode:
         if self.windowed:
             return Windows(self.context, self.reader, self._checkpoints)
-        if self.plugin.fault_tolerance.batching.is_constant:
+        if self.plugin.is_constant:
             return ConstantSteps(self.context, self.reader)
         return GradientSteps(self.context, self.reader)
 
@@ -421,7 +421,7 @@ class Session:
         if batching.budget != "tokens":
             window = self._mode.steps_per_commit
             manager.events.emit("plan", steps_wanted=self.port.total_steps // window, steps_per_commit=window)
-        if not batching.is_constant:
+        if not self.plugin.is_constant:
             declare_own_share(manager.events, "TorchTitan's data loader", self.plugin.group_size)
 
     def _report_load_warnings(self, manager: Manager) -> None:

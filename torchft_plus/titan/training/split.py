@@ -35,7 +35,7 @@ def expected_split(plugin: TitanConfig, data_ranks: int) -> Split:
     global_size = training.get("global_batch_size", -1)
     micro_batch_size = max(1, training.get("local_batch_size", _DEFAULT_LOCAL_BATCH_SIZE)) * data_ranks
     micro_batches = max(1, global_size // micro_batch_size)
-    if not options.is_constant:  # The size is then that of one group.
+    if not plugin.is_constant:  # The size is then that of one group.
         return Split(plugin.group_size, micro_batches)
     if options.virtual_groups:
         return Split(options.virtual_groups, max(1, micro_batches // options.virtual_groups))

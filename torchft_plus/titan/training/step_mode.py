@@ -351,7 +351,7 @@ class GradientSteps:
         if self._was_short or not is_short:
             return
         self._was_short = True
-        advice = "" if self._options.is_constant else ' (fault_tolerance.batch = "constant" keeps it whole)'
+        advice = "" if self._context.plugin.is_constant else ' (fault_tolerance.batch = "constant" keeps it whole)'
         self._context.warn(
             f"step {outcome.head.step} had only {present} of the {self._full_micro_batches} parts of the global batch, so the "
             f"model differs from that of an undisturbed run{advice}",

@@ -26,7 +26,7 @@ class PluginFaultTolerance(TitanFaultTolerance):
     lighthouse: str = ""
     job_id: str = "default"
     timeout_ms: int = 0
-    weighting: str = "equal"
+    weighting: str = "tokens"
     sync_steps: int = 0
 
 
@@ -65,7 +65,7 @@ def job_config(config: TitanConfig) -> JobConfig:
         "lighthouse": config.lighthouse,
         "job_id": table.job_id,
         "timeout_ms": table.timeout_ms,
-        "weighting": table.weighting,
+        "weighting": table.weighting or "tokens",
         "semi_sync_method": table.windows.semi_sync_method,
         "sync_steps": table.windows.sync_steps if table.windows.semi_sync_method else 0,
     }

@@ -22,10 +22,11 @@ def run_file(**table: object) -> RunFile:
 @pytest.mark.parametrize(
     ("table", "sentence"),
     [
-        ({"audit_every": 5}, 'audit_every needs batch = "constant"'),
-        ({"batch": "constant", "active_groups": 3}, "only 2 groups"),
-        ({"batch": "constant", "on_death": "topup"}, 'on_death .* "recompute", "skip"'),
-        ({"batch": "constant", "audit_tolerance": float("nan")}, "audit_tolerance"),
+        ({"batch": "elastic", "audit_every": 5}, 'audit_every needs a constant batch, but batch is "elastic"'),
+        ({"audit_every": 5, "semi_sync_method": "diloco"}, "audit_every applies only when"),
+        ({"active_groups": 3}, "only 2 groups"),
+        ({"on_death": "topup"}, 'on_death .* "recompute", "skip"'),
+        ({"audit_tolerance": float("nan")}, "audit_tolerance"),
         (
             {"batch": "constant", "semi_sync_method": "diloco"},
             "batch applies only when gradients are averaged",
@@ -36,6 +37,20 @@ def run_file(**table: object) -> RunFile:
 def test_invalid_batch_options_are_refused(table: dict[str, object], sentence: str) -> None:
     with pytest.raises(ConfigError, match=sentence):
         run_file(**table)
+
+
+@pytest.mark.parametrize(
+    ("table", "mode"),
+    [
+        ({}, "constant"),
+        ({"audit_every": 5, "exact_sums": True, "lr_scale": "sqrt"}, "constant"),
+        ({"batch": "elastic"}, "elastic"),
+        ({"batch": "wait"}, "wait"),
+        ({"semi_sync_method": "diloco"}, "elastic"),
+    ],
+)
+def test_the_batch_is_constant_unless_a_key_asks_for_another(table: dict[str, object], mode: str) -> None:
+    assert run_file(**table).fault_tolerance.batch_mode == mode
 
 
 def test_with_a_budget_of_tokens_the_launcher_does_not_know_the_last_step() -> None:
