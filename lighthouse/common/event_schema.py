@@ -31,7 +31,16 @@ Fields = Mapping[str, type | UnionType]
 _NUMBER = int | float
 _LIST = cast("type[object]", list)
 _DICT = cast("type[object]", dict)
-_SAVE: Fields = {"step": int, "last": bool, "name": str | None, "commit": int | None}
+_SAVE: Fields = {
+    "step": int,
+    "last": bool,
+    "name": str | None,
+    "commit": int | None,
+    # No later save replaces it.
+    "best": bool | None,
+    # Any later save replaces it.
+    "periodic": bool | None,
+}
 _STACKS: Fields = {
     "id": str | None,
     "cause": str,

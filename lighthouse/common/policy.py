@@ -73,6 +73,15 @@ RESPONSES = {
     Code.SCRIPTS_KILLED: Response.FAIL,
 }
 """The response to a known difference that is not accepted. Any other code is only told."""
+IN_THE_WEIGHTS = (
+    Code.SHORT_STEPS,
+    Code.BATCHES_SKIPPED,
+    Code.STEPS_SKIPPED,
+    Code.NONFINITE_BATCHES,
+    Code.DIVERGED,
+    Code.OTHER_RUN,
+)
+"""The differences that the ranks see only afterwards, and that stay in the model. Its checkpoints keep them."""
 
 
 class Choice(Enum):

@@ -95,7 +95,7 @@ def _of_batches(record: RunRecord) -> Iterator[Reservation]:
             verb = "was" if skip.count == 1 else "were"
             yield Reservation(
                 Code.BATCHES_SKIPPED,
-                f'{batches}{samples} {verb} skipped (batch = "wait" or "constant" trains on them)',
+                f"{batches}{samples} {verb} skipped",
             )
     if missing := record.contributions.missing:
         yield Reservation(

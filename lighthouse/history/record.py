@@ -127,6 +127,8 @@ class RunRecord:
         self.halted_for = ""
         """The code of the difference that has stopped the run, if one has."""
         self.has_short_steps = False
+        self._parts_of_batch = 0
+        """The groups of the first step, unless the batch is constant. If a later step has more, this one was short."""
         self.unseen_events = 0
         self.skipped_samples = 0
         """The samples in the batches of absent groups, as far as their loaders know the size of a batch."""
@@ -424,7 +426,7 @@ class RunRecord:
         quorum_id = event.integer("quorum_id")
         self.groups.add(event.replica_id)
         self._committed[event.replica_id] = step
-        self.has_short_steps |= bool(event.fields.get("short"))
+        self._follow_batch(event)
         self.first_step = step - 1 if self.first_step is None else min(self.first_step, step - 1)
         if step >= self.step:
             self.step = step
@@ -437,6 +439,15 @@ class RunRecord:
             self.forked_steps.append(step)
         if len(self._quorum_of_step) > KEPT:
             self._quorum_of_step.popitem(last=False)
+
+    def _follow_batch(self, commit: Event) -> None:
+        """Note a step that lacks a part of the batch. Unless the batch is constant, each group has one part."""
+        self.has_short_steps |= bool(commit.fields.get("short"))
+        contributors = commit.integer("contributors")
+        if "micro_batches" in commit.fields or self.unit.is_sync or not contributors:
+            return
+        self._parts_of_batch = self._parts_of_batch or contributors
+        self.has_short_steps |= contributors != self._parts_of_batch
 
     def _follow_survivors(self, event: Event) -> None:
         """Count the steps that survivors computed but could not commit. A survivor has contributed and not failed

@@ -116,6 +116,8 @@ def report_of(
         "decisions": [{"time": moment, "text": text} for moment, text in charts.decisions],
         "reservations": summary.reservations if is_over else [],
         "coded_reservations": [one.as_json() for one in summary.coded_reservations],
+        "unaccepted": summary.unaccepted if is_over else [],
+        "halted_for": summary.halted_for,
         "stock_comparison": summary.stock_comparison and asdict(summary.stock_comparison),
         "summary": summary_lines(summary, is_over),
     }

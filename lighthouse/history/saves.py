@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import OrderedDict
 from dataclasses import dataclass
 
@@ -18,6 +19,8 @@ class _Save:
     commit: int
     """The committed step that it holds, or -1 if the log does not say."""
     last: bool = False
+    best: bool = False
+    periodic: bool = False
     written: bool = False
     begun: bool = False
     """Some group has started to write it."""
@@ -41,6 +44,8 @@ class Saves:
         """The newest saves, by step and name."""
         self._forgotten = 0
         """How many older ones were not written."""
+        self._has_forgotten_loss = False
+        """Whether no later save has replaced one of those."""
         self._last_commit: dict[str, int] = {}
         """The last step that the current process of each group has committed."""
         self._unbroken_since: dict[str, int] = {}
@@ -71,6 +76,8 @@ class Saves:
         if event.kind == "saved" and event.fields.get("resumable", True) and save.commit >= 0:
             self.resumable.add(Written(save.commit, *key, event.text("path")))
         save.last |= bool(event.fields.get("last"))
+        save.best |= bool(event.fields.get("best"))
+        save.periodic |= bool(event.fields.get("periodic"))
         save.written = (save.written or event.kind == "saved") and not event.fields.get("retracts")
         save.begun |= event.kind != "save_due"
         if event.kind != "save_due":
@@ -83,7 +90,9 @@ class Saves:
         if not (save.begun or save.last):
             self._awaited[key] = save
         if len(self._saves) > KEPT:
-            oldest, dropped = self._saves.popitem(last=False)
+            oldest, dropped = next(iter(self._saves.items()))
+            self._has_forgotten_loss |= self._is_lost(oldest)
+            del self._saves[oldest]
             self._awaited.pop(oldest, None)
             self._forgotten += self._is_missing(dropped)
 
@@ -117,6 +126,20 @@ class Saves:
     def _is_missing(self, save: _Save) -> bool:
         return not (save.written or (save.may_be_unwanted and save.commit >= self._step))
 
+    def _is_lost(self, key: tuple[int, str]) -> bool:
+        """Return whether a save is missing, and no later one replaces it. Names of one series differ only in numbers."""
+        save = self._saves[key]
+        if not self._is_missing(save):
+            return False
+        step, name = key
+        later = (other for (at, other), one in self._saves.items() if at > step and one.written)
+        return save.best or not any(save.periodic or _series_of(other) == _series_of(name) for other in later)
+
+    @property
+    def are_all_replaced(self) -> bool:
+        """Whether a later save has replaced each one that is missing."""
+        return not (self._has_forgotten_loss or any(map(self._is_lost, self._saves)))
+
     def _may_be_under_way(self, save: _Save) -> bool:
         return not (save.has_failed or (save.is_orphaned and save.commit < self._step))
 
@@ -144,3 +167,7 @@ class Saves:
         return [
             Reservation(Code.CHECKPOINTS_NOT_WRITTEN, f"checkpoints were not written ({', '.join(which)})")
         ]
+
+
+def _series_of(name: str) -> str:
+    return re.sub(r"\d+", "", name)

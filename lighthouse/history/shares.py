@@ -40,8 +40,8 @@ class OwnShares:
         if groups >= self.shares:
             return ""
         return (
-            f"{self._unread(groups)}, so samples are skipped, or repeated in the next epoch. A constant batch"
-            ' (ConstantBatch, or batch = "constant" in TorchTitan) reads all data with any number of groups'
+            f"{self._unread(groups)}, so samples are skipped, or repeated in the next epoch. A constant batch,"
+            " which is the default of TorchTitan and of prepare, reads all data with any number of groups"
         )
 
     def reservations(self) -> list[Reservation]:

@@ -228,10 +228,16 @@ def summarise(
     summary.set_reservations(
         [*recorded(record, is_over=True), *of_standstills, *_of_the_end(summary, record)]
     )
-    if record.accepted is not None:
-        summary.unaccepted = list(map(str, policy.unaccepted(summary.coded_reservations, record.accepted)))
+    summary.unaccepted = _unaccepted(summary, record)
     summary.exit_code = 128 + signal if signal else _exit_code(summary, end, record)
     return summary
+
+
+def _unaccepted(summary: Summary, record: RunRecord) -> list[str]:
+    if record.accepted is None:
+        return []
+    repaired = {Code.CHECKPOINTS_NOT_WRITTEN} if record.saves.are_all_replaced else set[Code]()
+    return [code.value for code in policy.unaccepted(summary.coded_reservations, record.accepted | repaired)]
 
 
 def _reason_of(end: End, record: RunRecord) -> str:

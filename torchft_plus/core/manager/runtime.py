@@ -51,7 +51,7 @@ logger = logging.getLogger(__name__)
 class StateParts(NamedTuple):
     """The components that touch tensors or files. The simulator replaces them with test doubles."""
 
-    events: EventLog
+    events: RankEvents
     server: StateServer
     catch_up: CatchUp
     sentinel: Sentinel
@@ -318,7 +318,7 @@ class Runtime:
         )
         return StateParts(events, server, catch_up, sentinel, WholeDigest(state), transfers.transport)
 
-    def _make_event_log(self, name: str) -> EventLog:
+    def _make_event_log(self, name: str) -> RankEvents:
         """Create this rank's event log. A standby or a successor gets the group's file only when it takes over."""
         events = RankEvents(None, name)
         events.share = self.unsent_events.put

@@ -1,4 +1,4 @@
-"""Prints the verdict in the writer of a run that has no launcher.
+"""Prints the verdict in the writer of a run that has no launcher, and gives it status 9 if the model is known to differ.
 
 The Lighthouse computes it, as for ``top`` and ``report``. It calls a run finished as soon as one group is, so the writer
 waits until the last events of the others have arrived too.
@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_report
+from lighthouse.common import exit_status
 from lighthouse.common.deadlines import STATUS_CALL_S
 from lighthouse.history.progress import Activity
 from torchft_plus.core.manager.end import exit_report, process_end
@@ -40,6 +41,16 @@ class WriterEnd:
     """Its last committed step."""
     has_finished: bool
     """False if it was made to leave or has failed, so that the others may continue."""
+    has_seen_difference: bool = False
+    """Its own events show a difference from the stock job that is not accepted."""
+
+    def model_differs(self, report: Mapping[str, Any] | None) -> bool:
+        """Return whether the process must exit with status 9. Only a final report knows what the others have repaired."""
+        if not self.has_finished:
+            return False
+        if report is not None and self.is_final(report):
+            return bool(report["unaccepted"])
+        return self.has_seen_difference
 
     def awaited(self, report: Mapping[str, Any]) -> list[str]:
         """Return the groups whose end ``report`` does not show yet."""
@@ -95,13 +106,18 @@ def print_at_exit(settings: Settings, end: WriterEnd) -> None:
 def _print(settings: Settings, end: WriterEnd) -> None:
     if exit_report.exit_code():
         end = replace(end, has_finished=False)
+    model_differs = end.model_differs(None)
     try:
-        lines = end.lines(_last_report(settings, end))
+        report = _last_report(settings, end)
+        lines = end.lines(report)
+        model_differs = end.model_differs(report)
     except (LighthouseUnreachable, LighthouseRefused, ValueError) as error:
         lines = end.without_verdict(str(error).removesuffix("."))
     except (LookupError, TypeError):
         lines = end.without_verdict("this release cannot read the Lighthouse's report")
     print("".join(f"torchft-plus: {line}\n" for line in lines), end="", file=sys.stderr, flush=True)
+    if model_differs:
+        process_end.fail_at_exit(lambda: exit_status.MODEL_DIFFERS)
 
 
 def _last_report(settings: Settings, end: WriterEnd) -> dict[str, Any]:

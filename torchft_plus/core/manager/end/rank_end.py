@@ -89,9 +89,13 @@ class RankEnd:
         role = self._job.writer.role
         # Before its first step, group 0 only presumes that it is the writer.
         has_joined = role.head is not None
-        if self._job.end.prints_verdict and has_joined and role.is_writer_group:
+        has_seen_difference = bool(self._runtime.events.unaccepted)
+        is_due = self._job.end.prints_verdict or has_seen_difference
+        if is_due and has_joined and role.is_writer_group:
             settings = self._runtime.settings
-            end = closing_verdict.WriterEnd(settings.replica_id, self._loop.core.head.step, has_finished)
+            end = closing_verdict.WriterEnd(
+                settings.replica_id, self._loop.core.head.step, has_finished, has_seen_difference
+            )
             closing_verdict.print_at_exit(settings, end)
 
     def _final_state(self) -> Finish | None:

@@ -714,6 +714,10 @@ class Checkpoints:
         if self._settings.group_rank == 0:
             request = call.request
             name = request.name[-_MAX_NAME:]
+            if request.decides_output:
+                fields["best"] = True
+            elif request.automatic or request.periodic or not name:
+                fields["periodic"] = True
             self._events.emit(
                 kind, step=self._step(call), last=request.last, name=name, commit=call.head.step, **fields
             )

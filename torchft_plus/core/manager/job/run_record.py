@@ -29,7 +29,7 @@ from torchft_plus.core.state.model.registry import StateRegistry
 
 
 class RunField(NamedTuple):
-    """An integer that is set before the run's first step, and is the same on all ranks."""
+    """An integer that is the same on all ranks. It is set before the run's first step, or with a commit."""
 
     name: str
     """Identifies the field in checkpoints and to joiners, so it must never change."""
@@ -73,7 +73,7 @@ class RankRecord:
         return self.values.get(field.name)
 
     def set(self, field: RunField, value: int) -> None:
-        """Add ``value`` to the state from which this group starts. Call on all ranks, before the first step.
+        """Add ``value`` to the state from which this group starts. Call on all ranks, before the first step or at a commit.
 
         If the groups of a new run set different values, their initial states differ, and all take that of the first.
         """
