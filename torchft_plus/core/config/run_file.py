@@ -160,6 +160,8 @@ class Launch:
     """Take the job through a kill, a return, a stop and a resume, then end it and print a report."""
     stock_command: tuple[str, ...] = ()
     """The command from before the port, with which ``verify`` and a rehearsal compare the job."""
+    compare_with_stock: bool = True
+    """If false, ``verify`` and a rehearsal test only failures, and may pass without the stock job."""
 
     @property
     def front_end(self) -> FrontEndTraits:
