@@ -315,6 +315,8 @@ class RunFile:
     """The overrides as arguments for the trainer, which reads the same file."""
     warnings: tuple[str, ...] = ()
     """Warnings about keys that have no effect. ``check`` and the trainer print them."""
+    text: str | None = field(default=None, compare=False, repr=False)
+    """The file's text as it was read, which the processes of a launch get in place of the file. None without a file."""
     host_mesh: object = field(default=None, compare=False)
     """The Monarch ``HostMesh``, or the function for jobs, that ``run_job`` got. It replaces ``launch.monarch_hosts``."""
 
@@ -385,16 +387,20 @@ class RunFile:
         return cls.read(path, parse_overrides(arguments))
 
     @classmethod
-    def read(cls, path: Path, overrides: Sequence[Override], *, may_be_empty: bool = False) -> "RunFile":
-        """Like ``load``, with overrides that are already parsed."""
-        document = apply_overrides(read_document(path), overrides)
+    def read(
+        cls, path: Path, overrides: Sequence[Override], *, may_be_empty: bool = False, text: str | None = None
+    ) -> "RunFile":
+        """Like ``load``, with overrides that are already parsed. ``text`` replaces the file's."""
+        text = _text_of(path) if text is None else text
+        document = apply_overrides(read_document(path, text), overrides)
         if is_stored_copy(path):
             document = current_run_file(document)
         if not document and not may_be_empty:
             raise ConfigError(
                 f"{path} is empty: a run file needs at least [fault_tolerance] with enable = true."
             )
-        return cls.from_document(path, document, overrides)
+        run = cls.from_document(path, document, overrides)
+        return run if path == NO_FILE else replace(run, text=text)
 
     @classmethod
     def from_document(
@@ -438,10 +444,17 @@ class RunFile:
         return replace(run, warnings=tuple(unused))
 
 
-def read_document(path: Path) -> dict[str, Any]:
-    """Parse a run file. Raises ConfigError."""
+def _text_of(path: Path) -> str:
     try:
-        text = toml_file.read_text(path)
+        return toml_file.read_text(path)
+    except toml_file.TomlError as error:
+        raise ConfigError(f"{path} {error}.") from error
+
+
+def read_document(path: Path, text: str | None = None) -> dict[str, Any]:
+    """Parse a run file, or ``text`` in its place. Raises ConfigError."""
+    text = _text_of(path) if text is None else text
+    try:
         document = toml_file.parse(text)
     except toml_file.TomlError as error:
         raise ConfigError(f"{path} {error}.") from error
