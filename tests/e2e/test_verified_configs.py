@@ -45,7 +45,7 @@ def verify(folder: Path, recipe: str, *options: str) -> tuple[int, str]:
     assets.make(folder / "assets", count=200)
     (folder / "recipe.py").write_text(recipe)
     (folder / "run.toml").write_text(
-        'run = "recipe:recipe"\n[fault_tolerance]\nenable = true\nbatch = "constant"\nprocess_group = "gloo"\n'
+        'run = "recipe:recipe"\n[fault_tolerance]\nenable = true\nprocess_group = "gloo"\n'
     )
     source = copy_without_scripting(folder / "source")
     # verify runs each trial in a fork, which cannot use the fork server.

@@ -15,19 +15,20 @@ Run the command twice on this machine: undisturbed, and with each group killed i
 are also killed at once. Compare the files that the two runs write, and say whether the command is safe. The runs
 read your files, but cannot change them. TorchTitan, and a command with --patch-trainers, are also compared with the
 stock job, which is the same program under plain torchrun. For a ported script, name the original with --stock.
+A job that cannot be compared with its stock job passes only with --launch.compare_with_stock=false.
 With --rehearse, run the real job once on its own hosts instead, compare its first steps with the stock job's, and
 report each time beside its limit.
 The file's [[chaos]] entries are ignored."""
 _STATUSES = """\
 exit status:
-  0    safe: the runs wrote the same
+  0    safe: the runs wrote the same, and so did the stock job unless you have left it out
   1    unsafe: a kill changed the output, or the run failed after one
   2    usage error; nothing was started
   3    not deterministic: two runs without kills differ too
   4    the result depends on failures by design, as with batch="elastic"
-  5    inconclusive: too little was tested, or the differences may be rounding errors
+  5    inconclusive: too little was tested, the stock job was not compared, or the differences may be rounding errors
   6    the tensors and file names match, but logged values differ
-  7    not stock: the settings, steps, files or weights differ from the stock job's
+  7    not stock: the settings, steps, files or weights differ from the stock job's, or the run reports a difference
   8    with --rehearse: a time is near its limit
   130  Ctrl-C
 """

@@ -126,7 +126,8 @@ def _array(words: Sequence[str]) -> str:
 def _identity(run: RunFile, directory: Path) -> str:
     """Return what tells this run from others of its name. Its rehearsal writes the same files, so it has the same."""
     launch = run.launch
-    overrides = [one for one in parse_overrides(run.trainer_arguments) if one[:2] != ("launch", "rehearse")]
+    of_rehearsal = {("launch", key) for key in ("rehearse", "stock_command", "compare_with_stock")}
+    overrides = [one for one in parse_overrides(run.trainer_arguments) if one[:2] not in of_rehearsal]
     settings = (run.training, run.fault_tolerance.autosave, launch.command, launch.env, overrides)
     parts = (str(directory), str(directory / run.path), settings)
     return hashlib.sha256(repr(parts).encode()).hexdigest()[:16]

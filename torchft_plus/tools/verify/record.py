@@ -53,6 +53,9 @@ class Record:
     failure: str = ""
     """Why the run did not end well, if it did not."""
     reservations: list[Reservation] = field(default_factory=list[Reservation])
+    unaccepted: list[str] = field(default_factory=list[str])
+    halted_for: str = ""
+    """These two are as in ``Summary``."""
     program_events: list[Event] = field(default_factory=list[Event])
     commit_times_s: dict[int, float] = field(default_factory=dict[int, float])
     contributors: int = 0

@@ -21,10 +21,11 @@ from torchft_plus.core.launch.run_paths import for_launcher
 from torchft_plus.core.process.recorder_notes import RecorderSettings
 from torchft_plus.core.process.verify_orders import Orders
 from torchft_plus.tools.runs.check import check
+from torchft_plus.tools.verify.claims import NO_STOCK_JOB
 from torchft_plus.tools.verify.outputs import Output, compare_outputs
 from torchft_plus.tools.verify.plan import plan_kills, steps_wanted
 from torchft_plus.tools.verify.stock import compare_with_stock
-from torchft_plus.tools.verify.stock_job import NO_STOCK_JOB, has_stock_job
+from torchft_plus.tools.verify.stock_job import has_stock_job
 from torchft_plus.tools.verify.trial import Trials
 from torchft_plus.tools.verify.verdict import (
     Evidence,
@@ -33,6 +34,7 @@ from torchft_plus.tools.verify.verdict import (
     judge,
     judge_undisturbed,
     needs_control,
+    stock_left_out,
     suspect_weights,
     with_stock,
     without_stock,
@@ -41,7 +43,7 @@ from torchft_plus.tools.verify.verdict import (
 TRAINING_S = 60.0
 """Without ``--steps``, training is cut off after this time, once there is room for the kills."""
 _STOCK = "stock"
-"""As a pattern of ``--ignore``, it leaves out the stock job."""
+"""As a pattern of ``--ignore``, it acts like ``launch.compare_with_stock = false``."""
 _STOCK_FACTOR = 10
 """The stock job may take this many times as long as the undisturbed run."""
 
@@ -128,10 +130,10 @@ def _run_and_judge(trials: Trials, options: Options, programs: Programs) -> Veri
     verdict = judge(evidence)
     if verdict.outcome not in (Outcome.SAFE, Outcome.LOGS_DIFFER):
         return verdict
-    if _STOCK in options.ignored:
-        return replace(verdict, not_covered=[*verdict.not_covered, "the stock job"])
+    if _STOCK in options.ignored or not trials.run.launch.compare_with_stock:
+        return stock_left_out(verdict)
     if not has_stock_job(trials.run):
-        return replace(verdict, not_covered=[*verdict.not_covered, f"the stock job: {NO_STOCK_JOB}"])
+        return without_stock(verdict, f"steps and weights: {NO_STOCK_JOB}")
 
     # The runs above must not be seeded like these, which would hide a generator that a restart resets.
     launch = trials.run.launch
@@ -142,12 +144,12 @@ def _run_and_judge(trials: Trials, options: Options, programs: Programs) -> Veri
     trace = stock.record.trace
     _say(f"  steps: {len(trace.steps)}, files: {len(stock.files)}")
     if stock.record.failure and not trace.is_stopped:
-        return without_stock(verdict, [f"the stock job: {stock.record.failure}"], is_ported)
+        remedy = ". Hide the checkpoints of an earlier run with --output" if record.first_step else ""
+        return without_stock(verdict, f"steps and weights: {stock.record.failure}{remedy}")
     twin = start("seeded", "This job, seeded like the stock job:", orders, recorded)
     if twin.record.failure:
-        return without_stock(
-            verdict, [f"the run with the stock job's seeds: {twin.record.failure}"], is_ported
-        )
+        why = f"this job has failed with the stock job's seeds: {twin.record.failure}"
+        return without_stock(verdict, f"steps and weights: {why}")
     findings = compare_with_stock(
         trace, twin.record.trace, stock.files, twin.files, options.tolerance, is_ported
     )

@@ -47,6 +47,16 @@ class Agreement:
     is_complete: bool = False
     """No step differs, and none was left out."""
 
+    @property
+    def covers_training(self) -> bool:
+        """Whether the steps alone vouch for the job. Equal batches and rates say nothing about what it computes."""
+        return self.is_complete and (LOSSES in self.equal or NORMS in self.equal)
+
+    @property
+    def omissions(self) -> str:
+        """What was not compared, and why. Only trainers declare their planned steps, so those do not count."""
+        return "; ".join(text for text in self.not_compared if not text.startswith(PLANNED))
+
 
 def compare_steps(stock: TrainingTrace, ours: TrainingTrace, tolerance: float = 0.0) -> Agreement:
     """Compare the steps that both jobs have reached. ``tolerance`` is the user's."""
@@ -64,7 +74,7 @@ def _blocker(stock: TrainingTrace, ours: TrainingTrace) -> str:
     if not stock.steps:
         return "no forward, backward and optimizer step of it were seen"
     if not ours.steps:
-        return "this job has not reported the same steps, as when it resumes from a later one"
+        return "this job has not reported the same steps, as when it resumes from a later one. Start both from step 0"
     if bool(stock.settings) != bool(ours.settings):
         return "only one of the jobs uses a framework's trainer"
     if min(stock.steps) != min(ours.steps):
@@ -161,7 +171,10 @@ class _StepComparer:
         if not has_as_many_batches or not differing - {RATES}:
             return
         if self._stock.loop_draws or (self._stock.data_draws and BATCHES in differing):
-            why = "a stream or the loop draws random numbers where the jobs cannot be seeded alike"
+            why = (
+                "a stream or the loop draws random numbers where the jobs cannot be seeded alike."
+                " Give it a generator of its own with a fixed seed"
+            )
         elif BATCHES in differing or stock.parameters != ours.parameters:
             return
         elif abs(stock.weight_sum - ours.weight_sum) > _SAME_WEIGHTS * stock.weight_norm:

@@ -22,6 +22,8 @@ class Findings:
     equal: list[str] = field(default_factory=list[str])
     """The names of what was compared and is equal. Empty if some steps were left out."""
     weights_are_comparable: bool = False
+    omission: str = ""
+    """Unless they are, or something differs: which of the stock job's results were not compared, and why."""
     is_ported: bool = False
     """The stock job is another script, which may save under other names."""
 
@@ -46,14 +48,16 @@ def compare_with_stock(
         return found
     if steps.is_complete:
         found.equal = ["settings" if name == PLANNED else name for name in steps.equal]
+    else:
+        found.omission = steps.omissions
     our_last = max(ours.steps, default=0)
     stock_last = max(stock.steps, default=0)
     if not (our_last and stock_last):
         why = "its steps were not compared"
     elif stock.is_stopped:
-        why = f"it was ended after step {stock_last}. Shorten both scripts with their own arguments"
+        why = f"it was ended after step {stock_last}. Shorten both scripts with their own arguments, and pass --steps 0"
     elif stock.settings and our_last == stock_last + 1:  # A trainer's early stop comes one step later here.
-        why = f"it stops after step {stock_last}"
+        why = f"it stops early, after step {stock_last}, and this job one step later. Verify without the early stop"
     elif our_last != stock_last:
         found.differences.append(
             Difference("the last step", "", "value", f"is {our_last} instead of {stock_last}")
@@ -66,6 +70,7 @@ def compare_with_stock(
             found.not_covered.append("the stock job's weights: not all of its steps were compared")
         return found
     found.not_covered.append(f"the stock job's files and weights: {why}")
+    found.omission = found.omission or f"files and weights: {why}"
     return found
 
 

@@ -22,8 +22,6 @@ from torchft_plus.core.process.recorder_notes import NOTES
 from torchft_plus.core.process.verify_orders import STOCK_VARIABLE, Marks
 from torchft_plus.tools.verify.training_trace import TrainingTrace, read_notes, trace_of
 
-NO_STOCK_JOB = 'name a ported script\'s original command with --stock "COMMAND"'
-
 
 def has_stock_job(run: RunFile) -> bool:
     """Return whether the program is known that ``run`` should equal."""

@@ -8,9 +8,10 @@ import signal
 import sys
 import tempfile
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 from rich.console import Console
 
@@ -232,16 +233,22 @@ def _record(folder: Path, marks: Marks, orders: Orders) -> Record:
     record.first_weights, record.last_weights = (
         marks.get(f"{which}-weights") or [] for which in ("first", "last")
     )
-    record.failure = marks.get("failure") or ("" if record.stopped else _failure(folder))
+    summary_file = folder / "summary.json"
+    summary = json.loads(summary_file.read_text()) if strict_paths.exists(summary_file) else {}
+    record.unaccepted = summary.get("unaccepted", [])
+    record.halted_for = summary.get("halted_for", "")
+    if record.halted_for:
+        record.failure = summary["reason"].rstrip(".")
+    else:
+        record.failure = marks.get("failure") or ("" if record.stopped else _failure(summary))
     return record
 
 
-def _failure(folder: Path) -> str:
-    if not strict_paths.exists(folder / "summary.json"):
+def _failure(summary: Mapping[str, Any]) -> str:
+    if not summary:
         return "the Lighthouse did not start"
-    summary = json.loads((folder / "summary.json").read_text())
     status = summary["exit_code"]
-    if status in (ExitCode.GOOD, ExitCode.STEPS_LOST):
+    if status in (ExitCode.GOOD, ExitCode.STEPS_LOST, ExitCode.MODEL_DIFFERS):
         return ""
     if status == ExitCode.REPLICAS_DIFFER:
         return "the groups' states differ, or could not be compared"

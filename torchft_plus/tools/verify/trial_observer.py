@@ -33,6 +33,7 @@ class TrialObserver:
         self._exits = Counter[str]()
         self._said: set[str] = set()
         self._step = 0
+        self._is_halted = False
         self._look_at_s = 0.0
         self._progress_at_s: float | None = None
 
@@ -42,6 +43,11 @@ class TrialObserver:
             self._step = max(self._step, event.integer("step"))
         if event.kind == "fatal" and event.integer("status") == NOT_REPRODUCIBLE and not self.finished:
             self._fail(f"{event.replica_id} failed: {event.text('reason')}")
+        if event.kind == "gave_up" and event.text("code"):
+            self._is_halted = True
+            self._marks.put("give-up")
+        if self._is_halted:  # The groups end by themselves, and the run's verdict has the reason.
+            return
         if event.kind != "exit" or (group := event.subject) not in self._groups or self.finished:
             return
         self._report_marks()

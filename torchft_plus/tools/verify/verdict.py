@@ -16,9 +16,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 
+from lighthouse.common.reservations import Code
 from lighthouse.history.units import count_of, first_few
 from torchft_plus.core.launch.compared.results import Finding
 from torchft_plus.core.process.verify_orders import ALL
+from torchft_plus.tools.verify.claims import LEFT_OUT, ONLY_FAILURES, accepted_causes, known_differences
 from torchft_plus.tools.verify.compare import Difference, distance
 from torchft_plus.tools.verify.plan import steps_wanted
 from torchft_plus.tools.verify.record import Record
@@ -58,8 +60,9 @@ _FIX_ROUNDING = (
     "Set fault_tolerance.exact_sums = true, with which a safe run is equal bit for bit, or accept differences of this size"
     " with --tolerance."
 )
-_FIX_ELASTIC = (
-    'Use batch="constant" with loader.steps(), or batch="wait" with any loop over the prepared loader.'
+_FIX_ELASTIC = 'Remove batch = "elastic", on_death = "skip" and max_micro_batches. A script must also pass its loader to prepare().'
+_NO_COMMON_TENSOR = (
+    "weights: the two jobs save no tensor under the same name. Let both save the model to the same file"
 )
 
 
@@ -125,7 +128,7 @@ class VerifyVerdict:
     advice: Sequence[str] = ()
     not_covered: Sequence[str] = ()
     equals_stock: bool = False
-    """The steps were fully compared with the stock job's, and nothing differs."""
+    """All steps and the weights were compared with the stock job's, and nothing differs."""
 
     def lines(self) -> list[str]:
         """Return the report. The last line is the verdict."""
@@ -143,6 +146,8 @@ class VerifyVerdict:
 
 def judge_undisturbed(record: Record, files: int) -> VerifyVerdict | None:
     """Return a verdict if the undisturbed run leaves nothing to test."""
+    if record.halted_for:
+        return VerifyVerdict(Outcome.NOT_STOCK, f"the run stops without any kill: {record.failure}")
     if not record.commit_times_s and (not record.failure or "without a committed step" in record.failure):
         advice = (
             "If it has resumed from the end of an earlier run, hide that run's folder with --output PATH."
@@ -152,6 +157,9 @@ def judge_undisturbed(record: Record, files: int) -> VerifyVerdict | None:
         )
     if record.failure:
         return VerifyVerdict(Outcome.INCONCLUSIVE, f"the command fails without any kill: {record.failure}")
+    if record.unaccepted:
+        found = known_differences(record.unaccepted, record.reservations)
+        return VerifyVerdict(Outcome.NOT_STOCK, f"the run has a known difference without any kill: {found}")
     if not files:
         return VerifyVerdict(
             Outcome.INCONCLUSIVE, "the command saved no tensors to compare", advice=[_how_to_save(record)]
@@ -170,6 +178,19 @@ def needs_control(evidence: Evidence) -> bool:
 
 def judge(evidence: Evidence) -> VerifyVerdict:
     """Return the verdict. ``evidence`` has a control if ``needs_control`` says so."""
+    verdict = _judge_outputs(evidence)
+    killed = evidence.killed
+    # verify kills a writer in its save, which must lose that checkpoint.
+    unaccepted = [code for code in killed.unaccepted if code != Code.CHECKPOINTS_NOT_WRITTEN]
+    if not unaccepted or verdict.outcome is Outcome.UNSAFE:
+        return verdict
+    found = known_differences(unaccepted, killed.reservations)
+    return replace(
+        verdict, outcome=Outcome.UNSAFE, headline=f"the run has a known difference after a kill: {found}"
+    )
+
+
+def _judge_outputs(evidence: Evidence) -> VerifyVerdict:
     killed = evidence.killed
     notes = _not_covered(evidence)
     if killed.failure:
@@ -177,6 +198,8 @@ def judge(evidence: Evidence) -> VerifyVerdict:
             return VerifyVerdict(
                 Outcome.INCONCLUSIVE, f"the second run failed before any kill: {killed.failure}"
             )
+        if killed.halted_for:  # The reason includes the remedy.
+            return VerifyVerdict(Outcome.UNSAFE, f"the run stops after a kill: {killed.failure}")
         advice = [
             "A restarted group runs the script from its start, beside the files written so far, and then skips to the run's"
             " step and epoch. Its own counters and lists start again, so use the run's step, or register them."
@@ -222,14 +245,18 @@ def suspect_weights(against_stock: Comparison, tolerance: float) -> list[Differe
     return [one for one in differing_weights(against_stock.differences) if one.size > max(_CLEAR, tolerance)]
 
 
-def without_stock(verdict: VerifyVerdict, notes: Sequence[str], was_named: bool) -> VerifyVerdict:
-    """Add that the comparison with the stock job has failed. If the user has named that job, the question is open."""
-    return replace(
-        verdict,
-        outcome=Outcome.INCONCLUSIVE if was_named else verdict.outcome,
-        headline=f"the stock job was not fully compared; {verdict.headline}",
-        not_covered=[*verdict.not_covered, *notes],
+def stock_left_out(verdict: VerifyVerdict) -> VerifyVerdict:
+    """Add that the user wants no comparison with the stock job."""
+    return replace(verdict, headline=f"{verdict.headline}. This covers only failures, because {LEFT_OUT}")
+
+
+def without_stock(verdict: VerifyVerdict, omission: str) -> VerifyVerdict:
+    """Withdraw a pass. ``omission`` says which of the stock job's results were not compared, and why."""
+    headline = (
+        f"the run was not compared with the stock job's {omission}. {ONLY_FAILURES}."
+        f" As for failures, {verdict.headline}"
     )
+    return replace(verdict, outcome=Outcome.INCONCLUSIVE, headline=headline)
 
 
 def with_stock(
@@ -244,22 +271,17 @@ def with_stock(
         headline = (
             f"the run differs from the stock job under plain torchrun. As for failures, {verdict.headline}"
         )
-        return VerifyVerdict(Outcome.NOT_STOCK, headline, differences, findings.advice, notes)
-    same = list(findings.equal)
-    if findings.weights_are_comparable:
-        unmatched = [one for one in against_stock.differences if one.key and one.size == math.inf]
-        if findings.is_ported and (names := [_name(one) for one in unmatched if one.text != "is new"]):
-            notes.append(f"the stock job's {_some(names)}: this job saves them in another form")
-        if against_stock.tensors:
-            largest = max((one.size for one in differing_weights(against_stock.differences)), default=0.0)
-            same.append(f"and weights within {largest:.1e}")
-        else:
-            notes.append("the stock job's weights: the two jobs save no tensor under the same name")
-    if not findings.weights_are_comparable or not against_stock.tensors:
-        same.append("but its weights were not compared")
-    if not findings.equal:
-        return without_stock(verdict, findings.not_covered, findings.is_ported)
-    start = f"the stock job has the same {', '.join(same)}"
+        advice = [*findings.advice, *accepted_causes(evidence.undisturbed.reservations)]
+        return VerifyVerdict(Outcome.NOT_STOCK, headline, differences, advice, notes)
+    if not findings.weights_are_comparable:
+        return without_stock(replace(verdict, not_covered=notes), findings.omission)
+    unmatched = [one for one in against_stock.differences if one.key and one.size == math.inf]
+    if findings.is_ported and (names := [_name(one) for one in unmatched if one.text != "is new"]):
+        notes.append(f"the stock job's {_some(names)}: this job saves them in another form")
+    if not against_stock.tensors:
+        return without_stock(replace(verdict, not_covered=notes), _NO_COMMON_TENSOR)
+    largest = max((one.size for one in differing_weights(against_stock.differences)), default=0.0)
+    start = f"the stock job has the same {', '.join(findings.equal)}, and weights within {largest:.1e}"
     return replace(verdict, headline=f"{start}; {verdict.headline}", not_covered=notes, equals_stock=True)
 
 

@@ -44,7 +44,7 @@ def stored_result():
 def test_a_rehearsal_finds_no_difference_in_a_right_port(tmp_path):
     traits = ["unseeded", "workers", "bf16"]
     stock = f"torchrun --nproc-per-node 4 {SCRIPT} stock {' '.join(traits)}"
-    options = ["--ranks-per-replica=2", "--fault_tolerance.batch=constant", "--fault_tolerance.audit_every=3"]
+    options = ["--ranks-per-replica=2", "--fault_tolerance.audit_every=3"]
     status, report = verify(tmp_path, *REHEARSE, *options, "--stock", stock, SCRIPT, "ported", *traits)
     assert status == 0 and SAME in report and report.count("steps 1 to 10") == 4
     assert "Not compared with the stock job's planned steps" in report

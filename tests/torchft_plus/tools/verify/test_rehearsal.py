@@ -11,7 +11,7 @@ import pytest
 from support import forks
 
 from lighthouse.common import exit_status
-from lighthouse.common.reservations import warning_fields
+from lighthouse.common.reservations import Code, Reservation, warning_fields
 from lighthouse.history.event import Event
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.config.run_file import NO_FILE
@@ -28,6 +28,8 @@ from torchft_plus.tools.verify.steps import Agreement
 
 GROUPS = A, B = "replica_0", "replica_1"
 C = "replica_2"
+SAME_STEPS = Agreement(equal=dict.fromkeys(("batches", "losses"), "steps 1 to 10"), is_complete=True)
+ONLY_FAILURES = "--launch.compare_with_stock=false"
 LINK_SPANS = {Span.DEAD_LINK, Span.READMIT}
 
 
@@ -82,7 +84,7 @@ class Script:
         self.train(3)
         return self
 
-    def report(self, *options, finished=False, equal=True, steps=None):
+    def report(self, *options, finished=False, equal=True, steps=SAME_STEPS, **facts):
         run = RunFile.load(NO_FILE, ['--launch.command=["true"]', "--launch.replicas=2", *options])
         digests = SimpleNamespace(good=equal)
         summary = SimpleNamespace(
@@ -93,8 +95,11 @@ class Script:
             forked_steps=[],
             digests=digests,
             reason="SIGINT",
+            halted_for="",
+            unaccepted=[],
         )
-        return conclude(run, self.stages, summary, StockTiming(0.8), steps or Agreement())
+        vars(summary).update(facts)
+        return conclude(run, self.stages, summary, StockTiming(0.8), steps)
 
 
 def test_a_healthy_job_passes_each_stage():
@@ -136,11 +141,63 @@ def test_the_verdict_says_how_far_the_stock_job_was_compared():
     script = Script().play()
     status, report = script.report(steps=Agreement(differences=["step 3 differs"]))
     assert status == 7 and report.endswith("Not stock: step 3 differs.")
-    status, report = script.report(steps=Agreement(equal={"batches": "steps 1 to 10"}, is_complete=True))
-    assert status == 0 and report.endswith("The stock job has the same batches.")
-    status, report = script.report(steps=Agreement(equal={"batches": "steps 1 to 2"}))
-    assert status == 0 and report.endswith("only partly compared with the stock job.")
-    assert script.report('--launch.stock_command=["false"]')[0] == 5
+    status, report = script.report()
+    verdict = report.splitlines()[-1]
+    assert status == 0 and verdict.startswith("Passed: ")
+    assert "the same batches, losses. Its weights and its steps after the first 10 were not" in verdict
+
+
+@pytest.mark.parametrize("save_s", [1, 1000], ids=["in time", "near a limit"])
+@pytest.mark.parametrize(
+    "steps",
+    [
+        Agreement(not_compared=["steps: why"]),
+        Agreement(equal={"losses": "steps 1 to 2"}, not_compared=["step 3 and later ones: why"]),
+        Agreement(equal={"batches": "all"}, not_compared=["losses, gradient norms: why"], is_complete=True),
+    ],
+    ids=["no step", "some steps", "no numbers"],
+)
+def test_a_rehearsal_that_could_not_compare_does_not_pass(steps, save_s):
+    status, report = Script().play(save_s).report(steps=steps)
+    verdict = report.splitlines()[-1]
+    assert status == 5 and verdict.startswith("Inconclusive: ") and "Passed" not in report
+    assert steps.not_compared[0] in verdict and ONLY_FAILURES in verdict
+
+
+@pytest.mark.parametrize(
+    ("options", "window", "why"), [([ONLY_FAILURES], 1, "on request"), ([], 4, "DiLoCo")]
+)
+def test_only_the_user_exempts_a_job_from_the_comparison(options, window, why):
+    script = Script()
+    script.log(A, "plan", steps_per_commit=window)
+    status, report = script.play().report(*options, steps=Agreement())
+    verdict = report.splitlines()[-1]
+    assert status == 0 and verdict.startswith("Passed without a comparison: ") and why in verdict
+
+
+@pytest.mark.parametrize("options", [[], [ONLY_FAILURES]])
+def test_a_known_difference_passes_only_if_it_is_accepted(options):
+    script = Script().play()
+    found = [Reservation(Code.DIVERGED, "it has diverged")]
+    status, report = script.report(*options, coded_reservations=found, unaccepted=["diverged"])
+    verdict = report.splitlines()[-1]
+    assert status == 7 and "it has diverged [diverged]" in verdict and "accept_differences" in verdict
+    assert script.report(*options, coded_reservations=found)[0] == 0
+
+
+def test_a_job_that_stops_for_a_difference_is_not_stock():
+    script = Script()
+    script.log("launcher", "exit", replica_id=A, first=True, status=2)
+    status, report = script.report(halted_for="same_data", reason="Split the data.")
+    assert status == 7 and report.endswith("Not stock: the job has stopped itself: Split the data.")
+
+
+def test_an_accepted_difference_is_named_but_excuses_no_step():
+    accepted = [Reservation(Code.LOSS_NEEDS_WHOLE_BATCH, "the loss differs")]
+    steps = Agreement(differences=["step 1 differs"])
+    status, report = Script().play().report(steps=steps, coded_reservations=accepted)
+    verdict = report.splitlines()[-1]
+    assert status == 7 and "may be loss_needs_whole_batch" in verdict and ONLY_FAILURES in verdict
 
 
 def test_the_stock_job_has_a_deadline():
@@ -382,6 +439,7 @@ def test_no_link_is_broken_if_the_job_could_not_train_on(script, steps_without_v
     status, report = played.report()
     assert played.stages.finished and played.injected[-1][0] == "terminate"
     assert status == 0 and f"A dead link was not rehearsed: {text}" in report
+    assert "each stage but those with a dead link" in report.splitlines()[-1]
 
 
 def test_a_group_may_be_left_out_and_restarted_within_one_long_step():
@@ -446,7 +504,7 @@ for step in manager.steps(100_000):
 @pytest.mark.parametrize(
     ("options", "status", "text"),
     [
-        (["--replicas=3", "--autosave=saves"], 0, "Passed:"),
+        (["--replicas=3", "--autosave=saves", ONLY_FAILURES], 0, "Passed without a comparison:"),
         pytest.param(["--replicas=2"], 1, "continued with step 1.", marks=pytest.mark.long),
     ],
 )
@@ -488,7 +546,9 @@ def test_a_rehearsal_leaves_the_saves_of_a_stopped_run_alone(tmp_path):
         return {path: path.read_bytes() for path in paths if path.is_file() and path.name != "owner.json"}
 
     (tmp_path / "train.py").write_text(LOOP)
-    assert launch("verify", "--rehearse").returncode == 0
+    done = launch("verify", "--rehearse")
+    assert done.returncode == 5 and "--stock" in done.stdout.splitlines()[-1], done.stdout
+    assert "the job has survived" in done.stdout.splitlines()[-1]
     before = saves()
     done = launch("verify", "--rehearse")
     assert done.returncode == 5 and "continue an earlier run" in done.stdout, done.stdout

@@ -55,8 +55,8 @@ def test_a_safe_script_is_cut_short_and_leaves_an_earlier_run_alone(tmp_path, mo
     is_untouched = earlier_run(tmp_path / "absolute")
     monkeypatch.setenv("OUTPUT", str(tmp_path / "absolute"))
     monkeypatch.setenv("EPOCHS", "1000")
-    status, output = verify(f"--steps 75 --output {tmp_path / 'absolute'}")
-    assert status == 0
+    status, output = verify(f"--steps 75 --ignore stock --output {tmp_path / 'absolute'}")
+    assert status == 0 and output.endswith("the stock job was left out on request.\n")
     assert "Safe: after 3 kills in 75 steps, 6 files with 52 tensors and 1 curve were compared" in output
     assert "in the save of step" in output and "Run 3" not in output
     assert is_untouched()
@@ -83,7 +83,7 @@ def test_the_verdict(flaw, status, text):
     ("options", "flaws", "status", "text"),
     [
         ("--replicas 1", "ema", 1, "such as an EMA"),
-        ("--replicas 1 --in-place --output out", "", 0, "after 1 kill in 80 steps"),
+        ("--replicas 1 --in-place --output out", "", 5, "As for failures, after 1 kill in 80 steps"),
     ],
     ids=["ema", "in-place"],
 )

@@ -22,9 +22,17 @@ def changed(first, **values):
     return replace(STOCK, steps=STOCK.steps | dict.fromkeys(range(first, 5), replace(STEP, **values)))
 
 
-def judged(ours=STOCK, theirs=STOCK, files=("v1/model.pt", "v1/optimizer.pt"), gap=0.0, noise=0.0, **options):
+def judged(
+    ours=STOCK,
+    theirs=STOCK,
+    files=("v1/model.pt", "v1/optimizer.pt"),
+    gap=0.0,
+    noise=0.0,
+    tensors=1,
+    **options,
+):
     def weights(size):
-        return Comparison([Difference("model.pt", "w", "tensor", "differs", size)], tensors=1)
+        return Comparison([Difference("model.pt", "w", "tensor", "differs", size)], tensors=tensors)
 
     findings = stock.compare_with_stock(theirs, ours, FILES, files, **options)
     evidence = Evidence(["a", "b"], Record(), Record(), Comparison(), Record(), weights(noise))
@@ -78,21 +86,27 @@ def test_a_difference_is_named(case, text):
 
 
 @pytest.mark.parametrize(
+    ("case", "reason"),
+    [
+        ({"theirs": training_trace.TrainingTrace()}, "steps: no forward, backward and optimizer step"),
+        ({"ours": changed(3, batches=[A, A]), "theirs": replace(STOCK, data_draws=True)}, "from step 3"),
+        ({"ours": changed(1, loss=3.0), "theirs": replace(STOCK, loop_draws=True)}, "a fixed seed"),
+        ({"ours": changed(1, loss=3.0, weight_sum=2.0)}, "the initial weights differ"),
+        ({"ours": changed(3, is_whole=False)}, "step 3 and later ones"),
+        ({"theirs": replace(STOCK, is_stopped=True)}, "weights: it was ended after step 4"),
+        ({"theirs": replace(STOCK, steps=dict.fromkeys((1, 2, 3), STEP))}, "weights: it stops early"),
+        ({"tensors": 0}, "weights: the two jobs save no tensor under the same name"),
+    ],
+)
+def test_no_run_is_safe_unless_all_steps_and_the_weights_were_compared(case, reason):
+    outcome, (*_, verdict) = judged(**case)
+    assert outcome is Outcome.INCONCLUSIVE and "the same settings" not in verdict
+    assert reason in verdict and "--launch.compare_with_stock=false" in verdict
+
+
+@pytest.mark.parametrize(
     ("case", "reason", "unclaimed"),
     [
-        ({"theirs": training_trace.TrainingTrace()}, "no forward, backward and optimizer step", "the same"),
-        (
-            {"ours": changed(3, batches=[A, A]), "theirs": replace(STOCK, data_draws=True)},
-            "from step 3",
-            "batches",
-        ),
-        (
-            {"ours": changed(1, loss=3.0), "theirs": replace(STOCK, loop_draws=True)},
-            "random numbers",
-            "losses",
-        ),
-        ({"ours": changed(1, loss=3.0, weight_sum=2.0)}, "the initial weights differ", "losses"),
-        ({"ours": changed(3, is_whole=False)}, "step 3 and later ones", "batches"),
         ({"ours": changed(1, parameters=4)}, "different parts of the gradient", "gradient norms"),
         ({"ours": changed(1, loss=None)}, "no backward has started", "losses"),
         (
@@ -100,7 +114,6 @@ def test_a_difference_is_named(case, text):
             "no tensors",
             "batches",
         ),
-        ({"theirs": replace(STOCK, is_stopped=True)}, "ended after step 4", "weights within"),
         ({"files": ["v0/model.pt"], "is_ported": True}, "writes no such file", "file names"),
     ],
 )

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.event import Event
 from torchft_plus.core.process.verify_orders import ALL, Kill
 from torchft_plus.tools.verify.compare import Difference
@@ -191,6 +192,36 @@ def test_skipped_batches_are_never_safe(differences):
     result = verdict(differences, killed(weights=1.1, short_steps=4))
     assert result.outcome is Outcome.ELASTIC
     assert 'batch="elastic"' in result.lines()[-1]
+
+
+def with_difference(code):
+    return {"unaccepted": [code.value], "reservations": [Reservation(code, "it differs")]}
+
+
+HALTED = {"halted_for": "same_data", "failure": "split the data"}
+
+
+@pytest.mark.parametrize(
+    ("result", "outcome", "text"),
+    [
+        (judge_undisturbed(run(0, **HALTED), files=0), Outcome.NOT_STOCK, "split the data"),
+        (
+            judge_undisturbed(run(**with_difference(Code.DIVERGED)), 1),
+            Outcome.NOT_STOCK,
+            "it differs [diverged]",
+        ),
+        (verdict([], killed(**HALTED)), Outcome.UNSAFE, "stops after a kill: split the data"),
+        (verdict([], killed(**with_difference(Code.DIVERGED))), Outcome.UNSAFE, "accept_differences"),
+        (verdict([], killed(**with_difference(Code.CHECKPOINTS_NOT_WRITTEN))), Outcome.SAFE, "bit for bit"),
+        (
+            verdict([], killed(reservations=[Reservation(Code.DIVERGED, "accepted")])),
+            Outcome.SAFE,
+            "bit for bit",
+        ),
+    ],
+)
+def test_a_difference_that_a_run_reports_counts_although_the_files_match(result, outcome, text):
+    assert result.outcome is outcome and text in result.lines()[-1]
 
 
 def test_names_that_vary_without_kills_are_listed_as_not_covered():

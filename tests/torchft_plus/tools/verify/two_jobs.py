@@ -72,7 +72,7 @@ else:
     manager = ft.Manager()
     loader = DataLoader(Points(), 2, shuffle=True, **workers)
     wrapped, optimizer, loader, scheduler = ft.prepare(
-        manager, model, optimizer, loader, scheduler, batch="constant", accumulate=ACCUMULATE
+        manager, model, optimizer, loader, scheduler, accumulate=ACCUMULATE
     )
     for step in loader.steps(STEPS):
         for batch in step:

@@ -23,7 +23,7 @@ model = nn.Sequential(nn.Linear(4, 16), nn.ReLU(), nn.Linear(16, 1))
 ema = nn.Sequential(nn.Linear(4, 16), nn.ReLU(), nn.Linear(16, 1)).requires_grad_(False)
 ema.load_state_dict(model.state_dict())
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-model, optimizer, loader = ft.prepare(manager, model, optimizer, loader, batch="constant")
+model, optimizer, loader = ft.prepare(manager, model, optimizer, loader)
 if "ema" not in flaws:
     manager.state.register_module("ema", ema)
 if "forgetful" not in flaws:

@@ -15,10 +15,12 @@ from lighthouse.history.summary import Summary
 from lighthouse.history.summary_text import reservation_lines
 from lighthouse.history.units import duration
 from torchft_plus.core.config import RunFile
+from torchft_plus.core.process.recorder_notes import COMPARED_STEPS
 from torchft_plus.tools.render.slurm import WARNING_S
+from torchft_plus.tools.verify.claims import LEFT_OUT, ONLY_FAILURES, accepted_causes, known_differences
 from torchft_plus.tools.verify.rehearsal.measurements import Measurements, Memory, Span, usual_step_s
 from torchft_plus.tools.verify.rehearsal.stages import Stage, Stages
-from torchft_plus.tools.verify.steps import PLANNED, Agreement
+from torchft_plus.tools.verify.steps import Agreement
 from torchft_plus.tools.verify.verdict import Outcome
 
 _NEAR = 0.5
@@ -58,7 +60,8 @@ def conclude(
             for span in near
         )
         verdict = f"Near a limit: {'; '.join(advice)}."
-    outcome, verdict = _with_stock(outcome, verdict, steps, bool(run.launch.stock_command))
+    if summary is not None:
+        outcome, verdict = _with_stock(outcome, verdict, summary, steps, _exemption(run, measured))
     times = [("longest time", "measured", "limit")]
     for span in filter(measured.seconds.__contains__, Span):
         limit = f"{duration(limits[span].seconds)} ({limits[span].setting})" if span in limits else "-"
@@ -93,6 +96,7 @@ def _limits(run: RunFile) -> dict[Span, _Limit]:
 
 
 def _verdict(stages: Stages, summary: Summary | None) -> tuple[Outcome, str]:
+    """The text for ``SAFE`` has no heading, because the stages alone do not decide about a pass."""
     if summary is None:
         return Outcome.UNSAFE, "Failed: the Lighthouse did not start."
     if stages.failure:
@@ -102,7 +106,10 @@ def _verdict(stages: Stages, summary: Summary | None) -> tuple[Outcome, str]:
     if stages.passed == stages.planned and stages.doubt:
         return Outcome.INCONCLUSIVE, f"Inconclusive: {stages.doubt}."
     if stages.passed == stages.planned:
-        return Outcome.SAFE, "Passed: the job has survived each stage, and no time is near its limit."
+        stage = "each stage but those with a dead link" if stages.skipped else "each stage"
+        if Stage.LEAVE_OUT in stages.passed and stages.skipped:
+            stage = "each stage but the return after a dead link"
+        return Outcome.SAFE, f"the job has survived {stage}, and no time is near its limit."
     if summary.finished:
         end = stages.measurements.unit.name(summary.steps)
         return (
@@ -112,23 +119,45 @@ def _verdict(stages: Stages, summary: Summary | None) -> tuple[Outcome, str]:
     return Outcome.UNSAFE, f"Failed: {summary.reason.rstrip('.')}."
 
 
-def _with_stock(outcome: Outcome, verdict: str, steps: Agreement, was_named: bool) -> tuple[Outcome, str]:
-    """Only a failed stage matters more than a difference from the stock job. ``was_named``: the user has named that job."""
+def _exemption(run: RunFile, measured: Measurements) -> str:
+    """Return why the user has asked for a job that needs no comparison, if so."""
+    if not run.launch.compare_with_stock:
+        return LEFT_OUT
+    return "DiLoCo and LocalSGD train another model by design" if measured.unit.is_sync else ""
+
+
+def _with_stock(
+    outcome: Outcome, verdict: str, summary: Summary, steps: Agreement, exemption: str
+) -> tuple[Outcome, str]:
+    """Only a failed stage matters more than a difference from the stock job, unless the difference has stopped the job."""
+    if summary.halted_for:
+        return Outcome.NOT_STOCK, f"Not stock: the job has stopped itself: {summary.reason.rstrip('.')}."
     if outcome is Outcome.UNSAFE:
         return outcome, verdict
-    other = "" if outcome is Outcome.SAFE else f" {verdict}"
+    has_passed = outcome is Outcome.SAFE
+    other = f" As for failures, {verdict}" if has_passed else f" {verdict}"
+    if summary.unaccepted:
+        found = known_differences(summary.unaccepted, summary.coded_reservations)
+        return Outcome.NOT_STOCK, f"Not stock: {found}.{other}"
     if steps.differences:
-        return Outcome.NOT_STOCK, f"Not stock: {'; '.join(steps.differences)}.{other}"
-    if steps.is_complete:
-        rest = " See above for what was not compared." if steps.not_compared else ""
-        return outcome, f"{verdict} The stock job has the same {', '.join(steps.equal)}.{rest}"
-    extent = "only partly" if steps.equal.keys() - {PLANNED} else "not"
-    if was_named:
-        return (
-            Outcome.INCONCLUSIVE,
-            f"Inconclusive: the steps were {extent} compared with the stock job.{other}",
+        sentences = [
+            f"Not stock: {'; '.join(steps.differences)}.",
+            *accepted_causes(summary.coded_reservations),
+        ]
+        return Outcome.NOT_STOCK, " ".join(sentences) + ("" if has_passed else other)
+    if steps.covers_training:
+        rest = " See above for what else was not compared." if steps.not_compared else ""
+        return outcome, (
+            f"{'Passed: ' * has_passed}{verdict} The stock job has the same {', '.join(steps.equal)}."
+            f" Its weights and its steps after the first {COMPARED_STEPS} were not compared.{rest}"
         )
-    return outcome, f"{verdict} The steps were {extent} compared with the stock job."
+    if exemption:
+        heading = "Passed without a comparison: " * has_passed
+        return outcome, f"{heading}{verdict} No step was compared, because {exemption}."
+    return (
+        Outcome.INCONCLUSIVE,
+        f"Inconclusive: the job was not compared with the stock job's {steps.omissions}. {ONLY_FAILURES}.{other}",
+    )
 
 
 def _comparison(steps: Agreement) -> list[str]:

@@ -23,12 +23,13 @@ from torchft_plus.core.launch.verdict import Verdict, verdict_of
 from torchft_plus.core.process.recorder_notes import COMPARED_STEPS, NOTES, VARIABLE, RecorderSettings
 from torchft_plus.tools.runs.check import check
 from torchft_plus.tools.runs.run import folder_of, supervise
+from torchft_plus.tools.verify.claims import LEFT_OUT, NO_STOCK_JOB
 from torchft_plus.tools.verify.rehearsal import one_job
 from torchft_plus.tools.verify.rehearsal.measurements import Memory, usual_step_s
 from torchft_plus.tools.verify.rehearsal.report import StockTiming, conclude
 from torchft_plus.tools.verify.rehearsal.stages import Stages, StockWatch
 from torchft_plus.tools.verify.steps import Agreement, compare_steps
-from torchft_plus.tools.verify.stock_job import NO_STOCK_JOB, has_stock_job, stock_groups, with_stock_command
+from torchft_plus.tools.verify.stock_job import has_stock_job, stock_groups, with_stock_command
 from torchft_plus.tools.verify.training_trace import TrainingTrace, read_notes, trace_of
 
 REPORT_FILE = "rehearsal.txt"
@@ -43,7 +44,9 @@ def rehearse(run: RunFile, environment: Mapping[str, str], console: Console) -> 
     run = replace(run, launch=replace(run.launch, folder=escape(str(folder))), chaos=(), warnings=())
     limit_s = 3 * run.fault_tolerance.busy_timeout_ms / 1000
     stock = _StockJob(run, folder)
-    if not stock.timing.blocker:
+    if stock.timing.blocker:
+        console.out(f"This rehearsal makes no comparison: {stock.timing.blocker}.", highlight=False)
+    else:
         console.out("Running a few steps of the stock job.", highlight=False)
         stock.start(environment, limit_s)
     if stock.signal_status:
@@ -56,8 +59,8 @@ def rehearse(run: RunFile, environment: Mapping[str, str], console: Console) -> 
     steps = stock.compare()
     outcome, report = conclude(run, stages, summary, stock.timing, steps)
     # A refusal, as of a folder that another launch is using, says nothing about how the job survives faults.
-    was_refused = summary is not None and summary.is_refused_start
-    finding = None if was_refused else outcome.finding(equals_stock=steps.is_complete)
+    was_refused = summary is not None and summary.is_refused_start and not summary.halted_for
+    finding = None if was_refused else outcome.finding(equals_stock=steps.covers_training)
     for line in results.store(finding, "a rehearsal", stages.measurements.programs):
         console.out(line, highlight=False)
     try:
@@ -70,11 +73,18 @@ def rehearse(run: RunFile, environment: Mapping[str, str], console: Console) -> 
 
 
 def _blocker_to_stock(run: RunFile, folder: Path) -> str:
+    if not run.launch.compare_with_stock:
+        return LEFT_OUT
     if not run.launch.cluster.traits.serves_several_runs:
-        return f"the hosts of the backend {run.launch.cluster.backend} serve only one run"
+        return (
+            f"the hosts of the backend {run.launch.cluster.backend} serve only one run."
+            " Compare a smaller copy of the job with torchft-plus verify on one machine"
+        )
     if not has_stock_job(run):
         return NO_STOCK_JOB
-    return "an earlier launcher has used this run folder" if strict_paths.exists(folder / "events") else ""
+    if strict_paths.exists(folder / "events"):
+        return "an earlier launcher has used this run folder. Give the rehearsal a new launch.folder"
+    return ""
 
 
 class _StockJob:
@@ -152,7 +162,10 @@ class _StockJob:
         if not self._recorder_settings.host:
             return self._trace.blocker or self.timing.blocker or "none of its updates was seen"
         if (groups := stock_groups(self._run)) != self._run.launch.replicas:
-            return f"it has run on the ranks of {self._run.launch.replicas} groups, but the data is split for {groups}"
+            return (
+                f"it has run on the ranks of {self._run.launch.replicas} groups, but the data is split for {groups}."
+                " Rehearse a copy of the job without active_groups, virtual_groups and max_replicas"
+            )
         return ""
 
     def _take_notes(self) -> list[dict[str, Any]]:
