@@ -50,7 +50,7 @@ parallelism.data_parallel_shard_degree = 1
 """
 OUR_JOB = f"""
 dump_folder = "ours"
-fault_tolerance = {{ enable = true, batch = "constant" }}
+fault_tolerance = {{ enable = true }}
 launch = {{ replicas = {GROUPS}, folder = "run" }}
 """ + "".join(f'\n[[chaos]]\nat_step = {step}\nkill = "{group}"\n' for step, group in KILLS.items())
 

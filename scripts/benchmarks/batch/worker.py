@@ -28,7 +28,7 @@ def main() -> None:
     if "accumulate" in setup["batch"]:
         data = DataLoader(TensorDataset(rows[:1].expand(96_000, -1)), len(rows))
         model, optimizer, loader = prepare(
-            manager, model, optimizer, data, batch="constant", split_turns=True, **setup["batch"]
+            manager, model, optimizer, data, split_turns=True, **setup["batch"]
         )
         began_s = time.monotonic()
         for step in loader.steps():

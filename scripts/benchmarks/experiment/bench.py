@@ -93,14 +93,17 @@ def _run(slurm: Any, options: Namespace, sync_every: int, fault: str, every_s: f
     """Submit the demo's run file as a user would, wait for the job, and return its run folder."""
     scratch, name = Path(options.scratch), f"sync-{sync_every}-{fault}"
     text = (ROOT / "configs" / "llama3_debug_cpu.toml").read_text().partition("[[chaos]]")[0]
-    text = text.replace('batch = "constant"', 'batch = "elastic"')
     if every_s is not None:
         text += f"[[chaos]]\nevery_s = {every_s}\njitter = 0\n{FAULTS[fault]}\nseed = 1\n"
     (scratch / f"{name}.toml").write_text(text)
     command = [sys.executable, "-m", "torchft_plus", "slurm", f"{name}.toml", "--no-check"]
     command += ["--for-launcher=--partition=batch", f"--for-launcher=--output={name}.log"]
     command += [f"--launch.replicas={options.groups}", f"--training.steps={options.steps}"]
-    command += [f"--job.dump_folder=dump/{name}", f"--launch.folder={name}"]
+    command += [
+        f"--job.dump_folder=dump/{name}",
+        f"--launch.folder={name}",
+        "--fault_tolerance.batch=elastic",
+    ]
     if sync_every > 1:
         command += ["--fault_tolerance.semi_sync_method=diloco", f"--fault_tolerance.sync_steps={sync_every}"]
     (scratch / f"{name}.sh").write_text(_output(slurm, command))

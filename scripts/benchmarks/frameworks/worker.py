@@ -71,7 +71,8 @@ def run_accelerate(ours: bool, model: Any, data: Any, blocks: Blocks, folder: st
 
     from torchft_plus.integrations.accelerate import Accelerator
 
-    accelerator = (Accelerator if ours else accelerate.Accelerator)(cpu=True, project_dir=folder)
+    settings = {"cpu": True, "project_dir": folder}
+    accelerator = Accelerator(batch="elastic", **settings) if ours else accelerate.Accelerator(**settings)
     model, optimizer, loader = accelerator.prepare(
         model, _optimizer(model), DataLoader(data, BATCH, shuffle=True)
     )

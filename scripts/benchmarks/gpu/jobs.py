@@ -62,10 +62,7 @@ class Job:
 
     def launch_keys(self, gpus: int) -> dict[str, Any]:
         """Return the further keys with which the launcher runs it, on a machine that has so many GPUs."""
-        return CONSTANT_BATCH | layout_keys(self.groups, self.ranks, gpus)
-
-
-CONSTANT_BATCH = {"fault_tolerance.enable": True, "fault_tolerance.batch": "constant"}
+        return {"fault_tolerance.enable": True} | layout_keys(self.groups, self.ranks, gpus)
 
 
 def layout_keys(groups: int, ranks: int, gpus: int) -> dict[str, Any]:

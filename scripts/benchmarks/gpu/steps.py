@@ -117,8 +117,9 @@ class Contest(ExitStack):
             keys["training.dataloader.num_workers"] = bed.options.loader_workers
             keys["training.dataloader.prefetch_factor"] = 8
         if system == OURS:
-            keys |= {"fault_tolerance.enable": True, "fault_tolerance.batch": bed.options.batch}
-            keys["fault_tolerance.group_size"] = 1
+            keys |= {"fault_tolerance.enable": True, "fault_tolerance.group_size": 1}
+            if bed.options.batch == "elastic":
+                keys["fault_tolerance.batch"] = "elastic"
         if system == TORCHFT:
             keys |= bed.torchft_keys(0, 1)
         return keys

@@ -55,8 +55,8 @@ def _goodput(run: dict[str, Any]) -> dict[str, float]:
     if run["way"] == "communicator":
         ours = replace(scenario, bandwidth_gbps=8 * FAKE_GB_S["network"])
     columns = {
-        "ours, constant batch": ("ours", replace(ours, batch="constant", micro_batches=MICRO_BATCHES)),
-        "ours, elastic batch": ("ours", ours),
+        "ours, constant batch": ("ours", replace(ours, micro_batches=MICRO_BATCHES)),
+        "ours, elastic batch": ("ours", replace(ours, batch="elastic")),
         "torchft-tuned": ("torchft-tuned", scenario),
         "checkpoint": ("checkpoint", scenario),
     }

@@ -33,7 +33,6 @@ _OWN = {
     PLUGIN: """
 [fault_tolerance]
 enable = true
-batch = "constant"
 min_replica_size = 2
 [launch]
 replicas = 2

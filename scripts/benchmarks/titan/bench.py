@@ -38,7 +38,7 @@ _PLUGIN = (
 OVERRIDES = {
     STOCK: "--parallelism.data_parallel_replicate_degree 2 --parallelism.data_parallel_shard_degree 1",
     ELASTIC: f"{_PLUGIN} --fault_tolerance.batch elastic",
-    CONSTANT: f"{_PLUGIN} --fault_tolerance.batch constant --fault_tolerance.virtual_groups 2",
+    CONSTANT: f"{_PLUGIN} --fault_tolerance.virtual_groups 2",
 }
 
 

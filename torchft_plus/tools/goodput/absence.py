@@ -29,7 +29,11 @@ def absence_of(batch: RunBatch) -> Absence:
         return Absence(0.0, "While the only group is absent, training stops.", "Run at least two groups.")
     start = f"While one of the {sharing.groups} groups is absent,"
     if sharing.batch == "wait":
-        return Absence(0.0, f"{start} the others wait for it.", 'Set fault_tolerance.batch = "constant".')
+        return Absence(
+            0.0,
+            f"{start} the others wait for it.",
+            'Remove batch = "wait", if the loop allows a constant batch.',
+        )
     if left < sharing.needed:
         remedy = (
             f"Set fault_tolerance.min_replica_size, and lighthouse.min_replicas if given, to {left} or less."
@@ -58,8 +62,6 @@ def absence_of(batch: RunBatch) -> Absence:
             f" and the run keeps about {kept:.2f} of its speed"
         )
     remedy = "" if kept == 1 else _smaller_micro_batches(batch) or _spare(batch)
-    if remedy and not batch.names_mode:
-        remedy += ' That key needs fault_tolerance.batch = "constant".'
     return Absence(kept, f"{start} {effect}. {batch.assumption}".strip(), remedy)
 
 

@@ -87,7 +87,7 @@ def _parser() -> Parser:
     parser.add_argument(
         "--batch",
         choices=BATCHES,
-        help="our batch mode; default: elastic, or constant with the next two flags",
+        help="our batch mode; default: constant",
     )
     parser.add_argument("--micro-batches", type=float, help="micro-batches of a group in a step; default: 1")
     parser.add_argument("--spares", type=int, help="how many of the groups are hot spares; default: 0")

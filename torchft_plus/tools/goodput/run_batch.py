@@ -22,9 +22,8 @@ class RunBatch:
     """A sentence about what the file leaves open. Empty if it decides everything."""
     sequences: int | None = None
     """The most parts into which TorchTitan's micro-batch can be split. None for a script."""
-    names_mode: bool = True
     names_groups: bool = False
-    """Whether the file sets ``batch``, and ``group_size``. A remedy must agree with both."""
+    """Whether the file sets ``group_size``, with which a remedy must agree."""
 
 
 def batch_of(run: RunFile, config: TitanConfig | None = None) -> RunBatch | None:
@@ -39,8 +38,7 @@ def batch_of(run: RunFile, config: TitanConfig | None = None) -> RunBatch | None
     groups = run.launch.replicas if run.has_launch else table.group_size or 1
     num_microbatches = options.virtual_groups or table.group_size or groups
     runs_titan = run.launch.front_end is TORCHTITAN or TITAN in run.launch.command
-    is_elastic_by_default = runs_titan or table.windows.semi_sync_method is not None
-    batch = options.batch or ("elastic" if is_elastic_by_default else "constant")
+    batch = table.batch_mode
     assumption = ""
     sequences = None
     if batch == "constant" and runs_titan:
@@ -56,6 +54,8 @@ def batch_of(run: RunFile, config: TitanConfig | None = None) -> RunBatch | None
             f"This assumes that the script uses a constant batch of {num_microbatches} virtual groups, "
             "without split_turns."
         )
+        if options.batch is None:
+            assumption += " If its loop does not allow a constant batch, the others wait for an absent group."
     sharing = Sharing(
         groups=groups,
         batch=batch,
@@ -64,6 +64,4 @@ def batch_of(run: RunFile, config: TitanConfig | None = None) -> RunBatch | None
         max_micro_batches=options.max_micro_batches,
         min_groups=max(table.min_replica_size, run.lighthouse.min_replicas or 1),
     )
-    return RunBatch(
-        sharing, assumption, sequences, names_mode=bool(options.batch), names_groups=bool(table.group_size)
-    )
+    return RunBatch(sharing, assumption, sequences, names_groups=bool(table.group_size))

@@ -54,7 +54,7 @@ class Scenario:
     """Gigabits a second at which a whole state goes to cloud storage and back; 0: a quarter of ``bandwidth_gbps``."""
     lighthouse_mtbf_s: float = math.inf
     lighthouse_restart_s: float = 30.0
-    batch: str = "elastic"
+    batch: str = "constant"
     """This field and those below apply only to our policy. The others compute on all ``replicas``."""
     micro_batches: float = 1.0
     """The mean number that a computing group has in a step of ``step_s``."""

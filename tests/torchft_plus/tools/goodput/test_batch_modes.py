@@ -37,7 +37,6 @@ CONSTANT = Scenario(
     reduce_share=0.0,
     apply_share=0.0,
     reconfigure_s=0.0,
-    batch="constant",
 )
 
 
@@ -118,6 +117,14 @@ def test_flags_override_the_file_and_imply_a_constant_batch(capsys) -> None:
     assert _scenario_of(capsys, "--micro-batches=4").batch == "constant"
 
 
+def test_the_batch_is_constant_unless_the_file_asks_for_another(capsys, tmp_path) -> None:
+    assert _scenario_of(capsys).batch == "constant"
+    file = tmp_path / "run.toml"
+    for keys, batch in (("", "constant"), ('batch = "elastic"', "elastic"), ('batch = "wait"', "wait")):
+        file.write_text(f'[launch]\nreplicas = 2\ncommand = ["true"]\n[fault_tolerance]\n{keys}\n')
+        assert _scenario_of(capsys, str(file)).batch == batch
+
+
 @pytest.mark.parametrize(
     ("words", "message"),
     [
@@ -185,17 +192,17 @@ def test_the_remedy_for_a_titan_file_does_what_it_says(overrides, kept, remedy, 
     [
         ("", 0.5, "This assumes that the script uses a constant batch of 8"),
         (
-            "batch=constant",
+            "",
             0.5,
             "Cheapest remedy: Divide the script's batch size by 4, and set virtual_groups = 32",
         ),
         (
-            "batch=constant virtual_groups=32",
+            "virtual_groups=32",
             0.8,
             "takes 11 % of the devices, so it pays only if a group is absent for over 56 %",
         ),
-        ("batch=constant virtual_groups=7", 1, "the run keeps its speed"),
-        ("batch=constant max_micro_batches=1", 0.875, "max_micro_batches shrinks the batch"),
+        ("virtual_groups=7", 1, "the run keeps its speed"),
+        ("max_micro_batches=1", 0.875, "max_micro_batches shrinks the batch"),
         ("batch=elastic", 0.875, "the batch shrinks"),
         ("batch=wait", 0, "the others wait for it"),
     ],
@@ -217,7 +224,6 @@ def test_a_spare_that_doubles_every_step_is_priced_and_named() -> None:
 
 def test_a_remedy_names_the_keys_that_must_change_with_it() -> None:
     assert "group_size = 17" in absence_of(batch_of(RunFile.load(LLAMA))).remedy
-    assert 'batch = "constant"' in absence_of(batch_of(RunFile.load(CONFIGS / "plain_pytorch.toml"))).remedy
 
 
 def test_titan_has_the_same_price_under_a_command() -> None:

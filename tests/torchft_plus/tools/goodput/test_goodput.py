@@ -22,6 +22,7 @@ from torchft_plus.tools.goodput.scenario import MAX_REPLICAS, POLICIES, Scenario
 from torchft_plus.tools.goodput.study import run_policy, run_study
 
 PLAIN = Scenario(
+    batch="elastic",
     replicas=4,
     hours=1_000 / 3_600,
     mtbf_s=math.inf,
@@ -212,6 +213,7 @@ def test_a_study_depends_on_its_seeds_only() -> None:
 def test_the_arithmetic_agrees_with_the_whole_protocol() -> None:
     """Simulate every step of 100 s with four deaths, and compare with the arithmetic for the same run."""
     scenario = Scenario(
+        batch="elastic",
         replicas=3,
         hours=100 / 3_600,
         mtbf_s=math.inf,
