@@ -23,6 +23,7 @@ from torchft_plus.core.process.settings_error import SettingsError
 from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import complete, load_adapter
 from torchft_plus.titan.config import TitanConfig, read, share_batch
+from torchft_plus.titan.training.split import UNNORMALIZED_PIPELINE, may_wait
 
 _DEGREES = ("data_parallel_replicate", "context_parallel", "tensor_parallel", "pipeline_parallel")
 
@@ -105,7 +106,9 @@ def micro_batches_of(run: RunFile, config: TitanConfig) -> tuple[int | None, int
 
 def _read(run: RunFile, elsewhere: bool) -> TitanConfig:
     environment = {
-        name: value for name, value in (os.environ | run.launch.env).items() if name != "REPLICA_ID"
+        name: value
+        for name, value in (os.environ | run.launch.env).items()
+        if name not in ("REPLICA_ID", "WORLD_SIZE")
     }
     environment["TORCHFT_LIGHTHOUSE"] = run.fault_tolerance.lighthouse or "127.0.0.1:1"
     return read(
@@ -145,11 +148,8 @@ def check_layout(config: TitanConfig, version: tuple[int, int], ranks: int | Non
             " use torchtitan 0.2.2, or a newer torch."
         )
     constant = config.fault_tolerance.enable and config.is_constant
-    if constant and degrees["pipeline_parallel"] > 1 and version < (0, 3):
-        raise ConfigError(
-            'fault_tolerance.batch = "constant" needs gradients that are normalized by token count, and the pipeline of'
-            " torchtitan 0.2 does not normalize them: use a newer torchtitan, or an elastic batch."
-        )
+    if constant and degrees["pipeline_parallel"] > 1 and version < (0, 3) and not may_wait(config):
+        raise ConfigError(UNNORMALIZED_PIPELINE)
     shard = table.get("data_parallel_shard_degree", -1)
     others = max(1, math.prod(degrees.values()))
     if shard < 0:

@@ -49,6 +49,8 @@ class TitanConfig:
     """The virtual group whose data this group reads, 0 to ``group_size - 1``."""
     starting_groups: int = 0
     """``launch.replicas``, or 0 without a launcher."""
+    group_ranks: int = 0
+    """The number of ranks in a group, or 0 if it is unknown."""
     on_gpus: bool = False
     """Whether the ranks compute on GPUs: the run file asks for them, or this rank has found one."""
     lighthouse: str = ""
@@ -81,7 +83,7 @@ class TitanConfig:
 
     @property
     def is_constant(self) -> bool:
-        """Whether the configuration has a constant batch, by name or by default. See ``Session.built`` for the exceptions."""
+        """Whether the configuration has a constant batch, by name or by default. ``batch_choice`` has the exceptions."""
         return self.fault_tolerance.batch_mode == "constant"
 
     @property
@@ -91,7 +93,7 @@ class TitanConfig:
 
     @property
     def batch_groups(self) -> int:
-        """Number of groups over which an elastic global batch counts: those that the run starts with."""
+        """Number of groups over which the global batch counts if it is not constant: those that the run starts with."""
         return self.starting_groups or self.group_size
 
 
@@ -133,6 +135,7 @@ def read(
         fault_tolerance=table,
         replica_index=_index(table),
         starting_groups=run.launch.replicas if run.has_launch else 0,
+        group_ranks=run.launch.ranks_per_replica if run.has_launch else _world_size(environment),
         on_gpus=has_gpu or run.uses_gpus,
         lighthouse=_bare_address(given or written),
     )
@@ -158,6 +161,11 @@ def read(
     return for_group(replace(config, warnings=(*run.warnings, *paths.warnings)))
 
 
+def _world_size(environment: Mapping[str, str]) -> int:
+    text = environment.get("WORLD_SIZE", "")
+    return int(text) if text.isdecimal() else 0
+
+
 def for_group(config: TitanConfig) -> TitanConfig:
     """Validate ``tables`` against the fault tolerance settings, and set this group's folder and batch size.
 
@@ -169,10 +177,14 @@ def for_group(config: TitanConfig) -> TitanConfig:
     if not config.fault_tolerance.enable:
         return config
     _check_enabled(config)
-    if config.fault_tolerance.batching.batch == "wait":
+    if config.fault_tolerance.batch_mode == "wait" and config.batch_groups < config.group_size:
         raise ConfigError(
-            'fault_tolerance.batch = "wait" applies only to the loader of a script: TorchTitan takes batch = "constant".'
+            f'with fault_tolerance.batch = "wait" each step needs all {config.group_size} groups, but the run starts with'
+            f" {config.batch_groups}: remove launch.max_replicas."
         )
+    if config.is_constant and config.fault_tolerance.weighting == "equal":
+        warning = 'fault_tolerance.weighting = "equal" needs batch = "elastic": a constant batch is weighted by tokens'
+        config = replace(config, warnings=(*config.warnings, warning))
     if config.group_size == 1:
         return config
     if config.batch_groups < config.group_size and not config.is_constant:

@@ -31,6 +31,8 @@ from torchft_plus.titan.training import sources
 TOKENS = 16
 """The size of a micro-batch."""
 CONSTANT = "--fault_tolerance.batch=constant"
+ELASTIC = "--fault_tolerance.batch=elastic"
+WAIT = "--fault_tolerance.batch=wait"
 DILOCO = "--fault_tolerance.semi_sync_method=diloco --fault_tolerance.sync_steps=2"
 STOCK = "--fault_tolerance.enable=false"
 EMA = "--optim.ema.decays=0.9"
@@ -215,6 +217,16 @@ def refuse(group):
 
 def sigterm(group):
     group.manager._on_sigterm(signal.SIGTERM, None)
+
+
+def accepting(code):
+    return f"--fault_tolerance.accept_differences=['{code}']"
+
+
+def stopped(group):
+    """Train a group that a difference from the stock job must stop, and return the reason."""
+    (end,) = group.train().events("gave_up")
+    return end["reason"]
 
 
 def with_peer(group, **scalars):

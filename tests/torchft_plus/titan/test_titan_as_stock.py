@@ -11,10 +11,12 @@ import torch
 if importlib.util.find_spec("torchtitan") is None:
     pytest.skip("needs torchtitan", allow_module_level=True)
 
-from in_process import CONSTANT, STOCK
+from in_process import CONSTANT, STOCK, accepting
 from support.forks import TITAN, Forked
 from support.ports import free_port
 from titan_runs import Runs
+
+from torchft_plus.core.config import ConfigError
 
 pytestmark = [pytest.mark.titan, pytest.mark.long, pytest.mark.timeout(1800)]
 
@@ -38,7 +40,7 @@ def runs(tmp_path):
 def ours(runs, name, steps, *arguments):
     runs.close()
     runs.start_lighthouse(expected=1)
-    process = runs.start(name, steps, "--fault_tolerance.batch=constant", *arguments, TITAN_SAVE="1")
+    process = runs.start(name, steps, *arguments, TITAN_SAVE="1")
     assert process.wait(900) == 0, runs.tails()
 
 
@@ -117,7 +119,7 @@ def test_the_stock_job_continues_a_stream_from_an_export_and_we_from_its_states(
 @pytest.mark.torchtitan("0.4", "0.5")
 @pytest.mark.parametrize(("axis", "seeds_in_a_group"), [("pp", 1), ("dp_shard", 2)])
 def test_the_ranks_of_a_group_share_a_seed_only_if_they_do_in_the_stock_job(runs, axis, seeds_in_a_group):
-    runs.text = f'debug.distinct_seed_mesh_axes = ["{axis}"]{RECIPE}batch = "constant"\nvirtual_groups = 2'
+    runs.text = f'debug.distinct_seed_mesh_axes = ["{axis}"]{RECIPE}virtual_groups = 2'
     runs.start_lighthouse(expected=1)
     named = {"FAMILY": "llama3:llama3_debugmodel", "FAMILY_FOLDER": str(runs.folder), "TITAN_SEEDS": "1"}
     named |= {"WORLD_SIZE": "2", "MASTER_PORT": str(free_port())}
@@ -157,7 +159,13 @@ def test_a_model_family_gives_the_stock_weights_or_a_reservation_in_the_first_st
     monkeypatch.setenv("FAMILY_FOLDER", "assets")
     recipe = "--module family_recipes --config recipe --dump_folder=dump"
     expected = job.train(2, recipe, STOCK).weights
-    group = job.train(2, recipe, CONSTANT)
+    if doubt:
+        with pytest.raises(ConfigError, match=f"{doubt}.*loss_needs_whole_batch"):
+            job.build(2, recipe, CONSTANT)
+        assert (
+            job.train(2, recipe).weights - expected
+        ).abs().mean() < 1e-7  # One group computes the whole step.
+    group = job.train(2, recipe, CONSTANT, accepting("loss_needs_whole_batch") * bool(doubt))
     assert (group.weights - expected).abs().mean() < (1e-4 if doubt else 1e-7)
     found = [event for event in group.events("warning") if event.get("reservation")]
     assert [(one["code"], doubt in one["reservation"]) for one in found] == [

@@ -112,7 +112,7 @@ def test_a_checkpoint_resumes_with_any_number_of_groups_and_spares(runs: Runs) -
 def test_one_group_matches_the_stock_trainer_bit_for_bit(runs: Runs) -> None:
     """This runs on every version of torchtitan."""
     train(runs, "stock", 3, "--fault_tolerance.enable=false")
-    for batch in ("elastic", "constant"):
+    for batch in ("elastic", "wait", "constant"):
         train(runs, batch, 3, f"--fault_tolerance.batch={batch}")
         assert runs.result(batch) == runs.result("stock") | {"plugin": True}
     assert not runs.result("stock")["plugin"]

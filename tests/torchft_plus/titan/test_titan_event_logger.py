@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 import torch
-from in_process import CONSTANT, DILOCO, refuse
+from in_process import CONSTANT, DILOCO, ELASTIC, refuse
 
 from torchft_plus.titan.stock import event_logger
 
@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.titan, pytest.mark.torchtitan("0.4", "0.5")]
 
 
 @pytest.mark.variants(ci=1)
-@pytest.mark.parametrize(("mode", "faults"), [("", {2: refuse}), (CONSTANT, {}), (DILOCO, {})])
+@pytest.mark.parametrize(("mode", "faults"), [(ELASTIC, {2: refuse}), (CONSTANT, {}), (DILOCO, {})])
 def test_each_logged_step_and_validation_is_an_event_without_tensorboard(job, mode, faults):
     from torchtitan.components.validator import Validator
 

@@ -56,7 +56,7 @@ class Group:
     def __init__(self, index, states):
         virtual_group = VirtualGroup(index, 2)
         loaders = VirtualGroupLoaders(lambda _: Loader(), virtual_group, GroupPlace(0, 1, 1), stands_in=True)
-        table = SimpleNamespace(reader_state_every=16, batching=SimpleNamespace(is_constant=True))
+        table = SimpleNamespace(reader_state_every=16)
         self.events = []
         events = SimpleNamespace(emit=lambda kind, **fields: self.events.append(fields))
         self.context = SimpleNamespace(

@@ -7,7 +7,7 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from in_process import CONSTANT, DILOCO, STOCK, TOKENS, micro_batches, not_finite, saving, with_peer
+from in_process import CONSTANT, DILOCO, ELASTIC, STOCK, TOKENS, micro_batches, not_finite, saving, with_peer
 
 from torchft_plus.titan.metrics import shared_logger
 from torchft_plus.titan.metrics.combining import MEAN_LOSS
@@ -55,7 +55,7 @@ def syncing_with_peer(group, is_present=lambda sync: True):
 
 
 @pytest.mark.variants(ci=2)
-@pytest.mark.parametrize("mode", [CONSTANT, "", LOCAL_SGD], ids=["constant", "elastic", "local_sgd"])
+@pytest.mark.parametrize("mode", [CONSTANT, ELASTIC, LOCAL_SGD], ids=["constant", "elastic", "local_sgd"])
 def test_a_lone_group_logs_every_figure_of_the_stock_trainer(job, mode):
     stock = job.train(4, STOCK, micro_batches(2))
     group = job.train(4, mode, micro_batches(2))
@@ -137,7 +137,7 @@ def test_a_lost_validation_of_the_resumed_step_gets_a_reservation(job, monkeypat
         made.validator = Validator.Config(freq=every, steps=1, dataloader=made.dataloader)
 
     group = resumed_after_total_loss(job, monkeypatch, written, change)
-    assert group.reservations() == ["validation_differs"] * is_lost
+    assert group.reservations() == ["metrics_lost"] * is_lost
 
 
 @pytest.mark.parametrize("failures", [1, 100])

@@ -11,6 +11,7 @@ import torch
 from in_process import (
     CONSTANT,
     DILOCO,
+    ELASTIC,
     EMA,
     STOCK,
     TOKENS,
@@ -36,7 +37,7 @@ from torchft_plus.titan.setup_errors import SetupError
 from torchft_plus.titan.training.port import Layout
 
 pytestmark = [pytest.mark.titan, pytest.mark.torchtitan("0.4", "0.5")]
-each_batch = pytest.mark.parametrize("batch", ["", CONSTANT], ids=["elastic", "constant"])
+each_batch = pytest.mark.parametrize("batch", [ELASTIC, CONSTANT], ids=["elastic", "constant"])
 RATE = 8e-4
 
 
@@ -106,6 +107,7 @@ def test_a_step_that_is_not_finite_consumes_its_batches_and_updates_nothing(job,
 )
 def test_the_tokens_and_the_loss_are_those_of_all_groups(job, weighting, own_weight, peers_weight):
     flags = (
+        ELASTIC,
         "--fault_tolerance.lr_scale=linear",
         f"--fault_tolerance.weighting={weighting}",
         micro_batches(4),
@@ -121,7 +123,7 @@ def test_the_tokens_and_the_loss_are_those_of_all_groups(job, weighting, own_wei
     assert group.curve("n_tokens_seen") == [2 * TOKENS + 100, 4 * TOKENS + 200]
     assert group.manager.positions == {"1": 4} and not group.reservations()
     assert [one.outcome.total_weight for one in group.attempts] == [own_weight] * 2
-    assert group.state.weights == job.train(2, micro_batches(4), groups=2, replica=1).state.weights
+    assert group.state.weights == job.train(2, ELASTIC, micro_batches(4), groups=2, replica=1).state.weights
 
 
 def test_a_tensor_parallel_rank_reports_its_share_of_a_constant_batchs_loss(job, monkeypatch):
@@ -135,7 +137,7 @@ def test_a_tensor_parallel_rank_reports_its_share_of_a_constant_batchs_loss(job,
 @pytest.mark.variants(ci=1)
 @pytest.mark.parametrize(
     ("half", "groups", "scale", "factor"),
-    [("", 2, "linear", 0.5), (f"{CONSTANT} --fault_tolerance.max_micro_batches=1", 1, "sqrt", 0.5**0.5)],
+    [(ELASTIC, 2, "linear", 0.5), (f"{CONSTANT} --fault_tolerance.max_micro_batches=1", 1, "sqrt", 0.5**0.5)],
     ids=["elastic", "constant"],
 )
 def test_half_batches_take_twice_the_steps_at_a_lower_rate(job, half, groups, scale, factor):
@@ -152,7 +154,9 @@ def test_half_batches_take_twice_the_steps_at_a_lower_rate(job, half, groups, sc
 
 
 def test_one_group_computes_the_constant_batch_of_the_groups_that_are_absent(job):
-    shares = [job.train(2, micro_batches(4), groups=2, replica=replica).attempts for replica in (0, 1)]
+    shares = [
+        job.train(2, ELASTIC, micro_batches(4), groups=2, replica=replica).attempts for replica in (0, 1)
+    ]
     whole = job.train(2, CONSTANT, micro_batches(4), "--fault_tolerance.audit_every=9", groups=2)
     assert [one.batches for one in whole.attempts] == [
         a.batches + b.batches for a, b in zip(*shares, strict=True)
@@ -164,7 +168,7 @@ def test_one_group_computes_the_constant_batch_of_the_groups_that_are_absent(job
 
 
 @pytest.mark.variants(ci=2)
-@pytest.mark.parametrize("mode", ["", CONSTANT, DILOCO], ids=["elastic", "constant", "diloco"])
+@pytest.mark.parametrize("mode", [ELASTIC, CONSTANT, DILOCO], ids=["elastic", "constant", "diloco"])
 def test_the_end_of_the_data_ends_the_run_with_its_own_status(job, monkeypatch, mode):
     from torchtitan.components.data import GrainDataLoader
 
@@ -213,27 +217,6 @@ def test_only_an_error_in_the_first_step_is_blamed_on_the_configuration(job, ste
     with pytest.raises(kind):
         group.train({step: lambda _: 1 / 0})
     assert (group.state.step, group.state.tokens) == (step - 1, (step - 1) * TOKENS)
-
-
-def test_a_constant_batch_reports_a_trainer_that_it_cannot_follow(job):
-    group = job.build(1, CONSTANT)
-    session = group.trainer.ft_session
-    session.context.loaders.own = None
-    group.engine.load_checkpoint()
-    session._mode.start()
-    (placeholder,) = session._mode.placeholders()
-    session.check_placeholders([placeholder])
-    assert group.reservations() == ["trainer_not_followed"]
-    for _ in range(2):
-        session.check_placeholders([replace(placeholder, labels=placeholder.labels + 1)])
-    assert group.reservations() == ["trainer_not_followed"] * 2
-
-
-@pytest.mark.parametrize("groups", [1, 2])
-def test_a_loss_that_needs_the_whole_batch_is_reported_once_if_the_batch_has_parts(job, groups):
-    group = job.build(2, CONSTANT, groups=groups)
-    group.trainer.ft_session.port.loss_difference = lambda batch: "the loss differs"
-    assert group.train().reservations() == ["loss_needs_whole_batch"] * (groups - 1)
 
 
 # --- windows -----------------------------------------------------------------------------------------------------------
@@ -297,7 +280,7 @@ def wait_until_the_lighthouse_knows_of_a_commit(group):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "mode",
-    [f"{EMA} --fault_tolerance.weighting=tokens", CONSTANT, DILOCO],
+    [f"{EMA} {ELASTIC}", CONSTANT, DILOCO],
     ids=["elastic", "constant", "diloco"],
 )
 def test_a_joiner_computes_and_logs_nothing_until_it_equals_the_other_group(job, monkeypatch, mode):

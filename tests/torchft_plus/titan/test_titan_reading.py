@@ -16,7 +16,7 @@ import torch
 if importlib.util.find_spec("torchtitan") is None:
     pytest.skip("needs torchtitan", allow_module_level=True)
 
-from in_process import CONSTANT, STOCK, micro_batches, refuse, saved_steps, saving
+from in_process import CONSTANT, ELASTIC, STOCK, micro_batches, refuse, saved_steps, saving
 from titan_runs import ROOT
 
 from torchft_plus.core.process.patching import replaced
@@ -196,7 +196,7 @@ def test_a_placeholder_that_was_read_without_work_is_trained_on_only_if_it_needs
 
 
 @pytest.mark.variants(ci=1)
-@pytest.mark.parametrize("mode", [CONSTANT, ""], ids=["constant", "elastic"])
+@pytest.mark.parametrize("mode", [CONSTANT, ELASTIC], ids=["constant", "elastic"])
 def test_the_next_steps_batches_are_read_while_this_one_computes(job, monkeypatch, mode):
     from torchtitan.components.data.collators import TextCollator
 
@@ -246,7 +246,11 @@ def collated(monkeypatch):
 
 
 UNTHREADED = "--dataloader.num_prefetch_microbatches=0"
-MODES = {"constant": CONSTANT, "standing in": f"{CONSTANT} --fault_tolerance.virtual_groups=2", "elastic": ""}
+MODES = {
+    "constant": CONSTANT,
+    "standing in": f"{CONSTANT} --fault_tolerance.virtual_groups=2",
+    "elastic": ELASTIC,
+}
 
 
 @pytest.mark.slow
@@ -271,7 +275,7 @@ def test_reading_ahead_changes_no_batch_random_number_or_metric(job, on_a_gpu, c
 
 @pytest.mark.slow
 @pytest.mark.variants(ci=1)
-@pytest.mark.parametrize("mode", [CONSTANT, ""], ids=["constant", "elastic"])
+@pytest.mark.parametrize("mode", [CONSTANT, ELASTIC], ids=["constant", "elastic"])
 def test_a_batch_that_cannot_be_read_ahead_fails_the_step_that_needs_it(job, on_a_gpu, collated, mode):
     flags = (UNTHREADED, micro_batches(2))
     stock = job.train(4, STOCK, *flags)

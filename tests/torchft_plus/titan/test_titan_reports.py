@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 import torch
-from in_process import CONSTANT, DILOCO, STOCK, digest, refuse, sigterm
+from in_process import CONSTANT, DILOCO, ELASTIC, STOCK, digest, refuse, sigterm, stopped
 
 from torchft_plus.core.manager.job.peers import shared_work
 from torchft_plus.titan.metrics.combining import Part, combined
@@ -60,7 +60,7 @@ def loss_of(batches):
 
 @pytest.mark.variants(ci=2)
 @pytest.mark.parametrize(
-    ("mode", "ranks"), [("", 3), (CONSTANT, 3), (DILOCO, 1)], ids=["elastic", "constant", "diloco"]
+    ("mode", "ranks"), [(ELASTIC, 3), (CONSTANT, 3), (DILOCO, 1)], ids=["elastic", "constant", "diloco"]
 )
 def test_a_lone_group_validates_with_the_batches_of_the_absent_ones(job, mode, ranks):
     expected = stock_batches(job, range(ranks), of=ranks)
@@ -116,7 +116,7 @@ def test_two_groups_compute_each_batch_of_the_stock_job_once(job, monkeypatch):
 
 @pytest.mark.variants(ci=1)
 @pytest.mark.parametrize("calls_stock", [True, False])
-def test_a_subclass_runs_once_and_its_own_validation_has_a_reservation(job, calls_stock):
+def test_a_subclass_runs_once_and_a_validation_that_logs_no_loss_is_only_doubted(job, calls_stock):
     from torchtitan.components.validator import Validator
 
     steps = []
@@ -132,6 +132,20 @@ def test_a_subclass_runs_once_and_its_own_validation_has_a_reservation(job, call
     group.train()
     assert steps == [1, 2] and len(batches) == calls_stock * 4 * BATCHES
     assert group.reservations() == ["validation_differs"] * (not calls_stock)
+
+
+@pytest.mark.policy("validation_differs")
+def test_a_validator_that_logs_a_loss_over_the_ranks_of_one_group_stops_the_run(job):
+    from torchtitan.components.validator import Validator
+
+    class Own(Validator):
+        def validate(self, model_parts, step):
+            self.metrics_processor.log_validation(loss=1.0, step=step)
+
+    group = job.build(3, groups=2, change=validating(Own))
+    watch(group)
+    assert "Own has a validation of its own" in stopped(group) and group.state.step == 1
+    assert group.reservations() == ["validation_differs"]
 
 
 def test_metrics_are_combined_by_their_names():

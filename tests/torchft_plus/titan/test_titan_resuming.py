@@ -7,7 +7,19 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from in_process import CONSTANT, DILOCO, EMA, STOCK, TOKENS, micro_batches, saved_steps, saving
+from in_process import (
+    CONSTANT,
+    DILOCO,
+    ELASTIC,
+    EMA,
+    STOCK,
+    TOKENS,
+    accepting,
+    micro_batches,
+    saved_steps,
+    saving,
+    stopped,
+)
 from support.event_logs import events_in
 from titan_runs import shown
 
@@ -42,14 +54,14 @@ def loaded(job, steps, *flags, **named):
 
 @pytest.mark.parametrize("damaged", ["__0_0.distcp", ".metadata"])
 def test_a_run_resumes_from_its_newest_intact_checkpoint(job, damaged):
-    flags = (EMA, saving(1), CONSTANT if damaged == ".metadata" else "")
+    flags = (EMA, saving(1), CONSTANT if damaged == ".metadata" else ELASTIC)
     straight = job.train(3, *flags)
     file = FOLDER / "step-3" / damaged
     file.write_bytes(file.read_bytes()[: file.stat().st_size // 2])
     resumed = job.train(3, *flags)
     assert (resumed.state, resumed.batches) == (straight.state, straight.batches[2:])
     assert any("step-3 is damaged" in one["text"] for one in resumed.events("warning"))
-    assert resumed.curve("ft/batches_lost") == [0] and not resumed.events("samples_lost")
+    assert resumed.curve("ft/batches_lost") == [0] and "samples_lost" not in resumed.reservations()
     first, last = (saved_head_in(str(FOLDER / f"step-{step}")).metrics["ledger"] for step in (2, 3))
     assert (
         first["run_id"] == last["run_id"]
@@ -100,10 +112,10 @@ def test_a_constant_batch_keeps_the_checkpoints_split_and_an_elastic_one_refuses
     straight = job.train(2, CONSTANT, *flags, groups=2)
     shutil.rmtree(FOLDER / "step-2")
     with pytest.raises(ConfigError, match="2 virtual ranks"):
-        loaded(job, 2, *flags, groups=3)
+        loaded(job, 2, ELASTIC, *flags, groups=3)
     resumed = job.train(2, CONSTANT, *flags, groups=3)
     assert (resumed.state, resumed.batches) == (straight.state, straight.batches[6:])
-    assert not resumed.events("samples_lost")
+    assert "samples_lost" not in resumed.reservations()
 
 
 @pytest.mark.slow
@@ -120,7 +132,10 @@ def test_exclude_from_loading_has_the_stock_trainers_effect_once(job, monkeypatc
         phase(name, 1)
     stock, ours = (phase(name, 3, excluding(*excluded)) for name in ("stock", "ours"))
     assert (ours.state, ours.batches) == (stock.state, stock.batches)
-    assert len(ours.events("warning")) == ("dataloader" in excluded) and not ours.events("samples_lost")
+    assert (
+        len(ours.events("warning")) == ("dataloader" in excluded)
+        and "samples_lost" not in ours.reservations()
+    )
     shutil.rmtree("dump/ours/step-3")
     again = phase("ours", 3, excluding(*excluded))
     assert (again.state, again.batches) == (stock.state, stock.batches[-1:])
@@ -139,10 +154,29 @@ def test_the_stock_trainer_continues_from_an_export_and_we_from_its_checkpoint(j
     back = loaded(job, 3, CONSTANT, micro_batches(2), saving(100))
     assert back.manager.positions == {"0": 4} and back.manager.reader_states["0"][0] == 4
     assert (back.train().state, back.batches) == (ours.state, ours.attempts[2].batches)
-    assert not back.events("samples_lost")
-    shutil.rmtree(FOLDER / "step-3")
-    split = loaded(job, 3, micro_batches(2), saving(100), groups=2)
-    assert (split.manager.current_step(), split.manager.positions) == (2, {}) and split.events("samples_lost")
+    assert not back.reservations()
+
+
+@pytest.mark.policy("samples_lost")
+def test_a_stock_checkpoint_whose_data_cannot_continue_is_refused(job):
+    job.train(1, STOCK, saving(1))
+    with pytest.raises(
+        ConfigError, match=r'positions of 1 data-parallel ranks.*exclude_from_loading.*"samples_lost"'
+    ):
+        loaded(job, 2, saving(100), groups=2)
+    again = job.train(2, saving(100), accepting("samples_lost"), groups=2)
+    assert again.manager.positions == {"0": 1, "1": 1} and again.reservations() == ["samples_lost"]
+
+
+@pytest.mark.slow
+def test_an_elastic_run_with_unequal_positions_resumes_whole_with_the_default_batch(job):
+    """One group was absent for two of three steps."""
+    first, second = (job.train(5, ELASTIC, groups=2, replica=replica).batches for replica in (0, 1))
+    job.train(2, ELASTIC, saving(1), SHARE_STATES, groups=2)
+    job.train(3, ELASTIC, saving(1), SHARE_STATES, groups=2, replica=1)
+    resumed = job.train(5, saving(100), groups=2)
+    assert resumed.batches == [first[2], second[1], first[3], second[2]]
+    assert resumed.manager.positions == {"0": 4, "1": 3} and "samples_lost" not in resumed.reservations()
 
 
 @pytest.mark.slow
@@ -156,17 +190,23 @@ def test_an_export_has_the_tokens_and_the_position_of_each_stock_rank(job):
     start = f"--checkpointer.initial_load_path={Path('stock').absolute()} --checkpointer.initial_load_model_only=false"
     back = loaded(job, 2, CONSTANT, micro_batches(4), saving(1, "new"), start)
     assert back.manager.positions == {"0": 2, "1": 2} and back.manager.reader_states.keys() == {"0", "1"}
-    assert not back.events("samples_lost")
+    assert "samples_lost" not in back.reservations()
 
 
-@pytest.mark.long
-def test_a_checkpoint_of_another_loader_is_resumed_with_a_doubt(job):
-    job.train(1, saving(1), CONSTANT)
-    group = job.build(2, saving(1), CONSTANT)
-    group.trainer.ft_session.port.loader_format = lambda: "another"
-    group.engine.load_checkpoint()
-    assert (group.manager.positions, group.manager.reader_states) == ({"0": 1}, {})
-    assert len(group.events("samples_lost")) == 1
+@pytest.mark.slow
+@pytest.mark.policy("samples_lost")
+def test_another_kind_of_loader_continues_a_checkpoint_only_if_it_gives_the_same_batches(job):
+    def of_other_loader(*flags):
+        group = job.build(2, saving(100), *flags)
+        group.trainer.ft_session.port.loader_format = lambda: "another"
+        return group
+
+    straight = job.train(2, saving(1))
+    shutil.rmtree(FOLDER / "step-2")
+    shuffled = of_other_loader("--dataloader.seed=7", "--dataloader.shuffle")
+    assert "written with another dataloader" in stopped(shuffled) and saved_steps() == [1]
+    same = of_other_loader().train()
+    assert (same.state, same.reservations()) == (straight.state, [])
 
 
 @pytest.mark.slow

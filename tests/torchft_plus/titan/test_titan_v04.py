@@ -12,7 +12,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 import torch
-from in_process import CONSTANT, STOCK, micro_batches
+from in_process import CONSTANT, ELASTIC, STOCK, micro_batches
 from titan_runs import ROOT, Runs
 
 from torchft_plus.core.config import ConfigError
@@ -130,7 +130,9 @@ def test_an_overridden_loader_keeps_its_share_and_all_shares_use_one_source(job,
     monkeypatch.setattr(source, "__init__", lambda *given, **named: opened.append(stock(*given, **named)))
     whole = job.train(1, CONSTANT, "--override own_loader.fresh", groups=2)
     assert len(set(whole.batches)) == 2 and len(opened) == 1
-    assert job.train(1, "--override own_loader.fresh", groups=2, replica=1).batches == whole.batches[1:]
+    assert (
+        job.train(1, ELASTIC, "--override own_loader.fresh", groups=2, replica=1).batches == whole.batches[1:]
+    )
 
 
 def test_only_a_users_engine_delays_the_gradients_and_its_own_state_is_registered(job):

@@ -33,7 +33,8 @@ def batches(runs: Runs, name: str) -> list[str]:
 @pytest.mark.e2e
 def test_a_joiner_that_is_far_behind_rereads_little_data_and_saves_on_sigterm(runs: Runs) -> None:
     runs.text = runs.text.replace("seed = 42", "")
-    runs.text += "reader_state_every = 10\ncheckpoint_on_sigterm = true\n[checkpoint]\nenable = true\ninterval = 1000\n"
+    runs.text += "batch = 'elastic'\nreader_state_every = 10\n"
+    runs.text += "checkpoint_on_sigterm = true\n[checkpoint]\nenable = true\ninterval = 1000\n"
     runs.start_lighthouse(expected=2)
     survivor = runs.start(A, 10_000, groups=2)
     victim = runs.start("first", 10_000, groups=2, REPLICA_ID=B, TITAN_READ_S="0")

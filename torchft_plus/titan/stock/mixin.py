@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pickle
 from abc import abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, cast
 
@@ -42,6 +42,7 @@ class FaultTolerantMixin(_Stock):
 
     plugin: TitanConfig
     """The validated configuration. Set on the class before the trainer is built."""
+    pipeline_normalizes_loss = True
 
     def __init__(self, config: Any) -> None:
         session = Session(self.plugin, self.connect)
@@ -87,6 +88,8 @@ class FaultTolerantMixin(_Stock):
 
     def forward_backward_step(self, **arguments: Any) -> torch.Tensor:
         """Run one micro-batch. After the last one, finish the step with the other groups."""
+        if self.ft_session.port.overrides_step:
+            self.ft_session.trainer_passes(_batches_in(arguments))
         loss = self.ft_session.forward_backward(
             lambda: self.compute_micro_batch(**arguments), arguments.get("global_valid_tokens")
         )
@@ -187,6 +190,13 @@ class FaultTolerantMixin(_Stock):
         return self.ft_session.context.tokens_of(self.batches.given)
 
 
+def _batches_in(arguments: Mapping[str, Any]) -> list[Batch]:
+    """Return the batches in the arguments of ``forward_backward_step``. A pipeline of 0.3 gets lists."""
+    inputs = arguments["input_dict"]
+    labels = arguments["labels"]
+    return list(zip(inputs, labels, strict=True)) if isinstance(labels, list) else [(inputs, labels)]
+
+
 class _Port(StockPort):
     """The ``TrainerPort`` of 0.2 and 0.3. A batch is a pair of inputs by name and labels."""
 
@@ -209,6 +219,7 @@ class _Port(StockPort):
         self.exhausted = DataloaderExhaustedError
         self.has_global_batch = training.global_batch_size > 0
         self.defers_reduction = False
+        self.normalizes_loss = trainer.pipeline_normalizes_loss or not dims.pp_enabled
         self.pipeline_batches = getattr(trainer, "num_pipeline_parallel_microbatches", 1)
         labels = torch.empty(training.local_batch_size, training.seq_len, device="meta")
         self.micro_batch_tokens = trainer.tokens_of(labels)

@@ -17,7 +17,7 @@ from torchft_plus.titan.metrics.combining import MAX_LOSS, MEAN_LOSS
 from torchft_plus.titan.stock.checkpoints import StockCheckpoints
 from torchft_plus.titan.stock.event_logger import add_event_logger
 from torchft_plus.titan.stock.validator import DividedValidator
-from torchft_plus.titan.stock.weights import are_stock
+from torchft_plus.titan.stock.weights import are_stock, is_overridden
 from torchft_plus.titan.training.data import Batch
 from torchft_plus.titan.training.port import Events, Layout, TrainerPort
 
@@ -54,6 +54,10 @@ class StockPort(TrainerPort):
         self._training = training
         self._checkpointer = checkpointer
         self.is_stock = are_stock([trainer, engine])
+        self.overrides_step = is_overridden(trainer, "train_step")
+        self.overrides_backward = False
+        self.normalizes_loss = True
+        self.has_batch_loss = False
         self.device = engine.device
         self.model_parts = engine.model_parts
         self.loader = trainer.dataloader
@@ -94,6 +98,9 @@ class StockPort(TrainerPort):
     @accumulation_steps.setter
     def accumulation_steps(self, steps: int) -> None:
         self._trainer.gradient_accumulation_steps = steps
+
+    def has_replaced_loader(self) -> bool:
+        return self._trainer.dataloader is not self.loader
 
     @abstractmethod
     def run_step(self, step: int, batches: Iterator[Batch]) -> None: ...

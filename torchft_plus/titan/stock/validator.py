@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import importlib
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack
 from functools import partial
+from itertools import islice
 from typing import Any
 
 from torchft_plus.core.process.patching import replaced
@@ -57,6 +59,8 @@ class _PartLoader:
         self._loader: Any = None
         self.batches = 0
         self.tokens = 0
+        """Those of the last pass."""
+        self.passes = 0
 
     def build(self, **named: Any) -> _PartLoader:
         with self._identity:
@@ -64,6 +68,9 @@ class _PartLoader:
         return self
 
     def __iter__(self) -> Iterator[Batch]:
+        self.passes += 1
+        self.batches = 0
+        self.tokens = 0
         with self._identity:
             batches = iter(self._loader)
         while True:
@@ -93,6 +100,9 @@ class DividedValidator:
         self._stock_calls = 0
         self._logged = 0
         """The calls of ``log_validation`` in the running validation. The stock method makes one."""
+        self._is_due: Callable[[int], bool] = validator.should_validate
+        self._loaders: dict[VirtualGroup, _PartLoader] = {}
+        """The loaders that torchtitan 0.2 reads on in its next validation."""
 
     def intercept(self) -> None:
         """Redirect the calls of the validator, whose class stays as it is for its other instances."""
@@ -108,10 +118,9 @@ class DividedValidator:
 
             between = type(stock.__name__, (stock,), {"validate": validate})
             validator.__class__ = between if kind is stock else type(kind.__name__, (kind, between), {})
-        should_validate = validator.should_validate
         if stock is not None:
-            self._validations.check_resumed_step(should_validate, _LOSS)
-        validator.should_validate = lambda step: self._events.may_validate() and should_validate(step)
+            self._validations.check_resumed_step(self._is_due, _LOSS)
+        validator.should_validate = lambda step: self._events.may_validate() and self._is_due(step)
         validator.validate = partial(self._validate, validator.validate)
 
     def _can_build_loaders(self, is_subclass: bool) -> bool:
@@ -134,12 +143,18 @@ class DividedValidator:
                 counter = _BatchCounter(processor, on_batch=self._validations.batch_read, log_validation=log)
                 stack.enter_context(replaced(self._validator, metrics_processor=counter))
             result = validate(*arguments, **named)
-        has_own_figures = not self._stock_calls or self._logged > self._stock_calls
-        if has_own_figures and self._validations.is_divided:
-            self._validations.report_difference(
-                f"{type(self._validator).__name__} has a validation of its own, which covers the ranks of one group"
-            )
+        has_own_loss = self._logged > self._stock_calls
+        if (has_own_loss or not self._stock_calls) and self._validations.is_divided:
+            is_known = has_own_loss and self._splits_data()
+            self._validations.report_own_validation(type(self._validator).__name__, is_known)
         return result
+
+    def _splits_data(self) -> bool:
+        """Return whether the validator reads only its ranks' part of its data. Otherwise one group may cover all of it."""
+        validator = self._validator
+        reads_everything = getattr(getattr(validator, "config", None), "steps", None) == _WHOLE_DATASET
+        owners = (validator, getattr(validator, "validation_dataloader", None))
+        return not reads_everything and any(hasattr(owner, "dp_rank") for owner in owners)
 
     def _log(self, processor: Any, /, *arguments: Any, **named: Any) -> None:
         self._logged += 1
@@ -157,18 +172,14 @@ class DividedValidator:
         if config.steps == _WHOLE_DATASET or not self._validations.is_divided:
             validate()
             return
-        if self._is_0_2 and step > 1:
-            self._validations.report_difference(
-                "each validation begins with the first batch, whereas torchtitan 0.2 continues after the last validation"
-            )
         processor = validator.metrics_processor
         if hasattr(processor, "reset"):
             processor.reset()  # Once, so that the throughput covers all of this group's parts.
-        metrics = self._validations.share(partial(self._compute, validate))
+        metrics = self._validations.share(partial(self._compute, validate, step))
         loss = metrics.pop(_LOSS)
         processor.log_validation(loss=loss, step=step, **({"extra_metrics": metrics} if metrics else {}))
 
-    def _compute(self, validate: Callable[[], None], virtual_group: VirtualGroup) -> Part:
+    def _compute(self, validate: Callable[[], None], step: int, virtual_group: VirtualGroup) -> Part:
         validator = self._validator
         metrics: dict[str, float] = {}
 
@@ -176,7 +187,7 @@ class DividedValidator:
             metrics.update({_LOSS: float(loss), **(extra_metrics or {})})
 
         processor = _Proxy(validator.metrics_processor, log_validation=keep, reset=lambda: None)
-        loader, attributes = self._data_of(virtual_group)
+        loader, attributes = self._data_of(virtual_group, step)
         modes = [(module, module.training) for part in self._port.model_parts for module in part.modules()]
         with replaced(validator, metrics_processor=processor, **attributes):
             try:
@@ -189,7 +200,7 @@ class DividedValidator:
                     module.training = is_training
         return Part(loader.tokens, metrics)
 
-    def _data_of(self, virtual_group: VirtualGroup) -> tuple[_PartLoader, dict[str, Any]]:
+    def _data_of(self, virtual_group: VirtualGroup, step: int) -> tuple[_PartLoader, dict[str, Any]]:
         """Return the loader of a virtual group, and the attributes with which the validator reads it."""
         validator = self._validator
         identity = self._validations.identity(virtual_group)
@@ -199,7 +210,17 @@ class DividedValidator:
         if not self._is_0_2:
             loader = _PartLoader(validator.dl_config.build, identity, self._port)
             return loader, {**place, "dl_config": _Proxy(validator.dl_config, build=loader.build)}
-        build = importlib.import_module(_MODULE_UNTIL_0_3).build_text_validation_dataloader
-        loader = _PartLoader(build, identity, self._port)
-        loader.build(**place, tokenizer=validator.tokenizer, job_config=validator.job_config, infinite=True)
+        # The loader of 0.2 continues after the last validation, so it must read those that other groups have computed.
+        earlier = sum(map(self._is_due, range(1, step)))
+        loader = self._loaders.get(virtual_group)
+        if loader is None or loader.passes > earlier:
+            build = importlib.import_module(_MODULE_UNTIL_0_3).build_text_validation_dataloader
+            loader = _PartLoader(build, identity, self._port)
+            loader.build(
+                **place, tokenizer=validator.tokenizer, job_config=validator.job_config, infinite=True
+            )
+            self._loaders[virtual_group] = loader
+        while loader.passes < earlier:
+            # The stock loop reads one more batch than it computes.
+            deque(islice(loader, validator.job_config.validation.steps + 1), maxlen=0)
         return loader, {"validation_dataloader": loader}

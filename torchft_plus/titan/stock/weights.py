@@ -29,6 +29,12 @@ def are_stock(parts: Iterable[object]) -> bool:
     return all(cls.__module__.partition(".")[0] in _STOCK for cls in classes)
 
 
+def is_overridden(part: object, method: str) -> bool:
+    """Return whether one of the classes of ``part`` that are a user's defines ``method``."""
+    owners = (kind for kind in type(part).__mro__ if method in vars(kind))
+    return any(owner.__module__.partition(".")[0] not in _STOCK for owner in owners)
+
+
 @contextmanager
 def drawing_zeros() -> Generator[None]:
     """Within the block, random initializers set parameters to zero.

@@ -27,6 +27,10 @@ READERS = "reader_states_of_rank_"
 """Prefix of each rank's own entry in ``train_state``. torch saves only one of several entries with the same name."""
 OUTER = "torchft_plus_outer"
 """Our entry next to torchtitan's own states in a DiLoCo or LocalSGD run."""
+RESTART_DATA = (
+    'add "dataloader" to the checkpoint\'s exclude_from_loading to read the data from the beginning'
+)
+"""The remedy for a checkpoint whose data cannot be continued."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,10 +78,10 @@ class SavedHead:
             raise ConfigError(
                 f"the checkpoint holds the data positions of {self.virtual_ranks} virtual ranks (groups x data-parallel ranks of a"
                 f" group), but this run has {virtual_ranks}, so it would train on the same batches again. Resume with"
-                f" {self.virtual_ranks} data-parallel ranks in all groups together, or add"
-                ' "dataloader" to the checkpoint\'s exclude_from_loading to read the data from the beginning. With'
-                ' fault_tolerance.batch = "constant", the same global batch and no virtual_groups, any number of groups'
-                f" will do, if the data-parallel ranks of one group divide {self.virtual_ranks}."
+                f" {self.virtual_ranks} data-parallel ranks in all groups together, or {RESTART_DATA}. With a constant"
+                " batch, the same global batch and no virtual_groups, any number of groups will do, if the data-parallel"
+                f" ranks of one group divide {self.virtual_ranks}. If the run had an elastic batch and launch.max_replicas,"
+                ' keep that key and set fault_tolerance.batch = "elastic".'
             )
         return replace(self, virtual_ranks=virtual_ranks, positions={})
 

@@ -17,8 +17,7 @@ import logging
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import closing, nullcontext
-from itertools import islice
-from typing import Any
+from itertools import islice, repeat
 
 import torch
 import torch.distributed as dist
@@ -42,7 +41,7 @@ from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import Batch, Place, VirtualGroup
 from torchft_plus.titan.training.reader import VirtualGroupReader
 from torchft_plus.titan.training.split import virtual_groups_of_new_run
-from torchft_plus.titan.training.step_mode import GradientSteps
+from torchft_plus.titan.training.step_mode import GradientSteps, main_count
 
 logger = logging.getLogger(__name__)
 
@@ -77,7 +76,10 @@ class ConstantSteps(GradientSteps):
         self._placeholder: Batch | None = None
         """A copy of one real batch, which the stock step gets in every step. None until the first is needed."""
         self._placeholder_contents: Contents | None = None
-        """What the placeholder held when it was copied. None before that, and once a change has been reported."""
+        """What the placeholder held when it was copied."""
+        self._has_checked_divisor = False
+        self._reported: set[str] = set()
+        """What the trainer does that has no effect."""
         self._changes_are_noted = False
         """Whether the running step has recorded what the trainer has done to its dataloader."""
         self._audited: dict[VirtualGroup, list[Batch]] = {}
@@ -123,10 +125,9 @@ class ConstantSteps(GradientSteps):
     def _warn_of_ineffective_settings(self) -> None:
         context = self._context
         if self._port.loader is not context.loaders.own:
-            self._reserve(
+            self._report_unfollowed(
                 "the trainer has replaced its dataloader",
-                "the groups split the data and stand in for each other with the one that its config builds. Build the"
-                " whole loader in config.dataloader",
+                "reads the one that the config builds. Build the whole loader in config.dataloader",
             )
         if self._port.defers_reduction and job_of(context.manager).settings.exact_sums:
             self._warn(
@@ -168,6 +169,9 @@ class ConstantSteps(GradientSteps):
 
     def placeholders(self) -> Iterator[Batch]:
         """Yield the placeholder. It is read only when the trainer first asks, since it may change its loader before."""
+        if self._port.accumulation_steps != 1:
+            self._port.accumulation_steps = 1
+            self._report_other_size()
         if self._placeholder is None:
             # A resumed run has read its data before, so an error may pass, and a restart is worth trying.
             is_new_run = self._context.step == 1
@@ -179,6 +183,14 @@ class ConstantSteps(GradientSteps):
             self._runner.peek(self._plan)
         for _ in range(self._context.batches_per_step):
             yield self._placeholder
+        self._report_other_size()
+        yield from repeat(self._placeholder)
+
+    def _report_other_size(self) -> None:
+        self._report_unfollowed(
+            "the trainer reads more batches than its config asks for",
+            "has a fixed size. Set the size in the config",
+        )
 
     def _find_placeholder(self) -> None:
         """Copy a batch that the running step needs anyway, if it needs any."""
@@ -207,14 +219,23 @@ class ConstantSteps(GradientSteps):
             self._changes_are_noted = True
             self._readers.note_changes()
 
-    def check_placeholders(self, batches: Sequence[Batch]) -> None:
-        """Give the verdict a reservation if ``train_step`` has changed its batches, because that has no effect."""
-        given = self._placeholder_contents
-        if given is not None and any(contents_of(batch) != given for batch in batches):
-            self._placeholder_contents = None
-            self._reserve(
+    def trainer_passes(self, batches: Sequence[Batch], divisor: float | torch.Tensor | None) -> None:
+        """Report a ``train_step`` that has changed its placeholders or their divisor, because that has no effect."""
+        is_whole = len(batches) == self._context.batches_per_step
+        if not is_whole or any(contents_of(batch) != self._placeholder_contents for batch in batches):
+            self._report_unfollowed(
                 "the trainer's train_step has changed its batches",
-                "it only gets placeholders, so the change has no effect. Make it in microbatch_generator or in the engine",
+                "only gives it placeholders. Change them in microbatch_generator or in the loader",
+            )
+            return
+        if divisor is None or self._has_checked_divisor:
+            return
+        self._has_checked_divisor = True
+        placeholders = [self._placeholder] * self._context.batches_per_step
+        if main_count(divisor) != float(self._counter.count([placeholders])[0, 0]):
+            self._report_unfollowed(
+                "the trainer's train_step has changed the divisor of the loss",
+                "divides by the batches' loss_token_counts. Set those in the loader",
             )
 
     # --- the real micro-batches are computed --------------------------------------------------------------------------
@@ -299,15 +320,15 @@ class ConstantSteps(GradientSteps):
             logger.warning("%s", text)
             self._context.warn(text)
 
-    def _reserve(self, cause: str, effect: str) -> None:
-        """Warn, and give the verdict a reservation, because the trainer does something that has no effect."""
-        text = f'{cause}, but with batch = "constant" {effect}'
-        logger.warning("%s", text)
-        self._context.warn(
-            text,
-            reservation=Reservation(
-                Code.TRAINER_NOT_FOLLOWED, f"{cause}, which a constant batch does not follow"
-            ),
+    def _report_unfollowed(self, cause: str, effect: str) -> None:
+        """Report once that the trainer does something which a constant batch does not follow."""
+        if cause in self._reported:
+            return
+        self._reported.add(cause)
+        self._context.report(
+            Reservation(Code.TRAINER_NOT_FOLLOWED, f"{cause}, which a constant batch does not follow"),
+            f'{cause}, but a constant batch {effect}, or set fault_tolerance.batch to "wait", which gives the stock'
+            ' job\'s model, or to "elastic"',
         )
 
 
@@ -331,7 +352,7 @@ class VirtualGroupReaders(BatchReader[list[Batch]]):
         self._own = own
         self._own_is_retired = False
         """Set for good once the trainer's loader must not be read. A further loader then reads its virtual group."""
-        self.reservations = DataReservations(self._emit, context.port.loader)
+        self.reservations = DataReservations(lambda: job_of(context.manager).differences, context.port.loader)
         self._open: dict[int, VirtualGroupReader] = {}
         """The open readers by virtual group, the newest last. The helper thread changes it too, in ``open_ahead``."""
         self._used: dict[int, VirtualGroupReader] = {}
@@ -344,9 +365,6 @@ class VirtualGroupReaders(BatchReader[list[Batch]]):
         """The virtual group that the helper thread is opening, if any."""
         self.handover_expected = False
         """If True, each step carries the readers' states, so that a group that takes over a virtual group rereads nothing."""
-
-    def _emit(self, kind: str, **named: Any) -> None:
-        self._context.manager.events.emit(kind, **named)
 
     # --- a step -------------------------------------------------------------------------------------------------------
 

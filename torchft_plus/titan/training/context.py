@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -9,7 +10,8 @@ from dataclasses import dataclass, field
 import torch
 import torch.distributed as dist
 
-from lighthouse.common.reservations import Reservation, warning_fields
+from lighthouse.common.reservations import Reservation
+from torchft_plus.core.config.batch import BatchMode
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.protocol.control_blocks import LOSS_SUM, LOSS_WEIGHT
@@ -19,6 +21,8 @@ from torchft_plus.titan.setup_errors import setting_up
 from torchft_plus.titan.training.data import Batch, VirtualGroup
 from torchft_plus.titan.training.loaders import VirtualGroupLoaders
 from torchft_plus.titan.training.port import TrainerPort
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
@@ -30,6 +34,10 @@ class Context:
     virtual_group: VirtualGroup
     loaders: VirtualGroupLoaders
     shared_loggers: Sequence[SharedLogger]
+    batch: BatchMode = "constant"
+    """The configuration's, unless ``reason_to_wait`` has found one."""
+    has_other_loader: bool = False
+    """Whether the loaded checkpoint has the states of another kind of dataloader, so that only its fingerprints apply."""
     joined: Manager | None = None
     """The Manager, or None before training starts."""
     step: int = 0
@@ -84,9 +92,14 @@ class Context:
         return {"loss": loss, LOSS_SUM: loss * weight, LOSS_WEIGHT: weight / dist.get_world_size()}
 
     def warn(self, text: str, reservation: Reservation | None = None) -> None:
-        """Write a warning to the group's event log, with a ``reservation`` for the verdict. Only rank 0 does."""
+        """Write a warning to the group's event log, or report a ``reservation`` that all ranks see. Only rank 0 does."""
         if dist.get_rank() == 0:
-            self.manager.events.emit("warning", **warning_fields(text, reservation))
+            job_of(self.manager).events.warn(text, reservation)
+
+    def report(self, reservation: Reservation, text: str, is_trained: bool = False) -> None:
+        """Log what this rank has found, and let the policy respond. See ``Differences.report``."""
+        logger.warning("%s", text)
+        job_of(self.manager).differences.report(reservation, text, is_trained)
 
 
 def sum_of(losses: Sequence[torch.Tensor]) -> torch.Tensor:

@@ -20,6 +20,7 @@ class VirtualGroupLoaders:
         virtual_group: The virtual group of the trainer's own.
         place: This rank's place in its group.
         stands_in: Whether this group may have to read other virtual groups.
+        is_from_config: False if the trainer has built its dataloader by itself, and ``build`` only returns that.
     """
 
     def __init__(
@@ -28,7 +29,9 @@ class VirtualGroupLoaders:
         virtual_group: VirtualGroup,
         place: GroupPlace,
         stands_in: bool,
+        is_from_config: bool = True,
     ) -> None:
+        self.is_from_config = is_from_config
         self._build = build
         self._place = place
         self._building = threading.Lock()

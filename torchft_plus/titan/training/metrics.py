@@ -10,7 +10,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from lighthouse.common.reservations import Code, Reservation, warning_fields
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.training.outcome import StepOutcome
 from torchft_plus.titan.metrics.handover import Handover, Term
@@ -232,5 +232,4 @@ class FaultToleranceMetrics:
 
 def report_loss(context: Context, reservation: Reservation) -> None:
     """Give the verdict a reservation about a sink. Unlike ``Context.warn``, this works on whichever rank logs."""
-    logger.warning("%s", reservation.text)
-    context.manager.events.emit("warning", **warning_fields(reservation.text, reservation))
+    context.report(reservation, reservation.text)

@@ -140,23 +140,25 @@ class SavedRanks:
             batches_read = head.positions.get(old_name, 0) - lag_of(old_name, entry.readers)
             if lag := new_head.positions.get(name, 0) - batches_read:
                 readers |= lag_entry(name, lag)
-            if self._has_states_for(now):
-                names = {old_name: name, CheckedReader.check_name(old_name): CheckedReader.check_name(name)}
-                readers |= {new: entry.readers[old] for old, new in names.items() if old in entry.readers}
+            # Another kind of loader reads from its beginning, and the fingerprint shows whether it gives the same batches.
+            names = {CheckedReader.check_name(old_name): CheckedReader.check_name(name)}
+            if not self.has_other_loader(now):
+                names[old_name] = name
+            readers |= {new: entry.readers[old] for old, new in names.items() if old in entry.readers}
         return readers
 
     def doubt(self, now: DataLayout) -> str:
-        """Return why the result of ``converted`` has no reader states although the run saved some, or an empty string."""
-        if self.layout is not None and not self._has_states_for(now):
-            return "was written with another dataloader, number of workers or torchtitan version"
-        has_saved_states = self.layout is not None or self._head.virtual_groups
+        """Return why ``converted`` has not found reader states that the layout ``now`` could load, or an empty string."""
+        has_saved_states = (
+            self.layout is not None or self._head.virtual_groups
+        ) and not self.has_other_loader(now)
         if has_saved_states and any(entry.layout is None for entry in self._entries.values()):
             return "was written with another layout, and the states of its dataloaders cannot be found"
         return ""
 
-    def _has_states_for(self, now: DataLayout) -> bool:
-        """Return whether the loaders of a run with the layout ``now`` can load the saved states."""
-        return self.layout is not None and self.layout.loader_format == now.loader_format
+    def has_other_loader(self, now: DataLayout) -> bool:
+        """Return whether the loaders of a run with the layout ``now`` cannot load the saved states."""
+        return self.layout is not None and self.layout.loader_format != now.loader_format
 
     def _metric_rows(self) -> Sequence[Any]:
         """Return the saved points, which another rank may have logged: the first of the first or the last stage."""

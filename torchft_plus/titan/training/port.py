@@ -57,6 +57,14 @@ class TrainerPort(Protocol):
     """None if checkpoints are disabled."""
     is_stock: bool
     """Whether the trainer and its engine are torchtitan's own. A subclass may use its loader between any two steps."""
+    overrides_step: bool
+    """Whether a user's class has its own ``train_step``."""
+    overrides_backward: bool
+    """Whether a user's class has its own method for all forwards and backwards of a step."""
+    normalizes_loss: bool
+    """Whether the loss is divided by the valid tokens of the step."""
+    has_batch_loss: bool
+    """Whether ``loss_difference`` may find something."""
 
     # --- counters, which the session overwrites with the committed values ---------------------------------------------
 
@@ -102,6 +110,10 @@ class TrainerPort(Protocol):
 
     @accumulation_steps.setter
     def accumulation_steps(self, steps: int) -> None: ...
+
+    def has_replaced_loader(self) -> bool:
+        """Return whether the trainer's dataloader is no longer ``loader``."""
+        ...
 
     def timed(self, batches: Iterable[Batch]) -> Iterator[Batch]:
         """Yield ``batches`` and record their loading times. Raise ``exhausted`` at the end.

@@ -6,12 +6,14 @@ from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any, cast
 
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.data.checks.reservations import DataReservations
 from torchft_plus.core.data.copies.changes import ChangeReplayer
 from torchft_plus.core.data.sources.closing import one_pass, stop_workers
 from torchft_plus.core.data.sources.held import held
 from torchft_plus.core.data.streams.checked_reader import CheckedReader, Match
 from torchft_plus.core.manager.training.readers import ReaderState
+from torchft_plus.titan.training.checkpoint import RESTART_DATA
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import Batch, CommittedBatches, VirtualGroup, lag_of
 from torchft_plus.titan.training.port import Loader
@@ -59,7 +61,7 @@ class VirtualGroupReader:
             saver=context.port.loader_state(loader),
             epochs=1,
             # With a constant batch another group may take the virtual group over at any step, and needs a recent state.
-            note_every=1 if context.plugin.is_constant else state_every,
+            note_every=1 if changes is not None else state_every,
             state_every=state_every,
             iterate=self._one_pass,
         )
@@ -151,10 +153,27 @@ class VirtualGroupReader:
 
     def _read_to(self, position: int) -> None:
         with self._unrecorded, self._identity:
-            if self.reservations is None:
-                self._checked.seek(position)
-            elif self._checked.compared_seek(position) is not Match.ALL:
-                self.reservations.differs(self._virtual_group.index)
+            match = self._checked.compared_seek(position)
+        if match is Match.ALL:
+            return
+        if self.reservations is None or self._context.has_other_loader:
+            if match is Match.NONE and self._checked.position == position:
+                self._report_lost_samples()
+        else:
+            self.reservations.differs(self._virtual_group.index)
+
+    def _report_lost_samples(self) -> None:
+        remedy = "Seed its shuffling, and use the data that the run has started with"
+        if self._context.has_other_loader:
+            remedy = (
+                "The checkpoint was written with another dataloader, number of workers or torchtitan version: resume with"
+                f" that, or {RESTART_DATA}"
+            )
+        text = (
+            f"the dataloader of virtual group {self.name} does not repeat the batches that were trained on, so samples are"
+            f" lost or repeated. {remedy}"
+        )
+        self._context.report(Reservation(Code.SAMPLES_LOST, "samples were lost or repeated"), text)
 
     @contextmanager
     def _one_pass(self, position: int) -> Generator[Iterator[Batch]]:

@@ -22,6 +22,7 @@ from torchft_plus.core.semi_sync.schedule import Schedule, timed_window
 from torchft_plus.titan.metrics.combining import MEAN_LOSS
 from torchft_plus.titan.training.checkpoint import CommittedCheckpoints
 from torchft_plus.titan.training.context import Context, sum_of
+from torchft_plus.titan.training.data import Batch
 from torchft_plus.titan.training.fragments import plain_name, split
 from torchft_plus.titan.training.metrics import FaultToleranceMetrics
 from torchft_plus.titan.training.outer_state import OuterState
@@ -181,6 +182,12 @@ class Windows:
 
     def placeholders(self) -> None:
         """Return None, because every inner step is computed."""
+
+    def trainer_passes(self, batches: Sequence[Batch], divisor: float | torch.Tensor | None) -> None:
+        """Do nothing, because the trainer computes its own batches."""
+
+    def weigh(self, divisor: float | torch.Tensor | None) -> None:
+        """Do nothing, because a window is weighted at its end."""
 
     def computed(self, loss: torch.Tensor, divisor: float | torch.Tensor) -> None:
         """Do nothing, because an inner step's losses are this group's own."""

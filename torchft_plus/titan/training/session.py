@@ -7,6 +7,7 @@ the adapter's ``TrainerPort``. A ``StepMode`` defines how a step is coordinated 
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
@@ -18,9 +19,12 @@ import torch.distributed as dist
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.fsdp import FSDPModule
 
-from lighthouse.common import exit_status
+from lighthouse.common import exit_status, policy
 from lighthouse.common.messages import Head
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.config import ConfigError
+from torchft_plus.core.config.batch import BatchMode
+from torchft_plus.core.data.streams.checked_reader import CheckedReader
 from torchft_plus.core.data.streams.reader_state import to_json, to_stored
 from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.manager import surviving_rank
@@ -41,7 +45,8 @@ from torchft_plus.titan.manager_setup import connect, loading_together, peers_ho
 from torchft_plus.titan.metrics.shared_logger import SharedLogger
 from torchft_plus.titan.setup_errors import setting_up
 from torchft_plus.titan.training import sources
-from torchft_plus.titan.training.checkpoint import KEY, READERS, CommittedCheckpoints, SavedHead
+from torchft_plus.titan.training.batch_choice import reason_to_wait
+from torchft_plus.titan.training.checkpoint import KEY, READERS, RESTART_DATA, CommittedCheckpoints, SavedHead
 from torchft_plus.titan.training.checkpoint_origin import data_ranks_of, entry_in
 from torchft_plus.titan.training.constant_batch import ConstantSteps
 from torchft_plus.titan.training.context import Context
@@ -53,7 +58,7 @@ from torchft_plus.titan.training.port import Loader, TrainerPort
 from torchft_plus.titan.training.profiling import Profiler
 from torchft_plus.titan.training.reader import VirtualGroupReader
 from torchft_plus.titan.training.semi_sync import Windows
-from torchft_plus.titan.training.split import expected_split
+from torchft_plus.titan.training.split import UNNORMALIZED_PIPELINE, expected_split
 from torchft_plus.titan.training.step_mode import GradientSteps, StepMode
 from torchft_plus.titan.training.stock_copies import StockCopies
 from torchft_plus.titan.training.validation import Validations
@@ -99,8 +104,10 @@ class Session:
         """Whether ``built`` runs a step within the group before it joins."""
         self._data_rank: int | None = None
         """This rank's place among the data-parallel ranks of its group, if the config has built the loader."""
-        self._loaders: VirtualGroupLoaders | None = None
-        """None if the trainer has not built its dataloader from its config."""
+        self._loaders: list[VirtualGroupLoaders] = []
+        """One for each dataloader that the trainer has built from its config."""
+        self._batch_note = ""
+        """Why the groups wait for each other although the configuration does not say so, or an empty string."""
 
         # A checkpoint is loaded before the Manager exists, so these keep its contents until ``join`` passes them on.
         self._saved: SavedHead | None = None
@@ -112,6 +119,8 @@ class Session:
         """The last logged points, which the metrics' sinks may lack."""
         self._data_doubt = ""
         """Why the loaded checkpoint may not continue the data where it was, or an empty string."""
+        self._data_loss = ""
+        """Why it cannot do that, or an empty string."""
 
         # Changed during training.
         self._placeholders: Iterator[Batch] | None = None
@@ -181,8 +190,8 @@ class Session:
         if stands_in:
             # With a constant batch, the number of virtual groups may differ from that of the groups.
             own = expected_split(self.plugin, dp_world_size).own(self.virtual_group.index)
-        self._loaders = VirtualGroupLoaders(build_loader, own, self._place, stands_in)
-        return self._loaders.own
+        self._loaders.append(VirtualGroupLoaders(build_loader, own, self._place, stands_in))
+        return self._loaders[-1].own
 
     def batches_to_prefetch(self, data_ranks: int) -> int:
         """Return how many micro-batches one dataloader should have ready when a vote ends."""
@@ -195,8 +204,10 @@ class Session:
     def built(self, port: TrainerPort) -> None:
         """Take control of the finished trainer. A waiting standby, or a joiner that must compile, warms up first."""
         self.port = port
-        loaders = self._loaders_of(port)
-        context = Context(self.plugin, port, self.virtual_group, loaders, self.shared_loggers)
+        configured = next((one for one in self._loaders if one.own is port.loader), None)
+        batch = self._choose_batch(port, can_copy_loader=configured is not None)
+        loaders = configured or self._loaders_for_replaced(port, batch)
+        context = Context(self.plugin, port, self.virtual_group, loaders, self.shared_loggers, batch)
         self.context = context
         self.reader = VirtualGroupReader(context, port.loader, loaders.virtual_group)
         self._checkpoints = CommittedCheckpoints(port.checkpoints, _DataOnly(self))
@@ -212,23 +223,38 @@ class Session:
             self._mode.prepare()
         port.intercept(self)
 
-    def _loaders_of(self, port: TrainerPort) -> VirtualGroupLoaders:
-        """Return the loaders of ``build_own_loader``, or else wrap the one that the trainer has built by itself."""
-        if self._loaders is not None:
-            return self._loaders
-        if self.plugin.is_constant:
-            raise ConfigError(
-                'fault_tolerance.batch is "constant", but the trainer has not built its dataloader from its config, so'
-                " no group could build one for another: call config.dataloader.build."
+    def _choose_batch(self, port: TrainerPort, can_copy_loader: bool) -> BatchMode:
+        """Return the batch mode. If "wait" replaces a constant batch, leave the trainer this group's share of a step."""
+        reason = reason_to_wait(self.plugin, port, can_copy_loader)
+        if not reason:
+            return self.plugin.fault_tolerance.batch_mode
+        if port.has_global_batch:
+            port.accumulation_steps //= self.plugin.group_size
+        if self.plugin.group_size > 1:
+            self._batch_note = (
+                f'fault_tolerance.batch is "wait", so all groups wait while one is down, because {reason}'
             )
-        return VirtualGroupLoaders(
-            lambda virtual_group: port.loader, self.virtual_group, self._place, stands_in=False
-        )
+        return "wait"
+
+    def _loaders_for_replaced(self, port: TrainerPort, batch: BatchMode) -> VirtualGroupLoaders:
+        """Return the loaders for a trainer whose dataloader is not one that its config has built."""
+        if batch != "constant":
+            return VirtualGroupLoaders(
+                lambda _: port.loader, self.virtual_group, self._place, stands_in=False, is_from_config=False
+            )
+        if not self._loaders:
+            raise ConfigError(
+                "the batch is constant, but the trainer has not built its dataloader from its config, so no group could"
+                ' build one for another: call config.dataloader.build, or set fault_tolerance.batch = "wait".'
+            )
+        return self._loaders[-1]
 
     def _build_mode(self) -> StepMode:
         if self.windowed:
             return Windows(self.context, self.reader, self._checkpoints)
-        if self.plugin.is_constant:
+        if self.context.batch == "constant":
+            if not self.port.normalizes_loss:
+                raise ConfigError(UNNORMALIZED_PIPELINE)
             return ConstantSteps(self.context, self.reader)
         return GradientSteps(self.context, self.reader)
 
@@ -259,7 +285,10 @@ class Session:
             logger.info("other groups hold the state: no checkpoint is read")
             return False
         with setting_up(), loading_together(self.plugin):
-            return self._disk.load(step)
+            is_loaded = self._disk.load(step)
+        if self._data_loss and Code.SAMPLES_LOST not in self.plugin.fault_tolerance.accepted():
+            raise ConfigError(policy.refusal(Code.SAMPLES_LOST, self._data_loss))
+        return is_loaded
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Read the entries that ``state_dict`` has added. Call after the trainer has loaded its own."""
@@ -274,6 +303,9 @@ class Session:
 
     def _load_head(self, state_dict: Mapping[str, Any], step: int) -> None:
         """Convert our entries of a checkpoint to this run's layout, and keep them for ``join``."""
+        self._data_doubt = ""
+        self._data_loss = ""
+        self.context.has_other_loader = False
         restarts_data = "dataloader" in self._checkpoints.excluded
         if restarts_data:
             self._disk.warnings.append(
@@ -299,18 +331,30 @@ class Session:
         self._saved_attributes = entry.attributes
         self._saved_rows = list(entry.metric_rows)
         self._saved_readers = dict(entry.readers) if saved.has_data_state else {}
-        self._data_doubt = ""
         if restarts_data:
             self._saved_readers = {}
         elif saved.step and not saved.has_data_state:
-            self._data_doubt = (
-                f"the checkpoint of step {step} holds no data positions for {self._virtual_ranks} virtual ranks: every group"
-                " reads its data from the beginning"
+            self._data_loss = (
+                f"the checkpoint of step {step} holds no data positions for {self._virtual_ranks} virtual ranks, so every group"
+                f" reads its data from the beginning. If that is intended, {RESTART_DATA}"
             )
+        elif saved.has_data_state and saved_ranks.has_other_loader(layout):
+            self._continue_other_loader(step, saved)
         elif saved.has_data_state and (doubt := saved_ranks.doubt(layout)):
             self._data_doubt = (
-                f"the checkpoint of step {step} {doubt}:"
-                " each virtual rank skips its saved number of batches, which may not be the same samples"
+                f"the checkpoint of step {step} {doubt}: each virtual rank skips its saved number of batches, which are the"
+                " same samples only if the data and its seed are unchanged"
+            )
+
+    def _continue_other_loader(self, step: int, saved: SavedHead) -> None:
+        """Let the readers compare their batches with those that another kind of loader has given, if they can."""
+        self.context.has_other_loader = True
+        read = [name for name, position in saved.positions.items() if name.isdecimal() and position]
+        if any(CheckedReader.check_name(name) not in self._saved_readers for name in read):
+            self._data_loss = (
+                f"the checkpoint of step {step} was written with another dataloader, number of workers or torchtitan"
+                " version, so each virtual rank only skips its saved number of batches. Resume with the same, or"
+                f" {RESTART_DATA}"
             )
 
     def _load_stock_head(self, step: int, restarts_data: bool) -> None:
@@ -333,18 +377,18 @@ class Session:
         saved = SavedHead(step, quorum_id=0, virtual_ranks=self._virtual_ranks, positions=positions)
         self._saved = saved.for_steps_per_commit(self._mode.steps_per_commit)
         self._saved_attributes = None
-        self._data_doubt = ""  # ``_stock_readers`` may set it.
         self._saved_readers = self._stock_readers(positions) if ranks == self._virtual_ranks else {}
         may_repeat_samples = not is_same_split and not restarts_data
         if step and may_repeat_samples:
             effect = (
                 "skips as many batches as it would have read" if positions else "is read from the beginning"
             )
-            self._data_doubt = (
-                f"the stock trainer's checkpoint of step {step} holds the data positions of {ranks} data-parallel ranks, but"
-                f" this run has {self._virtual_ranks} virtual ranks: each {effect}, so samples may be repeated."
-                " To continue the data, use"
-                ' batch = "constant" with the same global batch size, or as many data-parallel ranks in all groups together'
+            of_ranks = f"{ranks} data-parallel ranks" if ranks else "an unknown number of data-parallel ranks"
+            self._data_loss = (
+                f"the stock trainer's checkpoint of step {step} holds the data positions of {of_ranks}, but"
+                f" this run has {self._virtual_ranks} virtual ranks: each {effect}, so samples are repeated."
+                " To continue the data, use a constant batch with the stock job's global batch size, or as many"
+                f" data-parallel ranks in all groups together. Otherwise {RESTART_DATA}"
             )
 
     def _stock_readers(self, positions: Mapping[str, int]) -> dict[str, Any]:
@@ -361,9 +405,9 @@ class Session:
             try:
                 state = self.port.stock_loader_state(read, rank, ranks)
             except CheckpointException as error:
-                self._data_doubt = (
-                    f"the stock trainer's state of the dataloader cannot be loaded ({cause_of(error)}): each virtual rank skips as"
-                    " many batches as it would have read, which may not be the same samples"
+                self._data_loss = (
+                    f"the stock trainer's state of the dataloader cannot be loaded ({cause_of(error)}), so each virtual rank only"
+                    f" skips as many batches as it would have read. Use the stock job's dataloader, or {RESTART_DATA}"
                 )
                 return {}
             if state is None:
@@ -402,7 +446,8 @@ class Session:
             self._mode.join()
             self.port.register_state(manager)
             self._report_plan(manager)
-            self._report_load_warnings(manager)
+            self._report_load_warnings()
+            self._report_replaced_loader()
             if self.relies_on_peers:
                 manager.require_state_from_peers()
             saved = self._saved
@@ -421,16 +466,33 @@ class Session:
         if batching.budget != "tokens":
             window = self._mode.steps_per_commit
             manager.events.emit("plan", steps_wanted=self.port.total_steps // window, steps_per_commit=window)
-        if not self.plugin.is_constant:
-            declare_own_share(manager.events, "TorchTitan's data loader", self.plugin.group_size)
+        groups = self.plugin.group_size
+        if self.context.batch == "elastic":
+            declare_own_share(manager.events, "TorchTitan's data loader", groups)
+        elif self.context.batch == "wait" and os.environ.get("TORCHFT_PLUS_LAUNCHED"):
+            reason = f"each of TorchTitan's steps waits for exactly {groups} groups: only a constant batch can be scaled"
+            manager.events.emit("fixed_split", reason=reason, needed_groups=groups)
+        if self._batch_note:
+            logger.warning("%s", self._batch_note)
+            self.context.warn(self._batch_note)
 
-    def _report_load_warnings(self, manager: Manager) -> None:
+    def _report_load_warnings(self) -> None:
         """Log what the load has found. It ran before there was an event log."""
         for text in self._disk.warnings:
             self.context.warn(text)
-        if self._data_doubt and dist.get_rank() == 0:
-            logger.warning("%s", self._data_doubt)
-            manager.events.emit("samples_lost", data=self.reader.name, start=0, end=0, text=self._data_doubt)
+        if (text := self._data_loss or self._data_doubt) and dist.get_rank() == 0:
+            reservation = Reservation(
+                Code.SAMPLES_LOST, "samples may have been lost or repeated", is_guess=not self._data_loss
+            )
+            self.context.report(reservation, text)
+
+    def _report_replaced_loader(self) -> None:
+        if self.port.has_replaced_loader():
+            cause = "the trainer has replaced its dataloader after it was built"
+            self.context.report(
+                Reservation(Code.TRAINER_NOT_FOLLOWED, cause),
+                f"{cause}, but the steps read the first one. Replace it in the trainer's constructor",
+            )
 
     def _restore_progress(self, manager: Manager, saved: SavedHead) -> None:
         progress = SavedProgress(
@@ -532,6 +594,8 @@ class Session:
             self._copies.end()
             return torch.zeros((), dtype=torch.float32, device=self.port.device)
         with self._copies.paused():
+            if self.context.joined is not None and not self.context.losses:
+                self._mode.weigh(divisor)
             with self.context.computing():
                 loss = compute()
             self.context.losses.append(loss.detach().clone())
@@ -539,10 +603,15 @@ class Session:
                 self._mode.computed(loss, divisor)
             return torch.nan_to_num(loss, nan=0.0, posinf=0.0, neginf=0.0)
 
-    def check_placeholders(self, batches: Sequence[Batch]) -> None:
-        """Warn if a user's ``train_step`` has changed its placeholders. Call with the batches that it has passed on."""
-        if isinstance(self._mode, ConstantSteps):
-            self._mode.check_placeholders(batches)
+    def trainer_passes(self, batches: Sequence[Batch], divisor: float | torch.Tensor | None = None) -> None:
+        """Call before ``forward_backward`` with what a user's ``train_step`` wants computed, which it may have changed.
+
+        Args:
+            batches: Those of this call.
+            divisor: See ``forward_backward``. Only a version that sums it exactly like ``TokenCounter`` passes it.
+        """
+        if self.context.joined is not None:
+            self._mode.trainer_passes(batches, divisor)
 
     def compute_and_vote(self) -> None:
         """Compute what the stock step has not, average the gradients with the other groups, and vote on the step.
@@ -604,9 +673,8 @@ class Session:
         except Left as left:
             job_of(manager).parts.get(Exits).leave(left)
             if left.save:
-                self.validations.report_difference(
-                    f"the job stopped within the validation of step {self.step}"
-                )
+                text = f"the job stopped within the validation of step {self.step}"
+                self.context.warn(text, Reservation(Code.METRICS_LOST, text))
             self._save_before_leaving(left)
             raise
         self._reshard_model()

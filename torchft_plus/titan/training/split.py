@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 from torchft_plus.core.config import ConfigError
@@ -10,6 +11,15 @@ from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.training.data import VirtualGroup
 
 _DEFAULT_LOCAL_BATCH_SIZE = 8
+UNNORMALIZED_PIPELINE = (
+    "a constant batch needs gradients that are normalized by token count, and the pipeline of torchtitan 0.2 does not"
+    ' normalize them: use a newer torchtitan, or set fault_tolerance.batch to "wait" or "elastic".'
+)
+WHOLE_BATCH_REMEDY = (
+    "so the model differs from the stock job's even without a failure. Choose a loss that each micro-batch determines,"
+    " such as MicrobatchWiseLoadBalanceLoss on unmasked text, or train with one group"
+)
+"""What follows ``TrainerPort.loss_difference`` in a message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,6 +32,31 @@ class Split:
     def own(self, replica_index: int) -> VirtualGroup:
         """Return the virtual group of a trainer's own dataloader. A further group, such as a spare, repeats an earlier one's."""
         return VirtualGroup(replica_index % self.virtual_groups, self.virtual_groups)
+
+
+def may_wait(plugin: TitanConfig) -> bool:
+    """Return whether "wait" may replace a constant batch, because no key depends on that batch."""
+    table = plugin.fault_tolerance
+    is_scalable = plugin.batch_groups < plugin.group_size
+    return not (table.batching.needs_constant or table.exact_sums or is_scalable)
+
+
+def is_computed_in_parts(plugin: TitanConfig) -> bool:
+    """Return True if the configuration shows that the parts of a step are computed independently of each other."""
+    if not plugin.is_constant:
+        return plugin.batch_groups > 1
+    if plugin.group_size == 1 and may_wait(plugin):
+        return False
+    training = plugin.tables.get("training", {})
+    if training.get("global_batch_size", -1) <= 0:
+        return (plugin.fault_tolerance.batching.virtual_groups or plugin.group_size) > 1
+    parallelism = plugin.tables.get("parallelism", {})
+    kinds = ("context", "tensor", "pipeline")
+    ranks_of_a_batch = math.prod(max(1, parallelism.get(f"{kind}_parallel_degree", 1)) for kind in kinds)
+    if not (data_ranks := plugin.group_ranks // ranks_of_a_batch):
+        return False
+    split = expected_split(plugin, data_ranks)
+    return split.virtual_groups * split.accumulation > 1
 
 
 def expected_split(plugin: TitanConfig, data_ranks: int) -> Split:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -14,7 +13,7 @@ from torch.distributed.checkpoint.stateful import Stateful
 from torch.distributed.tensor import DTensor
 
 from lighthouse.common.messages import Head
-from lighthouse.common.reservations import Code, Reservation, warning_fields
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.config import ConfigError
 from torchft_plus.core.device.copies import HostCopy
 from torchft_plus.core.manager.job.group.ranks import Layout
@@ -23,6 +22,7 @@ from torchft_plus.core.manager.training.outcome import StepOutcome, StepPlan
 from torchft_plus.core.reduce.reducer import GradientReducer, examine_ahead
 from torchft_plus.core.sentinel.ranks import Copy, replicas_of
 from torchft_plus.core.state.joiner.collective import CheckedContainer
+from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.titan.manager_setup import gradient_reducer
 from torchft_plus.titan.metrics.combining import MEAN_LOSS
 from torchft_plus.titan.training.context import Context, sum_of
@@ -32,10 +32,13 @@ from torchft_plus.titan.training.job_losses import JobLosses
 from torchft_plus.titan.training.metrics import FaultToleranceMetrics
 from torchft_plus.titan.training.optimizers import container_may_be_collective
 from torchft_plus.titan.training.reader import VirtualGroupReader
+from torchft_plus.titan.training.same_data import SameData
 from torchft_plus.titan.training.smaller_batches import TokenBudget, scaled_rates
+from torchft_plus.titan.training.split import WHOLE_BATCH_REMEDY
 from torchft_plus.titan.training.token_counts import TokenCounter
 
-logger = logging.getLogger(__name__)
+_NO_TOKENS = 1e-6
+"""The weight of a group whose labels are all masked. With 0 it would count as absent, and read the same batches again."""
 
 
 class StepMode(Protocol):
@@ -75,6 +78,14 @@ class StepMode(Protocol):
 
     def placeholders(self) -> Iterator[Batch] | None:
         """Return placeholder batches for torchtitan's ``train_step``, or None if it should get real ones."""
+        ...
+
+    def trainer_passes(self, batches: Sequence[Batch], divisor: float | torch.Tensor | None) -> None:
+        """See ``Session.trainer_passes``."""
+        ...
+
+    def weigh(self, divisor: float | torch.Tensor | None) -> None:
+        """Set this group's weight, before the first forward of real batches. See ``Session.forward_backward``."""
         ...
 
     def computed(self, loss: torch.Tensor, divisor: float | torch.Tensor) -> None:
@@ -126,6 +137,8 @@ class StepMode(Protocol):
 class GradientSteps:
     """The ``StepMode`` that averages gradients and commits every step. A refused step changes nothing.
 
+    Each group computes its own batches. Absent groups are left out with "elastic", and awaited with "wait".
+
     Args:
         context: The rank's context.
         reader: The reader of this group's virtual group.
@@ -159,7 +172,11 @@ class GradientSteps:
         self._full_micro_batches = context.plugin.batch_groups
         """The number of contributions to a full batch: groups, or with a constant batch micro-batches."""
         self._weight = 1.0
-        """This group's weight in the running step, with an elastic batch."""
+        """This group's weight in the running step, unless the batch is constant."""
+        is_equal = context.plugin.fault_tolerance.weighting == "equal" or not context.port.normalizes_loss
+        self._weighs_tokens = not is_equal and context.virtual_group.size > 1
+        self._passed: list[Batch] = []
+        """The batches that a user's ``train_step`` has had computed in the running attempt. It may have changed them."""
         self._was_short = False
         """Whether a short step has been reported. Only the first one is."""
         self._loss_differs = False
@@ -216,7 +233,14 @@ class GradientSteps:
 
     def _join_data(self) -> None:
         """Register the data with the Manager. ``ConstantSteps`` overrides this."""
-        self._context.manager.add_reader(self._reader)
+        context = self._context
+        job = job_of(context.manager)
+        context.manager.add_reader(self._reader)
+        if context.batch == "wait":
+            policy = pb.BatchPolicy(shards=context.virtual_group.size, wait=True)
+            job.step.calls.use(policy, context.virtual_group.index)
+        if not context.loaders.is_from_config:
+            job.parts.add(SameData(context, self._reader.batches))
 
     # --- a step begins ------------------------------------------------------------------------------------------------
 
@@ -224,6 +248,7 @@ class GradientSteps:
         """See ``StepMode``."""
         manager = self._context.manager
         self._outcome = None
+        self._passed = []
         plan = self._start_step()
         self._catching_up = plan.catching_up
         if plan.caught_up:
@@ -235,29 +260,10 @@ class GradientSteps:
 
     def _start_step(self) -> StepPlan:
         """Start the Manager's step, and seek to the committed position. ``ConstantSteps`` overrides this."""
-        manager = self._context.manager
-        if not self._catching_up:
-            self._weigh()
-        plan = manager.start_step()
-        if plan.caught_up:
-            # The batches, and so the weight, of a group that has just caught up are known only at this point.
-            has_new_weight = self._weigh()
-            if has_new_weight:
-                plan = manager.start_step()
+        plan = self._context.manager.start_step()
         if not plan.catching_up:
             self._reader.seek()
         return plan
-
-    def _weigh(self) -> bool:
-        """Weight this group's gradient by its token count, if configured. Return whether it did."""
-        context = self._context
-        if context.plugin.fault_tolerance.weighting != "tokens":
-            return False
-        self._reader.seek()
-        (counts,) = self._counter.count([self._reader.batches.prefetch(context.batches_per_step)])
-        self._weight = float(counts[0])
-        context.manager.set_weight(self._weight)
-        return True
 
     @property
     def catching_up(self) -> bool:
@@ -267,6 +273,32 @@ class GradientSteps:
     def placeholders(self) -> Iterator[Batch] | None:
         """See ``StepMode``."""
         return self._reader.batches.placeholders() if self._catching_up else None
+
+    def trainer_passes(self, batches: Sequence[Batch], divisor: float | torch.Tensor | None) -> None:
+        """See ``StepMode``."""
+        self._passed += batches
+
+    def weigh(self, divisor: float | torch.Tensor | None) -> None:
+        """Weight this group by the number that divides its loss, so that the mean is the stock job's."""
+        if not self._weighs_tokens:
+            return
+        batches = self._reader.batches
+        if divisor is None or self._counts_ahead:
+            place = (self._context.virtual_group.index, batches.committed)
+            tokens = float(self._counter.count([batches.given], [place])[0, 0])
+        else:
+            tokens = main_count(divisor)
+        if not tokens and isinstance(divisor, torch.Tensor):
+            divisor.clamp_(
+                min=1
+            )  # The stock job never divides by zero here, because other ranks have tokens.
+        self._weight = tokens or _NO_TOKENS
+        self._context.manager.set_weight(self._weight)
+
+    @property
+    def _counts_ahead(self) -> bool:
+        """Whether the tokens are counted a step early. Reading the trainer's count would wait for the device."""
+        return self._weighs_tokens and self._port.is_stock and self._port.device.type != "cpu"
 
     def computed(self, loss: torch.Tensor, divisor: float | torch.Tensor) -> None:
         """See ``StepMode``."""
@@ -300,17 +332,29 @@ class GradientSteps:
         if self._catching_up:
             return context.manager.finish_step(scalars=self._scalars(()), positions={})
         positions = {self._reader.name: batches.position}
-        self._losses.add_batches(context.virtual_group.index, batches.given)
+        computed = self._passed or batches.given
+        self._losses.add_batches(context.virtual_group.index, computed)
         loss = HostCopy(sum_of(context.losses))
         await_device = examine_ahead(self._reducers)
         self._read_ahead(context.batches_per_step)
-        scalars = self._scalars(batches.given)
+        self._count_next_tokens()
+        scalars = self._scalars(computed)
         await_device()
         scalars |= context.loss_scalars(loss.read(), weight=self._weight)
+        if self._weighs_tokens:
+            scalars["loss_sum"] = scalars["loss"] * self._weight
         outcome = context.manager.finish_step(scalars=scalars, positions=positions)
         if not outcome.refused:
             batches.commit()
         return outcome
+
+    def _count_next_tokens(self) -> None:
+        context = self._context
+        if self._counts_ahead and context.reads_ahead:
+            batches = self._reader.batches
+            place = (context.virtual_group.index, batches.position)
+            size = context.batches_per_step
+            self._counter.count_ahead({place: batches.read_ahead(size)}, size)
 
     def _scalars(self, batches: Sequence[Batch]) -> dict[str, float]:
         """Return the token count of ``batches`` and this rank's metrics, which the commit sums over all ranks."""
@@ -319,16 +363,14 @@ class GradientSteps:
         return self.metrics.with_report({"tokens": tokens}, len(batches))
 
     def _report_other_loss(self, batches: Sequence[Batch]) -> None:
-        """Give the verdict a reservation at the first step whose loss needs the whole batch. Any rank may see that."""
+        """Report the first step whose loss needs the whole batch, before its vote. Any rank may see that."""
         if self._loss_differs or self._full_micro_batches == 1:
             return
         differences = filter(None, map(self._port.loss_difference, batches))
         if difference := next(differences, ""):
             self._loss_differs = True
-            text = f"{difference}, so the model differs from the stock job's even without a failure"
-            logger.warning("%s", text)
             reservation = Reservation(Code.LOSS_NEEDS_WHOLE_BATCH, difference)
-            self._context.manager.events.emit("warning", **warning_fields(text, reservation))
+            self._context.report(reservation, f"{difference}, {WHOLE_BATCH_REMEDY}")
 
     def _record_outcome(self, outcome: StepOutcome) -> None:
         """Update the head, the token count and the metrics after a vote."""
@@ -351,7 +393,9 @@ class GradientSteps:
         if self._was_short or not is_short:
             return
         self._was_short = True
-        advice = "" if self._context.plugin.is_constant else ' (fault_tolerance.batch = "constant" keeps it whole)'
+        advice = ""
+        if self._context.batch == "elastic":
+            advice = ' (the default, fault_tolerance.batch = "constant", keeps it whole)'
         self._context.warn(
             f"step {outcome.head.step} had only {present} of the {self._full_micro_batches} parts of the global batch, so the "
             f"model differs from that of an undisturbed run{advice}",
@@ -410,14 +454,17 @@ class GradientSteps:
 
     def mean_loss(self, own: float) -> float:
         """Return the mean over the groups that contributed, with the weights of their gradients."""
-        if self._context.plugin.fault_tolerance.weighting == "tokens" and self._losses.values:
-            return self._losses.values[MEAN_LOSS]
         outcome = self._outcome
         if outcome is not None and not outcome.contributors:
             return math.nan  # The step was skipped, and ``own`` has been made finite.
         if outcome is None or "loss" not in outcome.scalars:
             return own
-        return outcome.scalars["loss"] / outcome.contributors
+        if not self._weighs_tokens:
+            return outcome.scalars["loss"] / outcome.contributors
+        # A user's ``train_step`` may divide by another number than the valid tokens.
+        if self._losses.values and not self._port.overrides_step:
+            return self._losses.values[MEAN_LOSS]
+        return outcome.scalars["loss_sum"] / outcome.total_weight
 
     def may_save(self) -> bool:
         """See ``StepMode``."""
@@ -460,6 +507,11 @@ class TrainingState:
         """Load a donor's values."""
         self.tokens = int(values["tokens"])
         self._schedulers.load_state_dict(values["schedulers"])
+
+
+def main_count(divisor: float | torch.Tensor) -> float:
+    """Return the number by which the main loss is divided. A tensor has one for each objective."""
+    return float(divisor.reshape(-1)[0] if isinstance(divisor, torch.Tensor) else divisor)
 
 
 def lay_out_gradient(parameter: torch.Tensor) -> None:

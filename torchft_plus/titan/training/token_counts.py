@@ -44,14 +44,17 @@ class TokenCounter:
         self._unread = torch.full_like(rows[0], _UNREAD)
         return self._summed(rows).cpu()
 
-    def count_ahead(self, micro_batches: Mapping[Place, Sequence[Batch]]) -> None:
-        """Queue the sum for the micro-batches at these places. One that this rank has failed to read is short."""
+    def count_ahead(self, micro_batches: Mapping[Place, Sequence[Batch]], size: int = 0) -> None:
+        """Queue the sum for the batches at these places.
+
+        Each has ``size`` batches, by default those of a micro-batch, or fewer if this rank has failed to read one.
+        """
         if self._port.layout.data_group is None or not micro_batches:
             return
+        size = size or self._port.pipeline_batches
         self._rows_ahead = {place: row for row, place in enumerate(micro_batches)}
         rows = [
-            self._row(batches) if len(batches) == self._port.pipeline_batches else self._unread
-            for batches in micro_batches.values()
+            self._row(batches) if len(batches) == size else self._unread for batches in micro_batches.values()
         ]
         self._ahead = HostCopy(self._summed(torch.stack(rows)))
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 from collections.abc import Callable
 from dataclasses import asdict
 
@@ -15,8 +14,6 @@ from torchft_plus.titan.metrics.handover import Handover
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import VirtualGroup
 from torchft_plus.titan.training.metrics import report_loss
-
-logger = logging.getLogger(__name__)
 
 
 class Validations:
@@ -30,7 +27,7 @@ class Validations:
     def __init__(self, context: Context, parts: Callable[[], int]) -> None:
         self._context = context
         self._parts = parts
-        self._reported: set[str] = set()
+        self._reported: set[Reservation] = set()
         self.identity = context.loaders.identity
 
     @property
@@ -68,12 +65,21 @@ class Validations:
             raise ValueError("all labels of the validation are masked: check its dataset, or raise its steps")
         return combined(counted)
 
-    def report_difference(self, text: str) -> None:
-        """Give the verdict a reservation, once, because a validation's figures are not the stock job's."""
-        if text not in self._reported:
-            self._reported.add(text)
-            logger.warning("%s", text)
-            self._context.warn(text, Reservation(Code.VALIDATION_DIFFERS, text))
+    def report_own_validation(self, name: str, is_known: bool) -> None:
+        """Report once that the validator ``name`` has computed figures without the other groups.
+
+        Args:
+            name: Its class.
+            is_known: Whether it has logged a loss over data that is split by rank, which is not the stock job's.
+        """
+        cause = f"{name} has a validation of its own, which covers the ranks of one group"
+        if (
+            reservation := Reservation(Code.VALIDATION_DIFFERS, cause, is_guess=not is_known)
+        ) in self._reported:
+            return
+        self._reported.add(reservation)
+        text = f"{cause}. Compute the loss in super().validate of torchtitan's Validator, which the groups divide"
+        self._context.report(reservation, text, is_trained=True)
 
     def check_resumed_step(self, is_due: Callable[[int], bool], name: str) -> None:
         """Have a reservation given if the metric ``name`` of the step that the run resumes from is lost.
@@ -85,7 +91,7 @@ class Validations:
             step = handover.term.start_step
             if handover.lacks_resumed_value(name) and is_due(step):
                 text = f"{handover.sink} lacks the validation of step {step}, from which the run resumed"
-                report_loss(self._context, Reservation(Code.VALIDATION_DIFFERS, text))
+                report_loss(self._context, Reservation(Code.METRICS_LOST, text))
 
         for shared_logger in self._context.shared_loggers:
             shared_logger.on_handover.append(check)

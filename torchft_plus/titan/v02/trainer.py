@@ -30,6 +30,8 @@ from torchft_plus.titan.v02.config import job_config
 class FaultTolerantTrainer(FaultTolerantMixin, stock.Trainer):
     """torchtitan 0.2's trainer, reading one virtual group's data and committing steps through a quorum."""
 
+    pipeline_normalizes_loss = False
+
     @property
     def train_spec(self) -> Any:
         """The stock trainer's components, with a dataloader that reads this group's virtual group."""

@@ -21,7 +21,7 @@ from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.process.patching import replaced
 from torchft_plus.core.reduce.local_tensors import local_part
 from torchft_plus.titan.stock.port import StockPort
-from torchft_plus.titan.stock.weights import are_stock
+from torchft_plus.titan.stock.weights import are_stock, is_overridden
 from torchft_plus.titan.training.data import Batch
 from torchft_plus.titan.training.port import Events, Loader
 from torchft_plus.titan.training.session import Session
@@ -57,7 +57,9 @@ class Port(StockPort):
         self._aux_losses: list[Any] = [module for module in modules if isinstance(module, AuxLoss)]
         self._taken_aux: dict[str, torch.Tensor] = {}
         """The auxiliary losses of the running step, as of the last ``take_loss_metrics``."""
-        self._batch_losses = BatchLosses(engine.model_config)
+        self._batch_losses = BatchLosses(trainer.config, engine.model_config)
+        self.has_batch_loss = self._batch_losses.may_differ
+        self.overrides_backward = is_overridden(engine, "forward_backward")
         self.grad_norm: torch.Tensor | None = None
         """The last gradient norm, before it was made finite."""
         self.exhausted = DataloaderExhaustedError

@@ -37,7 +37,7 @@ from torchft_plus.titan.v04.hooks import refuse_qk_clip, refuse_unknown_hooks
 from torchft_plus.titan.v04.installed import TITAN
 from torchft_plus.titan.v04.loader_state import LoaderState, to_stock, write_cursors_as_json
 from torchft_plus.titan.v04.port import Port
-from torchft_plus.titan.v04.refusals import refuse_cuda_graphs
+from torchft_plus.titan.v04.refusals import refuse_batch_losses, refuse_cuda_graphs
 from torchft_plus.titan.v04.sources import with_shared_sources
 
 
@@ -54,6 +54,7 @@ def settings(config: TitanConfig) -> Any:
         refuse_cuda_graphs(config, made)
         TITAN.refuse_features(made)
         refuse_qk_clip(config, _configs_in(made.model))
+        refuse_batch_losses(config, made)
         trainer = type(made._owner.__name__, (FaultTolerantTrainer, made._owner), {"plugin": config})
         return with_members(made, _owner=trainer)
 
@@ -173,8 +174,12 @@ class FaultTolerantEngine(TrainingEngine):
             results.append(result)
             return result.loss
 
+        divisor = named.get("global_loss_token_counts")
+        if not are_stock([self.ft_trainer]):
+            batches = [batch for group in named["microbatch_groups"] for batch in group]
+            self.ft_session.trainer_passes(batches, divisor)
         # optim_step asserts that this attribute is finite.
-        self.loss = self.ft_session.forward_backward(compute, named.get("global_loss_token_counts"))
+        self.loss = self.ft_session.forward_backward(compute, divisor)
         if results:
             self.ft_session.compute_and_vote()
             return results[0]._replace(loss=self.loss)
@@ -182,8 +187,6 @@ class FaultTolerantEngine(TrainingEngine):
         # The batches are placeholders, so the stock method has not run. It would have done these two.
         self.garbage_collector.run(self.num_completed_steps + 1)
         self.optim.zero_grad()
-        if not are_stock([self.ft_trainer]):
-            self.ft_session.check_placeholders([one for group in named["microbatch_groups"] for one in group])
         self.ft_session.compute_and_vote()
         placeholder = named["microbatch_groups"][0][0]
         return ForwardBackwardResult(self.loss, **self._ft_port.results_for(placeholder))

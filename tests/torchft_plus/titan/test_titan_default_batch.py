@@ -1,0 +1,280 @@
+"""With default settings a trainer gets the stock job's model, or the run stops before the difference is trained."""
+
+import copy
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+import pytest
+from in_process import (
+    CONSTANT,
+    ELASTIC,
+    STOCK,
+    TOKENS,
+    WAIT,
+    accepting,
+    micro_batches,
+    saved_steps,
+    saving,
+    stopped,
+)
+
+from torchft_plus.core.config import ConfigError
+from torchft_plus.core.process.patching import replaced
+
+pytestmark = [pytest.mark.titan, pytest.mark.torchtitan("0.4", "0.5")]
+NOT_FOLLOWED = "trainer_not_followed"
+WHOLE_BATCH = "loss_needs_whole_batch"
+TOGETHER = "--fault_tolerance.min_replica_size=2"
+
+
+def stock_class():
+    from torchtitan.trainer import Trainer
+
+    return Trainer
+
+
+def subclass(**members):
+    """Return a block in which the recipe builds a user's trainer with these members."""
+    return replaced(
+        stock_class().Config, _owner=type("Own", (stock_class(),), {"__module__": __name__, **members})
+    )
+
+
+def keeping(batch, kept):
+    labels = batch.labels.clone()
+    labels[kept:] = -100
+    return replace(batch, labels=labels, loss_token_counts=(labels >= 0).sum())
+
+
+@pytest.fixture
+def two_ranks(monkeypatch):
+    """Make one stock rank read the batches of two in turn. ``kept`` has the labels that each of the two does not mask."""
+    from torchtitan.components.data import GrainDataLoader
+
+    build = GrainDataLoader.__init__
+    read = GrainDataLoader.__iter__
+    kept = [TOKENS, TOKENS]
+
+    def building(loader, config, **named):
+        build(loader, config, **named)
+        loader.rank = named["dp_rank"]
+        loader.parts = []
+        if named["dp_world_size"] == 1:
+            loader.parts = [config.build(**named | {"dp_world_size": 2, "dp_rank": rank}) for rank in (0, 1)]
+
+    def reading(loader):
+        if loader.parts:
+            return (batch for pair in zip(*loader.parts, strict=False) for batch in pair)
+        return (keeping(batch, kept[loader.rank]) for batch in read(loader))
+
+    monkeypatch.setattr(GrainDataLoader, "__init__", building)
+    monkeypatch.setattr(GrainDataLoader, "__iter__", reading)
+    return kept
+
+
+def two_groups(job, steps, *flags):
+    return [job.build(steps, TOGETHER, *flags, groups=2, replica=index, joins=index) for index in range(2)]
+
+
+def train_together(groups):
+    with ThreadPoolExecutor(2) as pool:
+        return list(pool.map(lambda group: group.train(), groups))
+
+
+def assert_as_stock(groups, stock):
+    for group in groups:
+        assert (group.weights - stock.weights).abs().mean() < 1e-7
+        for name in ("loss", "norm", "n_tokens_seen"):
+            assert group.curve(name) == pytest.approx(stock.curve(name), rel=1e-5), name
+        assert not group.reservations()
+
+
+# --- weights -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+@pytest.mark.variants(ci=2)
+@pytest.mark.parametrize(
+    ("mode", "kept"),
+    [(ELASTIC, 3), (WAIT, 0), ("", 3), (ELASTIC, 0)],
+    ids=["elastic", "wait", "default", "no labels"],
+)
+def test_groups_with_masked_labels_are_weighted_like_the_stock_jobs_ranks(job, two_ranks, mode, kept):
+    two_ranks[1] = kept
+    stock = job.train(3, STOCK, micro_batches(4))
+    assert_as_stock(train_together(two_groups(job, 3, mode, micro_batches(4))), stock)
+
+
+# --- trainers ----------------------------------------------------------------------------------------------------------
+
+
+def masking_step(trainer, batches):
+    stock_class().train_step(trainer, (keeping(batch, 1 + int(batch.labels[0]) % 7) for batch in batches))
+
+
+def growing_step(trainer, batches):
+    trainer.gradient_accumulation_steps += 1
+    stock_class().train_step(trainer, batches)
+
+
+def halving_step(trainer, batches):
+    def forward_backward(global_loss_token_counts, **named):
+        return compute(global_loss_token_counts=2 * global_loss_token_counts, **named)
+
+    compute = trainer.engine.forward_backward
+    with replaced(trainer.engine, forward_backward=forward_backward):
+        stock_class().train_step(trainer, batches)
+
+
+def replacing_train(trainer):
+    trainer.dataloader = copy.copy(trainer.dataloader)
+    stock_class().train(trainer)
+
+
+def replacing_init(trainer, config):
+    stock_class().__init__(trainer, config)
+    trainer.dataloader = copy.copy(trainer.dataloader)
+
+
+@pytest.mark.policy(NOT_FOLLOWED)
+@pytest.mark.variants(ci=2)
+@pytest.mark.parametrize(
+    ("members", "flags", "cause"),
+    [
+        ({"train_step": masking_step}, "", "has changed its batches"),
+        ({"train_step": growing_step}, "", "reads more batches"),
+        ({"train_step": halving_step}, "", "has changed the divisor"),
+        ({"train": replacing_train}, "", "replaced its dataloader after"),
+        ({"__init__": replacing_init}, CONSTANT, "has replaced its dataloader"),
+    ],
+    ids=["batches", "size", "divisor", "late loader", "loader"],
+)
+def test_a_trainer_that_a_constant_batch_cannot_follow_is_stopped_before_its_first_step(
+    job, members, flags, cause
+):
+    with subclass(**members):
+        group = job.build(2, flags, groups=2)
+    message = stopped(group)
+    assert cause in message and NOT_FOLLOWED in message and group.manager.current_step() == 0
+
+
+def test_a_late_change_stops_the_run_with_the_step_before_it_saved_unless_it_is_accepted(job):
+    def train_step(trainer, batches):
+        (masking_step if trainer.engine.num_completed_steps else stock_class().train_step)(trainer, batches)
+
+    with subclass(train_step=train_step):
+        assert '"wait"' in stopped(job.build(3, saving(100), groups=2)) and saved_steps() == [1]
+        assert job.train(3, saving(100), accepting(NOT_FOLLOWED), groups=2).reservations() == [NOT_FOLLOWED]
+
+
+def halving_engine():
+    from torchtitan.training_engine import TrainingEngine
+
+    class Halving(TrainingEngine):
+        def forward_backward(self, **named):
+            result = super().forward_backward(**named)
+            self.model_parts[0].norm.weight.grad.mul_(0.5)
+            return result
+
+    return {"engine_cls": Halving}
+
+
+@pytest.mark.slow
+@pytest.mark.policy(NOT_FOLLOWED)
+@pytest.mark.variants(ci=2)
+@pytest.mark.parametrize(
+    ("members", "flags"),
+    [
+        (lambda: {"__init__": replacing_init}, ""),
+        (halving_engine, ""),
+        (lambda: {"train_step": masking_step}, WAIT),
+        (lambda: {"train_step": halving_step}, WAIT),
+    ],
+    ids=["loader", "engine", "batches", "divisor"],
+)
+def test_groups_that_wait_for_each_other_follow_the_trainer(job, two_ranks, members, flags):
+    two_ranks[1] = 5
+    with subclass(**members()):
+        stock = job.train(2, STOCK, micro_batches(4))
+        groups = two_groups(job, 2, flags, micro_batches(4))
+    assert_as_stock(train_together(groups), stock)
+    assert any("all groups wait" in one["text"] for one in groups[0].events("warning")) == (not flags)
+
+
+def test_a_single_group_follows_any_train_step(job):
+    with subclass(train_step=masking_step):
+        stock = job.train(2, STOCK, micro_batches(2))
+        assert job.train(2, micro_batches(2)).state == stock.state
+
+
+@pytest.mark.slow
+@pytest.mark.policy("same_data")
+def test_a_loader_that_the_trainer_splits_only_within_its_group_is_refused(job):
+    def build(trainer, config):
+        loader_config = config.dataloader
+        stock_class().__init__(trainer, config)
+        trainer.dataloader = loader_config.build(
+            dp_world_size=1,
+            dp_rank=0,
+            tokenizer=trainer.tokenizer,
+            max_context_length=TOKENS,
+            num_tokens_per_microbatch=TOKENS,
+            **TITAN.dataloader_arguments(config),
+        )
+
+    from torchft_plus.titan.v04.installed import TITAN
+
+    with subclass(__init__=build):
+        groups = two_groups(job, 2)
+    before = groups[0].state.weights
+    with ThreadPoolExecutor(2) as pool:
+        errors = [future.exception() for future in [pool.submit(group.train) for group in groups]]
+    assert all(isinstance(error, ConfigError) and "same_data" in str(error) for error in errors)
+    assert groups[0].state.weights == before
+
+
+# --- losses ------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.policy(WHOLE_BATCH)
+@pytest.mark.parametrize("mode", ["", ELASTIC], ids=["default", "elastic"])
+def test_a_batch_whose_loss_needs_the_others_is_not_trained_unless_that_is_accepted(job, mode):
+    def build(*flags, groups=2):
+        group = job.build(2, mode, *flags, groups=groups)
+        group.trainer.ft_session.port.loss_difference = lambda batch: "the loss differs"
+        return group
+
+    group = build()
+    assert WHOLE_BATCH in stopped(group) and group.manager.current_step() == 0
+    assert build(accepting(WHOLE_BATCH)).train().reservations().count(WHOLE_BATCH) == 1
+    assert not build(groups=1).train().reservations()
+
+
+@pytest.mark.policy(WHOLE_BATCH)
+@pytest.mark.parametrize(
+    ("recipe", "keys", "is_refused"),
+    [
+        ("gpt_oss:gpt_oss_debugmodel", {}, True),
+        ("gpt_oss:gpt_oss_debugmodel", {"batch": "elastic"}, True),
+        ("deepseek_v3:deepseek_v3_debugmodel_mtp", {}, True),
+        ("deepseek_v3:deepseek_v3_debugmodel", {}, False),
+        ("gpt_oss:gpt_oss_debugmodel", {"accept_differences": [WHOLE_BATCH]}, False),
+        ("gpt_oss:gpt_oss_debugmodel", {"virtual_groups": 1}, False),
+        ("gpt_oss:gpt_oss_debugmodel", {"semi_sync_method": "diloco", "sync_steps": 1}, False),
+    ],
+)
+def test_check_refuses_a_recipe_whose_loss_would_differ(job, tmp_path, recipe, keys, is_refused):
+    from torchft_plus.core.config import RunFile
+    from torchft_plus.titan.check import check_run
+
+    file = tmp_path / "run.toml"
+    file.write_text(
+        f'run = "torchtitan_recipes.tests.models.{recipe}"\nfault_tolerance.enable = true\nlaunch.replicas = 2\n'
+    )
+    run = RunFile.load(file, [f"--fault_tolerance.{key}={value}" for key, value in keys.items()])
+    try:
+        check_run(run, [], thorough=True, elsewhere=True)
+    except ConfigError as error:
+        assert is_refused and WHOLE_BATCH in str(error)
+    else:
+        assert not is_refused
