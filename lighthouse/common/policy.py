@@ -46,7 +46,7 @@ RESPONSES = {
     Code.OTHER_WORLD_SIZE: Response.STOP,
     Code.SHORT_LAST_STEP: Response.STOP,
     Code.SPLIT_ACCUMULATION: Response.STOP,
-    Code.BUFFERS_DIFFER: Response.KEEP_OUT,
+    Code.BUFFERS_DIFFER: Response.FAIL,
     Code.VALIDATION_DIFFERS: Response.STOP,
     # Returning groups
     Code.STATE_NOT_RESTORED: Response.KEEP_OUT,
@@ -78,6 +78,7 @@ IN_THE_WEIGHTS = (
     Code.BATCHES_SKIPPED,
     Code.STEPS_SKIPPED,
     Code.NONFINITE_BATCHES,
+    Code.BUFFERS_DIFFER,
     Code.DIVERGED,
     Code.OTHER_RUN,
 )

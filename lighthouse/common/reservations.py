@@ -63,6 +63,7 @@ class Code(StrEnum):
     FORWARD_CHANGES_STATE = "forward_changes_state"
     BUFFERS_DIFFER = "buffers_differ"
     BARRIER_SKIPPED = "barrier_skipped"
+    COMPARISON_FAILED = "comparison_failed"
 
     # Returning groups
     STATE_NOT_RESTORED = "state_not_restored"
@@ -158,6 +159,7 @@ _CONCERNS = {
     Code.GROUP_KEPT_OUT: Concern.TIME,
     Code.UPDATE_NOT_APPLIED: Concern.TIME,
     Code.FAULT_NOT_INJECTED: Concern.TIME,
+    Code.VALIDATION_DIFFERS: Concern.TIME,
     Code.METRICS_LOST: Concern.TIME,
     Code.UNKNOWN: Concern.UNKNOWN,
 }
@@ -174,6 +176,7 @@ _SUSPECTED = {
     Code.HOOK_REPEATED,
     Code.FORWARD_CHANGES_STATE,
     Code.BARRIER_SKIPPED,
+    Code.COMPARISON_FAILED,
     Code.PROOF_UNTESTED,
     Code.PROOF_NOISY,
     Code.PROOF_OTHER_DATA,

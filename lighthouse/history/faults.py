@@ -85,10 +85,12 @@ class DeadLinks:
                 del self._broken_in[group]
 
 
-def is_crash_while_leaving(status: int, signal_name: str) -> bool:
+def is_crash_while_leaving(status: int, signal_name: str, is_halted: bool) -> bool:
     """Whether a rank that was asked to leave failed by itself, and did not just obey a signal or follow another rank."""
     if signal_name:
         return signal_name not in ("SIGTERM", "SIGKILL")
+    if is_halted and status == exit_status.REFUSED:
+        return False
     return status not in (0, exit_status.TRY_AGAIN, exit_status.OUT_OF_DATA, 128 + signal.SIGTERM)
 
 

@@ -266,18 +266,24 @@ class RunRecord:
             case "stacks":
                 self.recent_stacks.append(event)
                 self.hangs.extend([finding_of(event, self.nodes)] * (event.text("cause") != REQUESTED))
-            case "warning" if event.text("reservation") and len(self.reservations) < KEPT:
+            case "warning" if event.text("reservation"):
                 reservation = Reservation(
                     Code.read(event.text("code")),
                     event.text("reservation"),
                     is_guess=bool(event.fields.get("guess")),
                     is_known=bool(event.fields.get("known")),
                 )
-                self.reservations[reservation] = None
+                self._keep_reservation(reservation)
             case "spike":
                 self._spike(event)
             case _:
                 pass
+
+    def _keep_reservation(self, new: Reservation) -> None:
+        """The exit status depends on the first of each kind, so that is kept even beyond the limit."""
+        kinds = ((one.code, one.certainty) for one in self.reservations)
+        if len(self.reservations) < KEPT or (new.code, new.certainty) not in kinds:
+            self.reservations[new] = None
 
     def _incident_text(self, event: Event) -> str | None:
         """Return the verdict's line for an event that is only counted, or None. Equal texts share one line."""
@@ -401,7 +407,7 @@ class RunRecord:
         elif group in self._asked_to_leave and kind == ("exit" if self.has_launcher else "crashed"):
             signal = event.text("signal")
             message = event.text("last_line") or event.text("reason")
-            if is_crash_while_leaving(status, signal):
+            if is_crash_while_leaving(status, signal, bool(self.halted_for)):
                 rank = event.integer("rank", event.group_rank)
                 how = signal or f"exit status {status}"
                 text = f"{group}.{rank} crashed while leaving ({how})" + (f": {message}" if message else "")

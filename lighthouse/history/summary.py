@@ -279,6 +279,8 @@ def _of_the_end(summary: Summary, record: RunRecord) -> Iterator[Reservation]:
     if len(record.groups) > 1 and not (summary.digests.compared or summary.digests.checked_commits):
         # By default the groups compare a slice at a time, and log only a cycle that has covered the whole state.
         yield Reservation(Code.REPLICAS_NOT_COMPARED, "no complete comparison of the replicas was logged")
+    if summary.stock_comparison is not None and summary.stock_comparison.state == "failed":
+        yield Reservation(Code.COMPARISON_FAILED, "the program has failed its comparison with the stock job")
     for text in summary.missed_faults:
         yield Reservation(Code.FAULT_NOT_INJECTED, text)
 
@@ -313,6 +315,6 @@ def _exit_code(summary: Summary, end: End, record: RunRecord) -> int:
         return ExitCode.REPLICAS_DIFFER
     if record.unsaved:
         return ExitCode.NOT_SAVED
-    if summary.lost_steps or record.unrepaired_losses:
-        return ExitCode.STEPS_LOST
-    return ExitCode.MODEL_DIFFERS if summary.unaccepted else ExitCode.GOOD
+    if summary.unaccepted:
+        return ExitCode.MODEL_DIFFERS
+    return ExitCode.STEPS_LOST if summary.lost_steps or record.unrepaired_losses else ExitCode.GOOD

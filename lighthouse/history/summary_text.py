@@ -255,8 +255,12 @@ def _digest_line(digests: DigestVerdict, unit: StepUnit) -> str:
     return "Digests: no comparison was logged (set fault_tolerance.digest_every to log them)."
 
 
-def _good_verdict(reservations: Sequence[Reservation]) -> str:
+def _good_verdict(summary: Summary) -> str:
+    reservations = summary.coded_reservations
     concerns = {one.code.concerns for one in reservations}
+    comparison = summary.stock_comparison
+    if not concerns and comparison is not None and comparison.state != "passed":
+        return "all promises kept, as far as the run can check without a comparison with the stock job"
     if not concerns:
         return "all promises kept"
     if Concern.UNKNOWN in concerns and Concern.MODEL not in concerns:
@@ -272,7 +276,7 @@ def _good_verdict(reservations: Sequence[Reservation]) -> str:
 def _verdict_line(summary: Summary) -> str:
     exit_code = summary.exit_code
     verdicts = {
-        ExitCode.GOOD: _good_verdict(summary.coded_reservations),
+        ExitCode.GOOD: _good_verdict(summary),
         ExitCode.NOT_FINISHED: f"the run finished, but the launcher gave up on {summary.abandoned}"
         if summary.abandoned
         else "the run did not finish",

@@ -36,7 +36,7 @@ def seen(code, **certainty):
     return event("warning", **warning_fields("the cause", Reservation(code, "a difference", **certainty)))
 
 
-@pytest.mark.parametrize("code", policy.RESPONSES)
+@pytest.mark.parametrize("code", sorted(set(policy.RESPONSES) - {Code.CHECKPOINTS_NOT_WRITTEN}))
 def test_a_known_difference_rules_out_status_0_unless_it_is_accepted(code):
     events = (commit(1), seen(code, is_known=True))
     summary = history_of(*events).summary(FINISHED)
@@ -60,11 +60,33 @@ def test_a_suspicion_neither_stops_a_run_nor_changes_its_status(code):
     assert history_of(commit(1), seen(code, is_guess=True)).summary(FINISHED).exit_code == 0
 
 
-def test_only_differences_of_the_model_have_a_response_or_are_asked_for():
-    assert {code.concerns for code in policy.RESPONSES} == {Concern.MODEL}
+def test_only_differences_of_the_model_or_its_curves_have_a_response_or_are_asked_for():
+    assert [code for code in policy.RESPONSES if code.concerns is not Concern.MODEL] == [
+        Code.VALIDATION_DIFFERS
+    ]
     assert set(policy.ASKED_FOR) == set(Choice)
     assert set().union(*policy.ASKED_FOR.values()) <= set(policy.RESPONSES)
     assert {policy.RESPONSES[code] for code in policy.IN_THE_WEIGHTS} == {Response.FAIL}
+
+
+def test_a_known_difference_counts_after_any_number_of_suspicions():
+    suspicions = (Reservation(Code.SAME_DATA, f"in step {step}", is_guess=True) for step in range(1_100))
+    warnings = [event("warning", **warning_fields("", one)) for one in suspicions]
+    assert history_of(commit(1), *warnings, seen(Code.SAME_DATA)).summary(FINISHED).exit_code == 9
+
+
+@pytest.mark.parametrize(
+    ("state", "end"),
+    [
+        ("passed", "all promises kept."),
+        ("not_compared", "without a comparison with the stock job."),
+        ("changed", "without a comparison with the stock job."),
+        ("failed", "[comparison_failed]."),
+    ],
+)
+def test_the_verdict_on_a_script_claims_only_what_was_checked(state, end):
+    history = history_of(event("stock_comparison", "launcher", state=state, text=""), commit(1))
+    assert summary_lines(history.summary(FINISHED))[-1].endswith(end)
 
 
 def test_a_run_of_an_earlier_release_keeps_its_status():

@@ -270,7 +270,8 @@ def test_a_running_job_shows_its_reservations_about_the_model(browser: Any) -> N
     history.add(event("a", 72.5, "warning", text="", reservation="a doubt", code="same_data"))
     with served(history) as (link, _):
         page, wrong = visit(browser, link)
-        page.locator("#verdict.bad", has_text="MAY BE AFFECTED: a doubt [same_data].").wait_for()
+        listed = "steps lacked a part of the global batch [short_steps]; a doubt [same_data]."
+        page.locator("#verdict.bad", has_text=f"MAY BE AFFECTED: {listed}").wait_for()
     assert not wrong
 
 

@@ -26,7 +26,13 @@ AB = ["a", "b"]
 CATALOGUE = {code.value: code.concerns.value for code in Code}
 DOUBT = warning_fields("the details", Reservation(Code.SAME_DATA, "a doubt"))
 FINISHED = End(True, "")
-MAY_BE_GUESSED = ["same_data", "loss_uses_collective", "update_left_traces"]
+MAY_BE_GUESSED = [
+    "same_data",
+    "loss_uses_collective",
+    "update_left_traces",
+    "state_not_restored",
+    "newer_checkpoint_loaded",
+]
 MAY_BE_SEEN = ["other_order", "data_not_repeatable", "other_world_size", "own_counter"]
 
 
@@ -210,7 +216,7 @@ def test_a_save_is_not_announced_as_missing_while_it_may_still_be_written():
     assert not known_so_far(history.record)
     history.add(event("launcher", 31, "exit", replica_id="a", first=True))
     assert not known_so_far(history.record), "b may take it over"
-    for one in step(["b"], 11, 32):
+    for one in step(["b"], 11, 32, micro_batches=2):
         history.add(one)
     assert [one.code for one in known_so_far(history.record)] == ["checkpoints_not_written"]
 

@@ -118,7 +118,8 @@ class ExitWatch:
         status = exit_.status
         host = incarnation.hosts[exit_.rank // launch.ranks_per_host]
         if incarnation.stop_requested or self._state.history.gave_up:
-            is_failure = is_crash_while_leaving(max(status, 0), signal_name(status))
+            is_halted = bool(self._state.history.record.halted_for)
+            is_failure = is_crash_while_leaving(max(status, 0), signal_name(status), is_halted)
         else:
             is_failure = status != 0
         is_cause = is_failure and not incarnation.failed

@@ -11,6 +11,7 @@ from torchft_plus.core.manager.end import exit_report
 from torchft_plus.core.manager.job.differences import Differences
 from torchft_plus.core.manager.job.status import RankStatus
 from torchft_plus.core.manager.settings import Settings
+from torchft_plus.core.state.lost_state import LostState
 from torchft_plus.pb import peer_pb2 as pb
 
 
@@ -45,10 +46,11 @@ class JobEvents:
         else:
             self.differences.report(reservation, text)
 
-    def report_lost_state(self, names: Sequence[str]) -> None:
-        """Give the verdict a reservation, because this group continues without these parts of the run's state."""
-        for name in names:
+    def report_lost_state(self, parts: Sequence[LostState]) -> None:
+        """Report that this group lacks these parts of the run's state. Only a declared one is certain to matter."""
+        for part in parts:
+            text = f"a restarted group lacked {part.name}"
             self.warn(
-                f"{self._settings.replica_id} continues without {name}",
-                Reservation(Code.STATE_NOT_RESTORED, f"a restarted group lacked {name}"),
+                f"{self._settings.replica_id} lacks {part.name}. {part.remedy}",
+                Reservation(Code.STATE_NOT_RESTORED, text, is_guess=not part.is_declared),
             )
