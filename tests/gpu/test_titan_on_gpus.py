@@ -60,6 +60,7 @@ def test_a_flipped_bit_is_found_within_ten_steps_and_repaired(
     flipped.check(record_property)
     found = flipped.run.divergences(3)
     assert found, "it was not found"
+    assert flipped.summary["unaccepted"] == ["diverged"]
     steps = found[0]["step"] - flipped.run.events("launcher", "chaos")[0]["step"]
     record_property("found after", steps)
     assert steps <= 10

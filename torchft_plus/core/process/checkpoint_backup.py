@@ -71,6 +71,7 @@ class CheckpointBackup:
         self.folder = folder
         self._known = folder / "known"
         self._starting = folder / "starting"
+        self._unreported = folder / "unreported"
 
     def note(self, path: str, step: int) -> None:
         """Add a complete file or folder, by its absolute path. Call before older ones are removed."""
@@ -99,7 +100,7 @@ class CheckpointBackup:
 
     def restore(self) -> RemovedCheckpoints:
         """Put back what any starting script has removed. No existing file is replaced."""
-        damage = RemovedCheckpoints()
+        damage = RemovedCheckpoints(lost=self._take_unreported())
         for start in _children(self._starting):
             by_folder: dict[str, list[_Entry]] = defaultdict(list)
             for entry in _entries(start):
@@ -117,11 +118,16 @@ class CheckpointBackup:
         damage.lost -= damage.restored
         return damage
 
+    def report_later(self, damage: RemovedCheckpoints) -> None:
+        """Have the next ``restore`` or ``close`` return these losses. For a caller that has no event log."""
+        for path in damage.lost:
+            _write(self._unreported, _Entry(path, 0, time.time_ns()))
+
     def close(self, incarnation: str) -> RemovedCheckpoints:
         """Restore, and remove the incarnation's links. If restoring fails, they remain."""
         start = self._starting / incarnation
         if not strict_paths.exists(start):
-            return RemovedCheckpoints()
+            return RemovedCheckpoints(lost=self._take_unreported())
         damage = self.restore()
         ownership.move(start, self.folder / f"{_CLOSED}{incarnation}")
         self._remove_closed(incarnation)
@@ -145,8 +151,14 @@ class CheckpointBackup:
 
     def remove_if_empty(self) -> None:
         """Leave no folder behind in a run that has saved nothing."""
-        for folder in (self._starting, self.folder):
+        for folder in (self._starting, self._unreported, self.folder):
             ownership.remove_if_empty(folder)
+
+    def _take_unreported(self) -> set[str]:
+        paths = {entry.path for entry in _entries(self._unreported)}
+        for path in paths:
+            self._drop(_file_of(self._unreported, path))
+        return paths
 
     def _keep(self, start: Path, entry: _Entry) -> None:
         path = Path(entry.path)

@@ -78,5 +78,7 @@ def _close_backup() -> None:
     """
     if (backup := backup_of_run()) is not None:
         with contextlib.suppress(OSError):
-            for fields in backup.close(os.environ["TORCHFT_PLUS_INCARNATION"]).warnings():
+            damage = backup.close(os.environ["TORCHFT_PLUS_INCARNATION"])
+            for fields in damage.warnings():
                 logger.warning("%s", fields["text"])
+            backup.report_later(damage)

@@ -244,7 +244,10 @@ class Search:
                 kind = type(source.owner).__name__
                 self._job.events.warn(
                     f"{name} has no state for the {kind}, which starts again unless the script advances it",
-                    Reservation(Code.STATE_NOT_RESTORED, f"a checkpoint lacked the state of the {kind}"),
+                    # The script may advance it, or may have added it for this stage of the training.
+                    Reservation(
+                        Code.STATE_NOT_RESTORED, f"a checkpoint lacked the state of the {kind}", is_guess=True
+                    ),
                 )
 
     def _frozen(self, name: str, expected: Mapping[str, str]) -> dict[str, torch.Tensor]:

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.manager.job.exits.exits import Exits
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.training.outcome import StepOutcome
@@ -272,7 +273,11 @@ class DiLoCo:
         self._inner_schedule.committed(outcome)
         if text := self._rate_check.committed(outcome):
             logger.warning("%s", text)
-            self._manager.events.emit("warning", text=f"{self._manager.replica_id()}: {text}")
+            # The groups may have different rates on purpose.
+            suspicion = Reservation(
+                Code.STATE_NOT_RESTORED, "a restarted group had another inner learning rate", is_guess=True
+            )
+            job_of(self._manager).differences.report(suspicion, f"{self._manager.replica_id()}: {text}")
 
     @contextmanager
     def _as_of_last_sync(self) -> Generator[None]:

@@ -73,7 +73,8 @@ class LayoutDetection:
         """Return whether the ranks hold parts of one model, by the decision or by the evidence so far."""
         if self.replicated is not None:
             return not self.replicated
-        return self._watch is not None and bool(self._watch.first)
+        has_exchanged = self._watch is not None and bool(self._watch.first)
+        return has_exchanged or self._inventory.start in (Start.OTHER_SHAPES, Start.PARTLY_SHARED)
 
     def notes(self) -> dict[str, float]:
         """Return this rank's evidence, or its decision."""

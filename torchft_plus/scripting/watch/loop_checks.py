@@ -13,12 +13,12 @@ from types import FrameType
 
 import torch
 
-from lighthouse.common.reservations import Reservation, warning_fields
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.manager.job.notes import against_first
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
+from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.training.outcome import StepOutcome, UnsupportedLoopError
-from torchft_plus.core.manager.training.step_data import SAME_DATA
 from torchft_plus.core.reduce.backward import at_end_of_task, untraced
 from torchft_plus.core.reduce.fingerprints import content, of_gradients, read
 from torchft_plus.core.reduce.local_tensors import local_part
@@ -37,6 +37,8 @@ WATCHED_STEPS = 2
 """This many steps are checked for updates in gradient hooks, since the first may have a learning rate of 0."""
 WATCHED_REDUCTIONS = 4
 """How often each line that reduces outside a step is checked. A check reads all gradients twice and waits for the device."""
+_SAME_GRADIENTS = Reservation(Code.SAME_DATA, "groups trained on the same data", is_guess=True)
+"""The ranks of the stock job may read the same data too, as in a benchmark."""
 
 
 class UpdatesInBackward:
@@ -124,12 +126,12 @@ class SameData(StepObserver):
                     "the same data. RANK counts within a group: shard or seed the data by the group too, with "
                     "manager.data_rank(). In a loader function, use the rank that it is given, and draw from a generator of "
                     "your own, because the global ones are equal on all ranks there",
-                    reservation=SAME_DATA,
+                    reservation=_SAME_GRADIENTS,
                 )
 
     def _warn(self, text: str, reservation: Reservation | None = None) -> None:
         logger.warning("%s", text)
-        self._manager.events.emit("warning", **warning_fields(text, reservation))
+        job_of(self._manager).events.warn(text, reservation)
 
 
 @dataclass(frozen=True, slots=True)

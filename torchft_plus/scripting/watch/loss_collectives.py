@@ -25,6 +25,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.tensor import DTensor
 
+from lighthouse.common import policy
 from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
@@ -45,8 +46,12 @@ from torchft_plus.scripting.watch.value_flow import ValueFlow, divisors_in, grap
 
 logger = logging.getLogger(__name__)
 
-_CERTAIN = "the loss depends on a collective that covers only one group"
-_POSSIBLE = "the loss may depend on a collective that covers only one group"
+_CERTAIN = Reservation(
+    Code.LOSS_USES_COLLECTIVE, "the loss depends on a collective that covers only one group"
+)
+_POSSIBLE = Reservation(
+    Code.LOSS_USES_COLLECTIVE, "the loss may depend on a collective that covers only one group", is_guess=True
+)
 _WATCHED_STEPS = 2
 _OPERATORS = ("allreduce", "allgather", "reduce_scatter", "broadcast")
 _FORWARDERS = (
@@ -78,7 +83,7 @@ def is_whole_job(manager: Manager) -> bool:
 
 
 class LossCollectives(StepObserver):
-    """Gives the verdict a reservation, or refuses the script, if its loss depends on its own collective.
+    """Reports a loss that depends on the script's own collective, before the step is committed.
 
     Args:
         manager: this rank's Manager.
@@ -96,7 +101,7 @@ class LossCollectives(StepObserver):
         self._declared = declared
         self._holds_parts = holds_parts
         self.refuses = False
-        """Whether a certain finding ends a run that has only just begun."""
+        """Whether a certain finding raises at once in a run that has only just begun, unless the user accepts it."""
         self.on_collective: Callable[[FrameType, str, bool], None] = lambda frame, name, is_followed: None
         """For each collective in the watched steps, gets the script's frame, the operator, and whether it is followed."""
         self.trainer: object = None
@@ -112,8 +117,11 @@ class LossCollectives(StepObserver):
         """The collectives by whose result the group's gradient is weighted, which makes the loss right."""
         self._skipped: dict[str, str] = {}
         """For each of these kinds, a function that names it after learning that this group has no other rank."""
-        self._finding: tuple[str, str] | None = None
+        self._finding: tuple[str, Reservation] | None = None
         """The running step's warning and reservation."""
+        self._reported: set[Reservation] = set()
+        self._batch_norms: list[nn.SyncBatchNorm] = []
+        """They use a collective only in training mode, which a script may switch on at any time."""
 
     def accept(self, weight: object) -> None:
         """Say that the gradient is weighted by ``weight``, so that the loss may be divided by it."""
@@ -142,9 +150,10 @@ class LossCollectives(StepObserver):
         models = [model for model, _ in self._declared.models]
         if self._manager.windowed or is_whole_job(self._manager) or any(map(_is_tensor_parallel, models)):
             self.stop()
-        elif any(isinstance(module, nn.SyncBatchNorm) for model in models for module in model.modules()):
-            self._report("the model has a SyncBatchNorm", _CERTAIN)
-        elif self._steps_left and dist.is_initialized():
+            return
+        modules = (module for model in models for module in model.modules())
+        self._batch_norms = [module for module in modules if isinstance(module, nn.SyncBatchNorm)]
+        if self._steps_left and dist.is_initialized():
             COLLECTIVE_CALLS.add(self._collective_begins)
         if self._steps_left:
             require(Feature.LOSS)
@@ -165,6 +174,18 @@ class LossCollectives(StepObserver):
         self._flow.resume()
         stack.callback(self._flow.pause)
 
+    def notes(self) -> Mapping[str, float]:
+        """Report what the step has shown, which is the last chance to keep it from being committed."""
+        if self._finding is not None and not self._holds_parts():
+            self._report(*self._finding)
+        self._finding = None
+        if active := [norm for norm in self._batch_norms if norm.training]:
+            self._batch_norms = []
+            # Another process group may have the same ranks as in the stock job.
+            covers_job = any(norm.process_group in (None, dist.group.WORLD) for norm in active)
+            self._report("the model trains a SyncBatchNorm", _CERTAIN if covers_job else _POSSIBLE)
+        return {}
+
     def step_finished(self, outcome: StepOutcome) -> None:
         if self._steps_left:
             self._watching.close()
@@ -173,9 +194,7 @@ class LossCollectives(StepObserver):
         if not (self._steps_left and outcome.contributed):
             return
         self._steps_left -= 1
-        if self._finding is not None and not self._holds_parts():
-            self._report(*self._finding)
-        elif not self._steps_left:
+        if not self._steps_left:
             self.stop()
 
     def close(self, wait: bool) -> None:
@@ -246,9 +265,10 @@ class LossCollectives(StepObserver):
         self._accepted |= self._sources_of((weight, math.inf) for weight in self._weights() - {1.0})
         if sources := (self._flow.sources_of(losses) | sources_in(nodes)) - self._accepted:
             problem = f"the loss depends on {min(sources)}"
-            if self.refuses and self._manager.current_step() < _WATCHED_STEPS:
+            is_accepted = _CERTAIN.code in job_of(self._manager).differences.accepted
+            if self.refuses and not is_accepted and self._manager.current_step() < _WATCHED_STEPS:
                 self.stop()
-                raise SettingsError(_explained(problem))
+                raise SettingsError(policy.refusal(_CERTAIN.code, _explained(problem)))
             self._finding = problem, _CERTAIN
         elif sources := self._flow.compiled - self._accepted:
             self._finding = f"compiled code may use the result of {min(sources)}", _POSSIBLE
@@ -300,11 +320,14 @@ class LossCollectives(StepObserver):
             for source in sources
         }
 
-    def _report(self, problem: str, reservation: str) -> None:
-        self.stop()
+    def _report(self, problem: str, reservation: Reservation) -> None:
+        if not self._reported.isdisjoint((reservation, _CERTAIN)):
+            return
+        self._reported.add(reservation)
+        if reservation is _CERTAIN:  # After a suspicion, the next step may still show a certain dependence.
+            self.stop()
         logger.warning("%s", _explained(problem))
-        raised = Reservation(Code.LOSS_USES_COLLECTIVE, reservation, is_guess=reservation == _POSSIBLE)
-        job_of(self._manager).events.warn(_explained(problem), raised)
+        job_of(self._manager).events.warn(_explained(problem), reservation)
 
 
 def _explained(problem: str) -> str:

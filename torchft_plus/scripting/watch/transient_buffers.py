@@ -2,7 +2,7 @@
 
 They count for the digest of step 0, and a joiner receives them. Those that a step writes are reduced between the groups by
 ``WrittenBuffers``, and between the ranks of a group here. The others seem to be constants, so the groups only compare
-their checksums in a few steps.
+their checksums in a few steps. One that differs is reduced from then on.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import NamedTuple
 import torch
 import xxhash
 
-from lighthouse.common.reservations import Code, Reservation, warning_fields
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
@@ -157,15 +157,16 @@ class TransientBuffers(StepObserver):
         writes = [_Write(*json.loads(note.removeprefix(_WROTE))) for note in notes if note.startswith(_WROTE)]
         if writes:
             self._take_writes(writes)
-        if not self._compared or self._manager.ranks.rank:
+        if not self._compared:
             return
         self._is_asked = _ASKS in notes
-        if self._is_asked and outcome.contributed:
+        if self._is_asked and outcome.contributed and not self._manager.ranks.rank:
             self._marks = self._look()
         variants = Counter(
             note.removeprefix(_HOLDS).rpartition(" ")[0] for note in notes if note.startswith(_HOLDS)
         )
         if differing := [name for name in self._compared if variants[name] > 1]:
+            self._make_equal(differing)
             self._report(differing)
 
     def _take_writes(self, writes: Sequence[_Write]) -> None:
@@ -202,18 +203,28 @@ class TransientBuffers(StepObserver):
             ranks.collectives().copy_from_first(value)
         buffer.put(value, device)
 
-    def _report(self, differing: Sequence[str]) -> None:
+    def _make_equal(self, differing: Sequence[str]) -> None:
+        """Stop comparing these buffers, and have the steps send them."""
         for name in differing:
             del self._compared[name]
+        tensors = {self._declared.transient[name].identity() for name in differing}
+        for model in self._models:
+            for buffer in model.buffers:
+                if id(buffer.tensor()) in tensors:
+                    buffer.found_different()
+
+    def _report(self, differing: Sequence[str]) -> None:
+        if self._manager.ranks.rank:
+            return
         first = self._declared.transient[differing[0]]
         others = f" (and {len(differing) - 1} others)" if len(differing) > 1 else ""
         text = (
-            f"the non-persistent buffer {first.name!r}{others} differs between the groups, whereas DDP "
-            "gives all ranks that of rank 0. If the result depends on it, register it with persistent=True. If it is "
-            "scratch space, make it a plain attribute"
+            f"the non-persistent buffer {first.name!r}{others} has differed between the groups, whereas DDP "
+            "gives all ranks that of rank 0. The next step makes it equal. If the result depends on it, register it with "
+            "persistent=True. If it is scratch space, make it a plain attribute"
         )
         logger.warning("%s", text)
-        job_of(self._manager).events.emit("warning", **warning_fields(text, _RESERVATION))
+        job_of(self._manager).differences.report(_RESERVATION, text, is_trained=True)
 
     def _look(self) -> list[tuple[int, int]]:
         return [(tensor.data_ptr(), version_of(tensor)) for tensor in self._present().values()]

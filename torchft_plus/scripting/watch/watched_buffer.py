@@ -62,6 +62,8 @@ class WatchedBuffer:
         self._numbers: list[dict[str, object]] = []
         self._was_resized = False
         self._hides_writes = False
+        self._differs = False
+        """Whether the groups have different values, which the next step is to make equal."""
         self._computed_steps = 0
         self._idle_steps = _RECENT_STEPS
         self._is_saved = False
@@ -108,6 +110,11 @@ class WatchedBuffer:
         self.is_watched = self.is_written = False
         self._seen = self._bound = self._contents = None
 
+    def found_different(self) -> None:
+        """Have the next step send it. Its writes may leave no trace, so its contents are compared from now on."""
+        self._differs = True
+        self._hides_writes = True
+
     def step_begins(self) -> None:
         """Save the value if it has changed."""
         self.look()
@@ -116,11 +123,13 @@ class WatchedBuffer:
             self._save()
         elif self.is_watched and self._computed_steps < _CLOSE_STEPS:
             self._numbers = self._numbers_around()
+        self.is_written |= self._differs and self.is_watched
         self._is_in_step = True
 
     def step_ended(self, has_computed: bool) -> None:
         """Count a step that was committed or refused."""
         self._computed_steps += has_computed
+        self._differs &= not has_computed
         self._idle_steps = 0 if self.is_written else self._idle_steps + 1
         self.is_written = self._is_in_step = False
 

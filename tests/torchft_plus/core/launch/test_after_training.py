@@ -187,15 +187,16 @@ def test_a_writer_that_fails_gives_status_8(tmp_path: Path, table: str, after: s
     assert summary_lines(read_history(run.folder).summary())[-1] == output.splitlines()[-1]
 
 
+@pytest.mark.policy("scripts_killed")
 @pytest.mark.slow
-@pytest.mark.parametrize(("group", "expected"), [(0, 8), (1, 0)], ids=["the writer", "another group"])
+@pytest.mark.parametrize(("group", "expected"), [(0, 8), (1, 9)], ids=["the writer", "another group"])
 def test_a_script_that_never_ends_is_announced_and_killed(tmp_path: Path, group: int, expected: int) -> None:
     status, output = scripted(
         tmp_path, "finish_timeout_s = 2", AFTER=f"end(); time.sleep(50 * (GROUP == {group}))"
     ).finish()
     assert status == expected and "Waiting for the script of replica_" in output, output
     assert f"replica_{group} is killed: its script did not end within launch.finish_timeout_s = 2" in output
-    assert "all promises kept" not in output
+    assert "[scripts_killed]" in output and "all promises kept" not in output
 
 
 @pytest.mark.slow

@@ -11,6 +11,8 @@ import pytest
 from support.checkpoint_jobs import Job, lone_job, manager_of, plain_weights, steps_in
 
 from lighthouse.server.threaded import LighthouseServer
+from torchft_plus.core.manager.job.saves.saved_files import restore_without_manager
+from torchft_plus.core.process import standby
 from torchft_plus.core.process.checkpoint_backup import VARIABLE, CheckpointBackup, RemovedCheckpoints
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
@@ -64,17 +66,37 @@ def test_the_links_stay_on_the_file_system_of_the_checkpoints(backup):
         assert contents_of(Path(scratch)) == {out / "last.ckpt": (b"weights", 1)}
 
 
-def test_without_hard_links_the_loss_is_reported_and_the_job_saves_again(backup, out, monkeypatch, caplog):
+@pytest.fixture
+def no_links(monkeypatch):
     def refuse(*args, **options):
         raise OSError(errno.EPERM, "no links")
 
     monkeypatch.setattr(os, "link", refuse)
+
+
+@pytest.mark.parametrize("find_loss", [restore_without_manager, standby._close_backup])
+def test_a_loss_that_is_found_without_an_event_log_reaches_the_agent(
+    backup, tmp_path, no_links, monkeypatch, find_loss
+):
+    monkeypatch.setenv("TORCHFT_PLUS_INCARNATION", "restart")
+    (saved := tmp_path / "last.ckpt").write_text("weights")
+    backup.note(str(saved), 1)
+    backup.open("restart")
+    saved.unlink()
+    find_loss()
+    assert [fields["code"] for fields in backup.close("restart").warnings()] == ["checkpoints_removed"]
+    assert backup.close("restart") == RemovedCheckpoints()
+
+
+@pytest.mark.policy("checkpoints_removed")
+def test_without_hard_links_the_loss_is_reported_and_the_job_saves_again(backup, out, no_links, caplog):
     with lone_job() as job:
         job.train(3, out)
         backup.open("restart")
         shutil.rmtree(out)
         job.manager._job.saves.files.restore()
         assert "are lost" in caplog.text
+        assert job.manager.events.unaccepted == ["checkpoints_removed"]
         job.train(8)
     with lone_job() as job:
         assert job.manager.load_checkpoint(out)

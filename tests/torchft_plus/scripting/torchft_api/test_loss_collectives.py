@@ -1,6 +1,7 @@
-"""A collective of the script's gives a reservation if the loss depends on it, and only then."""
+"""A collective of the script's stops the run if the loss depends on it, and only then."""
 
 import io
+from contextlib import ExitStack
 
 import pytest
 import torch
@@ -14,6 +15,7 @@ from torch.utils.checkpoint import checkpoint
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import DistributedDataParallel, Manager, Optimizer
 from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.core.manager.training.outcome import Left
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*deprecated")
 
@@ -135,6 +137,24 @@ class GathersInValidation(nn.Linear):
     validation_step = StoredSize.keys
 
 
+class Normalized(nn.Linear):
+    def __init__(self, *sizes):
+        super().__init__(*sizes)
+        self.norm = nn.SyncBatchNorm(2).eval()
+
+    def forward(self, x):
+        return self.norm(super().forward(x))
+
+
+def unfreezes(model, y, manager):
+    model.norm.train(manager.current_step() == 2)  # After the forward, which would need a GPU in that mode.
+    return y.sum()
+
+
+def guarded_with_queue(model, y, manager):
+    return number(model, y, manager) + queue(model, y, manager)
+
+
 def logged(model, y, manager):
     count = torch.tensor(7.0)
     loss = y.sum() / count
@@ -162,13 +182,29 @@ def own_group(model, y, manager):
 
 @pytest.fixture
 def train(monkeypatch):
-    """``train(loss_of)`` runs three steps as one of two groups, and returns the warnings with their reservations."""
+    """``train(loss_of)`` runs three steps as one of two groups, and returns the reservations with their texts.
 
-    def train(loss_of, groups=2, is_local=False, kind=nn.Linear):
+    They are accepted, unless the test sets ``accepted``. The Manager stays in ``train.manager``.
+    """
+
+    def train(loss_of, groups=2, is_local=False, kind=nn.Linear, accepted=("loss_uses_collective",)):
         monkeypatch.setenv("NUM_REPLICA_GROUPS", str(groups))
         model, found = kind(2, 2), []
         model.register_buffer("queue", torch.ones(3, 2))
-        job_of(manager).events.warn = lambda text, reservation=None: found.append((text, reservation))
+        train.manager = manager = Manager(
+            lighthouse_addr=lighthouse.address(),
+            replica_id="replica_0",
+            handle_sigterm=False,
+            accept_differences=accepted,
+        )
+        stack.callback(manager.shutdown)
+        warn = job_of(manager).events.warn
+
+        def record(text, reservation=None):
+            found.append((text, reservation))
+            warn(text, reservation)
+
+        job_of(manager).events.warn = record
         if is_local:
             manager.set_rank_local([model])
         wrapped = DistributedDataParallel(manager, model)
@@ -182,11 +218,33 @@ def train(monkeypatch):
         return found
 
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    with LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as lighthouse:
-        manager = Manager(lighthouse_addr=lighthouse.address(), replica_id="replica_0", handle_sigterm=False)
+    with (
+        LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as lighthouse,
+        ExitStack() as stack,
+    ):
         yield train
-        manager.shutdown()
     dist.destroy_process_group()
+
+
+@pytest.mark.policy("loss_uses_collective")
+@pytest.mark.parametrize(
+    ("loss_of", "kind", "right_steps"),
+    [
+        (negatives, nn.Linear, 0),
+        (queue, nn.Linear, 1),
+        (guarded_with_queue, nn.Linear, 1),
+        (unfreezes, Normalized, 2),
+    ],
+)
+def test_the_run_stops_before_such_a_loss_is_trained(train, loss_of, kind, right_steps):
+    with pytest.raises(Left) as left:
+        train(loss_of, kind=kind, accepted=())
+    assert (left.value.code, train.manager.current_step()) == (2, right_steps)
+    assert left.value.save == (right_steps > 0)
+
+
+def test_a_frozen_sync_batch_norm_is_not_reported(train):
+    assert train(lambda model, y, manager: y.sum(), kind=Normalized) == []
 
 
 @pytest.mark.parametrize(
@@ -212,7 +270,7 @@ def test_a_loss_that_depends_on_a_collective_is_a_reservation(train, loss_of):
 
 @pytest.mark.parametrize("loss_of", [number, guarded, guarded_and_logged, full_graph])
 def test_a_likely_dependence_is_a_reservation(train, loss_of):
-    [(_, reservation)] = train(loss_of)
+    [(_, reservation)] = train(loss_of, accepted=())
     assert reservation.code == "loss_uses_collective" and "may" in reservation.text.split()
     assert reservation.certainty == "suspected"
 

@@ -1,4 +1,4 @@
-"""Non-persistent buffers start from one group's values, as under DDP, and those that differ later are reported."""
+"""Non-persistent buffers start from one group's values, as under DDP, and those that differ later are made equal."""
 
 import json
 
@@ -82,6 +82,7 @@ def write_late(model, inputs):
         model.cache.data.add_(inputs.mean())
 
 
+@pytest.mark.policy("buffers_differ")
 @pytest.mark.parametrize(
     ("seeds", "first_step", "in_forward", "name"),
     [
@@ -90,14 +91,16 @@ def write_late(model, inputs):
     ],
     ids=["written late and without a trace", "drawn after a resume"],
 )
-def test_a_buffer_that_differs_is_reported_once(reported, seeds, first_step, in_forward, name):
+def test_a_buffer_that_differs_is_reported_once_and_made_equal(reported, seeds, first_step, in_forward, name):
     def run(manager, rank):
         manager.restore_commit(Head(first_step))
-        train(manager, Features(seeds[rank], in_forward), rank)
+        model = train(manager, Features(seeds[rank], in_forward), rank)
+        assert manager.events.unaccepted == ["buffers_differ"]
+        return getattr(model, name)
 
-    assert both(run) == [None, None]
+    torch.testing.assert_close(*both(run), rtol=0, atol=0)
     [text] = reported()
-    assert f"buffer {name!r} differs" in text and "persistent=True" in text
+    assert f"buffer {name!r} has differed" in text and "persistent=True" in text
 
 
 def test_constants_are_neither_saved_nor_sent_with_each_step(manager, monkeypatch):

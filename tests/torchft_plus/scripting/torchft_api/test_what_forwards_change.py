@@ -13,6 +13,9 @@ from torch.utils.data import DataLoader
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import prepare
 from torchft_plus.core.data.randomness.seeding import generators_kept
+from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.core.manager.training.outcome import Ended
+from torchft_plus.core.state.lost_state import LostState
 
 ROWS = torch.randn(512, 3, generator=torch.Generator().manual_seed(0))
 OUTSIDE = {}
@@ -211,6 +214,27 @@ def test_a_restart_changes_nothing(change, options, reservations, monkeypatch):
         weights = [run(1, 14), staying.result(60)]
     torch.testing.assert_close(weights, [stock(change, 2, 14, reset)] * 2)
     assert not reservations()
+
+
+@pytest.mark.policy("state_not_restored")
+@pytest.mark.slow
+def test_a_returning_group_stays_out_only_if_it_lacks_declared_state(reservations, monkeypatch):
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "2")
+    with LighthouseServer(bind="127.0.0.1:0", min_replicas=2) as lighthouse, ThreadPoolExecutor(1) as pool:
+
+        def run(group, steps, *lost):
+            manager = a_manager(lighthouse, group, least=2)
+            job_of(manager).resuming.lost_on_return += lost
+            return train(manager, nothing, steps, balance=False)
+
+        staying = pool.submit(run, 0, 14)
+        run(1, 6)
+        with pytest.raises(Ended) as ended:
+            run(1, 14, LostState("a counter", "Register it", is_declared=True))
+        weights = [run(1, 14, LostState("a cache", "Register it")), staying.result(60)]
+    assert ended.value.code == 80 and "lacks a counter. Register it" in ended.value.reason
+    torch.testing.assert_close(weights, [stock(nothing, 2, 14)] * 2)
+    assert reservations() == "a restarted group lacked a cache"
 
 
 @pytest.mark.variants(ci=4)

@@ -22,6 +22,7 @@ import torch
 
 from torchft_plus.core.process.typed_json import validated
 from torchft_plus.core.state.errors import StateError
+from torchft_plus.core.state.lost_state import LostState
 from torchft_plus.core.state.model.flags import BOOLEANS, Flags
 from torchft_plus.core.state.model.forward_values import ForwardValues, Rows
 from torchft_plus.core.state.model.movement import DEEP_CHECK_STEPS
@@ -131,7 +132,7 @@ class ChangedAttributes:
         self._resumed_weights: list[complex] = []
         """If there are any, the sums of the weights before that code."""
         self._warned_of: set[str] = set()
-        self._unreported: list[str] = []
+        self._unreported: list[LostState] = []
 
     # --- set-up ---
 
@@ -253,16 +254,18 @@ class ChangedAttributes:
                 keys, "they changed together with a hook or an object, and this process has not run that code"
             )
             if paths:
-                self._unreported.append(f"the hooks that were added to {listed(paths)}")
+                remedy = "If the result depends on them, add them before training begins"
+                self._unreported.append(LostState(f"the hooks that were added to {listed(paths)}", remedy))
         if self._restored_flags:
             named = listed(self._restored_flags)
             self._restored_flags = []
-            self._unreported.append(f"any effects outside the model of the code that set {named}")
-            logger.warning(
-                "the checkpoint has restored %s. If such a flag guards code that changes something outside the model, "
-                "give it a private name, so that the code runs again. Otherwise the result is not affected",
-                named,
+            remedy = (
+                "If such a flag guards code that changes something outside the model, give it a private name, so that "
+                "the code runs again. Otherwise the result is not affected"
             )
+            effects = f"any effects outside the model of the code that set {named}"
+            self._unreported.append(LostState(effects, remedy))
+            logger.warning("the checkpoint has restored %s. %s", named, remedy)
 
     def _count_changes(self) -> None:
         """Count the changes since the last search, which is less than a step ago."""
@@ -438,16 +441,17 @@ class ChangedAttributes:
         self._warned_of.update(new)
         if new:
             named = listed(new)
-            self._unreported.append(f"the changes to {named}")
+            remedy = "If the result depends on them, register them with manager.state.register_values"
+            self._unreported.append(LostState(f"the changes to {named}", remedy))
             logger.warning(
-                "these attributes of the model have changed in training, but are not restored, because %s: %s. If the "
-                "result depends on them, register them with manager.state.register_values",
+                "these attributes of the model have changed in training, but are not restored, because %s: %s. %s",
                 reason,
                 named,
+                remedy,
             )
 
-    def take_unrestored(self) -> list[str]:
-        """Return a description of the changes that could not be restored since the last call."""
+    def take_unrestored(self) -> list[LostState]:
+        """Return the changes that could not be restored since the last call."""
         unreported = self._unreported
         self._unreported = []
         return unreported

@@ -71,6 +71,7 @@ class NamedStart(StepObserver):
                 Reservation(
                     Code.NEWER_CHECKPOINT_LOADED,
                     "the script got the run's newer checkpoint in place of the one that it names",
+                    is_guess=True,
                 ),
             )
 

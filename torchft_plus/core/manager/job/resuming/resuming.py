@@ -16,6 +16,7 @@ from torchft_plus.core.manager.job.resuming.held_values import HeldValues
 from torchft_plus.core.manager.job.resuming.run_checkpoints import RunCheckpoints, StartingGroup
 from torchft_plus.core.manager.job.status import RankStatus
 from torchft_plus.core.manager.settings import Settings
+from torchft_plus.core.state.lost_state import LostState
 
 logger = logging.getLogger(__name__)
 
@@ -61,8 +62,8 @@ class Resuming:
                 self._note_unusable,
             )
         )
-        self.lost_on_return: list[str] = []
-        """Describes the state that is known not to reach a returning group."""
+        self.lost_on_return: list[LostState] = []
+        """The state that does not reach a returning group."""
         self.expected_positions: Mapping[str, int] = {}
         """The data positions of an autosave that is loaded only when the first step begins."""
 

@@ -162,10 +162,19 @@ class SavedFiles:
 
 
 def restore_without_manager() -> list[str]:
-    """Like ``SavedFiles.restore``, on rank 0 of a front end that loads before it has a Manager. Return warnings."""
+    """Like ``SavedFiles.restore``, on rank 0 of a front end that loads before it has a Manager. Return warnings.
+
+    They do not include a loss, which a process with an event log reports.
+    """
     if (backup := backup_of_run()) is None:
         return []
-    restoring = start_reading(backup.restore)
+
+    def restore() -> RemovedCheckpoints:
+        damage = backup.restore()
+        backup.report_later(damage)
+        return RemovedCheckpoints(restored=damage.restored)
+
+    restoring = start_reading(restore)
     if not ends_within(restoring, deadlines.CHECKPOINT_BACKUP_S) or restoring.exception():
         return []
     return [fields["text"] for fields in restoring.result().warnings()]
