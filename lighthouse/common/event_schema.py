@@ -168,12 +168,11 @@ RANK_EVENTS: Mapping[str, Fields] = {
         "raised": bool | None,
         "cause": str | None,
     },
-    "nonfinite": {"step": int, "in_a_row": int},
+    "nonfinite": {"step": int, "in_a_row": int, "outcome": str | None, "text": str | None},
     "spike": {
         "step": int,
         "norm": _NUMBER | None,
         "usual": _NUMBER,
-        "alone": bool,
         "action": str,
         "positions": dict,
         "shards": list,

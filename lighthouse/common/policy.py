@@ -59,7 +59,7 @@ RESPONSES = {
     Code.EPOCH_END_SKIPPED: Response.STOP,
     Code.SCHEDULER_STEP_MISSED: Response.STOP,
     # Gradients and replicas
-    Code.STEPS_SKIPPED: Response.FAIL,
+    Code.STEPS_SKIPPED: Response.STOP,
     Code.NONFINITE_BATCHES: Response.FAIL,
     Code.SPIKES_DROPPED: Response.FAIL,
     Code.DIVERGED: Response.FAIL,
@@ -112,7 +112,7 @@ ASKED_FOR: dict[Choice, set[Code]] = {
         Code.RESUMED_WITH_OTHER_BATCH,
         Code.CONTRIBUTIONS_MISSING,
     },
-    Choice.SHORT_STEPS: {*_OF_ABSENT_GROUPS, Code.STEPS_SKIPPED},
+    Choice.SHORT_STEPS: {*_OF_ABSENT_GROUPS, *_OF_DROPPED_BATCHES},
     Choice.SKIP_SPIKES: {Code.SPIKES_DROPPED, Code.STEPS_SKIPPED, Code.SHORT_STEPS, Code.BATCHES_SKIPPED},
     Choice.WARN_OF_DIVERGENCE: {Code.DIVERGED},
     Choice.WARN_OF_PROGRAM_CHANGE: {Code.OTHER_PROGRAM, Code.AUTOSAVE_OF_OTHER_JOB},

@@ -14,7 +14,6 @@ HEADING = "THE MODEL OR ITS SAVES MAY BE AFFECTED"
 SUSPICION_HEADING = "A difference is suspected, not proven"
 _OF_INCIDENTS = {
     "skip": Reservation(Code.STEPS_SKIPPED, "steps were skipped"),
-    "nonfinite": Reservation(Code.NONFINITE_BATCHES, "batches were lost"),
     "not_compared": Reservation(Code.STATE_NOT_COMPARED, "not all of the state was compared"),
     "samples_lost": Reservation(Code.SAMPLES_LOST, "samples may have been lost or repeated"),
     "unfinished": Reservation(Code.SCRIPTS_KILLED, "scripts were killed before their end"),
@@ -27,6 +26,7 @@ _OF_INCIDENTS = {
 RANK_KINDS = {
     *_OF_INCIDENTS,
     "warning",
+    "nonfinite",
     "not_saved",
     "batches_skipped",
     "spike",
@@ -68,6 +68,8 @@ def recorded(record: RunRecord, is_over: bool) -> Iterator[Reservation]:
     # A difference that a warning has shown replaces the suspicions with its code.
     shown = {one.code for one in record.reservations if one.is_known}
     yield from (one for kind, one in _OF_INCIDENTS.items() if kind in kinds and one.code not in shown)
+    if record.has_dropped_nonfinite:
+        yield Reservation(Code.NONFINITE_BATCHES, "batches were lost")
     yield from record.saves.reservations(is_over)
     yield from _of_batches(record)
     if is_over:
@@ -105,9 +107,6 @@ def _of_batches(record: RunRecord) -> Iterator[Reservation]:
         )
     if "dropped" in record.spikes:
         yield Reservation(Code.SPIKES_DROPPED, "batches were dropped for gradient spikes")
-    if names := ", ".join(sorted(record.applied_outliers)):
-        text = f"gradient spikes of {names} were applied, which most other groups did not have"
-        yield Reservation(Code.SPIKES_APPLIED, text)
 
 
 def known_so_far(record: RunRecord) -> list[Reservation]:

@@ -12,11 +12,19 @@ from lighthouse.history.units import first_few
 _MOST_PARTS = 100_000
 _MOST_GROUPS = 64
 _UNAPPLIED = {"reverted": "was reverted", "failed": "is unfinished"}
+ALTERNATIVES = "|"
+"""Separates the digests of a source file, with and without its comments. Two files are equal if they share one."""
 
 
 def changed_parts(first: Mapping[str, object], own: Mapping[str, object]) -> list[str]:
     """Return the parts that both fingerprints have, with different values. Groups may import different modules."""
-    return sorted(name for name, value in own.items() if first.get(name, value) != value)
+    return sorted(name for name, value in own.items() if _differs(name, first.get(name, value), value))
+
+
+def _differs(name: str, first: object, own: object) -> bool:
+    if name.endswith(".py"):
+        return set(str(first).split(ALTERNATIVES)).isdisjoint(str(own).split(ALTERNATIVES))
+    return first != own
 
 
 def some(names: Iterable[str]) -> str:
@@ -111,6 +119,8 @@ class Programs:
                 Reservation(
                     Code.OTHER_PROGRAM,
                     f"{some(self._groups)} ran another program, which differs in {some(self._changed)}",
+                    # Hosts with different hardware may have other versions of a package from the start.
+                    is_guess=all(name.startswith("package ") for name in self._changed),
                 )
             )
         return found

@@ -118,14 +118,14 @@ class RunRecord:
         """The groups whose script keeps them from returning, each with the reason."""
         self.spikes: Counter[str] = Counter()
         """The number of gradient spikes by their ``action``."""
-        self.applied_outliers: set[str] = set()
-        """The groups with a spike that reached the model while most others had none. Their hosts may be faulty."""
         self.reservations: dict[Reservation, None] = {}
         """What the warnings ask the verdict to say, in the order of their first occurrence."""
         self.accepted: set[Code] | None = None
         """The differences that the user accepts. None if no event says, as in the logs of 0.7.0, which had no policy."""
         self.halted_for = ""
         """The code of the difference that has stopped the run, if one has."""
+        self.has_dropped_nonfinite = False
+        """Whether a batch was lost because its gradients were not finite."""
         self.has_short_steps = False
         self._parts_of_batch = 0
         """The groups of the first step, unless the batch is constant. If a later step has more, this one was short."""
@@ -243,7 +243,7 @@ class RunRecord:
             case "fatal":
                 self.fatal_messages[event.integer("status")] = event.text("reason")
                 if event.integer("status") == exit_status.NOT_REPRODUCIBLE:
-                    self.kept_out[event.replica_id] = "its results differed after a restart"
+                    self.kept_out[event.replica_id] = "its program, data or results differed after a restart"
             case "kept_out":
                 self.kept_out[event.subject] = event.text("reason")
             case "exit" if _names_cause(event):  # A trainer's own "fatal" message takes precedence.
@@ -274,6 +274,8 @@ class RunRecord:
                     is_known=bool(event.fields.get("known")),
                 )
                 self._keep_reservation(reservation)
+            case "nonfinite" if event.text("outcome") in ("", "dropped"):
+                self.has_dropped_nonfinite = True
             case "spike":
                 self._spike(event)
             case _:
@@ -321,6 +323,8 @@ class RunRecord:
                 return f"the scheduler reported {hosts} as gone: {event.text('reason')}"
             case "exit" if event.fields.get("out_of_memory") and not event.fields.get("first"):
                 return death_of(event)
+            case "nonfinite" if event.text("outcome") not in ("", "dropped"):
+                return f"{event.replica_id}: {event.text('text')}"
             case kind if kind in _INCIDENTS and event.fields.get("activity") != "":  # "" ends a busy block.
                 fields = {name: event.text(name) for name in ("reason", "activity", "text")}
                 return _INCIDENTS[kind].format(group=event.replica_id, **fields)
@@ -336,8 +340,6 @@ class RunRecord:
         )
         if action != "applied":
             self._surviving.discard(event.subject)
-        elif event.fields.get("alone"):
-            self.applied_outliers.add(event.replica_id)
 
     def _total_loss(self, text: str, lost_steps: int) -> None:
         """Open a total loss, which ``_resume`` closes. If one is still open, its lost steps are not counted twice."""

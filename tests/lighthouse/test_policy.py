@@ -66,7 +66,7 @@ def test_only_differences_of_the_model_or_its_curves_have_a_response_or_are_aske
     ]
     assert set(policy.ASKED_FOR) == set(Choice)
     assert set().union(*policy.ASKED_FOR.values()) <= set(policy.RESPONSES)
-    assert {policy.RESPONSES[code] for code in policy.IN_THE_WEIGHTS} == {Response.FAIL}
+    assert set(policy.IN_THE_WEIGHTS) <= set(policy.RESPONSES)
 
 
 def test_a_known_difference_counts_after_any_number_of_suspicions():

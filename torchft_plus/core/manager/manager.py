@@ -383,7 +383,7 @@ class Manager:
         """Report a local failure, so that this group contributes nothing to the current step.
 
         After ``zero_grad``, the error applies to the step that ``zero_grad`` requested. A ``FloatingPointError`` within
-        a step is treated as non-finite gradients: the batch is dropped instead of being retried.
+        a step is treated as non-finite gradients: a constant batch is computed again, and an elastic one is dropped.
         """
         self._stepper.report_error(e)
 

@@ -88,7 +88,8 @@ def test_the_start_the_summary_and_the_report_give_the_command():
     assert launch.said == launch.said_at_once == ["\n".join(lines)] and "has not been compared" in lines[0]
     summary = launch.history.summary(End(True, ""))
     assert set(lines) < set(summary_lines(summary))
-    assert summary_lines(summary)[-1] == "Exit status 0: all promises kept."
+    claim = "all promises kept, as far as the run can check without a comparison with the stock job"
+    assert summary_lines(summary)[-1] == f"Exit status 0: {claim}."
     report = json.loads(json.dumps(report_of(launch.history)))
     jsonschema.validate(report, json.loads((ROOT / "docs/report.schema.json").read_text()))
     expected = {"state": "not_compared", "text": lines[0], "command": command}

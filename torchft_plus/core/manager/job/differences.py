@@ -21,6 +21,7 @@ class _Found(NamedTuple):
     reservation: Reservation
     text: str
     is_trained: bool
+    may_keep_out: bool
 
 
 class Differences:
@@ -46,15 +47,18 @@ class Differences:
         """What was found before ``training_begins``, and may yet be accepted. None afterwards."""
         self._has_halted = False
 
-    def report(self, reservation: Reservation, text: str, is_trained: bool = False) -> None:
+    def report(
+        self, reservation: Reservation, text: str, is_trained: bool = False, may_keep_out: bool = True
+    ) -> None:
         """Report what this rank has found. Call it before ``finish_step`` of the first step that it would change.
 
         Args:
             reservation: what the verdict says if the difference is trained.
             text: the cause and the remedy.
             is_trained: whether a committed step has the difference already.
+            may_keep_out: False if the others cannot finish without this group.
         """
-        found = _Found(reservation, text, is_trained)
+        found = _Found(reservation, text, is_trained, may_keep_out)
         with self._lock:
             if self._held is not None and policy.response_to(reservation, self.accepted) in _HALTING:
                 self._held.append(found)
@@ -79,7 +83,7 @@ class Differences:
         if halts and not self._has_halted:
             self._has_halted = True
             reason = policy.refusal(code, found.text[:_MAX_REASON])
-            keeps_out = response is Response.KEEP_OUT and not found.is_trained
+            keeps_out = response is Response.KEEP_OUT and found.may_keep_out and not found.is_trained
             self._halt(pb.Halt(code=code, reason=reason, keeps_out=keeps_out))
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from lighthouse.common import policy
-from lighthouse.common.reservations import Code, Reservation
+from lighthouse.common.reservations import Code, Reservation, warning_fields
 from torchft_plus.core.manager.job.observers import StepObserver
 from torchft_plus.core.manager.job.run_record import RunField
 from torchft_plus.core.manager.job.services import JobServices
@@ -48,11 +48,14 @@ class InheritedDifferences(StepObserver):
         self._report_once()
 
     def _report_once(self) -> None:
-        if self._has_reported:
+        """The difference is trained already, so it changes the exit status and stops nothing."""
+        if self._has_reported or self._job.settings.group_rank != 0:
             return
         self._has_reported = True
         for code, field in _FIELDS.items():
             if (step := self._job.record.get(field)) is not None:
                 cause = f"the run's checkpoint has a difference from the stock job, found before step {step}"
-                advice = "To be rid of it, resume from an earlier checkpoint"
-                self._job.events.warn(f"{cause} [{code}]. {advice}", Reservation(code, cause, is_known=True))
+                text = f"{cause} [{code}]. To be rid of it, resume from an earlier checkpoint"
+                self._job.events.emit(
+                    "warning", **warning_fields(text, Reservation(code, cause, is_known=True))
+                )
