@@ -91,7 +91,7 @@ class PeerProgress(_message.Message):
     def __init__(self, step: _Optional[int] = ..., round: _Optional[int] = ..., yes: _Optional[bytes] = ..., watched: bool = ..., posted: _Optional[bytes] = ..., working: _Optional[bytes] = ...) -> None: ...
 
 class PeerHello(_message.Message):
-    __slots__ = ("job_id", "quorum_id", "replica_id", "incarnation", "store_address", "state_addresses", "layout_digest", "weight", "exact_recovery", "awaits_trial", "prepared_id", "grown_build_ms", "missed_steps", "carrier", "shards")
+    __slots__ = ("job_id", "quorum_id", "replica_id", "incarnation", "store_address", "state_addresses", "layout_digest", "weight", "exact_recovery", "awaits_trial", "prepared_id", "grown_build_ms", "missed_steps", "carrier", "shards", "waits")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICA_ID_FIELD_NUMBER: _ClassVar[int]
@@ -107,6 +107,7 @@ class PeerHello(_message.Message):
     MISSED_STEPS_FIELD_NUMBER: _ClassVar[int]
     CARRIER_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
+    WAITS_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     quorum_id: int
     replica_id: str
@@ -122,7 +123,8 @@ class PeerHello(_message.Message):
     missed_steps: int
     carrier: CarrierOffer
     shards: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, job_id: _Optional[str] = ..., quorum_id: _Optional[int] = ..., replica_id: _Optional[str] = ..., incarnation: _Optional[str] = ..., store_address: _Optional[str] = ..., state_addresses: _Optional[_Iterable[str]] = ..., layout_digest: _Optional[str] = ..., weight: _Optional[float] = ..., exact_recovery: bool = ..., awaits_trial: bool = ..., prepared_id: _Optional[int] = ..., grown_build_ms: _Optional[int] = ..., missed_steps: _Optional[int] = ..., carrier: _Optional[_Union[CarrierOffer, _Mapping]] = ..., shards: _Optional[_Iterable[int]] = ...) -> None: ...
+    waits: bool
+    def __init__(self, job_id: _Optional[str] = ..., quorum_id: _Optional[int] = ..., replica_id: _Optional[str] = ..., incarnation: _Optional[str] = ..., store_address: _Optional[str] = ..., state_addresses: _Optional[_Iterable[str]] = ..., layout_digest: _Optional[str] = ..., weight: _Optional[float] = ..., exact_recovery: bool = ..., awaits_trial: bool = ..., prepared_id: _Optional[int] = ..., grown_build_ms: _Optional[int] = ..., missed_steps: _Optional[int] = ..., carrier: _Optional[_Union[CarrierOffer, _Mapping]] = ..., shards: _Optional[_Iterable[int]] = ..., waits: bool = ...) -> None: ...
 
 class CarrierOffer(_message.Message):
     __slots__ = ("obstacle", "copy_room", "receives")
@@ -186,7 +188,7 @@ class MovedDigest(_message.Message):
     def __init__(self, latest: _Optional[int] = ..., known_names: _Optional[int] = ..., known: _Optional[int] = ...) -> None: ...
 
 class ControlBlock(_message.Message):
-    __slots__ = ("quorum_id", "step", "round", "head", "weight", "stale", "finite", "change_wanted", "scalars", "positions", "replaced", "abstains", "evidence", "digest_slices", "warns", "warned", "healed", "inspects", "nonfinite_too_often", "fetching", "fetch_failed", "reader_states", "ranks", "heaviest", "work", "unverified", "state", "returned", "on_trial", "balances", "speeds", "leaves", "loop_phase", "arriving", "canary", "version", "norms", "history", "spiked", "unproven", "halt")
+    __slots__ = ("quorum_id", "step", "round", "head", "weight", "stale", "finite", "change_wanted", "scalars", "positions", "replaced", "abstains", "evidence", "digest_slices", "warns", "warned", "healed", "inspects", "nonfinite_too_often", "fetching", "fetch_failed", "reader_states", "ranks", "heaviest", "work", "unverified", "state", "returned", "on_trial", "balances", "speeds", "leaves", "loop_phase", "arriving", "canary", "version", "norms", "history", "spiked", "unproven", "halt", "on_nonfinite", "waits")
     class ScalarsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -242,6 +244,8 @@ class ControlBlock(_message.Message):
     SPIKED_FIELD_NUMBER: _ClassVar[int]
     UNPROVEN_FIELD_NUMBER: _ClassVar[int]
     HALT_FIELD_NUMBER: _ClassVar[int]
+    ON_NONFINITE_FIELD_NUMBER: _ClassVar[int]
+    WAITS_FIELD_NUMBER: _ClassVar[int]
     quorum_id: int
     step: int
     round: int
@@ -283,7 +287,29 @@ class ControlBlock(_message.Message):
     spiked: bool
     unproven: bool
     halt: Halt
-    def __init__(self, quorum_id: _Optional[int] = ..., step: _Optional[int] = ..., round: _Optional[int] = ..., head: _Optional[_Union[PeerHead, _Mapping]] = ..., weight: _Optional[float] = ..., stale: bool = ..., finite: bool = ..., change_wanted: bool = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., replaced: bool = ..., abstains: bool = ..., evidence: _Optional[_Iterable[_Union[RankEvidence, _Mapping]]] = ..., digest_slices: _Optional[int] = ..., warns: bool = ..., warned: bool = ..., healed: _Optional[_Iterable[str]] = ..., inspects: bool = ..., nonfinite_too_often: bool = ..., fetching: _Optional[_Union[PeerHead, _Mapping]] = ..., fetch_failed: bool = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., ranks: _Optional[_Iterable[int]] = ..., heaviest: _Optional[float] = ..., work: _Optional[_Iterable[_Union[ShardWork, _Mapping]]] = ..., unverified: bool = ..., state: _Optional[_Iterable[_Union[StateDigests, _Mapping]]] = ..., returned: bool = ..., on_trial: bool = ..., balances: bool = ..., speeds: _Optional[_Iterable[_Union[GroupSpeed, _Mapping]]] = ..., leaves: bool = ..., loop_phase: _Optional[int] = ..., arriving: bool = ..., canary: bool = ..., version: _Optional[int] = ..., norms: _Optional[_Iterable[_Union[GroupNorm, _Mapping]]] = ..., history: _Optional[_Union[NormHistory, _Mapping]] = ..., spiked: bool = ..., unproven: bool = ..., halt: _Optional[_Union[Halt, _Mapping]] = ...) -> None: ...
+    on_nonfinite: Nonfinite.Response
+    waits: bool
+    def __init__(self, quorum_id: _Optional[int] = ..., step: _Optional[int] = ..., round: _Optional[int] = ..., head: _Optional[_Union[PeerHead, _Mapping]] = ..., weight: _Optional[float] = ..., stale: bool = ..., finite: bool = ..., change_wanted: bool = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., replaced: bool = ..., abstains: bool = ..., evidence: _Optional[_Iterable[_Union[RankEvidence, _Mapping]]] = ..., digest_slices: _Optional[int] = ..., warns: bool = ..., warned: bool = ..., healed: _Optional[_Iterable[str]] = ..., inspects: bool = ..., nonfinite_too_often: bool = ..., fetching: _Optional[_Union[PeerHead, _Mapping]] = ..., fetch_failed: bool = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., ranks: _Optional[_Iterable[int]] = ..., heaviest: _Optional[float] = ..., work: _Optional[_Iterable[_Union[ShardWork, _Mapping]]] = ..., unverified: bool = ..., state: _Optional[_Iterable[_Union[StateDigests, _Mapping]]] = ..., returned: bool = ..., on_trial: bool = ..., balances: bool = ..., speeds: _Optional[_Iterable[_Union[GroupSpeed, _Mapping]]] = ..., leaves: bool = ..., loop_phase: _Optional[int] = ..., arriving: bool = ..., canary: bool = ..., version: _Optional[int] = ..., norms: _Optional[_Iterable[_Union[GroupNorm, _Mapping]]] = ..., history: _Optional[_Union[NormHistory, _Mapping]] = ..., spiked: bool = ..., unproven: bool = ..., halt: _Optional[_Union[Halt, _Mapping]] = ..., on_nonfinite: _Optional[_Union[Nonfinite.Response, str]] = ..., waits: bool = ...) -> None: ...
+
+class Nonfinite(_message.Message):
+    __slots__ = ("is_in_sum", "earlier", "withdrawn", "can_start_over")
+    class Response(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        SHOW: _ClassVar[Nonfinite.Response]
+        SKIP: _ClassVar[Nonfinite.Response]
+        HALT: _ClassVar[Nonfinite.Response]
+    SHOW: Nonfinite.Response
+    SKIP: Nonfinite.Response
+    HALT: Nonfinite.Response
+    IS_IN_SUM_FIELD_NUMBER: _ClassVar[int]
+    EARLIER_FIELD_NUMBER: _ClassVar[int]
+    WITHDRAWN_FIELD_NUMBER: _ClassVar[int]
+    CAN_START_OVER_FIELD_NUMBER: _ClassVar[int]
+    is_in_sum: bool
+    earlier: _containers.RepeatedScalarFieldContainer[int]
+    withdrawn: bool
+    can_start_over: bool
+    def __init__(self, is_in_sum: bool = ..., earlier: _Optional[_Iterable[int]] = ..., withdrawn: bool = ..., can_start_over: bool = ...) -> None: ...
 
 class Halt(_message.Message):
     __slots__ = ("code", "reason", "keeps_out")
@@ -366,7 +392,7 @@ class BatchPolicy(_message.Message):
     def __init__(self, shards: _Optional[int] = ..., top_up: bool = ..., max_micro_batches: _Optional[int] = ..., active_groups: _Optional[int] = ..., audit_every: _Optional[int] = ..., audit_tolerance: _Optional[float] = ..., balance: bool = ..., wait: bool = ..., proves: bool = ..., proves_idle: bool = ..., opens_ahead: bool = ...) -> None: ...
 
 class ShardWork(_message.Message):
-    __slots__ = ("replica_rank", "shards", "abstains", "dropped", "fingerprints", "cost_us", "samples", "best_us", "retry", "opened", "proof", "opens_ahead")
+    __slots__ = ("replica_rank", "shards", "abstains", "dropped", "fingerprints", "cost_us", "samples", "best_us", "retry", "opened", "proof", "opens_ahead", "nonfinite")
     REPLICA_RANK_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     ABSTAINS_FIELD_NUMBER: _ClassVar[int]
@@ -379,6 +405,7 @@ class ShardWork(_message.Message):
     OPENED_FIELD_NUMBER: _ClassVar[int]
     PROOF_FIELD_NUMBER: _ClassVar[int]
     OPENS_AHEAD_FIELD_NUMBER: _ClassVar[int]
+    NONFINITE_FIELD_NUMBER: _ClassVar[int]
     replica_rank: int
     shards: _containers.RepeatedScalarFieldContainer[int]
     abstains: bool
@@ -391,10 +418,11 @@ class ShardWork(_message.Message):
     opened: _containers.RepeatedScalarFieldContainer[int]
     proof: Proof
     opens_ahead: bool
-    def __init__(self, replica_rank: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., abstains: bool = ..., dropped: bool = ..., fingerprints: _Optional[_Iterable[_Union[Fingerprint, _Mapping]]] = ..., cost_us: _Optional[int] = ..., samples: _Optional[int] = ..., best_us: _Optional[int] = ..., retry: bool = ..., opened: _Optional[_Iterable[int]] = ..., proof: _Optional[_Union[Proof, _Mapping]] = ..., opens_ahead: bool = ...) -> None: ...
+    nonfinite: Nonfinite
+    def __init__(self, replica_rank: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., abstains: bool = ..., dropped: bool = ..., fingerprints: _Optional[_Iterable[_Union[Fingerprint, _Mapping]]] = ..., cost_us: _Optional[int] = ..., samples: _Optional[int] = ..., best_us: _Optional[int] = ..., retry: bool = ..., opened: _Optional[_Iterable[int]] = ..., proof: _Optional[_Union[Proof, _Mapping]] = ..., opens_ahead: bool = ..., nonfinite: _Optional[_Union[Nonfinite, _Mapping]] = ...) -> None: ...
 
 class Proof(_message.Message):
-    __slots__ = ("need", "tries", "shard", "results", "one_sided")
+    __slots__ = ("need", "tries", "shard", "results", "one_sided", "accepts_other_data", "accepts_dispute")
     class Need(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         NONE: _ClassVar[Proof.Need]
@@ -410,12 +438,16 @@ class Proof(_message.Message):
     SHARD_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     ONE_SIDED_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTS_OTHER_DATA_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTS_DISPUTE_FIELD_NUMBER: _ClassVar[int]
     need: Proof.Need
     tries: int
     shard: int
     results: _containers.RepeatedCompositeFieldContainer[TurnResult]
     one_sided: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, need: _Optional[_Union[Proof.Need, str]] = ..., tries: _Optional[int] = ..., shard: _Optional[int] = ..., results: _Optional[_Iterable[_Union[TurnResult, _Mapping]]] = ..., one_sided: _Optional[_Iterable[int]] = ...) -> None: ...
+    accepts_other_data: bool
+    accepts_dispute: bool
+    def __init__(self, need: _Optional[_Union[Proof.Need, str]] = ..., tries: _Optional[int] = ..., shard: _Optional[int] = ..., results: _Optional[_Iterable[_Union[TurnResult, _Mapping]]] = ..., one_sided: _Optional[_Iterable[int]] = ..., accepts_other_data: bool = ..., accepts_dispute: bool = ...) -> None: ...
 
 class TurnResult(_message.Message):
     __slots__ = ("gradient", "buffers", "batches", "on_accelerator", "data", "loss", "norms", "data_varies", "drifts", "low_precision")
@@ -516,16 +548,18 @@ class PeerVote(_message.Message):
     def __init__(self, quorum_id: _Optional[int] = ..., step: _Optional[int] = ..., round: _Optional[int] = ...) -> None: ...
 
 class PeerFenced(_message.Message):
-    __slots__ = ("quorum_id", "ends", "condemned", "exact_recovery")
+    __slots__ = ("quorum_id", "ends", "condemned", "exact_recovery", "halt")
     QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
     ENDS_FIELD_NUMBER: _ClassVar[int]
     CONDEMNED_FIELD_NUMBER: _ClassVar[int]
     EXACT_RECOVERY_FIELD_NUMBER: _ClassVar[int]
+    HALT_FIELD_NUMBER: _ClassVar[int]
     quorum_id: int
     ends: str
     condemned: _containers.RepeatedScalarFieldContainer[str]
     exact_recovery: bool
-    def __init__(self, quorum_id: _Optional[int] = ..., ends: _Optional[str] = ..., condemned: _Optional[_Iterable[str]] = ..., exact_recovery: bool = ...) -> None: ...
+    halt: Halt
+    def __init__(self, quorum_id: _Optional[int] = ..., ends: _Optional[str] = ..., condemned: _Optional[_Iterable[str]] = ..., exact_recovery: bool = ..., halt: _Optional[_Union[Halt, _Mapping]] = ...) -> None: ...
 
 class RendezvousValue(_message.Message):
     __slots__ = ("quorum_id", "topic", "value", "group_rank", "replica_rank")
@@ -650,7 +684,7 @@ class RankReady(_message.Message):
     def __init__(self, initial_digest: _Optional[str] = ..., layout_digest: _Optional[str] = ..., state_address: _Optional[str] = ..., windowed: bool = ..., batch: _Optional[_Union[BatchPolicy, _Mapping]] = ..., host: _Optional[str] = ..., accepted: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class RankPosted(_message.Message):
-    __slots__ = ("attempt", "stale", "finite", "weight", "scalars", "positions", "abstains", "replaced", "reposts", "evidence", "digest_slices", "warns", "reader_states", "shards", "fingerprint", "state", "state_names", "own_us", "inner_steps", "compute_us", "opened", "loop_phase", "norm", "history", "proof", "proof_names", "shard_norms", "halt")
+    __slots__ = ("attempt", "stale", "finite", "weight", "scalars", "positions", "abstains", "replaced", "reposts", "evidence", "digest_slices", "warns", "reader_states", "shards", "fingerprint", "state", "state_names", "own_us", "inner_steps", "compute_us", "opened", "loop_phase", "norm", "history", "proof", "proof_names", "shard_norms", "halt", "on_nonfinite", "can_start_over", "waits")
     class ScalarsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -693,6 +727,9 @@ class RankPosted(_message.Message):
     PROOF_NAMES_FIELD_NUMBER: _ClassVar[int]
     SHARD_NORMS_FIELD_NUMBER: _ClassVar[int]
     HALT_FIELD_NUMBER: _ClassVar[int]
+    ON_NONFINITE_FIELD_NUMBER: _ClassVar[int]
+    CAN_START_OVER_FIELD_NUMBER: _ClassVar[int]
+    WAITS_FIELD_NUMBER: _ClassVar[int]
     attempt: Attempt
     stale: bool
     finite: bool
@@ -721,7 +758,10 @@ class RankPosted(_message.Message):
     proof_names: _containers.RepeatedScalarFieldContainer[str]
     shard_norms: _containers.RepeatedCompositeFieldContainer[ShardNorm]
     halt: Halt
-    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., stale: bool = ..., finite: bool = ..., weight: _Optional[float] = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., abstains: bool = ..., replaced: bool = ..., reposts: _Optional[int] = ..., evidence: _Optional[_Union[RankEvidence, _Mapping]] = ..., digest_slices: _Optional[int] = ..., warns: bool = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., shards: _Optional[_Iterable[int]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., state: _Optional[_Union[StateDigests, _Mapping]] = ..., state_names: _Optional[_Iterable[str]] = ..., own_us: _Optional[int] = ..., inner_steps: _Optional[int] = ..., compute_us: _Optional[int] = ..., opened: _Optional[_Iterable[int]] = ..., loop_phase: _Optional[int] = ..., norm: _Optional[float] = ..., history: _Optional[_Union[NormHistory, _Mapping]] = ..., proof: _Optional[_Union[Proof, _Mapping]] = ..., proof_names: _Optional[_Iterable[str]] = ..., shard_norms: _Optional[_Iterable[_Union[ShardNorm, _Mapping]]] = ..., halt: _Optional[_Union[Halt, _Mapping]] = ...) -> None: ...
+    on_nonfinite: Nonfinite.Response
+    can_start_over: bool
+    waits: bool
+    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., stale: bool = ..., finite: bool = ..., weight: _Optional[float] = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., abstains: bool = ..., replaced: bool = ..., reposts: _Optional[int] = ..., evidence: _Optional[_Union[RankEvidence, _Mapping]] = ..., digest_slices: _Optional[int] = ..., warns: bool = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., shards: _Optional[_Iterable[int]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., state: _Optional[_Union[StateDigests, _Mapping]] = ..., state_names: _Optional[_Iterable[str]] = ..., own_us: _Optional[int] = ..., inner_steps: _Optional[int] = ..., compute_us: _Optional[int] = ..., opened: _Optional[_Iterable[int]] = ..., loop_phase: _Optional[int] = ..., norm: _Optional[float] = ..., history: _Optional[_Union[NormHistory, _Mapping]] = ..., proof: _Optional[_Union[Proof, _Mapping]] = ..., proof_names: _Optional[_Iterable[str]] = ..., shard_norms: _Optional[_Iterable[_Union[ShardNorm, _Mapping]]] = ..., halt: _Optional[_Union[Halt, _Mapping]] = ..., on_nonfinite: _Optional[_Union[Nonfinite.Response, str]] = ..., can_start_over: bool = ..., waits: bool = ...) -> None: ...
 
 class ShardNorm(_message.Message):
     __slots__ = ("shard", "norm", "weight")
@@ -946,7 +986,7 @@ class EndLinkTestCommand(_message.Message):
     def __init__(self) -> None: ...
 
 class ConfigureCommand(_message.Message):
-    __slots__ = ("quorum_id", "replica_rank", "replica_world_size", "store_address", "members", "contributors", "base", "scale_exponent", "shards", "successor", "prepared_id", "build_ms", "histories_differ", "receivers", "receives", "could_receive")
+    __slots__ = ("quorum_id", "replica_rank", "replica_world_size", "store_address", "members", "contributors", "base", "scale_exponent", "shards", "successor", "prepared_id", "build_ms", "histories_differ", "receivers", "receives", "could_receive", "waits")
     QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICA_RANK_FIELD_NUMBER: _ClassVar[int]
     REPLICA_WORLD_SIZE_FIELD_NUMBER: _ClassVar[int]
@@ -963,6 +1003,7 @@ class ConfigureCommand(_message.Message):
     RECEIVERS_FIELD_NUMBER: _ClassVar[int]
     RECEIVES_FIELD_NUMBER: _ClassVar[int]
     COULD_RECEIVE_FIELD_NUMBER: _ClassVar[int]
+    WAITS_FIELD_NUMBER: _ClassVar[int]
     quorum_id: int
     replica_rank: int
     replica_world_size: int
@@ -979,7 +1020,8 @@ class ConfigureCommand(_message.Message):
     receivers: _containers.RepeatedScalarFieldContainer[int]
     receives: bool
     could_receive: bool
-    def __init__(self, quorum_id: _Optional[int] = ..., replica_rank: _Optional[int] = ..., replica_world_size: _Optional[int] = ..., store_address: _Optional[str] = ..., members: _Optional[_Iterable[str]] = ..., contributors: _Optional[int] = ..., base: _Optional[_Union[PeerHead, _Mapping]] = ..., scale_exponent: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., successor: bool = ..., prepared_id: _Optional[int] = ..., build_ms: _Optional[int] = ..., histories_differ: bool = ..., receivers: _Optional[_Iterable[int]] = ..., receives: bool = ..., could_receive: bool = ...) -> None: ...
+    waits: bool
+    def __init__(self, quorum_id: _Optional[int] = ..., replica_rank: _Optional[int] = ..., replica_world_size: _Optional[int] = ..., store_address: _Optional[str] = ..., members: _Optional[_Iterable[str]] = ..., contributors: _Optional[int] = ..., base: _Optional[_Union[PeerHead, _Mapping]] = ..., scale_exponent: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., successor: bool = ..., prepared_id: _Optional[int] = ..., build_ms: _Optional[int] = ..., histories_differ: bool = ..., receivers: _Optional[_Iterable[int]] = ..., receives: bool = ..., could_receive: bool = ..., waits: bool = ...) -> None: ...
 
 class AbortCommand(_message.Message):
     __slots__ = ("quorum_id", "reason")
@@ -990,7 +1032,7 @@ class AbortCommand(_message.Message):
     def __init__(self, quorum_id: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class RetryCommand(_message.Message):
-    __slots__ = ("attempt", "abstains", "scale_exponent", "keep_recorded", "inspect", "top_up", "rejected")
+    __slots__ = ("attempt", "abstains", "scale_exponent", "keep_recorded", "inspect", "top_up", "rejected", "starts_over")
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     ABSTAINS_FIELD_NUMBER: _ClassVar[int]
     SCALE_EXPONENT_FIELD_NUMBER: _ClassVar[int]
@@ -998,6 +1040,7 @@ class RetryCommand(_message.Message):
     INSPECT_FIELD_NUMBER: _ClassVar[int]
     TOP_UP_FIELD_NUMBER: _ClassVar[int]
     REJECTED_FIELD_NUMBER: _ClassVar[int]
+    STARTS_OVER_FIELD_NUMBER: _ClassVar[int]
     attempt: Attempt
     abstains: bool
     scale_exponent: int
@@ -1005,7 +1048,8 @@ class RetryCommand(_message.Message):
     inspect: SliceDigest
     top_up: _containers.RepeatedScalarFieldContainer[int]
     rejected: bool
-    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., abstains: bool = ..., scale_exponent: _Optional[int] = ..., keep_recorded: bool = ..., inspect: _Optional[_Union[SliceDigest, _Mapping]] = ..., top_up: _Optional[_Iterable[int]] = ..., rejected: bool = ...) -> None: ...
+    starts_over: bool
+    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., abstains: bool = ..., scale_exponent: _Optional[int] = ..., keep_recorded: bool = ..., inspect: _Optional[_Union[SliceDigest, _Mapping]] = ..., top_up: _Optional[_Iterable[int]] = ..., rejected: bool = ..., starts_over: bool = ...) -> None: ...
 
 class CheckCommand(_message.Message):
     __slots__ = ("attempt", "max_digests", "with_names")
@@ -1018,7 +1062,7 @@ class CheckCommand(_message.Message):
     def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., max_digests: _Optional[int] = ..., with_names: bool = ...) -> None: ...
 
 class CommitCommand(_message.Message):
-    __slots__ = ("head", "skip", "total_weight", "contributors", "contributed", "scalars", "positions", "leaving", "retries", "replaced", "digest_slices", "reader_states", "micro_batches", "shards", "joiners", "trial", "coming", "speeds", "audits_canary", "history", "proof")
+    __slots__ = ("head", "skip", "total_weight", "contributors", "contributed", "scalars", "positions", "leaving", "retries", "replaced", "digest_slices", "reader_states", "micro_batches", "shards", "joiners", "trial", "coming", "speeds", "audits_canary", "history", "proof", "nonfinite")
     class ScalarsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -1054,6 +1098,7 @@ class CommitCommand(_message.Message):
     AUDITS_CANARY_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
     PROOF_FIELD_NUMBER: _ClassVar[int]
+    NONFINITE_FIELD_NUMBER: _ClassVar[int]
     head: PeerHead
     skip: bool
     total_weight: float
@@ -1075,7 +1120,8 @@ class CommitCommand(_message.Message):
     audits_canary: bool
     history: NormHistory
     proof: ProofOrder
-    def __init__(self, head: _Optional[_Union[PeerHead, _Mapping]] = ..., skip: bool = ..., total_weight: _Optional[float] = ..., contributors: _Optional[int] = ..., contributed: bool = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., leaving: bool = ..., retries: _Optional[int] = ..., replaced: bool = ..., digest_slices: _Optional[int] = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., micro_batches: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., joiners: bool = ..., trial: bool = ..., coming: _Optional[_Iterable[int]] = ..., speeds: _Optional[_Iterable[_Union[GroupSpeed, _Mapping]]] = ..., audits_canary: bool = ..., history: _Optional[_Union[NormHistory, _Mapping]] = ..., proof: _Optional[_Union[ProofOrder, _Mapping]] = ...) -> None: ...
+    nonfinite: bool
+    def __init__(self, head: _Optional[_Union[PeerHead, _Mapping]] = ..., skip: bool = ..., total_weight: _Optional[float] = ..., contributors: _Optional[int] = ..., contributed: bool = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., leaving: bool = ..., retries: _Optional[int] = ..., replaced: bool = ..., digest_slices: _Optional[int] = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., micro_batches: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., joiners: bool = ..., trial: bool = ..., coming: _Optional[_Iterable[int]] = ..., speeds: _Optional[_Iterable[_Union[GroupSpeed, _Mapping]]] = ..., audits_canary: bool = ..., history: _Optional[_Union[NormHistory, _Mapping]] = ..., proof: _Optional[_Union[ProofOrder, _Mapping]] = ..., nonfinite: bool = ...) -> None: ...
 
 class ProofOrder(_message.Message):
     __slots__ = ("shard", "repeats")

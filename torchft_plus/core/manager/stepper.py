@@ -21,6 +21,7 @@ from typing import Any, Protocol
 
 import torch
 
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.manager.job.exits.exits import Exits
 from torchft_plus.core.manager.job.notes import with_loss
 from torchft_plus.core.manager.job.services import JobServices
@@ -39,6 +40,7 @@ from torchft_plus.core.manager.training.outcome import (
 from torchft_plus.core.manager.training.publishing import Publishing
 from torchft_plus.core.manager.training.step_meter import Pace
 from torchft_plus.core.process import imported
+from torchft_plus.core.reduce.local_tensors import local_part
 from torchft_plus.core.reduce.reducer import GradientReducer, examine_ahead
 from torchft_plus.core.state.joiner.fetch import FetchReport
 from torchft_plus.core.state.model.registry import attributes_of
@@ -208,9 +210,19 @@ class Stepper:
 
     def _wait_for_first_quorum(self, timeout_s: float | None) -> None:
         self._loop.wait_first_quorum(timeout_s)
+        self._loop.core.on_nonfinite = self._response_to_nonfinite()
         if self._phase:
             # The leader drops reports until all its ranks are ready, so report the phase again.
             self._enter_phase(self._phase)
+
+    def _response_to_nonfinite(self) -> pb.Nonfinite.Response:
+        """Return what the stock job does with a step whose gradients are not finite, unless the user accepts a skip."""
+        if self._loop.core.on_nonfinite == pb.Nonfinite.HALT:
+            # An elastic batch asks to train without a group, and not to outlast what ends the stock job.
+            is_accepted = Code.STEPS_SKIPPED in self._runtime.settings.accepted()
+            return pb.Nonfinite.SKIP if is_accepted else pb.Nonfinite.HALT
+        is_accepted = Code.STEPS_SKIPPED in self._job.differences.accepted
+        return pb.Nonfinite.SKIP if is_accepted else pb.Nonfinite.SHOW
 
     def _close_last_update(self, checks_state: bool) -> None:
         """Note what has changed since the last vote, because a joiner must be able to repeat that."""
@@ -363,6 +375,9 @@ class Stepper:
         container: torch.optim.Optimizer | None,
     ) -> Any:
         """See ``Manager.record_or_step``."""
+        if not self._loop.core.average_is_finite and self._would_apply_nonfinite(optimizers):
+            self._withhold_update()
+            return None
         for observer in self._job.parts.observers:
             observer.before_update()
         movement = self._job.state.movement
@@ -387,6 +402,33 @@ class Stepper:
         if not self._status.windowed:
             movement.after_step()
         return result
+
+    def _would_apply_nonfinite(self, optimizers: list[torch.optim.Optimizer]) -> bool:
+        """Return whether any rank would update with gradients that are not finite. The script may have cleaned them."""
+        gradients = (
+            parameter.grad
+            for optimizer in optimizers
+            # A GradScaler leaves the skip to a fused optimizer.
+            if getattr(optimizer, "found_inf", None) is None
+            for group in optimizer.param_groups
+            for parameter in group["params"]
+            if parameter.grad is not None and not parameter.grad.is_sparse
+        )
+        is_finite = all(local_part(gradient).isfinite().all() for gradient in gradients)
+        return not all(self._job.group.exchange(is_finite))
+
+    def _withhold_update(self) -> None:
+        """Keep the model of the last step, and halt the run. A joiner treats this like an update that the script skips."""
+        for attachment in self._status.attached:
+            if isinstance(attachment, GradientReducer):
+                attachment.restore_buffers()
+        text = (
+            f"the gradients of step {self._loop.core.head.step} were not finite, so its update was not applied. Check"
+            " the data of that step and the learning rate, or skip optimizer.step() if the gradients' norm is not finite"
+        )
+        self._job.differences.report(
+            Reservation(Code.STEPS_SKIPPED, "steps were skipped"), text, is_trained=True
+        )
 
     # --- what a script may call within a step ---
 
@@ -434,11 +476,11 @@ class Stepper:
 
     def errored(self) -> Exception | None:
         """See ``Manager.errored``."""
-        reason = self._loop.core.abstention
-        if reason is None:
+        core = self._loop.core
+        if not core.has_failed:
             return None
         # The group also abstains without a report, as for non-finite gradients.
-        return self._error or ManagerError(reason)
+        return self._error or ManagerError(core.abstention)
 
     @contextmanager
     def phase(self, name: str) -> Generator[None]:

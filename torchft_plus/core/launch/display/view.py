@@ -136,6 +136,8 @@ def message_of(
             return f"{who} is {event.text('activity')}: the other groups continue without it if they can"
         case "nonfinite":
             step = event.integer("step")
+            if event.text("outcome") not in ("", "dropped"):
+                return f"{who}: {event.text('text')}"
             times = event.integer("in_a_row")
             return f"{who}: gradients of {unit.name(step)} are not finite, so its batch is dropped ({times} in a row)"
         case "warning" | "not_saved" | "spike":

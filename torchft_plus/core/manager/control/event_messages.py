@@ -29,10 +29,7 @@ _MESSAGES = {
     "resumed": (logging.INFO, "making progress again after {seconds:.0f} s"),
     "top_up": (logging.INFO, "computing the missing micro-batches {shards} in step {step}"),
     "fatal": (logging.INFO, "this group cannot continue: {reason}"),
-    "nonfinite": (
-        logging.WARNING,
-        "this group's gradients in step {step} were not finite, so its batch is dropped",
-    ),
+    "nonfinite": (logging.WARNING, "{text}"),
     "spike": (logging.WARNING, "{text}"),
     "warning": (logging.WARNING, "{text}"),
 }

@@ -39,9 +39,9 @@ class Summary:
     digest_slices: int
     """The number of slices of the state for the digests of the new head; 0 if no digests are computed."""
     nonfinite: tuple[int, ...]
-    """Replica ranks whose batches are dropped, because their gradients were not finite."""
+    """Replica ranks whose gradients are not finite. Unless they have weight, their batches are dropped."""
     hopeless: bool
-    """No group has had finite gradients for the allowed number of steps, and no joiner is about to try."""
+    """The allowed number of steps was skipped for gradients that were not finite, and no joiner is about to try."""
     bases: tuple[Head, ...]
     """Snapshots that joiners are still fetching."""
     refetching: tuple[int, ...]
@@ -52,6 +52,10 @@ class Summary:
     speeds: tuple[pb.GroupSpeed, ...] = ()
     spiked: bool = False
     """A spike keeps a batch, or the whole step, from being applied (rule M23)."""
+    is_sum_finite: bool = True
+    """False if a member of ``nonfinite`` has weight (rule M11)."""
+    blames_batch: bool = False
+    """Nothing suggests that the hosts of ``nonfinite`` are at fault."""
 
     @property
     def skip_reason(self) -> str:
@@ -61,7 +65,7 @@ class Summary:
         if self.spiked:
             return 'a gradient spike, with on_spike = "skip"'
         if self.contributors:
-            return "a group's gradients were not finite, and with exact_sums no step is applied in part"
+            return "a gradient was not finite, and no step is applied in part"
         return "no group's gradients were finite" if self.nonfinite else "no group contributed"
 
 
@@ -126,6 +130,7 @@ def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
     # Python's sum() rounds differently since 3.12.
     total_weight = 0.0
     contributors = 0
+    is_sum_finite = True
     replaced = stale = abstained = change_wanted = trial = has_joiners = spiked = False
     # This is one loop because it runs in every step with cold caches, where each call is expensive.
     for place, block in enumerate(blocks):
@@ -152,6 +157,7 @@ def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
                 scalars[name] = scalars.get(name, 0.0) + own_scalars[name]
         if not finite:
             failed += ranks_of(blocks, place)
+            is_sum_finite &= not weight
         # Skip a batch whose gradients were not finite, or a spike: reading it again would give the same result.
         batch_is_used_up = weight > 0 or not finite or block.spiked
         if batch_is_used_up and block.positions:
@@ -159,7 +165,6 @@ def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
     nonfinite = tuple(sorted(failed))
     bases, refetching = plan_fetches(blocks) if has_joiners else ((), ())
     nobody_can_train = bool(nonfinite) and not (contributing or bases or refetching)
-    hopeless = nobody_can_train and all(block.nonfinite_too_often for block in blocks if not block.finite)
     return Summary(
         total_weight=total_weight,
         contributors=contributors,
@@ -172,14 +177,20 @@ def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
         positions=positions,
         digest_slices=agreed_slices([block.digest_slices for block in blocks]),
         nonfinite=nonfinite,
-        hopeless=hopeless,
+        hopeless=nobody_can_train and is_nonfinite_too_often(blocks),
         bases=bases,
         refetching=refetching,
         reader_states=tuple([state for block in contributing for state in block.reader_states[:]]),
         trial=trial,
         speeds=tuple([speed for block in blocks for speed in block.speeds[:]]),
         spiked=spiked,
+        is_sum_finite=is_sum_finite,
     )
+
+
+def is_nonfinite_too_often(blocks: Sequence[pb.ControlBlock]) -> bool:
+    """Return whether one more skip would exceed the limit of every member whose gradient is not finite."""
+    return all(block.nonfinite_too_often for block in blocks if not block.finite)
 
 
 def plan_fetches(blocks: Sequence[pb.ControlBlock]) -> tuple[tuple[Head, ...], tuple[int, ...]]:

@@ -64,6 +64,8 @@ class FrameValidator:
         if body == "block":
             self._check_block(frame.block)
             _check_work(frame.block, [neighbour])
+        elif body == "fenced":
+            _check_halt(frame.fenced)
         elif body == "progress":
             self._check_progress(neighbour, frame.progress)
         elif body == "tally":
@@ -152,10 +154,20 @@ def check_report(rank: int, frame: pb.RankFrame) -> None:
 
 def _check_contribution(message: pb.ControlBlock | pb.RankPosted, group_ranks: range) -> None:
     _check_weight(message.weight)
+    _check_halt(message)
     if message.digest_slices > MAX_SLICES:
         raise WireError(f"it wants {message.digest_slices} digest slices, more than {MAX_SLICES}")
     for state in message.reader_states[:]:  # A slice is faster than the iterator of protobuf.
         _check_group_rank(state.group_rank, group_ranks)
+
+
+def _check_halt(message: pb.ControlBlock | pb.RankPosted | pb.PeerFenced) -> None:
+    if not message.HasField("halt"):
+        return
+    halt = message.halt
+    # The ranks take an empty reason for an operator's stop, which has status 0.
+    if not (0 < len(halt.code) <= MAX_NAME_CHARS and 0 < len(halt.reason) <= MAX_TEXT_CHARS):
+        raise WireError(f"its halt needs a code, and a reason of 1 to {MAX_TEXT_CHARS} characters")
 
 
 def _check_work(block: pb.ControlBlock, members: list[int]) -> None:

@@ -1,4 +1,4 @@
-"""A group's quorum membership: adopting a quorum, fencing it, and ending (rules M4, M5, M32). Pure."""
+"""A group's quorum membership: adopting a quorum, fencing it, and ending (rules M4, M5, M32, M34). Pure."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ from enum import Enum, auto
 
 from lighthouse.common import exit_status
 from lighthouse.common.messages import Fault, Head, Position, Process, Quorum, QuorumRequest
+from lighthouse.common.reservations import Code
+from lighthouse.common.wire import MAX_TEXT_CHARS
 from torchft_plus.core.manager.protocol import transport_choice
 from torchft_plus.core.manager.protocol.control_blocks import from_head
 from torchft_plus.core.manager.protocol.effects import Outbox, SendPeers, SendToLighthouse, TellEach, fatal
 from torchft_plus.core.manager.protocol.group_info import GroupInfo
 from torchft_plus.core.manager.protocol.group_liveness import GroupLiveness, Intent
-from torchft_plus.core.manager.protocol.microbatches import assign
+from torchft_plus.core.manager.protocol.microbatches import assign, waiting
 from torchft_plus.core.manager.protocol.replica import Replica, Sync, TransportKind
 from torchft_plus.core.manager.protocol.succession import Succession
 from torchft_plus.core.manager.protocol.topology import Topology
@@ -57,6 +59,8 @@ class Membership:
         out: Outbox,
     ) -> None:
         self.group = group
+        self.batch = group.batch
+        """The batch policy in force. Only ``wait_for_all`` changes it."""
         self.quorum_status = QuorumStatus.FENCED
         self.fenced_id = 0
         """The group acts under no quorum with this id or a lower one (rule M4).
@@ -73,6 +77,8 @@ class Membership:
         """Set by ``end``, together with the status ENDED."""
         self.rank_offers: dict[int, pb.CarrierOffer] = {}
         """By group rank. A rank that takes part only in downloads has none."""
+        self._halt: pb.Halt | None = None
+        """Why the run ends with this group. Its fence tells the other members."""
         self._replica = replica
         self._liveness = liveness
         self._watch = watch
@@ -127,7 +133,13 @@ class Membership:
         Groups with different seeds take the state of the first, as DDP's ranks do. Nothing has failed, so no group
         should stand in for another (rule M13).
         """
-        return head.step == 0 and self.group.batch.shards > 0
+        return head.step == 0 and self.batch.shards > 0
+
+    def wait_for_all(self) -> None:
+        """Turn a constant batch into one that waits, for good, because the run's loop is flat (rule M13)."""
+        if self.batch.shards and not self.batch.wait:
+            self.batch = waiting(self.batch)
+            self._replica.proves = False
 
     def send(self, frame: pb.PeerFrame) -> None:
         """Send a frame to all other leaders of the quorum."""
@@ -179,12 +191,19 @@ class Membership:
             if hello.layout_digest != layout_digest:
                 self._refuse_layout(rank, hello)
                 return
+        if any(hello.waits for hello in hellos.values()):
+            self.wait_for_all()
+        # ``adopt`` cannot decide this: a returning group learns only from the hellos that the batch has come to wait.
+        if self.lacks_groups():
+            self.quorum_status = QuorumStatus.TOO_FEW
+            self.configuring_since_ms = None
+            return
         self.hellos = hellos
         self.missed_steps = [hello.missed_steps for _, hello in sorted(hellos.items())]
         # All members must choose the same transports, so these follow from the hellos and not from this group's own flag.
         is_exact = any(hello.exact_recovery for hello in hellos.values())
         # With ``wait``, no step can be committed without the joiner's micro-batch, so there would be nothing to record.
-        self._replica.exact_recovery |= is_exact or self.group.batch.wait
+        self._replica.exact_recovery |= is_exact or self.batch.wait
         self.receivers = [
             rank
             for rank, hello in sorted(hellos.items())
@@ -195,6 +214,10 @@ class Membership:
         self._out.tell(pb.Command(configure=configure))
         if self._replica.base is not None:
             self.name_donors(self._replica.base, self._choose(hellos[self.rank].carrier, is_exact))
+
+    def lacks_groups(self) -> bool:
+        """Return True if the batch waits for a group that is not in the quorum."""
+        return self.batch.wait and self.quorum.groups < self.batch.shards
 
     def _configure_command(self, scale_exponent: int, build_ms: int) -> pb.ConfigureCommand:
         """Describe the adopted quorum for the ranks."""
@@ -213,7 +236,7 @@ class Membership:
             contributors=len(holders),
             base=from_head(quorum.base),
             scale_exponent=scale_exponent,
-            shards=assign(self.group.batch, dict.fromkeys(working, ())).get(self.rank),
+            shards=assign(self.batch, dict.fromkeys(working, ())).get(self.rank),
             successor=self.succession.is_successor,
             prepared_id=_agreed_preparation(hellos),
             build_ms=build_ms,
@@ -221,6 +244,7 @@ class Membership:
             receivers=self.receivers if self.rank in self._senders() else (),
             receives=self.rank in self.receivers,
             could_receive=self._could_receive(),
+            waits=self.batch.wait,
         )
 
     def _refuse_layout(self, rank: int, hello: pb.PeerHello) -> None:
@@ -282,6 +306,8 @@ class Membership:
             self.quorum_status = QuorumStatus.FENCED
             fenced = self._watch.fenced(self.quorum.id)
             fenced.exact_recovery = self._replica.exact_recovery
+            if self._halt is not None:
+                fenced.halt.CopyFrom(self._halt)
             self.send(pb.PeerFrame(fenced=fenced))
             self._out.tell(pb.Command(abort=pb.AbortCommand(quorum_id=self.quorum.id, reason=reason)))
 
@@ -305,10 +331,26 @@ class Membership:
         self._out.tell(self.left_command())
 
     def halt(self, halt: pb.Halt) -> None:
-        """Leave a run that a difference from the stock job has halted, and have the ranks save its last commit (rule M34)."""
+        """Leave a run that a difference from the stock job has halted, and have the ranks save its last commit (rule M34).
+
+        Call only if all members have the same head, as they do once all blocks of a round have arrived at any of them.
+        """
+        self._halt = halt
         self._out.emit("gave_up", reason=halt.reason, code=halt.code)
         self._out.tell(pb.Command(save=pb.SaveCommand(failure=halt.reason, status=exit_status.REFUSED)))
         self.leave("the run stops before it trains a difference from the stock job")
+
+    def stay_out(self, reason: str) -> None:
+        """End this group for good, because a complete round shows that it differs. The others halt if they need it."""
+        if self.is_needed():
+            text = f'with batch = "wait" the run needs {self.names[self.rank]}, which stays out: {reason}'
+            self._halt = pb.Halt(code=Code.STATE_NOT_RESTORED, reason=text[:MAX_TEXT_CHARS])
+        self.end_fatally(reason, exit_status.NOT_REPRODUCIBLE)
+
+    def is_needed(self) -> bool:
+        """Return True if the run can take no step without this process. After a failed update, the old version returns."""
+        is_newer = self.succession.is_successor or self.group.canary
+        return self.batch.wait and not is_newer
 
     def has_older_holder(self) -> bool:
         """Return True if a member of the quorum holds the state, and has missed fewer of the run's steps than this one."""
@@ -376,7 +418,7 @@ class Membership:
     def _choose(self, joiner: pb.CarrierOffer, is_exact: bool) -> transport_choice.TransportChoice:
         """Choose the transport for the joiner with this offer. All members get the same result."""
         common_obstacle = ""
-        if self.group.batch.wait:
+        if self.batch.wait:
             common_obstacle = 'batch is "wait"'
         elif self.starts_together(self.quorum.base) and not self._replica.head.step:
             common_obstacle = "all groups take the first step together"

@@ -80,7 +80,7 @@ def cover(
     dropped = set[int]()
     for entry in work:
         if entry.abstains:
-            # A batch that is dropped would give the same result in any group, so it is not topped up (F27).
+            # A batch that is dropped is used up, so it is not topped up (F27).
             if entry.dropped:
                 dropped.update(entry.shards)
         elif entry.replica_rank in unproven:
@@ -151,6 +151,11 @@ def assign(
     for rank, quota in quotas.items():
         assignment[rank] += [next(left) for _ in range(quota - len(assignment[rank]))]
     return assignment
+
+
+def waiting(policy: pb.BatchPolicy) -> pb.BatchPolicy:
+    """Return what ``policy`` becomes in a flat loop, which cannot compute another group's micro-batch."""
+    return pb.BatchPolicy(shards=policy.shards, wait=True)
 
 
 def common_policy(policy: pb.BatchPolicy) -> pb.BatchPolicy:

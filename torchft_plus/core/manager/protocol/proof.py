@@ -55,11 +55,20 @@ class Outcome(Enum):
     DIFFERS = "differs"
     """They differ for the first time, or may drift, so the group tries again more thoroughly."""
     FAILED = "failed"
+    UNREPEATABLE = "unrepeatable"
+    """OTHER_DATA, which the group's user does not accept."""
+    CONTRADICTED = "contradicted"
+    """DISPUTED, which the group's user does not accept."""
+
+    @property
+    def ends_group(self) -> bool:
+        """Whether the group exits before it votes, and stays out."""
+        return self in (Outcome.FAILED, Outcome.UNREPEATABLE, Outcome.CONTRADICTED)
 
     @property
     def admits(self) -> bool:
         """Whether the group's gradient counts from this round on."""
-        return self not in (Outcome.PENDING, Outcome.DIFFERS, Outcome.FAILED)
+        return not (self.ends_group or self in (Outcome.PENDING, Outcome.DIFFERS))
 
 
 class Gap(NamedTuple):
@@ -208,9 +217,13 @@ def _compare(own: InSyncMember, witnesses: Sequence[InSyncMember], rules: Rules)
         between_groups=_noise_between_witnesses([member.work.proof.results[0] for member in witnesses]),
     )
     outcome = _outcome(proof, theirs, found, rules)
-    # The second difference ends the group, unless the witness has the shorter history and may be the wrong one.
+    # After the second difference, a witness with the shorter history may be the wrong one.
     if outcome is Outcome.DIFFERS and proof.need == pb.Proof.DIFFERED:
         outcome = Outcome.DISPUTED if witness.missed_steps > own.missed_steps else Outcome.FAILED
+    if outcome is Outcome.DISPUTED and not proof.accepts_dispute:
+        outcome = Outcome.CONTRADICTED
+    elif outcome is Outcome.OTHER_DATA and not proof.accepts_other_data:
+        outcome = Outcome.UNREPEATABLE
     return found._replace(outcome=outcome)
 
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
+from lighthouse.common import policy
 from lighthouse.common.reservations import Code, Reservation, warning_fields
 from torchft_plus.core.manager.protocol.effects import Outbox
 from torchft_plus.core.manager.protocol.gradient_check import Difference, Grade, grade
@@ -19,14 +20,15 @@ _REGISTER = (
     "Register what the script has changed since training began, such as a counter or a schedule: "
     'manager.state.register_values("name", get_values, set_values)'
 )
+_SEED = "Seed its shuffle, and draw other random numbers from the global generators"
 _DOUBTS = {
     Outcome.NOISY: (
         "the results for one batch vary by {noise}. Draw random numbers from the global generators, which are "
         "seeded for each batch"
     ),
     Outcome.OTHER_DATA: (
-        "its gradient could not be checked, because the training data gives other batches each time it is read. Seed "
-        "its shuffle, and draw other random numbers from the global generators"
+        "its gradient could not be checked, because the training data gives other batches each time it is read. "
+        + _SEED
     ),
     Outcome.DRIFTS: (
         "its own results for one batch vary by {noise}, and each forward changes a value that they depend on. Keep that value "
@@ -58,6 +60,11 @@ RESERVATIONS = {
     ),
     Outcome.UNTESTED: Reservation(Code.PROOF_UNTESTED, "a returning group's gradient could not be checked"),
 }
+DIFFERED_ONCE = Reservation(
+    Code.PROOF_DISPUTED,
+    "a returning group's gradient differed from the others' in one of two steps",
+    is_guess=True,
+)
 
 
 class _FirstDifference(NamedTuple):
@@ -77,8 +84,9 @@ class _FirstDifference(NamedTuple):
 class ProofGate:
     """Follows this group's proof from step to step."""
 
-    def __init__(self, replica: Replica, out: Outbox) -> None:
+    def __init__(self, replica: Replica, accepted: Collection[Code], out: Outbox) -> None:
         self._replica = replica
+        self._accepted = accepted
         self._out = out
         # The committed steps since the group's return in which it has computed a micro-batch for a comparison. An
         # outcome other than PENDING or DIFFERS resets it.
@@ -101,10 +109,10 @@ class ProofGate:
         if self._first is not None:
             proof.one_sided.extend(self._first.one_sided)
         block.unproven = need != pb.Proof.NONE
-        if need in (pb.Proof.RETURNED, pb.Proof.DIFFERED):
-            # A gradient that is not finite may be wrong too, so the others compute its micro-batches.
-            block.finite = True
-            block.work[0].dropped = False
+        if block.unproven:
+            # All members must know whether this group's gradient may count, even if their own settings differ.
+            proof.accepts_other_data = Code.PROOF_OTHER_DATA in self._accepted
+            proof.accepts_dispute = Code.PROOF_DISPUTED in self._accepted
 
     def committed(self, finding: Finding, own: pb.Proof, names: Sequence[str], witness: str) -> None:
         """Apply what a committed round has found about this group, and warn if it is admitted with a doubt."""
@@ -130,21 +138,29 @@ class ProofGate:
             self._warn(step, _DOUBTS[outcome].format(noise=noise, difference=text), RESERVATIONS[outcome])
         elif outcome is Outcome.PASSED and first is not None and not first.is_explained_by(finding):
             # The second comparison has passed, but nothing shows that the first difference was only rounding.
-            self._warn(step, f"{first.text}. {_REGISTER}", RESERVATIONS[Outcome.DISPUTED])
+            self._warn(step, f"{first.text}. {_REGISTER}", DIFFERED_ONCE)
 
     def failed(self, finding: Finding, own: pb.Proof, names: Sequence[str], witness: str) -> str:
         """Log that this group has failed its proof, and return the error message."""
         step = self._replica.head.step + 1
         self._log(finding, step, witness)
+        difference = _describe(finding, own, names, witness)
         advice = _REGISTER
-        if _reads_other_data(finding, own):
+        if finding.outcome is Outcome.UNREPEATABLE:
+            difference = "the training data gave other batches each time it was read"
+            advice = policy.refusal(Code.PROOF_OTHER_DATA, _SEED)
+        elif finding.outcome is Outcome.CONTRADICTED:
+            advice = policy.refusal(
+                Code.PROOF_DISPUTED, f"{witness} has missed more steps, and may be the wrong one. {advice}"
+            )
+        elif _reads_other_data(finding, own):
             advice = (
                 "Do not change the data or the order of its files during a run. If the script changes its dataset, "
                 'register that: manager.state.register_values("name", get_values, set_values)'
             )
         return (
             f"this group has returned with the right weights, but in step {step}"
-            f" {_describe(finding, own, names, witness)}. None of its gradients has counted, and it stays"
+            f" {difference}. None of its gradients has counted, and it stays"
             f" out; the other groups continue. {advice}"
         )
 

@@ -15,6 +15,8 @@ from enum import Enum, auto
 
 from lighthouse.common.messages import Head
 from torchft_plus.core.manager.protocol.control_blocks import to_head
+from torchft_plus.core.manager.protocol.microbatches import waiting
+from torchft_plus.core.manager.protocol.nonfinite import is_repaired
 from torchft_plus.pb import peer_pb2 as pb
 
 DECISION_LOG_LINES = 50
@@ -76,7 +78,11 @@ class _Step:
     abstention: str | None = None
     """The first reason why this rank contributes nothing. Once set, it stays for the rest of the step."""
     finite: bool = True
-    """False if the batch is dropped, because its gradients were not finite."""
+    """False if the script has reported that its gradients are not finite, or if the batch is dropped for that."""
+    can_start_over: bool = False
+    """The loop can compute its micro-batches again within the step (rule M11)."""
+    starts_over: bool = False
+    """It has to do so in the running round."""
     begun_on: int = 0
     """The id of the quorum on whose communicator something may have been posted; 0 if there is none."""
     posted: tuple[int, int] | None = None
@@ -124,13 +130,18 @@ class RankCore:
         """The group has fenced its quorum in order to leave, and does not yet know whether it may."""
         self.ended = False
         """The leader's final command has been received, so there is nothing left to wait for."""
-        self.batch = pb.BatchPolicy()
-        self.microbatches: tuple[int, ...] = ()
-        """With a constant batch, this group's micro-batches for the step after the head (rule M13)."""
-        self.coming: tuple[int, ...] = ()
-        """Micro-batches that this group gets once all its ranks have opened their readers."""
-        self.proof: pb.ProofOrder | None = None
-        """This group's part in the comparison of the step after the head, if it has one (rule M29)."""
+        self.declared_batch = pb.BatchPolicy()
+        """The policy with which the rank reports that it is ready."""
+        self.batch = self.declared_batch
+        """The policy in force. ``keep_own`` may turn a constant batch into one that waits."""
+        self.on_nonfinite: pb.Nonfinite.Response = pb.Nonfinite.SKIP
+        """What happens to a step whose gradients stay not finite (rule M11)."""
+        self.average_is_finite = True
+        """False if the last commit has left an average that is not finite to the script."""
+        self._waits_for_good = False
+        self._assigned: tuple[int, ...] = ()
+        self._coming: tuple[int, ...] = ()
+        self._proof: pb.ProofOrder | None = None
         self._pinned: int | None = None
         """With ``batch.wait``, the micro-batch that this group computes whatever a command assigns."""
         self._halt: pb.Halt | None = None
@@ -147,6 +158,38 @@ class RankCore:
         self._was_busy = False
         """This rank has reported an activity since it last finished computing a step (rule M9)."""
         self._decision_log: deque[tuple[str, int]] = deque(maxlen=DECISION_LOG_LINES)
+
+    @property
+    def microbatches(self) -> tuple[int, ...]:
+        """With a constant batch, this group's micro-batches for the step after the head (rule M13)."""
+        if not self.batch.wait or self._pinned is None:
+            return self._assigned
+        return () if self.catching_up else (self._pinned,)
+
+    @property
+    def computed(self) -> tuple[int, ...]:
+        """This group's micro-batches in the running step, including its top-ups."""
+        return self.microbatches + self._step.top_up
+
+    @property
+    def coming(self) -> tuple[int, ...]:
+        """Micro-batches that this group gets once all its ranks have opened their readers."""
+        return () if self.batch.wait else self._coming
+
+    @property
+    def proof(self) -> pb.ProofOrder | None:
+        """This group's part in the comparison of the step after the head, if it has one (rule M29)."""
+        return None if self.batch.wait else self._proof
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether this group abstains from the running step, or its script has reported gradients that are not finite."""
+        return self._step.abstention is not None or not self._step.finite
+
+    @property
+    def starts_over(self) -> bool:
+        """Whether the last top-up replaces all that this rank has computed in the step (rule M11)."""
+        return self._step.starts_over
 
     @property
     def abstention(self) -> str | None:
@@ -209,11 +252,12 @@ class RankCore:
             self._round = 0
             self.leaving = commit.leaving
             self.digest_slices = commit.digest_slices
+            self.average_is_finite = not commit.nonfinite
             if self.batch.shards:
-                self.microbatches = tuple(commit.shards[:])
-                self.coming = tuple(commit.coming[:])
+                self._assigned = tuple(commit.shards[:])
+                self._coming = tuple(commit.coming[:])
                 self._audits_canary = commit.audits_canary
-                self.proof = commit.proof if commit.HasField("proof") else None
+                self._proof = commit.proof if commit.HasField("proof") else None
             self.unverified = False
             self.check_may_come = commit.joiners
             self.check_comes = commit.trial
@@ -238,15 +282,16 @@ class RankCore:
             self._on_boundary(command.boundary)
         elif body in ("left", "fatal"):
             self.ended = True
-        if self._pinned is not None:
-            self.microbatches = () if self.catching_up else (self._pinned,)
         return [command]
 
     def _on_configure(self, configure: pb.ConfigureCommand) -> None:
         """Enter a new quorum."""
         if self.quorum is None:
             # Ranks receive later quorums at different points, so only the first may set the micro-batches (F45).
-            self.microbatches = tuple(configure.shards)
+            self._assigned = tuple(configure.shards)
+        if configure.waits:
+            self.keep_own(True)
+            self._waits_for_good = True
         self.quorum = configure
         self.quorum_id = configure.quorum_id
         self._round = 0
@@ -267,7 +312,11 @@ class RankCore:
             self.abstain("this group's replayed state was rejected")
         if retry.abstains:
             self.abstain("another rank of this group abstains")
-        if retry.top_up:
+        self._step.starts_over = retry.starts_over
+        if retry.starts_over:
+            self._step.abstention = None
+            self._step.finite = True
+        if retry.top_up or retry.starts_over:
             # The step is open again. The script adds these micro-batches to the gradients that it has (rule M13).
             self._step.top_up += tuple(retry.top_up)
             self.phase = RankPhase.COMPUTING
@@ -283,9 +332,9 @@ class RankCore:
         self.join_epoch = join.epoch
         self.phase = RankPhase.BETWEEN_STEPS
         self._reported_fetch = None
-        self.microbatches = ()
-        self.coming = ()
-        self.proof = None
+        self._assigned = ()
+        self._coming = ()
+        self._proof = None
         self._audits_canary = False
 
     def _on_boundary(self, boundary: pb.BoundaryCommand) -> None:
@@ -293,9 +342,9 @@ class RankCore:
         self.catching_up = not boundary.replay
         self._reported_fetch = None
         self.unverified = boundary.unverified
-        self.coming = tuple(boundary.coming)
+        self._coming = tuple(boundary.coming)
         if self.catching_up:
-            self.microbatches = ()  # It has failed to fetch the initial state, so the others compute them.
+            self._assigned = ()  # It has failed to fetch the initial state, so the others compute them.
         if self.unverified:
             # A logged digest of a state that is then rejected would look like a divergence.
             self.digest_slices = 0
@@ -308,9 +357,16 @@ class RankCore:
         self.head = head
 
     def use_constant_batch(self, policy: pb.BatchPolicy, pinned: int | None = None) -> None:
-        """Train with a constant batch (rule M13). Call before the first step. ``policy.wait`` needs a ``pinned`` micro-batch."""
-        self.batch = policy
+        """Train with a constant batch (rule M13). Call before the first step. A batch that waits needs ``pinned``."""
+        if policy != self.declared_batch:
+            self.declared_batch = policy
+            self.batch = policy
         self._pinned = pinned
+
+    def keep_own(self, keeps: bool) -> None:
+        """Turn a constant batch into one that waits, or undo that unless the leader knows. The step must have no inputs."""
+        if self.declared_batch.shards and not (self.declared_batch.wait or self._waits_for_good):
+            self.batch = waiting(self.declared_batch) if keeps else self.declared_batch
 
     def halt(self, halt: pb.Halt) -> None:
         """Let no group commit a step that this rank posts from now on (rule M34). Any thread may call this."""
@@ -360,13 +416,20 @@ class RankCore:
     def abstain(self, reason: str, finite: bool = True) -> None:
         """Contribute zeros with weight 0 to this step, after a local failure.
 
-        The batch will be read again, unless ``finite`` is False: a batch with non-finite gradients is dropped.
+        The batch will be read again, unless ``finite`` is False. Then it is dropped, or with a constant batch the
+        quorum decides whether this group abstains (rule M11).
         """
         step = self._step
-        # The first reason stays. A joiner lacks the state, so its gradient shows nothing about a batch.
-        step.abstention = step.abstention or reason
+        # A joiner lacks the state, so its gradient shows nothing about a batch.
         if not finite and not self.catching_up:
             step.finite = False
+            if is_repaired(self.batch):
+                return
+        step.abstention = step.abstention or reason
+
+    def allow_start_over(self) -> None:
+        """Declare that the loop follows ``starts_over`` in the running step."""
+        self._step.can_start_over = True
 
     def audited(self, fingerprint: pb.Fingerprint) -> None:
         """Record this rank's gradient fingerprint for the step's audit."""
@@ -409,10 +472,10 @@ class RankCore:
             step.look_ms = now_ms + self._patience_ms
             if serve:
                 effects.append(Serve())
-            waiting = pb.RankWaiting(attempt=self._attempt(step.begun_on), operations=ended)
-            if ended is not None and waiting != step.reported_wait:
-                step.reported_wait = waiting
-                effects.append(pb.RankFrame(waiting=waiting))
+            wait = pb.RankWaiting(attempt=self._attempt(step.begun_on), operations=ended)
+            if ended is not None and wait != step.reported_wait:
+                step.reported_wait = wait
+                effects.append(pb.RankFrame(waiting=wait))
         return effects
 
     def start_over(self, has_posted: bool) -> list[RankEffect]:
@@ -458,8 +521,8 @@ class RankCore:
         step = self._step
         if step.reposts is None:
             step.reposts = report.reposts  # The leader counts the later ones.
-        if step.weight > 0 and step.abstention is None and not report.finite:
-            self.abstain("this group's gradients are not finite", finite=False)
+        if not (report.finite and step.finite):
+            self._report_nonfinite(report)
         step.posted = (self.quorum_id, self._round)
         step.begun_on = self.quorum_id
         report.attempt.CopyFrom(self._attempt(self.quorum_id))
@@ -467,19 +530,31 @@ class RankCore:
         # Data posted before an abstention makes the round stale. The next round posts zeros.
         report.stale = report.stale or (report.abstains and step.weight > 0)
         report.weight = step.weight
-        report.finite = step.finite
         report.reposts = step.reposts
         if self._halt is not None:
             report.halt.CopyFrom(self._halt)
         if self.batch.shards:
-            report.MergeFrom(
-                pb.RankPosted(shards=self.microbatches + step.top_up, fingerprint=step.fingerprint)
-            )
+            report.MergeFrom(pb.RankPosted(shards=self.computed, fingerprint=step.fingerprint))
             report.opened.extend(step.opened)
+            report.can_start_over = step.can_start_over
+            report.waits = self.batch.wait
+            self._waits_for_good |= self.batch.wait
             if step.proof is not None:
                 report.MergeFrom(step.proof)
         step.report = report
         return [pb.RankFrame(posted=report)]
+
+    def _report_nonfinite(self, report: pb.RankPosted) -> None:
+        """Complete a report if the script or the reductions have found gradients that are not finite (rule M11)."""
+        step = self._step
+        is_posted = step.weight > 0 and step.abstention is None and not report.finite
+        # A script that reports such gradients itself may have run no backward, so there is no average to show.
+        cannot_show = self.on_nonfinite == pb.Nonfinite.SHOW and not step.finite
+        if is_posted and not is_repaired(self.batch):
+            self.abstain("this group's gradients are not finite", finite=False)
+        report.finite = step.finite and not is_posted
+        if not report.finite:
+            report.on_nonfinite = pb.Nonfinite.HALT if cannot_show else self.on_nonfinite
 
     def digested(self, digests: Mapping[str, int], with_names: bool) -> list[RankEffect]:
         """Answer a check command: resend the last report with ``digests``, the state's digests by name."""
@@ -491,12 +566,12 @@ class RankCore:
 
     def _end_wait(self) -> list[RankEffect]:
         """Report the end of the script's wait to the leader, if its start was reported."""
-        waiting = self._step.reported_wait
+        wait = self._step.reported_wait
         self._step.reported_wait = None
-        if waiting is None:
+        if wait is None:
             return []
-        waiting.over = True
-        return [pb.RankFrame(waiting=waiting)]
+        wait.over = True
+        return [pb.RankFrame(waiting=wait)]
 
     def _attempt(self, quorum_id: int) -> pb.Attempt:
         return pb.Attempt(quorum_id=quorum_id, step=self.head.step + 1, round=self._round)

@@ -51,7 +51,8 @@ class Replica:
     def __init__(
         self, head: Head, disk_head: Head | None, has_state: bool, out: Outbox, proves: bool
     ) -> None:
-        self._proves = proves
+        self.proves = proves
+        """Whether the batch policy in force has proofs."""
         self.head = head
         """The last committed step. ``advance`` moves it by one step at a commit, and ``join`` sets it to a base.
 
@@ -117,7 +118,7 @@ class Replica:
     @property
     def is_unproven(self) -> bool:
         """True if the group's gradients count only after a proof (rule M29)."""
-        return self._proves and self.proof_need != pb.Proof.NONE
+        return self.proves and self.proof_need != pb.Proof.NONE
 
     @property
     def must_start_over(self) -> bool:

@@ -91,10 +91,11 @@ class SpikeGate:
                 added = 0.0 if microbatch in self._first_microbatches else norm * weight
                 block.norms.add(replica_rank=rank, norm=norm, weight=weight, added=added)
 
-    def judge(self, blocks: Sequence[pb.ControlBlock], coverage: Coverage | None) -> SpikeResult | None:
+    def judge(
+        self, blocks: Sequence[pb.ControlBlock], policy: pb.BatchPolicy, coverage: Coverage | None
+    ) -> SpikeResult | None:
         """Return the verdict on a round that could otherwise be voted on, or None if it has no norms."""
         group = self._group
-        policy = group.batch
         return judge_norms(
             blocks,
             group.spike_factor,
@@ -136,7 +137,6 @@ class SpikeGate:
             step=block.step,
             norm=norm if math.isfinite(norm) else None,
             usual=verdict.usual,
-            alone=verdict.alone,
             action=verdict.action.value,
             positions=positions,
             shards=microbatches,

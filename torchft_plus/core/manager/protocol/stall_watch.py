@@ -133,7 +133,7 @@ class StallWatch:
         group = self._member.group
         if group.early_eviction != "auto":
             return group.early_eviction == "always"
-        batch = group.batch
+        batch = self._member.batch
         others = len(self._member.names) - 1
         # The others must have room for the whole batch, or an eviction would change the result (rule M20).
         capacity = batch.max_micro_batches * min(others, batch.active_groups or others)

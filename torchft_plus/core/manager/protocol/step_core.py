@@ -1,6 +1,6 @@
 """The step core: every decision of a replica group's leader, without I/O, clock or threads.
 
-It follows rules M1-M32 of docs/protocol.md. Most of its methods are events, which return the effects to carry out, in order.
+It follows rules M1-M34 of docs/protocol.md. Most of its methods are events, which return the effects to carry out, in order.
 ``now_ms`` is monotonic time. The state has five parts, each of which uses only those listed below it:
 
     StallWatch     the learned limit, and whether the group is overdue
@@ -194,6 +194,7 @@ class StepCore:
             missed_steps=self._replica.missed_steps,
             carrier=self._member.transport_offer(),
             shards=self._voting.next_microbatches,
+            waits=self._member.batch.wait,
         )
 
     def mesh_ready(
@@ -205,7 +206,7 @@ class StepCore:
             self._build_limit.raise_to(max(hello.grown_build_ms for hello in hellos.values()))
             self._member.configure(hellos, layout_digest, self._voting.scale_exponent, self._build_ms())
         # ``configure`` may have ended the quorum. Otherwise the hellos have now shown which joiners download (rule M32).
-        if self._member.acts_under(quorum_id) and self._member.can_carry:
+        if self._member.acts_under(quorum_id) and self._can_take_steps() and self._member.can_carry:
             joiners = sum(not peer.contributor for peer in self._member.quorum.members)
             self._pinned_snapshots.add_readers(
                 self._member.quorum.base, joiners - len(self._member.receivers)

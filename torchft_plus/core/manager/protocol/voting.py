@@ -38,7 +38,7 @@ from dataclasses import replace
 from lighthouse.common import exit_status
 from lighthouse.common.messages import Head, Quorum, Vote
 from lighthouse.common.reservations import Code, Reservation, warning_fields
-from torchft_plus.core.manager.protocol import proof, spikes
+from torchft_plus.core.manager.protocol import nonfinite, proof, spikes
 from torchft_plus.core.manager.protocol.attempt import Attempt, Phase, RoundMessages
 from torchft_plus.core.manager.protocol.audit import judge, suspect_ranks
 from torchft_plus.core.manager.protocol.canary import (
@@ -55,6 +55,7 @@ from torchft_plus.core.manager.protocol.control_blocks import (
     for_verdict,
     from_head,
     has_staying_holder,
+    is_nonfinite_too_often,
     loss_field,
     mean_weight,
     merge_scalars,
@@ -119,7 +120,8 @@ class Voting:
         self._out = out
         self._speed = SpeedEstimator(member.group)
         self._gate = SpikeGate(member.group, out)
-        self._proof = ProofGate(replica, out)
+        self._nonfinite = nonfinite.NonfiniteGate(out)
+        self._proof = ProofGate(replica, member.group.accepted, out)
         self.scale_exponent = 0
         """The scale of the sums (``core/reduce/scale.py``). The hellos set it, and it changes only with a new round."""
         self._rounds: defaultdict[tuple[int, int], RoundMessages] = defaultdict(RoundMessages)
@@ -132,10 +134,6 @@ class Voting:
         self._has_doubted_audit = False
         self._retries = 0
         """How often a new quorum has made this group reduce the step in flight again."""
-        self._nonfinite_steps = 0
-        """Consecutive steps in which this group's gradients were not finite."""
-        self._nonfinite_skips = 0
-        """Consecutive steps in which no group's gradients were finite."""
         self._last_commit: tuple[Quorum, RoundMessages] | None = None
         """The quorum and the messages of this group's last commit."""
         self.next_microbatches: tuple[int, ...] = ()
@@ -239,14 +237,18 @@ class Voting:
         member = self._member
         watch = self._watch
         self._replica.exact_recovery |= fenced.exact_recovery
-        ends = fenced.ends and member.quorum_status is not QuorumStatus.ENDED
+        has_ended = member.quorum_status is QuorumStatus.ENDED
+        ends = fenced.ends and not has_ended
+        halts = fenced.HasField("halt") and not has_ended
         # In a tree the verdict has to be passed on, but only once.
-        is_new = ends or (fenced.condemned and not watch.condemned)
+        is_new = ends or halts or (fenced.condemned and not watch.condemned)
         if is_new and member.topology.is_tree and not member.in_force():
             member.send(pb.PeerFrame(fenced=fenced))  # This group's own fence was sent without the verdict.
         if ends:
             watch.ends = fenced.ends
             member.end_fatally(fenced.ends, exit_status.REPLICAS_DIFFER)
+        elif halts:
+            member.halt(fenced.halt)
         if fenced.condemned:
             watch.condemned = tuple(fenced.condemned)
             self._replica.take_verdict(member.names[member.rank] in fenced.condemned)
@@ -289,7 +291,7 @@ class Voting:
     def first_microbatches(self) -> list[int]:
         """Return the micro-batches that will probably be announced first to this joiner, which has the state (rule M13)."""
         member = self._member
-        policy = self._group.batch
+        policy = member.batch
         successors = member.succession.successors
         if not (policy.balance and policy.opens_ahead):
             return []
@@ -312,8 +314,10 @@ class Voting:
         attempt = self.attempt
         member = self._member
         reports = [attempt.posted[rank] for rank in sorted(attempt.posted)]
+        if reports[0].waits:
+            member.wait_for_all()
         block = self._make_block(reports)
-        if block.halt.keeps_out and member.has_older_holder():
+        if block.HasField("halt") and self._may_stay_out(block.halt):
             reason = f"this group stays out, and the others continue: {block.halt.reason}"
             member.end_fatally(reason, exit_status.NOT_REPRODUCIBLE)
             return
@@ -323,6 +327,12 @@ class Voting:
         member.send(pb.PeerFrame(block=block))
         if self._group.windowed:
             self.watch_round()  # Groups end a window early once enough others wait, so they must learn that at once.
+
+    def _may_stay_out(self, halt: pb.Halt) -> bool:
+        """Return True if this group's difference is its own, and the run can continue without it (rule M34)."""
+        member = self._member
+        is_on_probation = self._is_canary or member.succession.is_successor
+        return (halt.keeps_out or is_on_probation) and member.has_older_holder() and not member.is_needed()
 
     def _make_block(self, reports: list[pb.RankPosted]) -> pb.ControlBlock:
         """Build the group's control block from its state and its ranks' reports, which are in rank order."""
@@ -342,10 +352,12 @@ class Voting:
             positions |= to_dict(report.positions)
             reader_states += report.reader_states[:]
             finite &= report.finite
-            abstains |= report.abstains or not report.finite
+            abstains |= report.abstains
             stale |= report.stale
             replaced |= report.replaced
             compares |= bool(report.digest_slices or report.evidence.options) and not report.warns
+        is_repaired = nonfinite.is_repaired(member.batch)
+        abstains |= not (finite or is_repaired)
         if member.succession.is_successor:
             # Its predecessor trains on the same batch, which must not count twice (rule M26, F76).
             positions = {}
@@ -355,16 +367,19 @@ class Voting:
         awaits_trial = replica.returned_at is not None
         # Weighted data is already in the sums, so all members must repeat the attempt (rule M1, F4).
         withdrawn = abstains and any(weight > 0 for weight in weights)
+        weight = mean_weight(weights) if replica.computes and not abstains else 0.0
+        if is_repaired and not weight:
+            finite = True  # No batch is dropped, so only a gradient in the sum matters (rule M11).
         block = pb.ControlBlock(
             quorum_id=member.quorum.id,
             step=attempt.step,
             round=attempt.round,
             head=from_head(replica.head),
-            weight=mean_weight(weights) if replica.computes and not abstains else 0.0,
+            weight=weight,
             stale=withdrawn or stale,
             finite=finite,
             # The block is sent before the outcome is known, so this assumes that the step is skipped too (rule M11).
-            nonfinite_too_often=self._nonfinite_skips + 1 >= self._group.max_nonfinite_steps,
+            nonfinite_too_often=self._nonfinite.skips_in_a_row + 1 >= self._group.max_nonfinite_steps,
             fetching=None if replica.base is None else from_head(replica.base),
             fetch_failed=replica.sync is Sync.NEEDS_BASE,
             reader_states=reader_states,
@@ -376,6 +391,7 @@ class Voting:
             unverified=replica.unverified,
             loop_phase=reports[0].loop_phase,
             arriving=replica.arriving,
+            waits=member.batch.wait,
             # The first step after an exact recovery makes the update, and the next one checks it (rule M17).
             returned=replica.returned_at == replica.head.step,
             on_trial=awaits_trial and replica.returned_at != replica.head.step,
@@ -383,7 +399,9 @@ class Voting:
         if self._liveness.drained or self._liveness.leaving or self._liveness.successor_is_ready:
             block.leaves = True
         if halts := [report.halt for report in reports if report.HasField("halt")]:
-            block.halt.CopyFrom(halts[0])
+            block.halt.CopyFrom(min(halts, key=lambda halt: halt.keeps_out))
+        if not finite:
+            block.on_nonfinite = max(report.on_nonfinite for report in reports)
         if self._group.version:
             block.version = self._group.version
             block.canary = self._is_canary
@@ -392,16 +410,18 @@ class Voting:
         # Until this group's trial, a difference in its options must not count as a divergence without a majority.
         if replica.in_sync and (attempt.inspects or not awaits_trial):
             self._watch.fill(block, reports, attempt.inspects)
-        if replica.computes and self._group.batch.shards:
+        if replica.computes and member.batch.shards:
             block.work.add(
                 replica_rank=member.rank,
                 shards=reports[0].shards,
                 abstains=abstains,
-                dropped=not finite,
+                dropped=not (finite or is_repaired),
                 fingerprints=[report.fingerprint for report in reports if report.HasField("fingerprint")],
             )
+            if is_repaired:
+                self._nonfinite.fill(block, reports)
             # A canary is judged by an audit instead (rule M14).
-            if self._group.batch.proves and not self._is_canary:
+            if member.batch.proves and not self._is_canary:
                 self._proof.fill(block, reports)
         self._speed.fill(block, reports, member.topology.members)
         self._gate.fill(block, reports, member.rank)
@@ -426,20 +446,25 @@ class Voting:
         if halts := [block.halt for block in blocks if block.HasField("halt")]:
             member.halt(halts[0])
             return
+        if any(block.waits for block in blocks):
+            member.wait_for_all()
         if any(block.loop_phase for block in blocks) and not self._is_in_phase(blocks):
             return
         if any(block.unverified or block.on_trial for block in blocks) and not self._verify(blocks):
             return
         summary = summarise(blocks)
-        coverage = self._cover(blocks) if self._group.batch.shards else None
+        coverage = self._cover(blocks) if member.batch.shards else None
         if not member.in_force():
             return  # The audit has ended this group.
         # Which micro-batches are missing depends on the assignment, so a short step would not be exact (rule M13).
-        if self._group.exact_sums and coverage and coverage.covered < self._group.batch.shards:
+        if self._group.exact_sums and coverage and coverage.covered < member.batch.shards:
             summary = replace(summary, skip=True)
         if not self._accept_sums(blocks, summary, coverage):
             return
-        norms = self._gate.judge(blocks, coverage)
+        summary = self._repair_nonfinite(blocks, summary, coverage)
+        if summary is None:
+            return
+        norms = self._gate.judge(blocks, member.batch, coverage) if summary.is_sum_finite else None
         if norms and not self._passes_gate(norms):
             return
         if self._compare_replicas(blocks) not in (Action.GO_ON, Action.WARN):
@@ -476,7 +501,7 @@ class Voting:
             self._liveness.staying_holder_committed(change_wanted)
         self._member.succession.committed(heard.complete or (), self._liveness)
         self._commit(open_vote)
-        self._act_at_boundary(open_vote.summary)
+        self._act_at_boundary(open_vote.summary, contributed=heard.blocks[self._member.rank].weight > 0)
 
     def _commit(self, open_vote: OpenVote) -> None:
         """Advance the head, tell the ranks to apply the step, and begin the next one (rule M3).
@@ -523,6 +548,7 @@ class Voting:
             joiners=bool(summary.bases),
             speeds=summary.speeds,
             history=norms.history if norms else None,
+            nonfinite=not (summary.is_sum_finite or summary.skip),
         )
         if coverage:
             self._assign_next_step(head, coverage, command)
@@ -533,7 +559,7 @@ class Voting:
         else:
             self._out.add(Tell(pb.Command(commit=command)))
 
-        self._count_nonfinite(summary, contributed)
+        self._nonfinite.committed(head.step, summary, own_block, rank)
         self._gate.conclude(norms, own_block, rank)
         self._gate.forget_step()
         if summary.skip:
@@ -558,15 +584,16 @@ class Voting:
             del self._rounds[key]
         self._begin()
 
-    def _act_at_boundary(self, summary: Summary) -> None:
+    def _act_at_boundary(self, summary: Summary, contributed: bool) -> None:
         """End this group, end the quorum or restart a fetch, if the step that was just committed calls for it."""
         member = self._member
         head = self._replica.head
+        others_contributed = summary.contributors > contributed
         if summary.hopeless:
             reason = self._nonfinite_message(", ".join(member.names[rank] for rank in summary.nonfinite))
             fix = "resume from a checkpoint with a lower learning rate or other data"
             member.end_fatally(f"{reason}: {fix}", exit_status.NOT_FINITE)
-        elif summary.contributors and self._nonfinite_steps >= self._group.max_nonfinite_steps:
+        elif others_contributed and self._nonfinite.in_a_row >= self._group.max_nonfinite_steps:
             # The others can train, so the fault is likely to be this group's, and a restart may cure it.
             reason = f"{self._nonfinite_message('this group')}, while those of other groups were finite"
             member.end_fatally(f"{reason}: check this group's host and data", exit_status.TRY_AGAIN)
@@ -606,6 +633,13 @@ class Voting:
             is_within_batch = run_is_within or block.loop_phase
             if is_entering and is_within_batch:
                 late.update(ranks_of(blocks, place))
+        if late and run_is_within and self._member.batch.wait:
+            reason = (
+                "a group failed between two steps of one batch, and no process can compute its part of step"
+                f' {self.attempt.step}. To continue without it, set batch = "elastic"'
+            )
+            self._member.halt(pb.Halt(code=Code.SHORT_STEPS, reason=reason))
+            return False
         is_late = self._member.rank in late
         if is_late:
             self._replica.sync = Sync.NEEDS_BASE
@@ -646,7 +680,7 @@ class Voting:
             if on_trial:
                 # It had the exact state, so fetching that again would not help (F63).
                 explanation = explain_new_version if is_newer else explain_trial
-                self._member.end_fatally(explanation(items, replica.head.step), exit_status.NOT_REPRODUCIBLE)
+                self._member.stay_out(explanation(items, replica.head.step))
                 return False
             text = explain(items, replica.head.step)
             self._out.emit("replay_rejected", step=replica.head.step, items=items[:MAX_ITEMS], reason=text)
@@ -663,10 +697,8 @@ class Voting:
     def _cover(self, blocks: list[pb.ControlBlock]) -> Coverage:
         """Return the micro-batch coverage of a complete round, after applying its audit, if any (rules M13, M14)."""
         member = self._member
-        policy = self._group.batch
-        work = sorted(
-            (entry for block in blocks for entry in block.work), key=lambda entry: entry.replica_rank
-        )
+        policy = member.batch
+        work = _work_of(blocks)
         rules = self._rules()
         canaries = canaries_of(blocks)
         distrusted = self._apply_audit(in_regular_audit(work, canaries), rules)
@@ -674,8 +706,8 @@ class Voting:
         compared = self._compared_members(blocks, distrusted)
         findings = proof.judge_proofs(compared, rules)
         own = findings.get(member.rank)
-        if own is not None and own.outcome is proof.Outcome.FAILED and member.in_force():
-            member.end_fatally(self._proof.failed(own, *self._own_proof(own)), exit_status.NOT_REPRODUCIBLE)
+        if own is not None and own.outcome.ends_group and member.in_force():
+            member.stay_out(self._proof.failed(own, *self._own_proof(own)))
         # A successor has no micro-batches of its own until its predecessor leaves (rule M26).
         takers = [entry for entry in work if entry.replica_rank not in member.succession.successors]
         excluded = [entry.replica_rank for entry in takers if entry.replica_rank in untried and entry.shards]
@@ -821,7 +853,9 @@ class Voting:
 
     def _await_microbatches(self, blocks: list[pb.ControlBlock], microbatches: Sequence[int]) -> None:
         """Hold the vote for micro-batches that only a joiner can compute. A new quorum restarts its fetch (rule M13)."""
-        if not any(block.fetch_failed or block.HasField("fetching") for block in blocks):
+        has_joiner = any(block.fetch_failed or block.HasField("fetching") for block in blocks)
+        # A quorum may have formed without all groups before its batch came to wait.
+        if not (has_joiner or self._member.lacks_groups()):
             self._member.end_fatally(
                 'with batch = "wait" every group computes the micro-batch of its index, '
                 f"but none has micro-batch {microbatches[0]}: "
@@ -831,6 +865,62 @@ class Voting:
         if not self._replica.computes:
             self._replica.sync = Sync.NEEDS_BASE
         self._member.fence(f"the step waits for micro-batch {microbatches[0]}")
+
+    def _repair_nonfinite(
+        self, blocks: list[pb.ControlBlock], summary: Summary, coverage: Coverage | None
+    ) -> Summary | None:
+        """Have micro-batches computed again whose gradients are not finite, or else do what the loop asks for (rule M11).
+
+        Returns:
+            The summary to vote on. None if the round is repeated, or this group has fenced or left.
+        """
+        member = self._member
+        if coverage is None or not nonfinite.is_repaired(member.batch):
+            # The batches are dropped. Only a step in which no group has another one can be a reason to halt.
+            has_others = summary.contributors or summary.bases or summary.refetching
+            if summary.nonfinite and not has_others and nonfinite.response_of(blocks) == pb.Nonfinite.HALT:
+                self._halt_for_nonfinite(summary.nonfinite, blames_host=False)
+                return None
+            return summary
+        if summary.is_sum_finite and coverage.covered:
+            return summary
+        unable = {*proof.kept_out(coverage.proofs), *member.succession.successors}
+        verdict = nonfinite.judge(member.batch, _work_of(blocks), coverage.covered, unable)
+        if verdict is None:
+            return summary
+        if verdict.action is not nonfinite.Action.GIVE_UP:
+            self._compute_again(verdict)
+            return None
+        response = nonfinite.response_of(blocks)
+        if response == pb.Nonfinite.HALT:
+            self._halt_for_nonfinite(verdict.ranks, verdict.blames_host)
+            return None
+        summary = replace(summary, blames_batch=not verdict.blames_host)
+        if response == pb.Nonfinite.SKIP:
+            hopeless = summary.blames_batch and is_nonfinite_too_often(blocks)
+            return replace(summary, skip=True, hopeless=hopeless)
+        return summary
+
+    def _compute_again(self, verdict: nonfinite.Verdict) -> None:
+        """Take this group's part in the repair of a gradient that is not finite."""
+        member = self._member
+        action = verdict.action
+        is_own = member.rank in verdict.ranks
+        if is_own:
+            self._nonfinite.repair(action, self.attempt.heard.blocks[member.rank])
+            self._gate.forget_step()
+        if action is nonfinite.Action.HAND_OVER:
+            self._retry(keep_recorded=False, withdraws=is_own)
+        elif action is nonfinite.Action.START_OVER:
+            self._retry(keep_recorded=False, starts_over=is_own)
+        else:
+            if is_own:
+                self._replica.sync = Sync.NEEDS_BASE
+            member.fence(f"the gradients of {member.names[verdict.ranks[0]]} were not finite")
+
+    def _halt_for_nonfinite(self, ranks: Sequence[int], blames_host: bool) -> None:
+        names = [self._member.names[rank] for rank in ranks]
+        self._member.halt(nonfinite.halt_for(self.attempt.step, names, blames_host))
 
     def _passes_gate(self, verdict: spikes.SpikeResult) -> bool:
         """Act on the verdict about the gradients' norms (rule M23).
@@ -873,7 +963,7 @@ class Voting:
             )
             self._retry(keep_recorded=True, inspect=finding.inspect)
         elif finding.action is Action.EXPEL and member.rank in finding.condemned:
-            member.end_fatally(explain_expulsion(finding, member.rank, step), exit_status.NOT_REPRODUCIBLE)
+            member.stay_out(explain_expulsion(finding, member.rank, step))
         elif finding.action is Action.EXPEL:
             self._retry(keep_recorded=True)  # That round lasts until the expelled groups have fenced.
         elif finding.action is Action.END:
@@ -938,7 +1028,7 @@ class Voting:
             # While a successor is unproven, its predecessor still trains in the group's name.
             if replica.is_unproven and not self._member.succession.is_successor:
                 fields["unproven"] = True
-            policy = self._group.batch
+            policy = self._member.batch
             may_be_short = policy.max_micro_batches or not (policy.top_up or policy.wait)
             if may_be_short and coverage.covered < policy.shards and not open_vote.summary.skip:
                 fields["short"] = True
@@ -957,19 +1047,6 @@ class Voting:
             self._pinned_snapshots.expect(head)  # They start over there in the next quorum (rule M32).
         if self._member.rank in summary.refetching:
             self._replica.sync = Sync.NEEDS_BASE
-
-    def _count_nonfinite(self, summary: Summary, contributed: bool) -> None:
-        """Extend or end the two series of steps with gradients that are not finite."""
-        # A step in which no group has posted a gradient neither counts nor ends the series (rule M11).
-        if summary.contributors:
-            self._nonfinite_skips = 0
-        elif summary.nonfinite:
-            self._nonfinite_skips += 1
-        if self._member.rank in summary.nonfinite:
-            self._nonfinite_steps += 1
-            self._out.emit("nonfinite", step=self._replica.head.step, in_a_row=self._nonfinite_steps)
-        elif contributed:
-            self._nonfinite_steps = 0
 
     def _nonfinite_message(self, names: str) -> str:
         return (
@@ -998,6 +1075,7 @@ class Voting:
         coverage: Coverage | None = None,
         rejected: bool = False,
         withdraws: bool = False,
+        starts_over: bool = False,
     ) -> None:
         """Begin the next round, in which the ranks reduce their gradients again, in the same step and quorum.
 
@@ -1007,7 +1085,8 @@ class Voting:
         abstains = withdraws or self.attempt.heard.blocks[self._member.rank].abstains
         retry = pb.RetryCommand(
             attempt=self._next_round(),
-            abstains=abstains,
+            abstains=abstains and not starts_over,
+            starts_over=starts_over,
             scale_exponent=self.scale_exponent,
             keep_recorded=keep_recorded,
             inspect=inspect,
@@ -1030,3 +1109,8 @@ class Voting:
         self._retries = 0
         self._gate.forget_step()
         self._replica.join(base)
+
+
+def _work_of(blocks: Sequence[pb.ControlBlock]) -> list[pb.ShardWork]:
+    """Return the work of all in-sync members, in rank order."""
+    return sorted((entry for block in blocks for entry in block.work), key=lambda entry: entry.replica_rank)

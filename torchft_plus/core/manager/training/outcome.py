@@ -43,7 +43,7 @@ class StepOutcome:
     applied: bool = False
     """The step was committed. Gradients hold the averages, and the optimizer steps (or records, while catching up)."""
     skipped: bool = False
-    """The step was committed as empty, because no group contributed finite gradients, for a spike, or as ``replaced``.
+    """The step was committed as empty, for gradients that were not finite, for a spike, or as ``replaced``.
 
     Optimizer and schedule do not advance, but the data does.
     """

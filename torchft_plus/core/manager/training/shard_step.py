@@ -60,19 +60,40 @@ class StepCalls(ShardStep):
 
         Args:
             policy: how the quorum assigns micro-batches.
-            pinned: the micro-batch that this group always computes, or None.
+            pinned: the micro-batch that this group computes if the batch waits or comes to wait, or None.
 
         Raises:
             UnsupportedLoopError: another policy is in force.
         """
         core = self._loop.core
         has_policy = core.batch.shards > 0
-        if has_policy and core.batch != policy:
+        if has_policy and core.declared_batch != policy:
             raise UnsupportedLoopError(
                 "the loaders of one Manager have different batch settings, or one is combined with ConstantBatch or "
                 "FIXED_WITH_SPARES: use one loader, or give all the same batch and virtual_groups"
             )
         core.use_constant_batch(policy, pinned)
+
+    def keep_own(self, keeps: bool) -> None:
+        """See ``RankCore.keep_own``."""
+        self._loop.core.keep_own(keeps)
+
+    def abstain(self, reason: str) -> None:
+        """Contribute nothing to the running step."""
+        self._loop.core.abstain(reason)
+
+    def allow_start_over(self) -> None:
+        """Declare that the loop follows ``starts_over`` in the running step."""
+        self._loop.core.allow_start_over()
+
+    @property
+    def starts_over(self) -> bool:
+        """Whether the last top-up replaces all that the step has computed. Gradients and buffers are reset already."""
+        return self._loop.core.starts_over
+
+    def halt_if_nonfinite(self) -> None:
+        """Declare that the stock job takes no step whose gradients are not finite. Call before the first step."""
+        self._loop.core.on_nonfinite = pb.Nonfinite.HALT
 
     @property
     def exact(self) -> ExactStep | None:

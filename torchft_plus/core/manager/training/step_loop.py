@@ -633,9 +633,21 @@ class StepLoop:
         if retry.rejected:
             self._forget_state()
             self._catch_up.abandon()  # The command to join follows the commit.
+        if retry.starts_over:
+            self._drop_gradients()
+            return StepOutcome(self.core.head, top_up=self.core.computed)
         if retry.top_up:
             return StepOutcome(self.core.head, top_up=tuple(retry.top_up))
         return None
+
+    def _drop_gradients(self) -> None:
+        """Forget what this rank has computed in the open step, and roll the buffers back (rule M11)."""
+        self.meter.compute_s = 0.0
+        if self.exact is not None:
+            self.exact.step_begins(self.core.batch)
+        for reduction in self.reductions:
+            if reduction is not self._recorded:
+                reduction.discard()
 
     def _set_scale(self, exponent: int) -> None:
         for reduction in self.reductions:

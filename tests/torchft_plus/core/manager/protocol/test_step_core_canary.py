@@ -69,7 +69,10 @@ def test_a_canary_does_not_train_alone() -> None:
 
 
 def test_a_canary_drops_no_batch() -> None:
-    effects = canary().reduce(block(1, 0, 1), shards=[2, 3], finite=False)
+    retry = canary().reduce(block(1, 0, 1), shards=[2, 3], finite=False).of["retry"]
+    assert retry.abstains
+    a = Driver(batch=pb.BatchPolicy(shards=2, max_micro_batches=1), version=2, canary=True)
+    effects = a.reduce(block(1, 0), shards=[1], finite=False)
     assert effects.of["fatal"].status == exit_status.FAILED_AUDIT
 
 

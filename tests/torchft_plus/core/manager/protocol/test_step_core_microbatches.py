@@ -65,7 +65,7 @@ def test_a_whole_batch_is_committed_and_a_newcomer_gets_its_part_of_the_next() -
 def test_only_a_group_in_sync_with_a_constant_batch_offers_work() -> None:
     assert not group("bA").post().of["block"].work and not Driver().post().of["block"].work
     offered = pb.ShardWork(replica_rank=1, shards=[2], abstains=True, dropped=True)
-    assert group("ba").post(shards=[2], finite=False).of["block"].work == [offered]
+    assert group("ba", top_up=False).post(shards=[2], finite=False).of["block"].work == [offered]
 
 
 def test_missing_shards_are_topped_up_and_the_step_can_be_rolled_forward() -> None:
@@ -92,7 +92,7 @@ def test_if_two_groups_computed_one_shard_the_later_one_abstains() -> None:
     assert later == ["retry"] and later.of["retry"].abstains
 
 
-def test_the_shards_of_an_abstention_are_taken_over_unless_they_were_not_finite() -> None:
+def test_the_shards_of_an_abstention_are_taken_over_unless_they_were_dropped() -> None:
     assert group().reduce(has(1, 2, 3, abstains=True), shards=[0, 1]).of["retry"].top_up == [2, 3]
     assert group().reduce(has(1, 2, 3, abstains=True, dropped=True), shards=[0, 1]) == ["vote"]
 

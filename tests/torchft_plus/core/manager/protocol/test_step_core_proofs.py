@@ -6,6 +6,7 @@ import pytest
 from step_driver import Driver
 
 from lighthouse.common import exit_status
+from lighthouse.common.reservations import Code
 from torchft_plus.core.manager.protocol.gradient_check import Rules
 from torchft_plus.core.manager.protocol.proof import (
     MAX_TRIES,
@@ -49,13 +50,13 @@ def outcomes(*members, tolerance=0.0):
         (member(1, 1, 1.1, need=RETURNED), member(0, 1.2), Outcome.NOISY),
         (member(1, 1, 1, need=DIFFERED), member(0, 1.02, on_accelerator=True), Outcome.NEAR),
         (member(1, 1, 1, need=DIFFERED), member(0, 1.05, on_accelerator=True), Outcome.FAILED),
-        (member(1, 1, 1, need=DIFFERED), member(0, 2, missed=10), Outcome.DISPUTED),
+        (member(1, 1, 1, need=DIFFERED), member(0, 2, missed=10), Outcome.CONTRADICTED),
         (member(1, 1, math.nan, need=DIFFERED), member(0, 1), Outcome.FAILED),
         (member(1, 1, 1, need=DIFFERED), member(0, math.inf), Outcome.PENDING),
         (member(1, 1, 1, need=RETURNED), member(0, 1, batches=0), Outcome.PENDING),
         (member(1, 1, 1, need=RETURNED, tries=MAX_TRIES), member(0, math.inf), Outcome.UNTESTED),
-        (member(1, 1, 1, need=RETURNED, data=1, data_varies=True), member(0, 2), Outcome.OTHER_DATA),
-        (member(1, 1, 1, need=DIFFERED, data=1), member(0, 2, data_varies=True), Outcome.OTHER_DATA),
+        (member(1, 1, 1, need=RETURNED, data=1, data_varies=True), member(0, 2), Outcome.UNREPEATABLE),
+        (member(1, 1, 1, need=DIFFERED, data=1), member(0, 2, data_varies=True), Outcome.UNREPEATABLE),
         (member(1, 1, 1, need=DIFFERED, data=1), member(0, 2), Outcome.FAILED),
         (member(1, 1, 1, need=DIFFERED, data_varies=True), member(0, 2), Outcome.FAILED),
         (member(1, math.nan, need=DIFFERED, data=1, data_varies=True), member(0, 2), Outcome.FAILED),
@@ -125,9 +126,9 @@ def own(*microbatches, values, microbatch=2):
     return {"shards": microbatches, "proof": {"shard": microbatch, "results": results(*values)}}
 
 
-def returned():
+def returned(**group):
     """Return a group that has fetched the state, and has taken the step in which it gets its order."""
-    driver = Driver("bA", batch=POLICY)
+    driver = Driver("bA", batch=POLICY, **group)
     driver.boundary(fetched=True)
     effects = driver.step(block(0, 0, 1, 2, 3), weight=0, warns=True)
     commit = effects.of["commit"]
@@ -155,7 +156,54 @@ def test_a_group_ends_at_its_second_difference():
 
 def test_an_unproven_group_drops_no_batch():
     sent = returned().post(finite=False, **own(3, values=[1, 1])).of["block"]
-    assert sent.abstains and sent.finite and not sent.work[0].dropped
+    assert not sent.work[0].dropped
+    assert returned().reduce(block(0, 0, 1, 2), finite=False, shards=[3]).of["retry"].abstains
+
+
+def compared_with_other_data(driver):
+    theirs = block(0, 0, 1, 2, values=[2])
+    proof = {"shard": 2, "results": results(1, 1, data=1, data_varies=True)}
+    return driver.reduce(theirs, shards=[3], proof=proof)
+
+
+def disputed(driver):
+    hellos = {0: pb.PeerHello(state_addresses=["b"], missed_steps=9), 1: pb.PeerHello(state_addresses=["a"])}
+    driver.stop()
+    driver.adopt(8, "ba")
+    driver.mesh_ready(8, hellos, "")
+    driver.step(block(0, 0, 1, 2, 3, values=[2]), weight=0, **own(values=[1, 1]))
+    return driver.reduce(block(0, 0, 1, 2, values=[2]), **own(3, values=[1] * 8))
+
+
+@pytest.mark.policy("proof_other_data", "proof_disputed")
+@pytest.mark.parametrize(
+    ("play", "code"), [(compared_with_other_data, Code.PROOF_OTHER_DATA), (disputed, Code.PROOF_DISPUTED)]
+)
+def test_a_known_difference_keeps_a_group_out_unless_it_is_accepted(play, code):
+    did = play(returned())
+    fatal = did.of["fatal"]
+    assert (
+        "vote" not in did and fatal.status == exit_status.NOT_REPRODUCIBLE and f'add "{code}"' in fatal.reason
+    )
+    driver = returned(accepted=frozenset({code}))
+    assert play(driver) == ["vote"]
+    did = driver.yes(0)
+    assert did.of["commit"].contributed and did.of["log warning"]["code"] == code
+
+
+def test_the_others_do_not_count_a_group_whose_difference_is_not_accepted():
+    driver = Driver("ab", batch=POLICY, accepted=frozenset({Code.PROOF_OTHER_DATA}))
+    driver.step(block(1, 2, 3, need=RESUMED), shards=[0, 1])
+    theirs = block(1, 3, need=RETURNED)
+    theirs["work"][0]["proof"]["results"] = results(1, 1, data=1, data_varies=True)
+    assert driver.reduce(theirs, **own(0, 1, 2, values=[2])).of["retry"].top_up == [3]
+
+
+def test_one_difference_that_does_not_recur_is_only_a_suspicion():
+    driver = returned()
+    driver.step(block(0, 0, 1, 2, 3, values=[2]), weight=0, **own(values=[1, 1]))
+    did = driver.step(block(0, 0, 1, 2, values=[1]), **own(3, values=[1] * 8))
+    assert did.of["commit"].contributed and did.of["log warning"]["guess"]
 
 
 def test_the_others_compute_the_shards_of_an_unproven_group_and_give_it_no_top_up():

@@ -170,7 +170,8 @@ def test_peers_lost_after_voting_end_the_quorum_only_after_the_commit() -> None:
 
 def test_a_group_exits_if_only_its_own_gradients_stay_nonfinite() -> None:
     a = Driver(max_nonfinite_steps=2)
-    assert a.step(**NAN).of["log nonfinite"] == {"step": 4, "in_a_row": 1}
+    text = "the gradients of step 4 were not finite, so its batch is dropped"
+    assert a.step(**NAN).of["log nonfinite"] == {"step": 4, "in_a_row": 1, "outcome": "dropped", "text": text}
     a.step()
     assert "fatal" not in a.step(**NAN) + a.step(**IDLE) + a.step(NAN, **NAN)
     assert a.step(**IDLE).of["fatal"].status == exit_status.TRY_AGAIN
