@@ -38,6 +38,7 @@ RESPONSES = {
     Code.SAME_DATA: Response.STOP,
     Code.OTHER_ORDER: Response.STOP,
     Code.DATA_NOT_REPEATABLE: Response.KEEP_OUT,
+    Code.DATA_CHANGE_LATE: Response.FAIL,
     Code.GROUPS_DATA_DIFFERS: Response.KEEP_OUT,
     # Differences from the stock job
     Code.LOSS_NEEDS_WHOLE_BATCH: Response.STOP,

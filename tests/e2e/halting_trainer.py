@@ -1,12 +1,13 @@
 """The job of ``autosave_trainer.py``, in which one rank reports a difference: ``FIND`` is "GROUP RANK STEP CODE".
 
-With ``KILL_AT``, that group's first process dies in that step, and only a later one reports.
+With ``KILL_AT``, that group's first process dies in that step, and only a later one reports. ``STOP_AT`` halts the run.
 """
 
 import os
 import signal
 import sys
 import time
+from pathlib import Path
 
 import torch
 from autosave_trainer import EPOCHS, FOLDER, build, loader_of, loss_of
@@ -23,17 +24,19 @@ def disturb(manager):
         return
     group, rank, step, code = os.environ["FIND"].split()
     number = manager.current_step() + 1
+    if number == int(os.environ.get("STOP_AT", "0")):
+        job_of(manager).differences.report(Reservation(Code.SAME_DATA, "it differed"), "a cause to stop")
     kill_at = int(os.environ.get("KILL_AT", "0"))
     if (os.environ["REPLICA_ID"], os.environ["RANK"]) != (group, rank):
         # Leave steps for the group that returns.
-        if kill_at and KILLED.exists() and not (FOLDER / "found").exists():
-            time.sleep(1.5)
+        launcher = Path(os.environ["TORCHFT_PLUS_EVENTS"]) / "launcher.jsonl"
+        if KILLED.exists() and launcher.read_text().count('"exit"') < 2:
+            time.sleep(2)
     elif number == kill_at and not KILLED.exists():
         KILLED.touch()
         os.kill(os.getpid(), signal.SIGKILL)
     elif number == int(step) or KILLED.exists():
         job_of(manager).differences.report(Reservation(Code(code), "it differed", is_known=True), "the cause")
-        (FOLDER / "found").touch()
 
 
 def main(rate):

@@ -66,3 +66,14 @@ def test_a_returning_group_stays_out_and_the_others_finish_with_the_stock_model(
         "time"
     }
     assert_stock_model(tmp_path)
+
+
+@pytest.mark.long
+def test_a_launch_that_continues_a_model_with_a_difference_has_status_9_too(tmp_path):
+    summary, console = launch(tmp_path, FIND="replica_1 0 3 diverged", STOP_AT="6")
+    assert (summary["finished"], summary["steps"], summary["unaccepted"]) == (False, 5, ["diverged"]), console
+    summary, console = launch(tmp_path)
+    assert (summary["exit_code"], summary["first_step"], summary["unaccepted"]) == (9, 5, ["diverged"]), (
+        console
+    )
+    assert "the run's checkpoint has a difference from the stock job, found before step 4" in console
