@@ -2,6 +2,7 @@
 
 import contract_recipe as recipe
 import safetensors.torch
+import torch
 
 
 def train(probe):
@@ -15,7 +16,7 @@ def train(probe):
         recipe.give_scaler(accelerator)
     probe.training_begins(accelerator.manager)
     probe.hand_over("before", lambda: accelerator.is_main_process, accelerator.wait_for_everyone)
-    loader = recipe.make_loader(accelerator.num_processes)
+    loader = _equal_batches(accelerator.num_processes)
     model, optimizer, loader = accelerator.prepare(model, recipe.make_optimizer(model), loader)
     accelerator.load_state(probe.options.get("named", {"path": None})["path"])
     if steps := probe.options.get("own_steps"):
@@ -27,6 +28,13 @@ def train(probe):
     probe.hand_over("after", lambda: accelerator.is_main_process, accelerator.wait_for_everyone)
     accelerator.end_training()
     probe.own_code(accelerator.is_main_process)
+
+
+def _equal_batches(ranks):
+    """Accelerate deals out whole batches, so each must come once for every rank."""
+    dataset = recipe.make_loader(ranks).dataset
+    order = torch.arange(len(dataset)).view(-1, recipe.BATCH, ranks).transpose(1, 2)
+    return torch.utils.data.DataLoader(dataset, recipe.BATCH, sampler=order.flatten().tolist())
 
 
 def _train_and_save(probe, accelerator, model, optimizer, loader):

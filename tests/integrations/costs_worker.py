@@ -46,13 +46,13 @@ def await_file(path):
         time.sleep(0.05)
 
 
-def make_trainer(model, data, callback, held_out=None, shares=None, **settings):
+def make_trainer(model, data, callback, held_out=None, shares=None, split=True, **settings):
     if IS_STOCK:
         kind = transformers.Trainer
     else:
         from torchft_plus.integrations.transformers import Trainer
 
-        kind = functools.partial(Trainer, share_evaluation=shares, split_turns=True)
+        kind = functools.partial(Trainer, share_evaluation=shares, split_turns=split)
     quiet = {"use_cpu": True, "save_strategy": "no", "disable_tqdm": True, "report_to": []}
     arguments = transformers.TrainingArguments(str(FOLDER / "output"), **quiet | settings)
     return kind(model, arguments, train_dataset=data, eval_dataset=held_out, callbacks=[callback])
@@ -215,6 +215,29 @@ def zero_absence():
         torch.save(trainer.model.state_dict(), FOLDER / f"weights-{GROUP}-{RANK}.pt")
 
 
+def late_hook():
+    """A library's model, whose accumulations two groups share, gets a hook that depends on a batch's place in one."""
+
+    class AddsHook(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            note("steps", step=state.global_step, trained=WORK.pop("hooked", 0))
+            if state.global_step == 2:
+                model.lm_head.register_forward_hook(scale_by_place)
+            if state.global_step == 3:
+                die("replica_2")
+
+    def scale_by_place(module, inputs, output):
+        WORK["hooked"] += 1
+        return output * (1 + (WORK["hooked"] - 1) % ACCUMULATE)
+
+    if LIFE:
+        return
+    model = llama(layers=1)
+    settings = {"per_device_train_batch_size": 1, "gradient_accumulation_steps": ACCUMULATE, "max_steps": 6}
+    make_trainer(model, texts(), AddsHook(), split=None, optim="sgd", learning_rate=0.1, **settings).train()
+    torch.save(model.state_dict(), FOLDER / f"weights-{GROUP}-{RANK}.pt")
+
+
 def lightning_absence():
     import lightning as L
 
@@ -254,11 +277,11 @@ STEPS, COUNTED = 13, range(10, 13)
 """The first steps, and those whose number is a power of two, have further checks."""
 
 
-def llama():
+def llama(layers=32):
     """It has the 291 tensors of Llama 3 8B, but only the host's work counts."""
     torch.manual_seed(0)
     sizes = {"vocab_size": 64, "hidden_size": 16, "intermediate_size": 16, "num_attention_heads": 2}
-    return transformers.LlamaForCausalLM(transformers.LlamaConfig(num_hidden_layers=32, **sizes))
+    return transformers.LlamaForCausalLM(transformers.LlamaConfig(num_hidden_layers=layers, **sizes))
 
 
 def texts():
@@ -288,7 +311,7 @@ def accelerate():
         from accelerate import Accelerator
     else:
         from torchft_plus.integrations.accelerate import Accelerator
-    accelerator, model = Accelerator(cpu=True, **({} if IS_STOCK else {"batch": "constant"})), llama()
+    accelerator, model = Accelerator(cpu=True), llama()
     model, optimizer, loader = accelerator.prepare(
         model, torch.optim.AdamW(model.parameters()), DataLoader(texts())
     )

@@ -10,6 +10,8 @@ from accelerate.utils import GradientAccumulationPlugin
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
+from lighthouse.common import policy
+from lighthouse.common.reservations import Code, Reservation
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Head, SettingsError, UnsupportedLoopError
 from torchft_plus.integrations.accelerate import Accelerator
@@ -53,10 +55,10 @@ def start(monkeypatch, tmp_path):
     end()
 
 
-def prepare(accelerator, data=None, norm=False):
-    torch.manual_seed(0)
+def prepare(accelerator, data=None, norm=False, shuffle=False):
+    torch.manual_seed(3)
     model = nn.Sequential(nn.Linear(4, 3), *[nn.BatchNorm1d(3)] * norm, nn.Linear(3, 1))
-    loader = DataLoader(TensorDataset(POINTS) if data is None else data, batch_size=2)
+    loader = DataLoader(TensorDataset(POINTS) if data is None else data, batch_size=2, shuffle=shuffle)
     return accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.05, momentum=0.9), loader)
 
 
@@ -106,6 +108,20 @@ def test_accumulation_across_epochs_gives_the_stock_weights_after_each_epoch(sta
         assert accelerator.completed_steps == 5 * 11 // 4
 
 
+@pytest.mark.parametrize("batch", [None, "elastic"])
+def test_a_shuffled_loader_has_the_stock_order(start, batch):
+    def train(accelerator):
+        model, optimizer, loader = prepare(accelerator, shuffle=True)
+        for _ in range(2):
+            for one in loader:
+                train_on(accelerator, model, optimizer, one)
+        return weights(accelerator, model)
+
+    config = accelerate.DataLoaderConfiguration(use_seedable_sampler=True)
+    expected = train(accelerate.Accelerator(cpu=True, dataloader_config=config))
+    torch.testing.assert_close(train(start(batch=batch, dataloader_config=config)), expected)
+
+
 class Stream(IterableDataset):
     def __iter__(self):
         return zip(POINTS)
@@ -114,7 +130,7 @@ class Stream(IterableDataset):
 @pytest.mark.parametrize(("steps", "data", "cause"), [(2, Stream(), "a stream"), (12, None, "there are 11")])
 def test_accumulation_across_epochs_refuses(start, steps, data, cause):
     with pytest.raises(DataLoopError, match=f"sync_with_dataloader=False.*{cause}"):
-        prepare(start(batch="wait", **across_epochs(steps)), data)
+        prepare(start(**across_epochs(steps)), data)
 
 
 def test_skipping_batches_after_load_state_is_explained(start):
@@ -204,6 +220,7 @@ def known_codes():
     return [warning["code"] for warning in events("warning") if warning.get("known")]
 
 
+@pytest.mark.policy("own_counter")
 @pytest.mark.parametrize(
     ("logged", "codes"), [((1, 1, 1), []), ((1, 2, 3), ["own_counter"])], ids=["epoch", "counter"]
 )
@@ -215,6 +232,8 @@ def test_a_wrong_counter_is_known_once_the_script_has_logged_at_it_twice(start, 
         train_on(accelerator, model, optimizer, batch)
         accelerator.log({"loss": 0.0}, step=step)
     assert len(events("own_counter")) == 1 and known_codes() == codes
+    reservations = [Reservation(Code(code), "", is_known=True) for code in codes]
+    assert policy.unaccepted(reservations, accelerator._job.services.differences.accepted) == codes
 
 
 def warm_up(accelerator, model):

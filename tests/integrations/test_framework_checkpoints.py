@@ -269,16 +269,6 @@ def test_lightning_keeps_the_previous_checkpoint_if_the_next_cannot_be_written(
     assert [path.name for path in tmp_path.iterdir()] == ["step=2.ckpt"]
 
 
-@pytest.mark.parametrize(("saved_at", "warns"), [(6, False), (8, True), (10, False)])
-def test_lightning_warns_if_resuming_skips_the_end_of_an_epoch(
-    fit, tmp_path, monkeypatch, caplog, saved_at, warns
-):
-    monkeypatch.setattr(Model, "on_train_epoch_end", lambda self: None)
-    fit(tmp_path, saved_at)
-    fit(tmp_path, 12)
-    assert ("skips that epoch's on_train_epoch_end" in caplog.text) == warns
-
-
 def test_lightning_saves_again_after_a_background_write_has_failed_at_once(fit, tmp_path, monkeypatch):
     class Immediate(ThreadPoolExecutor):
         def submit(self, *args, **kwargs):

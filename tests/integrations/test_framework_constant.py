@@ -19,8 +19,9 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from lighthouse.common.reservations import Code
 from lighthouse.server.threaded import LighthouseServer
-from torchft_plus import DataLoopError, Manager, SettingsError, UnsupportedLoopError
+from torchft_plus import DataLoopError, GracefulExit, Manager, SettingsError, UnsupportedLoopError
 from torchft_plus.integrations.accelerate import Accelerator
+from torchft_plus.integrations.hf import short_steps
 from torchft_plus.integrations.transformers import Trainer
 from torchft_plus.scripting.loaders.sources.epoch_source import Reading
 from torchft_plus.scripting.loaders.sources.function_source import FunctionSource
@@ -356,7 +357,7 @@ def prepared(manager, model, **options):
 def test_accelerate_weighs_batches_by_their_tokens(manager):
     reference = copy.deepcopy(inner := Model())
     summed_loss(reference, torch.tensor(6)).backward()
-    accelerator, model, _, loader = prepared(manager, inner, batch="constant")
+    accelerator, model, _, loader = prepared(manager, inner)
     for step in loader.steps():
         for batch in step:
             step.weigh(tokens := (batch["labels"] != -100).sum())
@@ -365,7 +366,7 @@ def test_accelerate_weighs_batches_by_their_tokens(manager):
 
 
 def test_accelerates_rank_is_that_of_the_batch(manager):
-    accelerator, model, _, loader = prepared(manager, Model(divides=False), batch="constant")
+    accelerator, model, _, loader = prepared(manager, Model(divides=False))
     ranks = {}
     for batch in next(steps := loader.steps()):
         ranks[batch["x"][0, 0].item()] = accelerator.process_index
@@ -385,7 +386,26 @@ def test_accelerate_refuses_a_flat_loop_and_an_update_within_the_step(manager):
     steps.close()
 
 
-def test_accelerate_has_steps_only_if_the_script_asks(manager):
-    *_, loader = prepared(manager, Model())
-    with pytest.raises(SettingsError, match='batch="constant"'):
-        loader.steps()
+@pytest.mark.parametrize(("named", "mode"), [(None, "wait"), ("elastic", "elastic")])
+def test_a_flat_loop_of_accelerate_skips_batches_only_by_name(manager, named, mode):
+    *_, loader = prepared(manager, Model(), batch=named)
+    next(iter(loader))
+    assert loader.batch == mode
+
+
+class Unsized(IterableDataset):
+    def __iter__(self):
+        return iter([*DATA, *DATA[:2]])
+
+
+@pytest.mark.policy("short_last_step")
+def test_trainer_stops_before_a_short_step_that_an_older_transformers_would_not_take(
+    manager, tmp_path, monkeypatch, caplog
+):
+    monkeypatch.setattr(short_steps, "_carries_gradients_over", lambda: True)
+    trainer = make_trainer(manager, tmp_path, Model(divides=False), data=Unsized())
+    trainer.args.max_steps = 3
+    with pytest.raises(GracefulExit) as stop:
+        trainer.train()
+    assert stop.value.code == 2 and "upgrade transformers" in caplog.text
+    assert [folder.name for folder in tmp_path.glob("checkpoint-*")] == ["checkpoint-1"]

@@ -97,6 +97,18 @@ def test_survivors_share_the_batches_of_an_absent_group(tmp_path, monkeypatch, e
     assert logged == [pytest.approx(row["logged"], abs=1e-5) for row in rows(stock, "steps")]
 
 
+@pytest.mark.e2e
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.policy("split_accumulation")
+def test_survivors_do_not_share_an_accumulation_once_a_callback_has_added_a_hook(tmp_path, even_shares):
+    stock, ours = both(tmp_path, "late_hook", 3)
+    assert len(weights(ours)) == 2
+    for trained in weights(ours):
+        torch.testing.assert_close(trained, weights(stock)[0], rtol=0, atol=1e-6)
+    assert sorted(row["trained"] for row in rows(ours, "steps") if row["step"] == 6) == [4, 8]
+
+
 @pytest.mark.parametrize(("samples", "size", "parts"), [(119, 4, 3), (1000, 8, 4), (7, 4, 3), (3, 4, 2)])
 def test_the_parts_of_an_evaluation_have_the_batches_of_the_whole(samples, size, parts):
     def batches(indices):

@@ -46,7 +46,6 @@ def test_the_result_is_the_stock_jobs(tmp_path, job, habit, groups, ranks, patch
 )
 def test_an_unchanged_script_is_refused(tmp_path, monkeypatch, job, habit, ranks, message):
     """One group stands for two, because no launcher would stop a group that waits for the refused one."""
-    monkeypatch.setenv("TORCHFT_PLUS_BATCH", "constant")
     monkeypatch.setenv("TORCHFT_PLUS_VIRTUAL_GROUPS", "2")
     for ours in results(tmp_path, job, habit, 1, ranks, patched=True):
         assert message in ours["refusal"] and "--replicas 1" in ours["refusal"]

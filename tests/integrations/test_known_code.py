@@ -5,7 +5,7 @@ import functools
 import pytest
 import transformers
 
-from torchft_plus.integrations.common.known_code import split_rule
+from torchft_plus.integrations.common.known_code import HookCount, split_rule
 from torchft_plus.integrations.transformers import FaultTolerantMixin
 
 
@@ -65,3 +65,12 @@ def test_other_code_is_split_only_on_request(trainer, change, monkeypatch):
     CHANGES[change](trainer, monkeypatch.setattr)
     assert not may_split()
     assert split_rule(trainer, True)()
+
+
+@pytest.mark.policy("split_accumulation")
+@pytest.mark.parametrize("change", ["method", "model's loss", "callback", "module hook", "gradient hook"])
+def test_new_code_changes_the_count_of_hooks(trainer, change, monkeypatch):
+    hooks = HookCount(trainer)
+    assert [hooks.has_changed(), hooks.has_changed()] == [True, False]
+    CHANGES[change](trainer, monkeypatch.setattr)
+    assert [hooks.has_changed(), hooks.has_changed()] == [True, False]

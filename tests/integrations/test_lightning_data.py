@@ -1,6 +1,7 @@
 """One group that computes for three virtual ranks trains and logs what Lightning's DDP does with three ranks."""
 
 import json
+from unittest import mock
 
 import lightning_recipes as recipes
 import pytest
@@ -10,11 +11,12 @@ from support.ports import free_port
 from torch.utils.data import DataLoader
 
 from lighthouse.server.threaded import LighthouseServer
-from torchft_plus import Manager, SettingsError
+from torchft_plus import GracefulExit, Manager, SettingsError
 from torchft_plus.core.manager.job.events import JobEvents
 from torchft_plus.core.manager.training.outcome import UnsupportedLoopError
-from torchft_plus.integrations.common.public_sizes import PublicSizes
+from torchft_plus.integrations.common.public_sizes import SIZES, PublicSizes
 from torchft_plus.integrations.lightning import FaultTolerantStrategy
+from torchft_plus.integrations.pl.loaders import VirtualLoaders
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("lightning_data")]
 IN_CI = ["weighted", "stream", "wrapped_stream_that_advances", "patched_by_rank"]
@@ -95,12 +97,20 @@ def test_a_resume_with_another_number_of_groups_continues_the_same_run(stock, tr
 
 
 @pytest.mark.long
-def test_a_checkpoint_with_the_position_of_an_epoch_loader_keeps_its_order(train, tmp_path):
+def test_an_elastic_run_without_a_failure_reads_what_a_constant_one_does(train):
+    expected = recipes.result_of(train("weighted", groups=1))
+    assert_same_weights(train("weighted", groups=1, batch="elastic"), expected)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("batch", ["elastic", None])
+def test_a_checkpoint_with_the_position_of_an_epoch_loader_keeps_its_order(train, tmp_path, batch):
     """That loader seeds the sampler's generator in each epoch, so its order is not Lightning's."""
     options = {"groups": 1, "use_distributed_sampler": False}
-    whole = train("weighted", batch="elastic", **options)
-    train("weighted", batch="elastic", **options, **saving_at(8, tmp_path))
-    resumed = train("weighted", checkpoint=tmp_path / "saved.ckpt", **options)
+    with mock.patch.object(VirtualLoaders, "function", return_value=None):
+        whole = train("weighted", batch="elastic", **options)
+        train("weighted", batch="elastic", **options, **saving_at(8, tmp_path))
+    resumed = train("weighted", batch=batch, checkpoint=tmp_path / "saved.ckpt", **options)
     assert_same_weights(resumed, recipes.result_of(whole))
 
 
@@ -139,6 +149,48 @@ def test_a_checkpoint_of_a_run_that_has_split_such_a_loader_keeps_the_split(
     assert (reservation.code, reservation.certainty) == ("other_order", "known")
     # The 53 samples are 14 batches, or 5 for each of three ranks, and a step has two.
     assert reservation.text.endswith("takes 3 steps instead of the stock job's 7")
+
+
+@pytest.fixture
+def unchanged_script(monkeypatch):
+    """Returns a function after which sizes are shown as under ``--patch-trainers``. Differences keep their effect."""
+
+    def begin():
+        for name, value in (vars(PublicSizes()) | {"is_enabled": True}).items():
+            monkeypatch.setattr(SIZES, name, value)
+
+    return begin
+
+
+@pytest.mark.policy("other_order")
+def test_a_run_that_would_keep_such_a_split_stops_before_its_first_step(train, tmp_path, unchanged_script):
+    train("shuffled", use_distributed_sampler=False, **saving_at(2, tmp_path))
+    unchanged_script()
+    batch_ends = []
+    counter = recipes.lightning.pytorch.callbacks.LambdaCallback(
+        on_train_batch_end=lambda trainer, *_: batch_ends.append(trainer.global_step)
+    )
+    with pytest.raises(GracefulExit) as stop:
+        train(
+            "shuffled", use_distributed_sampler=False, checkpoint=tmp_path / "saved.ckpt", callbacks=[counter]
+        )
+    assert (stop.value.code, batch_ends) == (2, [2])
+
+
+class ScaledRate(recipes.Module):
+    def setup(self, stage):
+        self.rate = 0.1 * self.trainer.world_size
+
+
+@pytest.mark.policy("other_world_size")
+def test_a_resume_is_refused_if_the_script_has_computed_with_another_size(
+    train, tmp_path, monkeypatch, unchanged_script
+):
+    monkeypatch.setitem(recipes.RECIPES, "scaled", (ScaledRate, recipes.shuffled, {}))
+    train("scaled", **saving_at(2, tmp_path))
+    unchanged_script()
+    with pytest.raises(SettingsError, match=r'virtual_groups to 3\..*add "other_world_size"'):
+        train("scaled", groups=2, checkpoint=tmp_path / "saved.ckpt")
 
 
 def test_a_size_that_a_checkpoint_contradicts_is_known_to_be_wrong():

@@ -74,7 +74,7 @@ def train(fabric, model, optimizer, loader, steps):
 
 def test_each_virtual_rank_reads_all_of_an_unsplit_loader(launch, monkeypatch):
     monkeypatch.setenv("NUM_REPLICA_GROUPS", "2")
-    fabric, model, optimizer = launch(batch="constant")
+    fabric, model, optimizer = launch()
     loader = fabric.setup_dataloaders(DataLoader(range(3)), use_distributed_sampler=False)
     seen = []
     for step in loader.steps():

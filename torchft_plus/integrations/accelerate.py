@@ -73,7 +73,7 @@ class Accelerator(_Accelerator):
         manager: this rank's Manager. Default: one that is configured by the environment.
         batch: what happens to the batches of a group that is down. "constant": the other groups compute them, and the loop
             must use ``loader.steps()``. "wait": the other groups wait. "elastic": they are skipped. Default:
-            ``fault_tolerance.batch`` of the run file, else "elastic", or "wait" with DeepSpeed.
+            ``fault_tolerance.batch`` of the run file, else "constant" for a loop over ``steps()`` and "wait" for any other.
         split_turns: whether several groups may each compute some of one rank's accumulated batches. Pass True only if
             the script treats every batch alike, whatever its place in the accumulation.
         args, kwargs: passed to ``accelerate.Accelerator``.
@@ -95,7 +95,8 @@ class Accelerator(_Accelerator):
         refuse({name: kwargs.get(name) for name in ("megatron_lm_plugin", "parallelism_config")})
         variable = "ACCELERATE_USE_MEGATRON_LM"
         refuse({variable: os.environ.get(variable, "").lower() == "true"})
-        self._options = resolve_batch({"batch": batch}, os.environ, "elastic")
+        self._batch: BatchMode | None = batch
+        self._virtual_groups = resolve_batch({"batch": batch}, os.environ, "constant").virtual_groups
         self._split_turns = split_turns
         SIZES.is_enabled = False  # A ported script takes the group's size from self.state.
         self._early_size = 0
@@ -104,8 +105,6 @@ class Accelerator(_Accelerator):
         self._used_in_steps: set[str] = set()
         super().__init__(*args, **kwargs)
         kind = self.distributed_type
-        if kind == DistributedType.DEEPSPEED:
-            self._options = resolve_batch({"batch": batch}, os.environ, "wait")
         refuse(
             {
                 kind.value: kind not in (DistributedType.NO, DistributedType.FSDP, DistributedType.DEEPSPEED)
@@ -158,7 +157,7 @@ class Accelerator(_Accelerator):
         """A schedule may depend on the result, so a checkpoint can no longer change it."""
         if self._job.loader is not None:
             return self._job.loader.world_size
-        virtual = self._options.virtual_groups * self.state.num_processes
+        virtual = self._virtual_groups * self.state.num_processes
         self._early_size = virtual or self._job.manager.data_world_size()
         return self._early_size
 
@@ -279,11 +278,11 @@ class Accelerator(_Accelerator):
         build = functools.partial(virtual.prepare, data_loader, slice_fn=cut)
         loader = self._job.wrap_loader(
             data_loader,
-            build if self._options.batch == "elastic" else virtual.function(data_loader, build),
+            virtual.function(data_loader, build),
             accumulate=self.gradient_accumulation_steps,
             seed=seed,
             random_seed=config.data_seed or 0,
-            batch=self._options.batch,
+            batch=self._batch,
             splits_turns=lambda: self._split_turns,
         )
         if not self.gradient_state.sync_with_dataloader and loader.accumulate > 1:

@@ -67,7 +67,8 @@ class _Replicated(Convertible, Checkpointing):
             self.cluster_environment = environment
         self._given_manager = manager
         self._accumulate = accumulate
-        self._options = resolve_batch({"batch": batch}, os.environ, "wait")
+        self._batch: BatchMode | None = batch
+        self._virtual_groups = resolve_batch({"batch": batch}, os.environ, "constant").virtual_groups
         self._split_turns = split_turns
         self._job: Any = None
         self._loader: TrainingLoader | None = None
@@ -143,7 +144,7 @@ class _Replicated(Convertible, Checkpointing):
         self._note_use("world_size")
         if self._loader is not None:
             return self._loader.world_size
-        return (self._options.virtual_groups or self._place()[1]) * super().world_size
+        return (self._virtual_groups or self._place()[1]) * super().world_size
 
     @property
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
@@ -275,8 +276,7 @@ class _Replicated(Convertible, Checkpointing):
         if self._loader is not None:
             return inherited(loader, use_distributed_sampler, move_to_device)
         seed = int(os.environ.get("PL_GLOBAL_SEED", "0"))
-        batch = self._options.batch
-        build = fabric_loaders(self._fabric, loader, use_distributed_sampler, self._job, batch == "elastic")
+        build = fabric_loaders(self._fabric, loader, use_distributed_sampler, self._job)
         has_sampler = isinstance(loader.sampler, torch.utils.data.DistributedSampler)
         own = self._job.wrap_loader(
             loader,
@@ -284,7 +284,7 @@ class _Replicated(Convertible, Checkpointing):
             accumulate=self._accumulate,
             seed=None if has_sampler else seed,
             random_seed=seed,
-            batch=batch,
+            batch=self._batch,
             splits_turns=lambda: self._split_turns,
         )
         place = self.batch_to_device if move_to_device else lambda batch: batch
@@ -345,7 +345,7 @@ class FaultTolerantStrategy(_Replicated, _DDPStrategy):
         manager: this rank's Manager. Default: one that is configured by the environment.
         batch: what happens to the batches of a group that is down. "wait": the other groups wait. "constant": they
             compute them, and the loop must use ``loader.steps()``. "elastic": they are skipped. Default:
-            ``fault_tolerance.batch`` of the run file, else "wait".
+            ``fault_tolerance.batch`` of the run file, else "constant" for a loop over ``steps()`` and "wait" for any other.
         split_turns: whether several groups may each compute some of one rank's accumulated batches. Pass True only if
             the script treats every batch alike, whatever its place in the accumulation.
         accumulate: batches of each rank in a step. The last step of an epoch takes the remainder.

@@ -22,7 +22,7 @@ from transformers.trainer_callback import EarlyStoppingCallback, ExportableState
 from lighthouse.common import strict_paths
 from lighthouse.common.ownership import OWN_FOLDER
 from lighthouse.common.reservations import Code, Reservation
-from torchft_plus.core.config.batch import BatchMode, resolve_batch
+from torchft_plus.core.config.batch import BatchMode
 from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.manager.job.checkpoints import RunningSave
 from torchft_plus.core.manager.job.resuming.loading import CheckpointMismatch
@@ -255,18 +255,14 @@ class FaultTolerantMixin(HubUploads):
                 f"{type(self).__name__} compares several completions of each prompt, which FaultTolerantMixin would "
                 "split among the groups. For GRPO, use torchft_plus.rl.trl.GRPOTrainer"
             )
-        is_elastic = resolve_batch({"batch": self._given_batch}, os.environ, "constant").batch == "elastic"
         return job.wrap_loader(
             loader,
-            None
-            if self._own_split
-            else self._loaders.build
-            if is_elastic
-            else self._loaders.function(loader),
+            None if self._own_split else self._loaders.function(loader),
             accumulate=args.gradient_accumulation_steps,
             seed=seed,
             batch=cast("BatchMode | None", self._given_batch),
-            default_batch="elastic" if self._own_split else "constant",
+            default_batch="wait" if self._own_split else "constant",
+            of_group=self._loaders.of_group,
             blocker=self._own_split,
             likely_blocker=one_turn_code.in_trainer(self),
             splits_turns=split_rule(self, self._split_turns),

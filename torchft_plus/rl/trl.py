@@ -27,7 +27,7 @@ class GRPOTrainer(FaultTolerantMixin, _GRPOTrainer):
     Each group generates and scores completions for its own prompts, so ``generation_batch_size`` describes one group. The
     position in the prompts advances with committed steps. A group that is catching up generates nothing. If a generation
     batch lasts several steps (``num_iterations``, ``steps_per_generation``), a group that returns or resumes within one
-    generates it again.
+    generates it again. By default the other groups wait for one that is down.
 
     Generating is a phase of the step: the other groups wait for up to ``busy_timeout``, and it counts as no stall.
     Sampling is seeded by ``seed``, the rank in the job and the position. With ``dapo``, ``cispo`` and ``vespo``, groups

@@ -12,7 +12,7 @@ def train(case, is_ported):
     if is_ported:
         from torchft_plus.integrations.accelerate import Accelerator
 
-        accelerator = Accelerator(**settings, batch="constant")
+        accelerator = Accelerator(**settings)
     else:
         accelerator = accelerate.Accelerator(**settings)
     RECORDER.ask_framework = lambda: [accelerator.process_index, accelerator.num_processes]

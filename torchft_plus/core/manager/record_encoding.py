@@ -169,6 +169,8 @@ class LoaderFields:
         """Marks a run that has read the script's own objects from its start. Any other keeps its order of the samples."""
         self.began_before_hooks = NumberField(f"{own}began before the hooks")
         """Marks a run whose first pass began before the script's hooks. A run without the mark keeps its order."""
+        self.keeps_accumulations_whole = NumberField(f"{own}keeps accumulations whole")
+        """Marks a run whose groups have stopped sharing the batches of one virtual rank."""
 
     def claim(self, group: int, groups: int) -> NumberField:
         """Return the field in which a group of an elastic run claims its data."""

@@ -10,7 +10,6 @@ from typing import Any
 import torch
 
 from torchft_plus.core.data.step import Step
-from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.integrations.common.framework_steps import FrameworkStep
 from torchft_plus.integrations.common.job import Job
 from torchft_plus.integrations.common.step_counter import StepCounterGuard
@@ -101,13 +100,7 @@ class TrainingLoader:
         return self._looping(self._batches)
 
     def steps(self, stop: int | None = None) -> Iterator[DeviceStep]:
-        """See ``StepLoader.steps``.
-
-        Raises:
-            SettingsError: ``batch`` is "elastic".
-        """
-        if self._loader.batch == "elastic":
-            raise SettingsError('loader.steps() needs Accelerator(batch="constant")')
+        """See ``StepLoader.steps``."""
         self._guard.knows_step |= stop is not None
         return self._looping(lambda: self._steps(stop))
 

@@ -14,8 +14,10 @@ from typing import Any, NamedTuple
 import torch
 
 from torchft_plus.core.data.step import Role, Step, StepSetup, control_of
+from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.protocol.control_blocks import LOSS_SUM, LOSS_WEIGHT
+from torchft_plus.core.manager.record_encoding import loader_fields
 from torchft_plus.core.manager.training.outcome import Left, StepOutcome
 from torchft_plus.core.reduce.accumulation_sums import ScriptSums
 from torchft_plus.scripting.loaders.sources.epoch_source import Split
@@ -169,6 +171,7 @@ class FrameworkLoader(StepLoader):
     ) -> None:
         self._hooks = hooks
         self._splits_turns = splits_turns
+        self._has_stopped_splitting = False
         self._filler_epoch = -1
         self._assigned: Sequence[int] = ()
         """The indices of this group's micro-batches in the running step."""
@@ -177,7 +180,7 @@ class FrameworkLoader(StepLoader):
         self.last_step: FrameworkStep | None = None
         """The step that was yielded last."""
         self.may_repeat_batches = False
-        """Whether all ranks of the stock job are known to read the same batches."""
+        """Whether all ranks of the stock job may read the same batches."""
         super().__init__(manager, data, **options)
 
     def read_ahead(self) -> None:
@@ -189,6 +192,22 @@ class FrameworkLoader(StepLoader):
             self._open(virtual_group)
             with self._calls.computing():
                 self._read_early[virtual_group] = self._read(virtual_group)
+
+    @property
+    def may_split(self) -> bool:
+        """Whether several groups may share an accumulation, and ``stop_splitting`` has not been called."""
+        return self._splits > 1 and not self._has_stopped_splitting
+
+    def stop_splitting(self) -> None:
+        """Make one group compute each accumulation, from the step after this group's next vote on."""
+        self._has_stopped_splitting = True
+
+    def positions(self) -> dict[str, int]:
+        """See ``DataOfSteps``. The positions reach all groups with a commit, also one that has resumed from a checkpoint."""
+        positions = super().positions()
+        if positions and self._has_stopped_splitting:
+            return positions | loader_fields(self._name).keeps_accumulations_whole.entries()
+        return positions
 
     def script_tells_epoch(self, part: object) -> bool:
         """Return whether the script has called ``set_epoch`` on this part of its loader."""
@@ -213,6 +232,13 @@ class FrameworkLoader(StepLoader):
     def _step_after_leaving(self, setup: StepSetup, left: Left) -> Iterator[Step]:
         self._hooks.leave(left)
         return super()._step_after_leaving(setup, left)
+
+    def _set_up_steps(self) -> StepSetup:
+        setup = super()._set_up_steps()
+        mark = loader_fields(self._name).keeps_accumulations_whole
+        data = job_of(self._manager).step.data
+        setup.keeps_whole = lambda: bool(mark.read(data.positions))
+        return setup
 
     def _is_known_code(self) -> bool:
         return self._splits_turns()

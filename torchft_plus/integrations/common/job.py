@@ -15,6 +15,8 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 from torch.utils.data import DataLoader
 
+from lighthouse.common import policy
+from lighthouse.common.reservations import Reservation
 from torchft_plus.core.config.batch import BatchMode, LoaderOptions, resolve_batch
 from torchft_plus.core.config.options import variable_of
 from torchft_plus.core.manager.job.exits.exits import Exits, evaluations_of
@@ -27,6 +29,7 @@ from torchft_plus.core.process.patching import replaced
 from torchft_plus.core.process.scaling import starting_groups
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.joiner.fsdp import reshard_all
+from torchft_plus.core.state.lost_state import LostState
 from torchft_plus.core.state.model.boundary_source import BoundarySource
 from torchft_plus.core.state.model.registry import attributes_of, register_source
 from torchft_plus.integrations.common.framework_steps import (
@@ -43,7 +46,7 @@ from torchft_plus.integrations.common.support import refuse
 from torchft_plus.integrations.common.unsplit import UnsplitData
 from torchft_plus.scripting.autosave.autosave import autosave_of
 from torchft_plus.scripting.autosave.evidence import Seeding
-from torchft_plus.scripting.loaders.epoch_loader import EpochDataLoader
+from torchft_plus.scripting.loaders.copies.rank_loaders import stream_of
 from torchft_plus.scripting.loaders.positions.entry import Entry
 from torchft_plus.scripting.loaders.sources.epoch_source import Split, split_of
 from torchft_plus.scripting.loaders.sources.function_source import LoaderFunction
@@ -171,9 +174,16 @@ class Job:
     def watch_unchanged_script(self) -> None:
         """Under ``--patch-trainers``, check how the script uses sizes and collectives. Call once there is a loader."""
         if SIZES.is_enabled:
-            SIZES.training_begins(self.groups, self.storage.warn)
+            SIZES.training_begins(self.groups, self._refuse_or_warn)
             self.loss_collectives.refuses = True
             self.loss_collectives.on_collective = SIZES.note_collective
+
+    def _refuse_or_warn(self, text: str, reservation: Reservation | None) -> None:
+        """Report a difference that the set-up shows. If the run would stop for it, no step need be computed."""
+        accepted = self.services.differences.accepted
+        if reservation is not None and policy.response_to(reservation, accepted) is policy.Response.STOP:
+            raise SettingsError(policy.refusal(reservation.code, text))
+        self.storage.warn(text, reservation)
 
     @property
     def groups(self) -> int:
@@ -196,7 +206,8 @@ class Job:
         seed: int | None = None,
         random_seed: int | None = None,
         batch: BatchMode | None = None,
-        default_batch: BatchMode = "elastic",
+        default_batch: BatchMode | None = None,
+        of_group: Callable[[], object] | None = None,
         blocker: str = "",
         likely_blocker: str = "",
         splits_turns: Callable[[], bool] = lambda: False,
@@ -205,106 +216,127 @@ class Job:
         """Convert the training loader.
 
         Args:
-            loader: the script's loader. It is split as ``EpochDataLoader`` does under "elastic", without ``build``, and
-                in a run that has such a loader's position.
+            loader: the script's loader. It is split as ``EpochDataLoader`` does without ``build``, and in a run that has
+                such a loader's position.
             build: returns the loader that the framework gives one rank of a DDP job.
             accumulate: batches of each virtual rank in a step.
             seed: replaces the seed with which ``loader`` is shuffled.
             random_seed: with the script's seed, seeds dropout and the loaders of ``build``. Default: ``seed``, or 0.
             batch: the mode, if the script names one.
-            default_batch: the mode if neither the script nor the run file names one.
+            default_batch: the mode if neither the script nor the run file names one. None: the script's loop decides.
+            of_group: builds ``loader`` with the ranks of one group. A stored elastic run may have split that one.
             blocker: what makes "constant" impossible in this script, if anything.
-            likely_obstacle: what seems to do so. It counts only if nothing asks for a constant batch.
+            likely_blocker: what seems to do so. It counts only if nothing asks for a constant batch.
             splits_turns: returns at the first step whether several groups may each compute some batches of one virtual rank's step.
-            kind: the class of the loader, unless the mode is "elastic".
+            kind: the class of the loader.
 
         Raises:
             SettingsError: the data cannot be read in the chosen mode, or a checkpoint has other steps.
         """
         manager = self.manager
-
-        def split() -> Split:
-            if not isinstance(loader, DataLoader):
-                raise TypeError(f"it is a {type(loader).__name__}, and not a DataLoader")
-            found = split_of(loader)[0]
-            return found if seed is None else replace(found, seed=seed)
-
         if likely_blocker and not (blocker or _is_chosen(batch) or _needs_constant()):
             blocker = likely_blocker
         mode = self._mode(batch, default_batch, blocker)
         self._blocker = blocker
+
+        def split(whole: object) -> Split:
+            if not isinstance(whole, DataLoader):
+                raise TypeError(f"it is a {type(whole).__name__}, and not a DataLoader")
+            found = split_of(whole)[0]
+            return found if seed is None else replace(found, seed=seed)
+
+        def stored_split() -> Split:
+            return split(of_group() if of_group is not None and mode == "elastic" else loader)
+
+        hooks = LoaderHooks(
+            stored_split,
+            lambda: self._expected,
+            self.before_backward,
+            self.after_backward,
+            self.leave,
+            self._report_unsplit,
+        )
         try:
-            if mode == "elastic":
-                split()
-                options: dict[str, Any] = {} if seed is None else {"seed": seed}
-                self.loader = EpochDataLoader.from_loader(
-                    manager, cast("DataLoader[Any]", loader), accumulate=accumulate, batch=mode, **options
-                )
-            else:
-                self.loader = kind(
-                    manager,
-                    build or split(),
-                    LoaderHooks(
-                        split,
-                        lambda: self._expected,
-                        self.before_backward,
-                        self.after_backward,
-                        self.leave,
-                        self._report_unsplit,
-                    ),
-                    splits_turns,
-                    batch=mode,
-                    accumulate=accumulate,
-                    seed=seed if random_seed is None else random_seed,
-                )
-                if self.unsplit is not None and self.unsplit.has_fixed_order:
-                    self.loader.may_repeat_batches = True
-                    job_of(manager).parts.get(SameData).stop()
+            self.loader = kind(
+                manager,
+                build or split(loader),
+                hooks,
+                splits_turns,
+                batch=mode,
+                accumulate=accumulate,
+                seed=seed if random_seed is None else random_seed,
+            )
         except TypeError as error:
-            if build is not None and mode != "elastic":
-                raise
-            raise SettingsError(
-                f'with batch="{mode}", torchft_plus does not support an IterableDataset, a batch_sampler or a sampler '
-                f"that splits by rank in the training data, which is a {type(loader).__name__}: use a torch DataLoader "
-                "of a map-style dataset with a batch_size" + (', or batch="constant"' if build else "")
-            ) from error
+            if build is None:
+                raise SettingsError(
+                    "torchft_plus must split this training data itself, and does not support an IterableDataset, a "
+                    f"batch_sampler or a sampler that splits by rank in it. It is a {type(loader).__name__}: use a torch "
+                    "DataLoader of a map-style dataset with a batch_size"
+                ) from error
+            if mode == "elastic" and stream_of(loader) is not None:
+                raise SettingsError(
+                    'with batch="elastic", torchft_plus does not support an IterableDataset, which cannot skip the '
+                    "batches of a group that is down: remove that setting"
+                ) from error
+            raise
+        if self.unsplit is not None:
+            # The stock job's ranks may well read the same batches too.
+            self.loader.may_repeat_batches = True
+            job_of(manager).parts.get(SameData).stop()
         self._refuse_other_layout()
         return self.loader
 
     def _report_unsplit(self) -> None:
-        """A stream asks for its rank only when it is read, and a checkpoint may bring another split, so this follows a step."""
+        """A stream asks for its rank only when it is read, so this follows a step."""
         if self.unsplit is None or self.loader is None:
             return
-        data = services_of(self.loader).data
-        if data.follows_entry():
-            warning = self.unsplit.warning(self.groups)
-        else:
-            warning = self.unsplit.warning_of_split(data.source.batches, self.loader.accumulate)
+        warning = self.unsplit.warning(self.groups)
         if warning and self.loader.world_size > 1:
             self.storage.warn(*warning)
         self.unsplit = None
 
-    def _mode(self, batch: BatchMode | None, default: BatchMode, blocker: str) -> BatchMode:
-        """Return the mode in force. A blocker changes the default to "wait", which trains the same model."""
-        mode = resolve_batch({"batch": batch}, os.environ, default).batch or default
-        fallback: BatchMode = "wait"
-        if job_of(self.manager).step.calls.policy.shards:
-            blocker = "a Manager with FIXED_WITH_SPARES"
-            fallback = "elastic"
-        if mode != "constant" or not blocker:
-            return mode
+    def _report_stored_split(self) -> None:
+        """Report a checkpoint that splits a loader which nothing should split. An autosave is known only in the first step."""
+        if self.unsplit is None or self.loader is None:
+            return
+        data = services_of(self.loader).data
+        if data.follows_entry():
+            return
+        # An elastic run continues as it has begun.
+        if self.loader.world_size > 1 and self.loader.batch != "elastic":
+            self.storage.warn(*self.unsplit.warning_of_split(data.source.batches, self.loader.accumulate))
+        self.unsplit = None
+
+    def _mode(self, batch: BatchMode | None, default: BatchMode | None, blocker: str) -> BatchMode | None:
+        """Return the mode, or None if the loop decides. A blocker changes the default to "wait", which trains the same model."""
         if _is_chosen(batch):
-            raise SettingsError(
-                f'batch="constant" is not possible with {blocker}: change that, or use batch="{fallback}"'
+            mode = resolve_batch({"batch": batch}, os.environ, "constant").batch
+            if mode == "constant" and self._has_spares():
+                raise SettingsError(
+                    'batch="constant" is not possible with a Manager with FIXED_WITH_SPARES: remove one of the two'
+                )
+            if mode == "constant" and blocker:
+                raise SettingsError(
+                    f'batch="constant" is not possible with {blocker}: change that, or use batch="wait"'
+                )
+            return mode
+        if self._has_spares():
+            self.storage.warn(
+                'the Manager has FIXED_WITH_SPARES, so this run uses batch="elastic": the batches of a spare, and of a group '
+                "that is down, are skipped. For the stock job's result, remove that argument"
             )
-        effect = "the others wait for it" if fallback == "wait" else "its batches are skipped"
-        text = (
-            f'batch="constant" is not possible with {blocker}, so this run uses batch="{fallback}": while a group is '
-            f"down, {effect}. Set fault_tolerance.batch to choose the mode yourself"
-        )
-        logger.warning("%s", text)
-        self.services.events.warn(text)
-        return fallback
+            return "elastic"
+        if default == "constant" and blocker:
+            self.storage.warn(
+                f'batch="constant" is not possible with {blocker}, so this run uses batch="wait": while a group is down, '
+                "the others wait for it. Set fault_tolerance.batch to choose the mode yourself"
+            )
+            return "wait"
+        return default
+
+    def _has_spares(self) -> bool:
+        """Return whether the script has given its Manager torchft's ``FIXED_WITH_SPARES``, which asks for short steps."""
+        return bool(self.services.step.calls.policy.shards)
 
     def agree_on_end(self, **limits: float | None) -> None:
         """Make all groups have the same ``limits`` of training. Call before the first step."""
@@ -363,7 +395,7 @@ class Job:
     def _refuse_other_layout(self) -> None:
         """A framework derives its epoch, its last step and its schedule from the step count and the loader's length."""
         if self.loader is not None and (change := services_of(self.loader).data.layout_change()):
-            otherwise = "" if self._blocker else ' or else batch="constant" and its virtual_groups'
+            otherwise = "" if self._blocker else " or else a constant batch and its virtual_groups"
             raise SettingsError(
                 f"{change}, so the steps and the schedule would differ: resume with the same batch size, accumulation and "
                 f"data, and with as many ranks{otherwise}. Or load only the weights, and start a new run"
@@ -393,9 +425,11 @@ class Job:
         try:
             self.register_object(name, lambda: save(owner), lambda values: load(owner, values))
         except StateError as error:
-            self.services.resuming.lost_on_return.append(f"the state of {name}")
+            remedy = f"Make its state_dict return only tensors and plain values: {error}"
+            lost = LostState(f"the state of {name}", remedy, is_declared=True)
+            self.services.resuming.lost_on_return.append(lost)
             self.storage.warn(
-                f"a restarted group keeps the state that {name} had in the last checkpoint: {error}"
+                f"a restarted group cannot receive the state of {name}, and will stay out: {error}"
             )
 
     def register_object(
@@ -466,6 +500,7 @@ class Job:
 
     def before_backward(self) -> None:
         """Add this group's decisions to the step."""
+        self._report_stored_split()
         notes = job_of(self.manager).step.notes
         if self._stop_requested:
             notes.offer(_STOP, True)
@@ -537,6 +572,10 @@ class Job:
         """Return the entries that a checkpoint adds to its progress."""
         place = self._interrupted
         return {INTERRUPTED: place} if place and place["step"] == self.manager.current_step() else {}
+
+    def note_interrupted(self, place: dict[str, Any]) -> None:
+        """Make ``take_interrupted`` return ``place``, unless the run is past the step of the loaded checkpoint."""
+        self._interrupted = place | {"step": self.manager.current_step()}
 
     def take_interrupted(self) -> dict[str, Any] | None:
         """After ``locate``, return the place of the evaluation that the caller must repeat before its first step, if any.

@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from typing import Any
 
 from torch import nn
 
 from torchft_plus.core.process.code_origin import is_library, is_library_code, origins
-from torchft_plus.core.state.model.hooks import global_hooks, hooks_of_module, hooks_of_tensor
+from torchft_plus.core.state.model.hooks import (
+    global_hooks,
+    hooks_of_module,
+    hooks_of_tensor,
+    tables_of_module,
+    tables_of_tensor,
+)
 
 _LISTED_TRAINERS = frozenset(f"trl.trainer.{name}_trainer" for name in ("base", "sft", "dpo", "reward"))
 
@@ -21,6 +28,24 @@ def is_library_model(model: nn.Module) -> bool:
     code += [value for module in modules for value in vars(module).values() if callable(value)]
     code += [hook for parameter in model.parameters() for hook in hooks_of_tensor(parameter)]
     return all(map(is_library_code, code))
+
+
+class HookCount:
+    """Tells quickly whether a Trainer has got a hook, a method or a callback. A search for their origins takes long."""
+
+    def __init__(self, trainer: Any) -> None:
+        modules = list(trainer.model.modules())
+        self._tables = [vars(trainer), trainer.callback_handler.callbacks, *map(vars, modules)]
+        self._tables += [table for module in modules for table in tables_of_module(module)]
+        self._parameters = list(trainer.model.parameters())
+        self._count = -1
+
+    def has_changed(self) -> bool:
+        """Return whether the count differs from that of the last call. The first call returns True."""
+        of_tensors = filter(None, chain.from_iterable(map(tables_of_tensor, self._parameters)))
+        before = self._count
+        self._count = sum(map(len, chain(self._tables, of_tensors)))
+        return self._count != before
 
 
 def split_rule(trainer: Any, requested: bool | None) -> Callable[[], bool]:

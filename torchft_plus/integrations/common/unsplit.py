@@ -39,7 +39,7 @@ class UnsplitData:
         if batches is None:
             sampler = getattr(loader, "sampler", None)
         is_listed = type(sampler) in (SequentialSampler, list, tuple, range)
-        self.has_fixed_order = is_listed or getattr(sampler, "generator", None) is not None
+        self._has_fixed_order = is_listed or getattr(sampler, "generator", None) is not None
         """False if a global generator may decide the order. The stock job may seed that differently on each rank."""
 
     def warning_of_split(self, batches: int | None, accumulate: int) -> tuple[str, Reservation]:
@@ -57,8 +57,8 @@ class UnsplitData:
             length = "fewer steps than in the stock job"
         effect = f"the ranks split a loader that each should read whole, so a pass over it takes {length}"
         return (
-            "the run continues from a checkpoint whose training data was split as by DistributedSampler, and keeps "
-            "that split. In the stock job every rank reads the whole loader",
+            "the checkpoint's training data was split as by DistributedSampler, and a run that continues from it keeps that "
+            "split. In the stock job every rank reads the whole loader. For that, load only the weights, and start a new run",
             Reservation(Code.OTHER_ORDER, effect, is_known=True),
         )
 
@@ -70,7 +70,7 @@ class UnsplitData:
         """
         has_asked = self._builder.has_read_any_rank()
         # One group's ranks are the stock job's, so only the seed of a sampler can differ.
-        if groups == 1 and (self.has_fixed_order or self._is_stream):
+        if groups == 1 and (self._has_fixed_order or self._is_stream):
             return None
         if has_asked:  # Then the loader may well split itself.
             return None

@@ -16,13 +16,13 @@ from torchft_plus.integrations.common.job import Job
 
 
 def note_step(job: Job, batches: int) -> None:
-    """Give the verdict a reservation if the stock job would apply no update after these ``batches`` of one rank."""
+    """Report a difference if the stock job would apply no update after these ``batches`` of one rank."""
     loader: Any = job.loader
     if 0 < batches < loader.accumulate and not has_length(loader) and _carries_gradients_over():
         job.storage.warn(
             f"the stream has ended after {batches} of a step's {loader.accumulate} batches. That is a step here, whereas"
             f" transformers {transformers.__version__} would add their gradients to the next epoch's first step: upgrade"
-            " transformers, which now does the same as this package",
+            " transformers, which now does the same as this package, and resume",
             Reservation(
                 Code.SHORT_LAST_STEP,
                 "a stream's short last step was applied, which this version of transformers does not do",

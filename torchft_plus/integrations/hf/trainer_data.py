@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from accelerate.utils import send_to_device
 from torch.utils.data import BatchSampler, DistributedSampler
 
-from torchft_plus.core.config.batch import resolve_batch
 from torchft_plus.core.data.copies.identity import Identity, attribute
-from torchft_plus.core.data.randomness.seeding import generator_states, restore_generators
+from torchft_plus.core.data.randomness.seeding import generator_states, generators_kept, restore_generators
 from torchft_plus.core.process.code_origin import is_library_code
 from torchft_plus.core.process.patching import replaced
 from torchft_plus.integrations.common.unsplit import UnsplitData, stays_unsplit
@@ -57,8 +55,7 @@ class TrainerLoaders:
             return self._unsplit
         trainer = self._trainer
         place = self._home
-        mode = resolve_batch({"batch": trainer._given_batch}, os.environ, "constant").batch
-        if mode == "elastic" or trainer._own_split:  # The result is split among the groups afterwards.
+        if trainer._own_split:  # The result is split among the groups afterwards.
             place = trainer.manager.ranks.rank, trainer.manager.ranks.size
         self._generators = generator_states()
 
@@ -69,6 +66,13 @@ class TrainerLoaders:
 
         self._unsplit = self._loaders.with_files(*place, build)
         return self._unsplit
+
+    def of_group(self) -> Any:
+        """Return what ``unsplit`` would be if this group were the whole job."""
+        ranks = self._trainer.manager.ranks
+        with generators_kept(), Identity(ranks.rank, ranks.size, self._loaders.overrides):
+            restore_generators(self._generators)
+            return self._run(lambda loader: loader)
 
     def function(self, unsplit: Any) -> Callable[[int, int], Any] | None:
         """Return the function that builds the loader of a virtual rank, or None if ``unsplit`` is split by its indices."""

@@ -12,6 +12,7 @@ from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.manager.training.outcome import UnsupportedLoopError
 from torchft_plus.integrations.common.framework_steps import FrameworkLoader, FrameworkStep
 from torchft_plus.integrations.common.job import Job
+from torchft_plus.integrations.common.known_code import HookCount
 from torchft_plus.integrations.hf.gradient_reads import noting_gradient_reads
 from torchft_plus.integrations.hf.trainer_totals import take_over_counts
 from torchft_plus.scripting.loaders.step_loader import services_of
@@ -19,6 +20,12 @@ from torchft_plus.scripting.loaders.step_loader import services_of
 _FIX = (
     'Move that code to a callback\'s on_pre_optimizer_step, or use batch="wait", which gives the same result'
 )
+_SAW_SOME_BATCHES = Reservation(
+    Code.SPLIT_ACCUMULATION,
+    "code that was added during training saw only some of a rank's accumulated batches",
+    is_guess=True,
+)
+"""Most such code treats every batch alike."""
 
 
 class TrainerSteps:
@@ -55,7 +62,8 @@ class TrainerSteps:
         self._watching = ExitStack()
         """In this process's first step, lasts from the end of a backward to the next one, or to the end of ``training_step``."""
         self._gradient_readers: list[str] = []
-        self._has_unknown_code = False
+        self._hooks: HookCount | None = None
+        self._has_warned_of_split = False
         state = trainer.state
         self._totals = ("total_flos", "num_input_tokens_seen")
         job.manager.state.register_values(
@@ -76,6 +84,7 @@ class TrainerSteps:
         assert isinstance(self._job.loader, FrameworkLoader)
         self._job.loader.read_ahead()  # What on_step_begin does to the data counts from the next step on.
         step_begins()
+        self._stop_splitting_for_new_code(self._job.loader)
         self.step = step
         step.advise(f"Under Trainer, that loop calls training_step(). {_FIX}")
         step.let_fsdp_defer()
@@ -127,20 +136,27 @@ class TrainerSteps:
             parameters = self._trainer.model.parameters()
             self._watching.enter_context(noting_gradient_reads(parameters, self._gradient_readers))
 
-    def _check_split(self) -> None:
+    def _stop_splitting_for_new_code(self, loader: FrameworkLoader) -> None:
         """The groups have decided to split accumulations before the first step, but a callback may add code later."""
+        if not loader.may_split:
+            return
+        self._hooks = self._hooks or HookCount(self._trainer)
+        if self._hooks.has_changed() and not services_of(loader).is_known_code():
+            loader.stop_splitting()
+
+    def _check_split(self) -> None:
+        """The groups need one step to agree that they stop splitting, and ``HookCount`` does not see all new code."""
         loader = self._job.loader
-        assert loader is not None
-        if not (self._has_unknown_code or services_of(loader).is_known_code()):
-            self._has_unknown_code = True
-            self._job.storage.warn(
-                "the script has added a hook or replaced a method during training, and several groups have shared one "
-                "rank's batches. Pass split_turns=True if that code treats every batch alike, and otherwise False",
-                Reservation(
-                    Code.SPLIT_ACCUMULATION,
-                    "code that was added during training saw only some of a rank's accumulated batches",
-                ),
-            )
+        assert isinstance(loader, FrameworkLoader)
+        if self._has_warned_of_split or services_of(loader).is_known_code():
+            return
+        self._has_warned_of_split = True
+        loader.stop_splitting()
+        self._job.storage.warn(
+            "the script has added a hook or replaced a method during training, while several groups shared one rank's "
+            "batches. If that code depends on a batch's place in the accumulation, pass split_turns=False",
+            _SAW_SOME_BATCHES,
+        )
 
     def _begin_accumulation(self, step: FrameworkStep) -> tuple[list[Any], Any]:
         self._accumulation = self._collect(

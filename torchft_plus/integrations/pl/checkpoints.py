@@ -27,9 +27,9 @@ from torchft_plus.integrations.common.job import INTERRUPTED
 from torchft_plus.integrations.common.public_sizes import SIZES
 from torchft_plus.integrations.common.state_copy import with_own_containers
 from torchft_plus.integrations.common.storage import unchanged
+from torchft_plus.integrations.pl import interruption
 from torchft_plus.integrations.pl.entry import is_within_last_batch, stock_entry
 from torchft_plus.integrations.pl.file_names import STAMP_KEY, FileNames, Stamp
-from torchft_plus.integrations.pl.interruption import run_even_if_done
 from torchft_plus.integrations.pl.log_versions import Continues
 from torchft_plus.integrations.pl.manual import COPY
 from torchft_plus.integrations.pl.plateau import Monitors
@@ -50,6 +50,8 @@ class Checkpointing(_Base):
     _monitors: Monitors | None = None
     _resumed: dict[str, Any] | None = None
     """The progress of the loaded checkpoint, until training starts."""
+    _unfinished: Mapping[str, Any] | None = None
+    """The loaded checkpoint's state of the fit loop, if it may lack code that follows its last batch."""
     _closed_epochs = 0
     """The epochs whose ``on_train_epoch_end`` the loaded checkpoint includes. Lightning may count one more when it resumes."""
     _has_workers = False
@@ -97,6 +99,8 @@ class Checkpointing(_Base):
         self._newest_path = path
         step = self._job.manager.current_step()
         monitored = self._monitors.for_checkpoint() if self._monitors else {}
+        if self._fitting:
+            monitored |= interruption.for_checkpoint(self._trainer, checkpoint)
         stamp = self._stamp_for(filepath)
         replaced: list[Any] = []
         # It may take the save over when the next step has changed these.
@@ -326,8 +330,10 @@ class Checkpointing(_Base):
         if PROGRESS_KEY in checkpoint:
             self._resumed = checkpoint[PROGRESS_KEY]
             self._job.load_progress(self._resumed)
-            if INTERRUPTED in checkpoint[PROGRESS_KEY]:
-                fit_loop.run = partial(run_even_if_done, fit_loop)
+            self._unfinished = interruption.unfinished_loops(checkpoint)
+            is_unfinished = self._unfinished is not None and interruption.acts_between_batches(self._trainer)
+            if is_unfinished or INTERRUPTED in checkpoint[PROGRESS_KEY]:
+                fit_loop.run = partial(interruption.run_even_if_done, fit_loop)
         else:  # The position follows from Lightning's counters and the loader, which come later.
             fit_loop.run = partial(self._run_from_stock, partial(type(fit_loop).run, fit_loop))
 

@@ -58,16 +58,20 @@ class FrozenWeights:
         Raises:
             UnsupportedLoopError: they are the first, and no copy was kept.
         """
-        self.check_sample()
-        if not self.changes:
-            return
-        if self._copies is None:
+        self.undo()
+        if self.changes and self._copies is None:
             raise UnsupportedLoopError(
                 "training_step has changed a parameter that the optimizer does not update, and this group must now run it "
                 'for another group too: update that parameter in on_train_batch_end, or use batch="wait"'
             )
-        for parameter, kept in zip(self._frozen, self._copies, strict=True):
-            local_part(parameter).copy_(kept)
+
+    @torch.no_grad()
+    def undo(self) -> None:
+        """Undo the step's changes, if a copy was kept."""
+        self.check_sample()
+        if self.changes and self._copies is not None:
+            for parameter, kept in zip(self._frozen, self._copies, strict=True):
+                local_part(parameter).copy_(kept)
 
     @torch.no_grad()
     def check_sample(self) -> None:

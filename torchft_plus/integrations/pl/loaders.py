@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import copy
-import os
 from collections.abc import Callable, Iterable, Sized
 from contextlib import AbstractContextManager
 from typing import Any
 
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
-from torchft_plus.core.config.batch import resolve_batch
 from torchft_plus.core.data.copies.identity import Identity, attribute, current
-from torchft_plus.core.data.randomness.seeding import generator_states, restore_generators
+from torchft_plus.core.data.randomness.seeding import generator_states, generators_kept, restore_generators
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.manager.training.step_data import OTHER_ORDER
 from torchft_plus.integrations.common.job import Job, can_be_split
@@ -78,12 +76,6 @@ class VirtualLoaders(_AsLightning):
         """What the strategy must report while a loader is built or read. Otherwise None."""
         return current()
 
-    @property
-    def _is_elastic(self) -> bool:
-        return (
-            resolve_batch({"batch": self._trainer.strategy._batch}, os.environ, "constant").batch == "elastic"
-        )
-
     def function(self, dataloader: Any, job: Job) -> LoaderFunction | None:
         """Return None for a map-style loader that cannot be built for each rank, or that a ported script has not split.
 
@@ -98,7 +90,7 @@ class VirtualLoaders(_AsLightning):
         kind = type(getattr(given, "dataset", given)).__name__
         problem = f"it is unknown how the training data, a {kind}, is split by rank: {fix}"
         is_split = self._hook_splits or self._home[1] == 1 or self._has_stock_split(given)
-        if not (is_split or self._is_elastic) and stays_unsplit(given):
+        if not is_split and stays_unsplit(given):
             job.unsplit = UnsplitData(self, given, fix)
         is_as_stock = is_split or job.unsplit is not None
         self.if_rank_is_unread = "" if is_as_stock else problem
@@ -120,6 +112,13 @@ class VirtualLoaders(_AsLightning):
             OTHER_ORDER,
         )
         return None
+
+    def of_group(self) -> Any:
+        """Return the loader that this process would have if its group were the whole job."""
+        ranks = self._trainer.strategy.manager.ranks
+        with generators_kept(), Identity(ranks.rank, ranks.size):
+            loader = self._request() if self._depends_on_place else self._given
+            return self._prepared(loader, ranks.rank, ranks.size)
 
     def own(self, rank: int, ranks: int) -> Any:
         # A checkpoint may have another number of ranks.
@@ -181,9 +180,6 @@ class VirtualLoaders(_AsLightning):
         strategy = self._trainer.strategy
         self._generators = generator_states()
         self._home = home_rank(strategy.manager)
-        place = self._home
-        if self._is_elastic:
-            place = strategy.manager.ranks.rank, strategy.manager.ranks.size  # The groups split the result.
         self.owners = [self._trainer.lightning_module, self._trainer.datamodule]
         before = References(self.owners)
 
@@ -191,8 +187,8 @@ class VirtualLoaders(_AsLightning):
             restore_generators(self._generators)
             return request()
 
-        given = self.with_files(*place, build)
-        identity = self.identity(*place)
+        given = self.with_files(*self._home, build)
+        identity = self.identity(*self._home)
         self._given = self._only(given)
         self._depends_on_place = identity.is_read
         self._hook_splits = identity.rank_is_read
@@ -206,13 +202,11 @@ class VirtualLoaders(_AsLightning):
         return next(iter((given if isinstance(given, combined) else combined(given)).flattened), None)
 
 
-def fabric_loaders(
-    fabric: Any, loader: Any, adds_sampler: bool, job: Job, is_elastic: bool
-) -> LoaderFunction:
+def fabric_loaders(fabric: Any, loader: Any, adds_sampler: bool, job: Job) -> LoaderFunction:
     """Return a function that builds what ``fabric.setup_dataloaders(loader)`` would read on a rank.
 
     Raises:
-        SettingsError: the loader is a stream, has its own split by rank, or would be split only because of ``is_elastic``.
+        SettingsError: the loader is a stream, or has its own split by rank.
     """
     needs_sampler = adds_sampler and fabric._requires_distributed_sampler(loader)
     is_stream = isinstance(loader.dataset, IterableDataset)
@@ -221,10 +215,7 @@ def fabric_loaders(
     )
     is_unsplit = not needs_sampler and (is_stream or _plain_sampler(loader) is None)
     refuse(
-        {
-            f"{name} as Fabric's training data": is_unsplit
-            and (is_stream or is_elastic or names_a_rank(loader))
-        },
+        {f"{name} as Fabric's training data": is_unsplit and (is_stream or names_a_rank(loader))},
         "Let Fabric add its sampler to a map-style dataset, or pass a function (rank, world_size) to torchft_plus.prepare "
         "in a plain loop",
     )

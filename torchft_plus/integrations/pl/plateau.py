@@ -11,9 +11,11 @@ from typing import Any
 import torch
 
 from lighthouse.common.reservations import Code, Reservation
-from torchft_plus.integrations.common.job import INTERRUPTED, Job
+from torchft_plus.integrations.common.job import Job
+from torchft_plus.integrations.pl.package import package_of
 
 _KEY = "plateau"
+_STEP_MISSED = Reservation(Code.SCHEDULER_STEP_MISSED, "a scheduler missed a step when the job resumed")
 
 
 class Monitors:
@@ -25,6 +27,8 @@ class Monitors:
         self._configs = [config for config in trainer.lr_scheduler_configs if config.reduce_on_plateau]
         self._updated: dict[str, int] = {}
         """For "step" and "epoch", the step after which Lightning has last updated the schedulers."""
+        self._is_repeating = False
+        """Whether Lightning runs code before this process's first step, which the checkpoint has lacked."""
         if not self._configs:
             return
         job.plateaus.schedulers += [config.scheduler for config in self._configs]
@@ -37,9 +41,19 @@ class Monitors:
         )
         loop = trainer.fit_loop.epoch_loop
         update = loop.update_lr_schedulers
+        lacks_metric = package_of(trainer).fabric("utilities.exceptions.MisconfigurationException")
 
         def update_and_note(interval: str, update_plateau_schedulers: bool) -> None:
-            update(interval, update_plateau_schedulers)
+            try:
+                update(interval, update_plateau_schedulers)
+            except lacks_metric as error:
+                if not self._is_repeating or job.manager.last_outcome is not None:
+                    raise
+                job.storage.warn(
+                    "the checkpoint lacks a metric of its last batches, so a run that continues from it misses one step "
+                    f"of a scheduler ({error}). To avoid that, resume from a checkpoint of another step",
+                    _STEP_MISSED,
+                )
             if update_plateau_schedulers:
                 self._updated[interval] = job.manager.current_step()
 
@@ -65,25 +79,27 @@ class Monitors:
         metrics = _numbers(trainer.callback_metrics, [config.monitor for config in self._configs])
         return {_KEY: {"metrics": metrics, "due": due, "evaluated": batches.completed == batches.ready}}
 
-    def resume(self, progress: Mapping[str, Any] | None) -> None:
-        """Take the scheduler steps that followed the checkpoint with this ``progress``."""
-        if progress and INTERRUPTED in progress:  # Lightning takes them after the repeated validation.
-            return
-        self._updated = dict.fromkeys(("step", "epoch"), self._job.manager.current_step())
+    def resume(self, progress: Mapping[str, Any] | None, place: Mapping[str, Any] | None) -> None:
+        """Take the scheduler steps that followed the checkpoint with this ``progress``.
+
+        Those that follow ``place`` are left to Lightning. See ``interruption.repeat``.
+        """
+        self._is_repeating = place is not None
+        if place is None:
+            taken = ["step", "epoch"]
+        elif place.get("is_validated"):
+            taken = ["step"]
+        else:
+            taken = []
+        self._updated = dict.fromkeys(taken, self._job.manager.current_step())
         if not (self._configs and progress and _KEY in progress):
             return
         saved = progress[_KEY]
         metrics = self._trainer.callback_metrics
         _set_numbers(metrics, saved["metrics"])
         for config in (candidate for index, candidate in enumerate(self._configs) if index in saved["due"]):
-            if saved["evaluated"] and config.monitor in metrics:
+            if saved["evaluated"] and config.interval in taken and config.monitor in metrics:
                 self._trainer.lightning_module.lr_scheduler_step(config.scheduler, metrics[config.monitor])
-            else:
-                self._job.storage.warn(
-                    f"the checkpoint was saved before {config.monitor!r} was computed, so a run that continues from it "
-                    f"misses one step of {type(config.scheduler).__name__}. To avoid that, save after validation",
-                    Reservation(Code.SCHEDULER_STEP_MISSED, "a scheduler missed a step when the job resumed"),
-                )
 
 
 def _numbers(metrics: Mapping[str, Any], keys: list[str]) -> dict[str, float]:

@@ -18,6 +18,7 @@ from torchft_plus.core.reduce.local_tensors import local_part
 from torchft_plus.core.state.joiner.fsdp import reshard_all
 from torchft_plus.core.state.model.composite import version_of
 from torchft_plus.integrations.common.framework_steps import FrameworkStep
+from torchft_plus.integrations.common.job import Job
 from torchft_plus.integrations.pl.frozen_weights import FrozenWeights
 from torchft_plus.integrations.pl.logs import JobLogs
 from torchft_plus.integrations.pl.package import package_of
@@ -27,8 +28,11 @@ _ONE_RANK_FIX = (
     'code that uses gradients to on_before_optimizer_step, or pass batch="wait" to the strategy'
 )
 _SPLIT_TEACHER = (
-    "training_step changes a parameter that was frozen after the set-up, and several groups have shared one rank's batches: "
-    "freeze it in the module's __init__, or update it in on_train_batch_end"
+    "training_step changes a parameter that was frozen after the set-up, and several groups share one rank's batches: "
+    "freeze it in the module's __init__, update it in on_train_batch_end, or remove split_turns=True"
+)
+_OTHER_TEACHER = Reservation(
+    Code.SPLIT_ACCUMULATION, "a step's batches saw other frozen parameters than in the stock job"
 )
 
 
@@ -41,12 +45,12 @@ class LightningSteps:
 
     Args:
         trainer: Lightning's trainer.
-        warn: takes a warning, and optionally a reservation for the verdict.
+        job: its job.
     """
 
-    def __init__(self, trainer: Any, warn: Callable[..., None]) -> None:
+    def __init__(self, trainer: Any, job: Job) -> None:
         self._trainer = trainer
-        self._warn = warn
+        self._job = job
         self._logs = JobLogs(trainer.fit_loop.epoch_loop._results, trainer.strategy.root_device)
         self.step: FrameworkStep
         """The running step, or the last one."""
@@ -62,7 +66,8 @@ class LightningSteps:
         """The owners of the script's own ``on_train_batch_start`` hooks."""
         self._frozen: FrozenWeights | None = None
         self._before_hooks: list[tuple[Any, int]] = []
-        self._hooks_change_batch = self._has_repeated_hooks = False
+        self._hooks_change_batch = False
+        self._has_reported_split = False
 
     def first_accumulation(self, step: FrameworkStep) -> Iterator[Any]:
         """Begin ``step``, and yield the batches for Lightning's loop. Each backward advances the step."""
@@ -97,7 +102,7 @@ class LightningSteps:
             return
         if [(id(leaf), at) for leaf, at in before] != [(id(leaf), at) for leaf, at in _contents(batch)]:
             self._hooks_change_batch = True
-            self._warn(
+            self._job.storage.warn(
                 "on_train_batch_start changes the batch, so it now also runs for the batches that this group computes "
                 "for others. If it counts its calls, or changes only some batches, failures change the result: change "
                 "the batch in on_after_batch_transfer instead"
@@ -123,6 +128,7 @@ class LightningSteps:
             step.gradients_were_cleared()
 
         def run_noted(loss: torch.Tensor) -> torch.Tensor:
+            self._check_split()
             step.note_loss(loss)
             # Lightning has divided the loss by the accumulation.
             step.show_loss(local_part(loss.detach()), 1 / self._trainer.accumulate_grad_batches)
@@ -146,15 +152,23 @@ class LightningSteps:
             self._logs.step_ended(step)
             assert self._frozen is not None
             self._frozen.check_sample()
-            if self._frozen.changes and step.has_split_accumulation:
-                self._warn(
-                    _SPLIT_TEACHER,
-                    Reservation(
-                        Code.SPLIT_ACCUMULATION,
-                        "a step's batches saw other frozen parameters than in the stock job",
-                    ),
-                )
         return loss
+
+    def undo_unfinished_step(self) -> None:
+        """Call if the group leaves. A checkpoint must not include what a step that is not committed did to a teacher."""
+        if self._frozen is not None and self.step.outcome is None:
+            self._frozen.undo()
+
+    def _check_split(self) -> None:
+        """Call after a forward. Another group's batches of the accumulation would lack its changes to frozen parameters."""
+        step = self.step
+        if self._has_reported_split or step.is_whole_accumulation or not step.counts:
+            return
+        assert self._frozen is not None
+        self._frozen.check_sample()
+        if self._frozen.changes:
+            self._has_reported_split = True
+            self._job.services.differences.report(_OTHER_TEACHER, _SPLIT_TEACHER)
 
     @contextmanager
     def _gradients_hidden(self, hides: bool) -> Generator[None]:
@@ -185,10 +199,6 @@ class LightningSteps:
         batch = trainer.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
         batch = trainer.strategy.batch_to_device(batch, dataloader_idx=0)
         if self._hooks_change_batch:
-            if not self._has_repeated_hooks:
-                self._has_repeated_hooks = True
-                text = "on_train_batch_start has run more often than in the stock job"
-                self._warn(text, Reservation(Code.HOOK_REPEATED, text))
             for owner in self._hooked:
                 if owner is trainer.lightning_module:
                     call._call_lightning_module_hook(trainer, "on_train_batch_start", batch, index)

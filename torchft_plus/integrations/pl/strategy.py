@@ -13,11 +13,11 @@ from typing import Any
 
 import torch
 
-from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.config.batch import BatchMode
 from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.manager.job.exits.exits import evaluations_of
 from torchft_plus.core.reduce.local_tensors import local_part
+from torchft_plus.core.state.lost_state import LostState
 from torchft_plus.core.state.model.registry import attributes_of
 from torchft_plus.integrations.common import one_turn_code
 from torchft_plus.integrations.common.framework_steps import FrameworkLoader
@@ -286,6 +286,7 @@ class FaultTolerant(Checkpointing):
             random_seed=int(os.environ.get("PL_GLOBAL_SEED", "0")),
             batch=self._batch,
             default_batch="constant" if is_automatic else "wait",
+            of_group=self._virtual.of_group,
             blocker=blocker_in(self.lightning_module),
             likely_blocker=one_turn_code.in_lightning(self.lightning_module, trainer.callbacks),
             # The answer depends on the optimizer, which may not exist yet: configure_optimizers builds the loader if it
@@ -303,7 +304,7 @@ class FaultTolerant(Checkpointing):
             self._loader = self._manual = ManualLoop(trainer, self._job, loader)
             return self._loader
         if loader.batch == "constant":
-            self._constant_steps = LightningSteps(trainer, self._job.storage.warn)
+            self._constant_steps = LightningSteps(trainer, self._job)
         self._loader = TrainingLoader(trainer, self._job, loader, self._constant_steps)
         return self._loader
 
@@ -353,17 +354,7 @@ class FaultTolerant(Checkpointing):
             self._manual.start(self._resumed, self._closed_epochs)
         else:
             self._monitors = Monitors(trainer, job)
-            self._monitors.resume(self._resumed)
-            has_hook = self._package.is_overridden("on_train_epoch_end", self.lightning_module)
-            if has_hook and loader.epoch > self._closed_epochs:
-                job.storage.warn(
-                    "the checkpoint was saved after an epoch's last batch, so a run that continues from it skips that "
-                    "epoch's on_train_epoch_end. If the hook changes what is trained, save with "
-                    "ModelCheckpoint(save_on_train_epoch_end=True)",
-                    Reservation(
-                        Code.EPOCH_END_SKIPPED, "an on_train_epoch_end was skipped when the job resumed"
-                    ),
-                )
+            self._monitors.resume(self._resumed, interrupted or self._note_unfinished())
         self._resumed = None
         loader.locate()
         self._set_writing(self.is_global_zero)
@@ -371,8 +362,19 @@ class FaultTolerant(Checkpointing):
         self._repeat_validation(interrupted)
         interruption.make_interruptible(trainer, job)
 
+    def _note_unfinished(self) -> dict[str, Any] | None:
+        """If the loaded checkpoint lacks a validation or an epoch's end, have it repeated, and return its place."""
+        assert self._loader is not None
+        if self._unfinished is None or self._resumed is None:
+            return None
+        has_all_batches = self._loader.epoch > self._closed_epochs
+        place = interruption.place_of(self._trainer, self._unfinished, self._resumed, has_all_batches)
+        if place is not None:
+            self._job.note_interrupted(place)
+        return place
+
     def _repeat_validation(self, of_checkpoint: dict[str, Any] | None) -> None:
-        """If the job was stopped during a validation and has taken no step since, run that validation again."""
+        """If the state lacks a validation or an epoch's end, and the job has taken no step since, run that now."""
         assert self._loader is not None
         place = self._job.take_interrupted()
         if self._manual is not None:  # A manual loop has already taken a step, in order to join.
@@ -385,6 +387,8 @@ class FaultTolerant(Checkpointing):
     def on_exception(self, exception: BaseException) -> None:
         """Save before leaving, if the group has left within a step."""
         if isinstance(exception, GracefulExit) and self._job is not None:
+            if self._constant_steps is not None:
+                self._constant_steps.undo_unfinished_step()
             self._job.leave(exception)
         SIZES.explain(exception)
         super().on_exception(exception)
@@ -409,7 +413,10 @@ class FaultTolerant(Checkpointing):
         if hooked and self._job.autosave is not None:
             self._job.autosave.write_no_states("they would lack what on_load_checkpoint restores")
         if hooked:
-            self._job.services.resuming.lost_on_return.append("what on_load_checkpoint restores")
+            remedy = "If it changes in training, keep it in a callback's state_dict, or register it"
+            self._job.services.resuming.lost_on_return.append(
+                LostState("what on_load_checkpoint restores", remedy)
+            )
         if hooked and self.manager.data_rank() == 0:
             self._job.storage.warn(
                 f"what on_load_checkpoint of {', '.join(type(part).__name__ for part in hooked)} restores does not reach a "

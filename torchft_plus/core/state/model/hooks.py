@@ -10,13 +10,13 @@ from torch import nn
 
 _OF_TORCH = frozenset(vars(nn.Module()))
 _OF_MODULES = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
-_tables_of_module = attrgetter(*_OF_MODULES)
-_tables_of_tensor = attrgetter("_backward_hooks", "_post_accumulate_grad_hooks")
+tables_of_module = attrgetter(*_OF_MODULES)
+tables_of_tensor = attrgetter("_backward_hooks", "_post_accumulate_grad_hooks")
 
 
 def hooks_of_module(module: nn.Module) -> list[object]:
     """Return the hooks of ``module`` itself, and the methods that were replaced on the instance."""
-    hooks = [hook for table in _tables_of_module(module) if table for hook in tuple(table.values())]
+    hooks = [hook for table in tables_of_module(module) if table for hook in tuple(table.values())]
     own = vars(module)
     for name in own.keys() - _OF_TORCH:
         if callable(method := own[name]) and hasattr(type(module), name):
@@ -29,7 +29,7 @@ def hooks_of_module(module: nn.Module) -> list[object]:
 
 def hooks_of_tensor(tensor: torch.Tensor) -> list[object]:
     """Return the hooks that see the gradient of ``tensor``."""
-    return [hook for table in _tables_of_tensor(tensor) if table for hook in tuple(table.values())]
+    return [hook for table in tables_of_tensor(tensor) if table for hook in tuple(table.values())]
 
 
 def global_hooks() -> list[object]:
