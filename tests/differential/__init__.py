@@ -4,10 +4,13 @@
 ``disturbances.py`` acts on our run, and ``judge.py`` compares the two. ``known.py`` lists what fails today.
 
 Our run has two or three groups and the default timeouts, on CPUs, the fake CUDA or the fake ROCm. The jobs have no dropout,
-because our random numbers differ from the stock job's. These are the checks:
+because our random numbers differ from the stock job's. The run file has only the keys that a trait asks for. These are the checks:
 
+- ``oracle``: Exit status 0 implies the stock job's ``weights`` and ``curves``, whatever the reservations and ``known.py`` say.
+  Only a run that names a difference is held to less: ``batch=elastic`` is exact until a group fails, and ``windows`` has
+  its own model.
 - ``verdict``: No healthy group is doubted, but one that returns while its peer is paused may be reported as unchecked. If
-  TorchTitan without ``batch`` loses a group, a reservation names that key, in place of ``weights``, ``curves`` and ``samples``.
+  an elastic run loses a group, a reservation names its short steps.
 - ``weights``: Each saved model has the stock job's tensors, within 1e-5 in float32 and 0.01 in bf16. DeepSpeed's partitions
   are not read. A layer that counts the samples of each step (``jobs/tally.py``) must also agree within 5 % of each value.
 - ``files``: The names are the stock job's, apart from numbers of ranks, our metadata, and the checkpoint of a stop.
@@ -16,6 +19,7 @@ because our random numbers differ from the stock job's. These are the checks:
 - ``dumps``: TorchTitan's traces, logs and config have the stock job's names, and each trace is of the step in its name.
 - ``others``: The files of another run are as the stock job leaves them, byte for byte. A second job is judged like the first.
 - ``samples``: By the script's own trace, each of the stock job's batches is computed in its step.
+- ``nan``: With that trait, a batch of the step with the NaN is computed again.
 - ``steps``: No step is trained again, except those since the last checkpoint after a total loss.
 - ``status``: The exit status is the one in docs/configuration.md.
 - ``restarts``, ``recovery``: Only the fault restarts a group, or a pause of 150 s in that group alone. The group contributes

@@ -9,17 +9,17 @@ from differential.traits import parse
 
 _TITAN_IN_CI = {
     "titan-fsdp2-rccl-kill": "ranks=2 parallel=fsdp2 precision=bf16 accumulate=2 device=cuda rocm=True fault=kill",
-    "titan-fsdp2-rccl-dead-link": "groups=3 ranks=2 parallel=fsdp2 device=cuda rocm=True fault=dead_link",
+    "titan-fsdp2-rccl-dead-link": "groups=3 ranks=2 parallel=fsdp2 device=cuda rocm=True masked=True nan=True fault=dead_link",
     "titan-tensor-rccl-kill": "ranks=2 parallel=tensor device=cuda rocm=True validates=True fault=kill",
-    "titan-pipeline-kill": "ranks=2 parallel=pipeline hook=attribute validates=True fault=kill",
+    "titan-pipeline-kill": "ranks=2 parallel=pipeline masked=True hook=attribute validates=True fault=kill",
     "titan-context-kill": "ranks=2 parallel=context validates=True carries_state=True fault=kill",
     "titan-diloco-stops-and-total-loss": "ranks=2 parallel=fsdp2 windows=diloco",
-    "titan-elastic-kill": "batch=unset fault=kill",
+    "titan-elastic-kill": "batch=elastic masked=True fault=kill",
 }
 _OTHERS_IN_CI = {
     "plain-two-survivors": (
         "groups=3 accumulate=2 reader=one_buffer sets_epoch=True holds_scheduler=True spelling=helper"
-        " hook=unfreeze fault=dead_link"
+        " hook=unfreeze masked=True nan=True fault=dead_link"
     ),
     "patched-lightning-kills": (
         "front_end=patched_lightning accumulate=2 workers=1 data=stream reader=litdata best_model=True"
@@ -30,7 +30,7 @@ _OTHERS_IN_CI = {
 _TITAN_IN_LONG = {
     "titan-pause-of-150-s": "ranks=2 condition=sigstop paused=one_rank pause_s=150",
     "titan-fsdp2-rccl-donor-kill": "groups=3 ranks=2 parallel=fsdp2 device=cuda rocm=True carries_state=True fault=kill",
-    "titan-two-survivors": "groups=3 accumulate=2 validates=True fault=kill",
+    "titan-two-survivors": "groups=3 accumulate=2 masked=True nan=True validates=True fault=kill",
     "titan-hang": "hook=attribute fault=hang",
     "titan-return-after-the-last-step": "ranks=2 parallel=fsdp2 near_the_end=True fault=kill",
     "titan-own-attention-nccl-kill": (
@@ -42,7 +42,7 @@ _TITAN_IN_LONG = {
     "titan-kill-in-the-last-validation": "validates=True near_the_end=True fault=kill",
     "titan-stock-checkpoint-kill": "accumulate=2 audits=True from_stock_checkpoint=True fault=kill",
     "titan-stop-in-hang": "accumulate=2 audits=True fault=stop_in_hang",
-    "titan-elastic-total-loss": "data=stream lora=True batch=unset other_files=True fault=total_loss",
+    "titan-elastic-total-loss": "data=stream lora=True batch=elastic masked=True other_files=True fault=total_loss",
 }
 _OTHERS_IN_LONG = {
     "plain-local-sgd": "groups=3 windows=local_sgd",
@@ -63,7 +63,7 @@ _OTHERS_IN_LONG = {
     ),
     "patched-trainer-zero3-kill": (
         "front_end=patched_trainer ranks=2 parallel=zero3 accumulate=2 lora=True best_model=True buffers=True"
-        " hook=attribute penalty=True spelling=helper batch=unset asks_to_resume=False condition=storage_pause"
+        " hook=attribute penalty=True spelling=helper asks_to_resume=False condition=storage_pause"
         " fault=kill"
     ),
     "trainer-curriculum-kill": (
@@ -72,9 +72,9 @@ _OTHERS_IN_LONG = {
     ),
     "patched-trainer-fsdp2-kill": (
         "front_end=patched_trainer ranks=2 parallel=fsdp2 accumulate=2 data=stream reader=webdataset"
-        " asks_to_resume=False fault=kill"
+        " masked=True nan=True asks_to_resume=False fault=kill"
     ),
-    "trainer-wait-stock-checkpoint": "front_end=trainer data=stream batch=wait from_stock_checkpoint=True",
+    "trainer-wait-stock-checkpoint": "front_end=trainer data=stream batch=wait masked=True from_stock_checkpoint=True",
     "accelerate-wait-kill": (
         "front_end=accelerate ranks=2 parallel=zero2 offload=True precision=bf16 accumulate=2 data=stream"
         " sets_epoch=True holds_scheduler=True spelling=property batch=wait fault=kill"
@@ -87,8 +87,8 @@ _OTHERS_IN_LONG = {
         "front_end=patched_lightning other_job=beside asks_to_resume=False fault=time_limit"
     ),
     "accelerate-fsdp2-kill": "front_end=accelerate ranks=2 parallel=fsdp2 fault=kill",
-    "lightning-fsdp2-kill": "front_end=lightning ranks=2 parallel=fsdp2 fault=kill",
-    "fabric-kill": "front_end=fabric batch=unset curriculum=True spelling=method condition=late_rank fault=kill",
+    "lightning-fsdp2-kill": "front_end=lightning ranks=2 parallel=fsdp2 nan=True fault=kill",
+    "fabric-kill": "front_end=fabric curriculum=True spelling=method condition=late_rank fault=kill",
     "plain-wait-kill": (
         "ranks=2 lora=True workers=1 data=stream buffers=True sets_epoch=True spelling=helper batch=wait"
         " condition=slow_close fault=kill"

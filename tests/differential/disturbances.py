@@ -149,7 +149,7 @@ def kill(launch, case, group=0):
     if case.near_the_end:
         _kill_near_the_end(launch, case)
         return
-    if case.clears_output:
+    if case.clears_output or case.shortens_steps():
         launch.until(lambda: launch.step > SAVE_EVERY)
     _kill_and_restart(launch, case, group)
     _until_admitted(launch, group)

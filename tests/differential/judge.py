@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from differential import other_runs, outputs
-from differential.jobs import SAVE_EVERY, STEPS, WINDOW
+from differential.jobs import NAN_STEP, SAVE_EVERY, STEPS, WINDOW
 from differential.jobs.outer_loop import DELAY, LAST_SAVE_BEFORE_LOSS
-from differential.known import known_for
+from differential.known import ORACLE, known_for
 from differential.traits import LIGHTNINGS
 
 TOLERANCE = {"float32": 1e-5, "bf16": 1e-2}
@@ -60,9 +60,31 @@ def judge(case, stock, ours):
     assert {one.step for one in stock.batches} == set(range(1, STEPS + 1)), (
         "the stock job's trace is incomplete"
     )
-    waived = (samples, weights, curves) if case.shortens_steps() else ()
-    found = {check.__name__: check(case, stock, ours) for check in CHECKS if check not in waived}
+    return apply((), case, stock, ours)
+
+
+def apply(skipped, case, stock, ours):
+    """Like ``judge``, without the ``skipped`` checks. The oracle always applies."""
+    assert weights not in skipped and curves not in skipped
+    found = {check.__name__: check(case, stock, ours) for check in CHECKS if check not in skipped}
+    found[ORACLE] = _oracle(case, stock, ours, found)
     return {name: text for name, text in found.items() if text}
+
+
+def _oracle(case, stock, ours, found):
+    """Exit status 0 implies the stock job's weights and curves. No reservation and no known defect excuses a breach."""
+    if ours.launches[-1].status != 0:
+        return None
+    absent = [f"{name} is missing" for name in _saved_weights(stock) if not (ours.output / name).exists()]
+    wrong = [text for text in (found["weights"], found["curves"], *absent) if text]
+    return wrong and f"the run has ended with status 0, but {', '.join(wrong)}"
+
+
+def _last_exact_step(case, ours):
+    """Return the last step that must be the stock job's. A run that names "elastic" is exact until a group fails."""
+    if not case.shortens_steps():
+        return STEPS
+    return min({one.pid: one.step for one in ours.batches}.values()) - 1
 
 
 def status(case, stock, ours):
@@ -70,6 +92,8 @@ def status(case, stock, ours):
     expected = [0] if case.has(fault="total_loss", asks_to_resume=False) else _STATUSES.get(case.fault, [0])
     if case.windows != "none":
         expected = [1, 128 + signal.SIGUSR1, 4]
+    for defect in known_for(case):
+        expected = [*expected[:-1], defect.status]
     return statuses != expected and f"the launches ended with {statuses} instead of {expected}"
 
 
@@ -77,8 +101,8 @@ def verdict(case, stock, ours):
     """A result that may differ has a reservation with the cause, and no healthy group is doubted."""
     found = [one for launch in ours.launches for one in launch.reservations]
     texts = dict(found)
-    if case.shortens_steps() and 'fault_tolerance.batch = "constant"' not in texts.get("short_steps", ""):
-        return f"no reservation names the short steps and their remedy: {found}"
+    if case.shortens_steps() and "short_steps" not in texts:
+        return f"no reservation names the short steps: {found}"
     if case.windows != "none" and "replicas_not_compared" in dict(ours.launches[-1].reservations):
         return "the replicas were not compared"
     kept_out = {text.split()[0] for code, text in found if code == "group_kept_out"}
@@ -144,8 +168,15 @@ def steps(case, stock, ours):
 def samples(case, stock, ours):
     """Each batch is computed in its step. A group that dies or joins computes others too, which ``weights`` shows not to count."""
     theirs, own = ({(one.step, *one.samples) for one in run.batches} for run in (stock, ours))
-    missing = sorted({one[0] for one in theirs - own})
+    last = _last_exact_step(case, ours)
+    missing = sorted({one[0] for one in theirs - own if one[0] <= last})
     return missing and f"the steps {missing} lack batches of the stock job"
+
+
+def nan(case, stock, ours):
+    """The NaN has struck, so a batch of its step is computed again. ``weights`` shows that it counts once."""
+    theirs, own = (sum(one.step == NAN_STEP for one in run.batches) for run in (stock, ours))
+    return case.nan and own <= theirs and f"no batch of step {NAN_STEP} was computed again"
 
 
 def files(case, stock, ours):
@@ -188,7 +219,10 @@ def curves(case, stock, ours):
         return None
     theirs, own = (outputs.curves(run.output.parent / "dump") for run in (stock, ours))
     wrong = {}
+    last = _last_exact_step(case, ours)
     for (tag, step), value in theirs.items():
+        if step > last:
+            continue
         if (tag, step) not in own:
             wrong.setdefault(tag, f"{tag} lacks step {step}")
         elif not (
@@ -213,19 +247,19 @@ def others(case, stock, ours):
 
 def weights(case, stock, ours):
     """Every checkpoint counts, and not only the final model."""
-    saved = [
-        one for one in sorted(stock.output.rglob("*")) if one.is_file() and not other_runs.is_planted(one)
-    ]
-    expected = {one: outputs.weights(one) for one in saved}
-    assert any(expected.values()), "the stock job has saved no weights"
+    expected = _saved_weights(stock)
+    assert expected, "the stock job has saved no weights"
     sent = STEPS - DELAY if case.windows == "streaming" else STEPS  # A delayed sync lacks the last steps.
     assert any(
         one[:sent].any(dim=1).all() for saved in expected.values() for one in _tallies(saved).values()
     ), "the stock job has saved no tally of all steps"
+    if case.shortens_steps():
+        last = _last_exact_step(case, ours)
+        expected = {name: one for name, one in expected.items() if _step_of(name) <= last}
+        assert expected, "a group has failed before the first checkpoint"
     wrong = []
-    for file, theirs in expected.items():
-        name = file.relative_to(stock.output)
-        if not theirs or not (ours.output / name).exists():
+    for name, theirs in expected.items():
+        if not (ours.output / name).exists():
             continue
         own = outputs.weights(ours.output / name)
         if _layout(own) != _layout(theirs):
@@ -237,6 +271,16 @@ def weights(case, stock, ours):
         if miscounted := miscounted_steps(theirs, own):
             wrong.append(f"{name} has counted other samples in the steps {miscounted}")
     return ", ".join(wrong)
+
+
+def _saved_weights(run):
+    """Return the tensors of each file that holds a model, by its name."""
+    files = (one for one in sorted(run.output.rglob("*")) if one.is_file() and not other_runs.is_planted(one))
+    return {one.relative_to(run.output): tensors for one in files if (tensors := outputs.weights(one))}
+
+
+def _step_of(name):
+    return int(re.search(r"\d+", str(name))[0])
 
 
 def _tolerance(case):
@@ -262,4 +306,4 @@ def _layout(tensors):
     return {(name, tuple(one.shape), str(one.dtype)) for name, one in tensors.items()}
 
 
-CHECKS = (status, verdict, recovery, restarts, steps, samples, files, dumps, curves, others, weights)
+CHECKS = (status, verdict, recovery, restarts, steps, samples, nan, files, dumps, curves, others, weights)

@@ -7,6 +7,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+ORACLE = "oracle"
+"""The check that status 0 implies the stock job's weights and curves. No entry can excuse it."""
+
 
 @dataclass(frozen=True)
 class Known:
@@ -18,6 +21,7 @@ class Known:
         fails: the check of ``judge.py`` that always fails.
         may_fail: the checks that can fail as a consequence.
         code: the reservation with which the run must admit it.
+        status: that of the last launch, which is never 0.
     """
 
     name: str
@@ -25,6 +29,7 @@ class Known:
     fails: str
     code: str
     may_fail: tuple[str, ...] = ()
+    status: int = 9
 
 
 _READ_AHEAD = ("torch", "webdataset", "torchdata", "one_buffer")
@@ -72,7 +77,7 @@ def known_for(case):
 def surprises(case, failed):
     """Return the entries of ``failed``, a result of ``judge``, that no known defect explains, and the defects that are absent."""
     known = known_for(case)
-    excused = {name for one in known for name in (one.fails, *one.may_fail)}
+    excused = {name for one in known for name in (one.fails, *one.may_fail)} - {ORACLE}
     found = {name: text for name, text in failed.items() if name not in excused}
     return found | {
         one.name: "it did not happen: update known.py" for one in known if one.fails not in failed

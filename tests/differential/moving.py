@@ -28,13 +28,4 @@ def compare_resumed(player, case, folder):
     assert {one.step for one in stock.batches} == set(range(STEP + 1, STEPS + 1)), (
         "the stock job did not resume"
     )
-    checks = (
-        judge.status,
-        judge.recovery,
-        judge.restarts,
-        judge.samples,
-        judge.files,
-        judge.curves,
-        judge.weights,
-    )
-    return {check.__name__: text for check in checks if (text := check(case, stock, ours))}
+    return judge.apply((judge.verdict, judge.steps, judge.dumps, judge.others), case, stock, ours)

@@ -230,7 +230,7 @@ def _launcher(case, folder, script):
     }
     if case.windows != "none":
         keys |= {f"fault_tolerance.{key}": value for key, value in _window_keys(case).items()}
-    elif case.batch != "unset":
+    elif case.names_batch():
         keys["fault_tolerance.batch"] = case.batch
     if case.names_autosave():
         keys["fault_tolerance.autosave"] = str(folder.parent / "autosave")

@@ -71,7 +71,7 @@ def test_the_port_saves_and_logs_what_the_original_does(player, tmp_path, origin
     """An epoch has 12 steps, so the second group returns in the third epoch."""
     # No step is taken while a group is down, so the faults do not depend on timing.
     keys = {"fault_tolerance.min_replica_size": 2}
-    ours = run_with_kills(player, tmp_path, (8, 28), keys, variant="guide", batch="unset")
+    ours = run_with_kills(player, tmp_path, (8, 28), keys, variant="guide")
     expected = output(original)
     assert len(expected["checkpoints"]) == 7 and expected["curves"].keys() == {"lr", "loss", "ema"}
     assert_close(output(ours.output), expected)

@@ -4,18 +4,20 @@ import dataclasses
 import importlib
 import itertools
 import runpy
+import tomllib
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 import torch
 from torch.utils.data import DistributedSampler
+from torch.utils.tensorboard import SummaryWriter
 
-from differential import cases, seeds, spellings
-from differential.jobs import EPOCHS, STEPS, recipe, with_plain
+from differential import cases, play, seeds, spellings
+from differential.jobs import EPOCHS, IGNORED, NAN_STEP, STEPS, recipe, with_plain
 from differential.jobs.data import TrainingData
 from differential.judge import TOLERANCE, Record, Result, judge, miscounted_steps
-from differential.known import KNOWN, Known, known_for, surprises
+from differential.known import KNOWN, ORACLE, Known, known_for, surprises
 from differential.launch import Report
 from differential.traits import DRAWN, VALUES, Case, draw, parse, shrink
 
@@ -63,6 +65,33 @@ def test_ci_takes_torchtitan_through_a_failure_with_a_split_model_rccl_and_diloc
     assert {case.parallel for case in killed} == {"ddp", "fsdp2", "tensor", "pipeline", "context"}
     assert any(case.rocm for case in killed)
     assert any(case.windows == "diloco" for case in titan)
+
+
+def test_ci_has_masked_tokens_and_a_nan():
+    masked = {(case.front_end, case.batch) for case in cases.IN_CI.values() if case.masked}
+    assert masked >= {("titan", "constant"), ("titan", "elastic"), ("plain", "constant")}
+    assert {case.front_end for case in cases.IN_CI.values() if case.nan} >= {"titan", "plain"}
+
+
+def test_the_ranks_have_unequal_numbers_of_labels():
+    data = TrainingData(SimpleNamespace(case=Case(masked=True), shards=None))
+    loaders = (data.make_loader(rank, 2, DistributedSampler) for rank in range(2))
+    first, second = ([int((one["labels"] != IGNORED).sum()) for one in loader] for loader in loaders)
+    assert first != second and min(first + second) > 0
+
+
+@pytest.mark.parametrize(
+    ("words", "keys"),
+    [
+        ("front_end=titan masked=True nan=True fault=kill", {}),
+        ("front_end=accelerate batch=wait fault=kill", {}),
+        ("front_end=trainer batch=wait", {"batch": "wait"}),
+        ("front_end=titan batch=elastic", {"batch": "elastic"}),
+    ],
+)
+def test_a_run_file_has_only_the_keys_that_a_trait_asks_for(tmp_path, words, keys):
+    play._launcher(parse(words.split()), tmp_path, ["rank.py"])
+    assert tomllib.loads((tmp_path / "run.toml").read_text())["fault_tolerance"] == {"enable": True, **keys}
 
 
 def test_the_fixed_cases_have_nearly_every_value():
@@ -194,10 +223,68 @@ def result(folder, reports=None, status=0, weight=1.0, tally=1e-6, names=("model
     ],
 )
 def test_the_judge_names_each_difference(tmp_path, fault, ours, expected):
-    assert (
-        list(judge(Case(fault=fault), result(tmp_path / "stock"), result(tmp_path / "ours", **ours)))
-        == expected
-    )
+    found = judge(Case(fault=fault), result(tmp_path / "stock"), result(tmp_path / "ours", **ours))
+    assert [name for name in found if name != ORACLE] == expected
+
+
+def logged(home, losses=(), **options):
+    """Return a result that also has a curve. ``losses`` replace the stock job's in some steps, and None leaves one out."""
+    with SummaryWriter(str(home / "dump/tb/run")) as writer:
+        for step, loss in ({6: 2.0, STEPS: 1.0} | dict(losses)).items():
+            if loss is not None:
+                writer.add_scalar("loss", loss, step)
+    return result(home / "output", **options)
+
+
+@pytest.mark.parametrize("status", [0, 2, 9])
+@pytest.mark.parametrize(
+    "flaw",
+    [{}, {"weight": 1.0001}, {"names": ["model-6.pt"]}, {"losses": {STEPS: 1.01}}, {"losses": {6: None}}],
+    ids=["none", "weight", "no final model", "loss", "no point"],
+)
+def test_status_0_implies_the_stock_jobs_weights_and_curves(tmp_path, monkeypatch, flaw, status):
+    """Neither a reservation nor a known defect that lists every check excuses that."""
+    excuse = Known("defect", {}, "weights", "diverged", may_fail=(ORACLE, "curves", "files"), status=status)
+    monkeypatch.setattr("differential.known.KNOWN", [excuse])
+    ours = logged(tmp_path / "ours", **flaw)
+    stopped = Record(1, trace(last=0))
+    ours = Result(ours.output, [stopped, Record(status, trace(), (("diverged", "it differs"),))])
+    case = Case(fault="stop")
+    found = surprises(case, judge(case, logged(tmp_path / "stock"), ours))
+    assert found.keys() - {"defect"} == ({ORACLE} if flaw and status == 0 else set())
+
+
+def test_no_known_defect_ends_with_status_0():
+    assert all(one.status for one in KNOWN)
+
+
+@pytest.mark.parametrize(
+    ("batch", "fault", "wrong_step", "is_excused"),
+    [
+        ("elastic", "kill", STEPS, True),
+        ("elastic", "kill", 6, False),
+        ("elastic", "none", STEPS, False),
+        ("constant", "kill", STEPS, False),
+    ],
+)
+@pytest.mark.parametrize("what", ["weights", "curves"])
+def test_only_an_elastic_run_may_differ_and_only_after_a_failure(
+    tmp_path, what, batch, fault, wrong_step, is_excused
+):
+    reports = trace(last=8) + trace(first=9, pid=20)
+    ours = logged(tmp_path / "ours", {wrong_step: 5.0} if what == "curves" else {}, reports=reports)
+    if what == "weights":
+        torch.save({"weight": torch.ones(2)}, ours.output / f"model-{wrong_step}.pt")
+    found = judge(Case("titan", batch=batch, fault=fault), logged(tmp_path / "stock"), ours)
+    assert (ORACLE not in found) == is_excused
+
+
+def test_a_nan_that_has_not_struck_is_no_success(tmp_path):
+    stock = result(tmp_path / "stock")
+    assert list(judge(Case(nan=True), stock, stock)) == ["nan"]
+    again = Report(0, 0, 10, NAN_STEP, [2 * NAN_STEP + 1], b"")
+    reports = sorted([*trace(), again], key=lambda one: one.step)
+    assert not judge(Case(nan=True), stock, result(tmp_path / "ours", reports))
 
 
 def test_short_steps_need_a_reservation_and_a_healthy_group_none(tmp_path):
@@ -207,10 +294,8 @@ def test_short_steps_need_a_reservation_and_a_healthy_group_none(tmp_path):
         ours = Result(stock.output, [Record(0, trace(), reservations)])
         return "verdict" in judge(case, stock, ours)
 
-    elastic = Case("titan", batch="unset", fault="kill")
-    assert verdict_fails(elastic) and not verdict_fails(
-        elastic, ("short_steps", 'set fault_tolerance.batch = "constant"')
-    )
+    elastic = Case("titan", batch="elastic", fault="kill")
+    assert verdict_fails(elastic) and not verdict_fails(elastic, ("short_steps", ""))
     assert verdict_fails(Case(), ("proof_untested", ""))
 
 

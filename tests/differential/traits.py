@@ -16,6 +16,7 @@ TRAINERS = ("trainer", "patched_trainer")
 LIGHTNINGS = ("lightning", "patched_lightning")
 FRAMEWORKS = (*TRAINERS, "accelerate", *LIGHTNINGS, "fabric")
 FRONT_ENDS = ("plain", "titan", *FRAMEWORKS)
+_OWN_LOOPS = ("plain", "accelerate", "fabric")
 READS_FILES = ("webdataset", "litdata")
 ZERO = ("zero0", "zero1", "zero2", "zero3")
 SPLITS_MODEL = ("tensor", "pipeline", "interleaved", "expert", "context")
@@ -51,8 +52,8 @@ class Case:
     hook: str = _trait("none", "none", "none", "none", "unfreeze", "attribute")
     """What the script changes once, early in the run."""
     device: str = _trait("cpu", "cpu", "cuda")
-    batch: str = _trait("constant", "constant", "wait", "unset", of_stock_job=False)
-    """The key ``fault_tolerance.batch``."""
+    batch: str = _trait("constant", "constant", "wait", "elastic", of_stock_job=False)
+    """The run's mode. The run file names it only if it is not the default: see ``names_batch``."""
     condition: str = _trait(
         *("none", "none", "slow_close", *PAUSES, "late_rank", "very_late_rank"),
         of_stock_job=False,
@@ -98,6 +99,10 @@ class Case:
     """TorchTitan validates, and writes its structured log, its config and on CPUs its traces. A kill strikes a validation."""
     carries_state: bool = _trait(False, False, True, of_stock_job=False)
     """The run file forces every recovery over the communicator. With three groups, a kill also strikes a donor within it."""
+    masked: bool = _trait(False, True)
+    """Some labels do not count, so the ranks have unequal numbers of tokens. TorchTitan and Trainer divide by their sum."""
+    nan: bool = _trait(False, False, True, of_stock_job=False)
+    """One backward of one rank of group 1 gives NaN, early in the run, although its batch is good."""
     windows: str = _trait("none", "diloco", "streaming", "local_sgd")
     """The job is stopped twice and then loses all groups, and ``jobs/outer_loop.py`` is its oracle. No seed draws this."""
     from_stock_checkpoint: bool = _trait(False, True, of_stock_job=False)
@@ -152,9 +157,14 @@ class Case:
             "patched_"
         )
 
+    def names_batch(self):
+        """Return whether the run file sets ``fault_tolerance.batch``. A loop that allows no constant batch waits unasked."""
+        waits_unasked = self.has(front_end=_OWN_LOOPS) or self.variant == "gan"
+        return self.batch == "elastic" or (self.batch == "wait" and not waits_unasked)
+
     def shortens_steps(self):
-        """Return whether the manual promises a reservation in place of the stock job's model."""
-        return self.has(front_end="titan", batch="unset", fault=RESTARTS_ONE)
+        """Return whether the run has asked for short steps, and takes some. It is exact only until the first."""
+        return self.has(batch="elastic", fault=RESTARTS_ONE)
 
     def is_possible(self, trait=None):
         """With ``trait``, check only the rules that name it."""
@@ -220,10 +230,9 @@ _NEEDS = [
     ({"buffers": True, "parallel": "fsdp2"}, {"front_end": ("plain", *TRAINERS)}),
     ({"hook": "unfreeze"}, {"front_end": ("plain", *FRAMEWORKS), "parallel": "ddp", "lora": False}),
     ({"batch": "wait"}, {"front_end": ("plain", *FRAMEWORKS)}),
-    # A loop of the user's own skips the batches of an absent group, unless it is ported to one of the other modes.
-    ({"batch": "unset"}, {"front_end": ("titan", *TRAINERS, *LIGHTNINGS, "fabric")}),
+    ({"batch": "elastic"}, {"front_end": "titan"}),
     # Whether a short pause of one group costs this mode a batch depends on the timing.
-    ({"batch": "unset", "front_end": "titan"}, _NO_GROUP_IS_LEFT_OUT),
+    ({"batch": "elastic"}, _NO_GROUP_IS_LEFT_OUT),
     # After a slow save the writer gets no batches for about ten steps, which leaves too few for two kills.
     ({"front_end": LIGHTNINGS, "condition": "slow_close", "fault": "kills"}, {"batch": "wait"}),
     (
@@ -289,6 +298,8 @@ _NEEDS = [
             "clears_output": False,
         },
     ),
+    # Only with a constant batch can another group compute a batch again. A group that is late or slow may get none.
+    ({"nan": True}, {"batch": "constant", "condition": "none"}),
     # The oracle knows only these traits. DiLoCo promises no result for a sync that lacks a group.
     (
         {"windows": VALUES["windows"][1:]},
@@ -300,6 +311,7 @@ _NEEDS = [
         {"from_stock_checkpoint": True},
         {"front_end": ("titan", *TRAINERS, *LIGHTNINGS), "fault": ("none", "kill"), "asks_to_resume": True},
     ),
+    ({"from_stock_checkpoint": True}, {"nan": False}),
     ({"near_the_end": True}, {"front_end": "titan", "fault": "kill"}),
     # With two groups, no experiment can tell which end is at fault.
     ({"fault": "dead_link"}, {"groups": 3, "batch": "constant"}),

@@ -5,7 +5,7 @@ import random
 import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset, default_collate
 
-from differential.jobs import BATCH, EPOCHS, STEPS, WIDTH
+from differential.jobs import BATCH, EPOCHS, IGNORED, STEPS, WIDTH
 
 
 class Samples(Dataset):
@@ -27,6 +27,14 @@ class NoisySamples(Samples):
     def __getitem__(self, index):
         sample = super().__getitem__(index)
         return sample | {"inputs": sample["inputs"] + random.random() * torch.randn(WIDTH)}
+
+
+class MaskedSamples(Samples):
+    """About a fifth have no label, which is too few to leave a batch without any."""
+
+    def __getitem__(self, index):
+        sample = super().__getitem__(index)
+        return sample | {"labels": sample["labels"].masked_fill(sample["inputs"][-1] > 0.9, IGNORED)}
 
 
 class Buckets:
@@ -93,7 +101,9 @@ class TrainingData:
     def __init__(self, job):
         self._case = job.case
         self._shards = job.shards
-        kind = NoisySamples if job.case.variant == "dropout" else Samples
+        kind = (
+            NoisySamples if job.case.variant == "dropout" else MaskedSamples if job.case.masked else Samples
+        )
         self._samples = kind(count_samples(job.case))
         self._curriculum = job.spelled.Curriculum(self._samples) if job.case.curriculum else None
 

@@ -1,8 +1,9 @@
-"""One rank of a job: ``PLAN=FILE.json rank.py``. It reports each batch to the test, and knows nothing of torchft_plus."""
+"""One rank of a job: ``PLAN=FILE.json rank.py``. It reports each batch to the test, and uses torchft_plus only to inject a NaN."""
 
 import ctypes
 import importlib
 import json
+import math
 import os
 import select
 import signal
@@ -15,6 +16,7 @@ from pathlib import Path
 
 import torch
 
+from differential.jobs import NAN_STEP
 from differential.jobs.work import Work
 from differential.traits import Case
 
@@ -42,6 +44,11 @@ class Job:
         self.counts_work = plan["counts_work"]
         """Whether the model has many tensors, and each process notes its work beside the plan."""
         self._work = Work(Path(os.environ["PLAN"]).parent, self.on_cpu) if self.counts_work else None
+        is_faulty = (os.environ.get("REPLICA_ID"), int(os.environ["RANK"])) == (
+            "replica_1",
+            self.case.ranks - 1,
+        )
+        self._owes_nan = self.case.nan and is_faulty
         self._test = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._test.bind("")
         self._test.connect(plan["address"])
@@ -63,6 +70,11 @@ class Job:
         report = [group, int(os.environ["RANK"]), os.getpid(), step, samples]
         self._test.send(json.dumps(report).encode())
         self._await_answer()
+        if self._owes_nan and step == NAN_STEP:
+            from torchft_plus.core.manager.injected import faults
+
+            self._owes_nan = False
+            faults.scale_next_backward(math.nan)
 
     def _await_answer(self):
         """Wait in slices. A thread that starts another one can take a signal, and only this thread runs its handler."""

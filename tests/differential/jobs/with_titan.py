@@ -3,6 +3,7 @@
 TorchTitan cannot train without a GPU. So on CPUs the stock job has the product's kernels for CPUs, but not its trainer.
 """
 
+import dataclasses
 import functools
 import itertools
 import os
@@ -22,6 +23,7 @@ elif "torchft_plus" not in sys.modules:
 
     utils.get_cuda_flash_attention_impl = lambda: None  # It would ask for FlashAttention 3 on the fake H100.
 
+import numpy as np
 import spmd_types
 import torchtitan.train
 import torchtitan.trainer
@@ -42,7 +44,7 @@ from torchtitan.models.common.linear import Linear
 from torchtitan.models.deepseek_v3 import flavors as deepseek
 from torchtitan.training_engine import TrainingEngine
 
-from differential.jobs import HOOK_STEP, SAVE_EVERY, STEPS, VALIDATE_EVERY, VALIDATED, tally
+from differential.jobs import HOOK_STEP, IGNORED, SAVE_EVERY, STEPS, VALIDATE_EVERY, VALIDATED, tally
 
 _TOKENS = 16
 _PIPELINES = {
@@ -53,6 +55,18 @@ _PIPELINES = {
     ),
 }
 """The schedule, and the modules of each stage."""
+
+
+class MaskingProcessor(TextProcessor):
+    """Masks two in five of the vocabulary's tokens, so that the number of labels varies from batch to batch."""
+
+    @dataclasses.dataclass(kw_only=True, slots=True)
+    class Config(TextProcessor.Config):
+        pass
+
+    def __call__(self, sample, rng):
+        text = super().__call__(sample, rng)
+        return text and dataclasses.replace(text, labels=np.where(text.labels % 5 < 2, IGNORED, text.labels))
 
 
 def make_source(job):
@@ -125,7 +139,8 @@ def make_config(job):
         VarlenInnerAttention.forward = attend_in_float32
     config.dump_folder = str(job.folder / "dump")
     config.hf_assets_path = str(job.assets / "tokenizer")
-    texts = data.SingleDatasetConfig(source=make_source(job), processor=TextProcessor.Config())
+    processor = MaskingProcessor if case.masked else TextProcessor
+    texts = data.SingleDatasetConfig(source=make_source(job), processor=processor.Config())
     config.dataloader.dataset = data.ConcatThenSplitPackingConfig(dataset=texts)
     config.dataloader.read_options = ReadOptions(num_threads=2, prefetch_buffer_size=8)
     config.training.steps = STEPS

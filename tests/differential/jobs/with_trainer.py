@@ -5,7 +5,7 @@ import os
 import peft
 import transformers
 
-from differential.jobs import BATCH, SAVE_EVERY, STEPS, recipe, with_accelerate
+from differential.jobs import BATCH, IGNORED, SAVE_EVERY, STEPS, recipe, with_accelerate
 from differential.jobs.data import TrainingData, held_out
 from differential.traits import ZERO
 
@@ -23,6 +23,16 @@ class Counts(transformers.TrainerCallback, transformers.trainer_callback.Exporta
 
     def state(self):
         return {"args": {}, "attributes": {"begun": self.begun}}
+
+
+class SharesTokens(recipe.Classifier):
+    """Like a language model, it divides by the labels of all batches of the step, which Trainer counts."""
+
+    def forward(self, ids, inputs, labels, num_items_in_batch=None, **_):
+        loss = super().forward(ids, inputs, labels)["loss"]
+        if num_items_in_batch is None:
+            return {"loss": loss}
+        return {"loss": loss * (labels != IGNORED).sum() / num_items_in_batch}
 
 
 def make_arguments(job, case):
@@ -92,7 +102,8 @@ def train(job):
     case = job.case
     arguments = make_arguments(job, case)
     job.report_start()
-    model = inner = recipe.Classifier(job, lambda: trainer.state.global_step, adapter=None)
+    classifier = SharesTokens if case.masked else recipe.Classifier
+    model = inner = classifier(job, lambda: trainer.state.global_step, adapter=None)
     if case.lora:
         model = peft.get_peft_model(
             inner,
