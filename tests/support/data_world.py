@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any
 
+from lighthouse.common.reservations import Code, Reservation, warning_fields
 from torchft_plus.core.manager.training.step_data import DataOfSteps
 
 
@@ -31,6 +32,18 @@ class Events:
         self.emitted.append((kind, fields))
 
 
+class Differences:
+    """Accepts every difference, so that each is only logged."""
+
+    accepted = frozenset(Code)
+
+    def __init__(self, events: Events) -> None:
+        self._events = events
+
+    def report(self, reservation: Reservation, text: str, is_trained: bool = False) -> None:
+        self._events.emit("warning", **warning_fields(text, reservation))
+
+
 class FakeManager:
     """Reports the committed positions, or none before the state has arrived."""
 
@@ -44,7 +57,8 @@ class FakeManager:
         self._observers: list[Any] = []
 
     def __job__(self) -> Any:
-        return SimpleNamespace(parts=SimpleNamespace(add=self._observers.append))
+        parts = SimpleNamespace(add=self._observers.append)
+        return SimpleNamespace(parts=parts, differences=Differences(self.events))
 
     def shutdown(self) -> None:
         for observer in self._observers:

@@ -198,6 +198,7 @@ class ConstantBatchRunner[B]:
         model_seed_rank: ranks with the same number draw the same random numbers in the forward. By default, those
             that share a batch do.
         before_wait: called on all ranks when a round's last backward is queued, before the host waits for the device.
+        on_start_over: called when the micro-batches computed so far in the step are dropped, to be computed again.
     """
 
     def __init__(
@@ -215,8 +216,10 @@ class ConstantBatchRunner[B]:
         per_rank: bool = False,
         model_seed_rank: int | None = None,
         before_wait: Callable[[], None] = lambda: None,
+        on_start_over: Callable[[], None] = lambda: None,
     ) -> None:
         job = job_of(manager)
+        self._on_start_over = on_start_over
         self._policy = policy
         self._count = count
         self._before_wait = before_wait
@@ -297,7 +300,13 @@ class ConstantBatchRunner[B]:
         self.counted = []
         self._feed.begin_step()
         step = _ConstantStep(
-            self._setup, self._feed, self._sums, self._policy.shards, scalars, self._before_wait
+            self._setup,
+            self._feed,
+            self._sums,
+            self._policy.shards,
+            scalars,
+            self._before_wait,
+            self._start_over,
         )
         step.open_ahead(in_use=plan.shards)
         for batch in step.run(plan.shards):
@@ -308,6 +317,10 @@ class ConstantBatchRunner[B]:
         if is_short and outcome.applied and not outcome.catching_up:
             self._sums.step_was_short()
         return outcome
+
+    def _start_over(self) -> None:
+        self.counted = []
+        self._on_start_over()
 
     def _read(self, virtual_group: int) -> list[B]:
         return self._feed.read(virtual_group, self._setup.splits)
@@ -338,8 +351,10 @@ class _ConstantStep[B](StepRunner):
         micro_batches: int,
         scalars: Callable[[Mapping[str, int]], Mapping[str, float]],
         before_wait: Callable[[], None],
+        on_start_over: Callable[[], None],
     ) -> None:
         super().__init__(setup, epoch=0, first_batch=0)
+        self._on_start_over = on_start_over
         self._before_wait = before_wait
         self._feed = feed
         self._model_sums = sums
@@ -362,6 +377,12 @@ class _ConstantStep[B](StepRunner):
         used = setup.by_virtual_group([*in_use, *_compared(setup)]).keys()
         ready = used | self._feed.open_ahead(sorted(setup.by_virtual_group(coming).keys() - used))
         return [index for index in coming if index // setup.splits in ready]
+
+    def _start_over(self) -> None:
+        super()._start_over()
+        self._tokens = 0.0
+        self._ends = {}
+        self._on_start_over()
 
     def _audit(self) -> Iterator[Any]:
         self._feed.opener.join()  # The helper thread could take random numbers that the result depends on.

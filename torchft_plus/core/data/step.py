@@ -108,6 +108,13 @@ class StepSetup:
     """Set in a job with a named autosave."""
     leave: Callable[[], NoReturn] | None = None
     """Set when the group has left. A last step then yields one batch for ``sample``, and calls this."""
+    keeps_whole: Callable[[], bool] = lambda: False
+    """Returns whether offset 0 stands for the whole accumulation, and the others for nothing. All groups must agree."""
+
+    def places(self, batches: int, offsets: Collection[int] | None) -> list[int]:
+        """Return the places of these offsets' micro-batches in an accumulation of ``batches``. None stands for all."""
+        splits = 1 if self.splits == 1 or self.keeps_whole() else self.splits
+        return [index for index in range(batches) if offsets is None or index % splits in offsets]
 
     def by_virtual_group(self, assigned: Sequence[int]) -> dict[int, set[int]]:
         """Return the offsets of the ``assigned`` micro-batch indices, by virtual group."""
@@ -264,6 +271,7 @@ class StepRunner:
         setup = self._setup
         order = setup.calls.proof
         setup.sums.step_begins()
+        setup.calls.allow_start_over()
         if setup.leave is not None:
             yield from self._yield_one_batch(planned[0] // setup.splits)
             setup.leave()
@@ -283,7 +291,11 @@ class StepRunner:
 
         yield from self._compute(remaining, has_work=bool(planned))
         outcome = self._vote()
-        while outcome.top_up:  # A group has failed, and this one takes over some of its micro-batches.
+        while (
+            outcome.top_up
+        ):  # This group takes over the micro-batches of one that has failed, or repeats its own.
+            if setup.calls.starts_over:
+                self._start_over()
             yield from self._compute(outcome.top_up, has_work=True)
             outcome = self._vote()
 
@@ -291,6 +303,14 @@ class StepRunner:
         self.outcome = outcome
         unknown = script_scalars(dict.fromkeys(self._added, math.nan))
         self.sums = unknown | (outcome.scalars if outcome.applied else {})
+
+    def _start_over(self) -> None:
+        """Forget the batches of this step, because their gradient was not finite (rule M11)."""
+        self._setup.sums.step_begins()
+        self.accumulation = Accumulation()
+        self._read_batches = {}
+        self._weight = 0.0
+        self._added.clear()
 
     # --- a round: the micro-batches before one vote ---
 
@@ -341,7 +361,7 @@ class StepRunner:
     ) -> Generator[Any]:
         """Yield the micro-batches of ``offsets``, or all for None. Only with ``is_last`` does the backward send gradients."""
         setup = self._setup
-        own = [index for index in range(len(batches)) if offsets is None or index % setup.splits in offsets]
+        own = setup.places(len(batches), offsets)
         self._had_batches = bool(own)
         if not own:
             return
@@ -573,7 +593,7 @@ class StepRunner:
         """Yield the micro-batches of one offset, and append their result to ``results``."""
         setup = self._setup
         sums = setup.sums
-        own = batches[offset :: setup.splits]
+        own = [batches[index] for index in setup.places(len(batches), (offset,))]
         digest = _digest(own)  # Before the script gets a batch, which it may change.
         self._losses = []
         yield from self._yield_accumulation(role, virtual_group, batches, (offset,))

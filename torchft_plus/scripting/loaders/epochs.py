@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from lighthouse.common.reservations import Code, Reservation, warning_fields
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.data.checks.terms import JobTerms
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
@@ -177,10 +177,11 @@ class EpochLoop(ABC):
                 "that code. To run it, write the loop as `for epoch in loader.epochs(n)`"
             )
             logger.warning("%s", text)
+            # The script may have no such code.
             reservation = Reservation(
-                Code.EPOCH_END_SKIPPED, "the end of an epoch was skipped when the job resumed"
+                Code.EPOCH_END_SKIPPED, "the end of an epoch was skipped when the job resumed", is_guess=True
             )
-            self._manager.events.emit("warning", **warning_fields(text, reservation))
+            job_of(self._manager).events.warn(text, reservation)
         while (draw := self._draw or self._start_draw(epoch)) is not None:
             self._begun[self._inside] = epoch
             self._phase.steps = 0
@@ -189,6 +190,10 @@ class EpochLoop(ABC):
             finally:
                 self._begun[self._inside] = -1
                 self._phase.steps = None
+
+    @abstractmethod
+    def _fit_step(self) -> None:
+        """Prepare the running step for the script's loop. This may start the step over."""
 
     def _locate(self) -> None:
         """Begin a step if the run's position is unknown. Otherwise the script's next code runs between steps."""
@@ -266,10 +271,11 @@ class EpochLoop(ABC):
         """Begin a step, which tells a restarted group the run's position. The script may still be setting up."""
         manager = self._manager
         own = self._source.name
-        if not manager.in_step and (manager.started or manager.attached):
+        if manager.started or manager.attached:
             data = job_of(manager).step.data
             before = dict(data.positions) if manager.started else {}
-            manager.start_step()
+            manager.ensure_step()
+            self._fit_step()
             if data.positions != before:
                 self._held.hold(manager.state)
         for name in manager.positions:
@@ -341,4 +347,4 @@ class EpochLoop(ABC):
             )
             logger.warning("%s", text)
             reservation = Reservation(Code.SAMPLES_LOST, "samples were repeated or skipped")
-            self._manager.events.emit("warning", **warning_fields(text, reservation))
+            job_of(self._manager).differences.report(reservation, text, is_trained=True)

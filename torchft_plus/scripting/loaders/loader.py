@@ -51,7 +51,7 @@ class CommittedDataLoader(CommittedData):
             optimizer.step()
 
     With ``epochs``, all groups stop after the same step, once all have read their data. If a step advances the data
-    without being applied (a gradient was not finite), the event ``samples_skipped`` records the skipped positions.
+    without being applied (no gradient was finite), the event ``samples_skipped`` records the skipped positions.
 
     If the run file sets ``launch.max_replicas``, the data is split among that many virtual groups. The running groups read
     all of them: a group that has finished an epoch of one continues with the one that is furthest behind.

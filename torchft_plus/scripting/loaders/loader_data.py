@@ -8,6 +8,7 @@ from typing import Any, Protocol
 
 import torch
 
+from lighthouse.common.policy import refusal
 from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.config.batch import BatchMode
 from torchft_plus.core.data.sources.opening import Openings
@@ -49,6 +50,7 @@ class LoaderData:
         seed: the loader's seed.
         expected: returns the positions of a checkpoint that a framework has not passed to the Manager yet.
         as_split: returns what to read in place of a function if the run has the position of an ``EpochDataLoader``.
+        has_default_mode: nothing names the mode, so a flat loop may still change it to "wait".
     """
 
     def __init__(
@@ -60,7 +62,9 @@ class LoaderData:
         seed: LoaderSeed,
         expected: Callable[[], Mapping[str, int]],
         as_split: Callable[[LoaderFunction], Split],
+        has_default_mode: bool,
     ) -> None:
+        self.has_default_mode = has_default_mode
         self._loader = loader
         self._manager = place.manager
         self._job = job_of(place.manager)
@@ -97,7 +101,15 @@ class LoaderData:
     @property
     def carries_changes(self) -> bool:
         """Whether a restarted process must receive what the script has done to its loader."""
-        return self._loader.batch == "wait" or autosave_of(self._manager) is not None
+        may_wait = self._loader.batch == "wait" or self.has_default_mode
+        return may_wait or autosave_of(self._manager) is not None
+
+    @property
+    def accepts_other_layout(self) -> bool:
+        """Whether the job may resume with other steps than its checkpoint had."""
+        return (
+            self._loader.batch == "elastic" or Code.RESUMED_WITH_OTHER_BATCH in self._job.differences.accepted
+        )
 
     # --- the layout ---
 
@@ -111,17 +123,18 @@ class LoaderData:
         """Fix the layout. Call just before the first step.
 
         Raises:
-            DataLoopError: the checkpoint has another layout, and the mode promises the same steps.
+            DataLoopError: the checkpoint has another layout, and the user has not accepted that.
         """
         self._adopt_checkpoint()
         self.is_settled = True
         if not (change := self.layout_change()):
             return
-        if self._loader.batch != "elastic":
-            raise DataLoopError(
-                f'{change}, so its steps and schedule would differ. Resume with batch="constant" and the '
-                "checkpoint's settings, which work with any number of groups, or pass another name= to start the data over"
+        if not self.accepts_other_layout:
+            cause = (
+                f"{change}, so its steps and schedule would differ. Resume with the checkpoint's settings, which work with "
+                "any number of groups in a loop over loader.steps(), or pass another name= to start the data over"
             )
+            raise DataLoopError(refusal(Code.RESUMED_WITH_OTHER_BATCH, cause))
         self._job.events.warn(
             f"{change}: the samples continue, but in other steps than they would have had",
             Reservation(
@@ -238,7 +251,7 @@ class LoaderData:
                 seeds_batches,
                 lambda: not self._began_without_layout(),
                 reading,
-                manager.events.emit,
+                self._job.differences,
             )
         else:
             source = FunctionSource(
@@ -251,6 +264,10 @@ class LoaderData:
     def choose_seed(self) -> None:
         """Call on all ranks, just before the first step."""
         if not self.seed.follows_script:
+            if (
+                self.has_default_mode
+            ):  # The run's seed is not used, but it shows that the run was never elastic.
+                self.seed.propose(bool(self._stored_positions()))
             return
         if self._loader.batch != "elastic":
             has_positions = bool(self._stored_positions())

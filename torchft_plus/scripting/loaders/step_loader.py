@@ -11,7 +11,10 @@ from typing import Any, NamedTuple, NoReturn
 
 from torch.utils.data import DataLoader
 
-from torchft_plus.core.config.batch import MAX_MICRO_BATCHES, BatchMode, resolve_batch
+from lighthouse.common.policy import refusal
+from lighthouse.common.reservations import Code
+from torchft_plus.core.config.batch import MAX_MICRO_BATCHES, BatchMode, LoaderOptions, resolve_batch
+from torchft_plus.core.config.options import variable_of
 from torchft_plus.core.data.checks.terms import JobTerms
 from torchft_plus.core.data.policy import batch_policy
 from torchft_plus.core.data.randomness.seeding import generators_kept, seed_all, seed_of
@@ -22,7 +25,7 @@ from torchft_plus.core.manager.job.peers.group_index import group_in_run
 from torchft_plus.core.manager.job.resuming.held_values import HeldValues
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
-from torchft_plus.core.manager.training.outcome import Left, StepOutcome, UnsupportedLoopError
+from torchft_plus.core.manager.training.outcome import Left, StepOutcome, StepPlan, UnsupportedLoopError
 from torchft_plus.core.manager.training.readers import ReaderState
 from torchft_plus.core.reduce.accumulation_sums import ScriptSums
 from torchft_plus.core.reduce.contribution import BufferRole
@@ -88,7 +91,7 @@ class StepLoader(EpochLoop):
             ``(rank, world_size) -> loader`` that builds any loader for a virtual rank.
         batch: what happens to the batches of a group that is down. "constant": the other groups compute them, and the
             loop must use ``steps``. "wait": the other groups wait. "elastic": they are skipped. Default:
-            ``fault_tolerance.batch`` of the run file, else "elastic".
+            ``fault_tolerance.batch`` of the run file, else "constant" for a loop over ``steps`` and "wait" for a flat loop.
         virtual_groups: for "constant". Default: the run file's key, else the number in the checkpoint, else
             ``launch.max_replicas``, else ``launch.replicas``.
         accumulate: batches of each virtual rank in a step. The last step of an epoch takes the remainder.
@@ -130,24 +133,39 @@ class StepLoader(EpochLoop):
             data, place = split_of(data)
             rank = place.get("rank") if rank is None else rank
             ranks = ranks or place.get("ranks")
-        self._options = resolve_batch(
-            options | {"batch": batch, "virtual_groups": virtual_groups}, os.environ, "elastic"
-        )
-        self.batch: BatchMode = self._options.batch or "elastic"
-        """The mode in force."""
         self._split_turns = split_turns
         self._calls = job_of(manager).step.calls
-        self._place = self._find_place(manager, group, groups, *rank_in_group(rank, ranks))
+        # With FIXED_WITH_SPARES, the Manager has asked for short steps, and has a policy already.
+        default = "elastic" if self._calls.policy.shards else "constant"
+        self._options = resolve_batch(
+            options | {"batch": batch, "virtual_groups": virtual_groups}, os.environ, default
+        )
+        self.batch: BatchMode = self._options.batch or default
+        """The mode in force. If nothing names one, a flat loop changes it from "constant" to "wait"."""
+        is_named = batch or os.environ.get(variable_of("batch"))
+        needs_constant = split_turns or self._options.changed(LoaderOptions) != ["batch"]
+        self._follows_loop = self.batch == "constant" and not (is_named or needs_constant)
+        """The first step that is trained decides the mode. ``epochs`` begins that step before the loop shows its kind."""
+        self._is_flat = False
+        """The script's last loop was a flat one."""
+        self._given_place = group, groups
+        self._place = self._find_place(manager, *rank_in_group(rank, ranks))
         given_seed = seed
         if given_seed is None:
             given_seed = data.seed if isinstance(data, Split) else 0
         self._seed = LoaderSeed(manager, given_seed, follows_script=seed is None or self._adds_script_seed)
-        self._data = LoaderData(self, name, data, self._place, self._seed, self._expected, self._as_split)
-        self._data.may_adopt_groups = self.batch == "constant" and not self._options.virtual_groups
+        self._data = LoaderData(
+            self, name, data, self._place, self._seed, self._expected, self._as_split, self._follows_loop
+        )
+        # A flat loop cannot adopt the groups of a checkpoint, so it could not do what the user has accepted.
+        wants_own_groups = self._follows_loop and self._data.accepts_other_layout
+        self._data.may_adopt_groups = self.batch == "constant" and not (
+            self._options.virtual_groups or wants_own_groups
+        )
         if self._data.source.is_stream and self.batch == "elastic":
             raise TypeError(
-                'a stream cannot skip the batches of a group that is down: pass batch="constant" or "wait" to prepare(), '
-                "or use CommittedStream"
+                'a stream cannot skip the batches of a group that is down: remove batch="elastic", or use '
+                "CommittedStream"
             )
         self._idle = IdleReading(self._data, self._follow_seed)
         self._splits = 1
@@ -157,32 +175,44 @@ class StepLoader(EpochLoop):
         """Restores the global generators after the step of a flat loop."""
         self._has_drawn = False
         """The last step began with a draw, and was not a further step for the same batch."""
-        self._skipped = SkippedBatches(manager.events, self.batch == "elastic")
+        self._skipped = SkippedBatches(manager.events)
         super().__init__(manager, name, accumulate)
-        self._same_batches = SameBatches(job_of(manager), name)
+        self._same_batches = SameBatches(job_of(manager), name, self._place.rank)
         self._comparisons = Comparisons(job_of(manager), name, lambda: self._data.source)
         self._add_observers()
         self._sample: ResumeSample | None = None
         if (autosave := autosave_of(manager)) is not None and autosave.is_named:
-            self._sample = ResumeSample(manager, autosave, name, self._data.may_vary, self.batch == "elastic")
+            self._sample = ResumeSample(
+                manager,
+                autosave,
+                name,
+                self._data.may_vary,
+                lambda: self.batch == "elastic",
+                self._was_elastic,
+            )
 
-    def _find_place(
-        self, manager: Manager, group: int | None, groups: int | None, rank: int, ranks: int
-    ) -> VirtualRanks:
-        if self.batch == "constant":
-            groups = self._options.virtual_groups or group_in_run(0, groups, manager.replica_id())[1]
-            return VirtualRanks(manager, rank, ranks, None, groups)
-        group, groups = group_in_run(group, groups, manager.replica_id())
-        loader = f'EpochDataLoader with batch="{self.batch}"'
-        advice = 'use batch="constant" and loader.steps()'
+    def _find_place(self, manager: Manager, rank: int, ranks: int) -> VirtualRanks:
+        if self.batch != "constant":
+            return VirtualRanks(manager, rank, ranks, *self._fixed_split(manager))
+        group, groups = self._given_place
+        groups = self._options.virtual_groups or group_in_run(0, groups, manager.replica_id())[1]
+        return VirtualRanks(manager, rank, ranks, None, groups, group if self._follows_loop else None)
+
+    def _fixed_split(self, manager: Manager) -> tuple[int, int]:
+        """Return this group's index and the number of groups, and tell the launcher that neither may change."""
+        group, groups = group_in_run(*self._given_place, manager.replica_id())
+        loader = f'the loader, whose batch is "{self.batch}",'
+        advice = "loop over loader.steps() with a constant batch"
         declare_fixed_split(manager.events, loader, groups, advice, waits=self.batch == "wait")
-        return VirtualRanks(manager, rank, ranks, group, groups)
+        return group, groups
 
     def _add_observers(self) -> None:
         manager = self._manager
         data = self._data
         follower = _Follower(
+            self,
             self._first_start,
+            self._step_begins,
             data.initial_digest,
             self._step_finished,
             lambda: self._idle.plan_seek(self._position(), self.accumulate),
@@ -194,7 +224,7 @@ class StepLoader(EpochLoop):
             manager.add_reader(follower)
         elif data.carries_changes:
             changes = CarriedChanges(
-                attributes_of(manager.state), self._name, lambda: data.source, self.batch == "wait"
+                attributes_of(manager.state), self._name, lambda: data.source, lambda: self.batch == "wait"
             )
             if (autosave := autosave_of(manager)) is not None:
                 autosave.save_within(changes.autosaving)
@@ -265,6 +295,7 @@ class StepLoader(EpochLoop):
             DataLoopError: the loop of a job that resumes from a checkpoint starts at an earlier epoch.
         """
         self._terms.add_end("the number of steps", stop)
+        self._is_flat = False
         if stop is None or self._yields_nothing:
             yield from self._steps(None)
             return
@@ -283,45 +314,43 @@ class StepLoader(EpochLoop):
                 of a job that resumes from a checkpoint starts at an earlier epoch.
             ValueError: the committed position belongs to a different dataset length or seed.
         """
-        if self._place.group is None or self._setup is not None:
+        if self._setup is not None or (self.batch == "constant" and not self._follows_loop):
             raise DataLoopError(
                 'with batch="constant", or after loader.steps(), a step has a varying number of batches: write the loop as '
-                '`for step in loader.steps(): for batch in step: ...`, or keep this loop and pass batch="wait"'
+                "`for step in loader.steps(): for batch in step: ...`, or keep this loop and remove the settings of a "
+                "constant batch"
             )
+        self._is_flat = True
         try:
             yield from self._batches()
         except Left as left:
-            if self.batch == "wait" and self._owes_sample(left):
-                self._take_one(self._place.group, self._position(), begins_step=True)
+            if self.batch != "elastic" and self._owes_sample(left):
+                self._take_one(self._place.home_group, self._position(), begins_step=True)
             raise
 
     def _batches(self) -> Iterator[Any]:
-        assert self._place.group is not None
         for number, draw in enumerate(self._draws()):
+            group = self._place.home_group
             if self._is_complete(draw):
                 raise self._too_many()
             self._seeded.close()
-            reads = self._take_one(self._place.group, draw.end, begins_step=not draw.count)
+            reads = self._take_one(group, draw.end, begins_step=not draw.count)
             if not reads:
-                raise self._data.no_batch(self._place.group, draw.end)
+                raise self._data.no_batch(group, draw.end)
             if not number:  # It may be a peek.
-                self._data.cursors.may_repeat(self._place.of(self._place.group), draw.end, reads[0])
-            if self.batch == "wait":
+                self._data.cursors.may_repeat(self._place.home, draw.end, reads[0])
+            if self.batch != "elastic":
                 self._seeded.enter_context(generators_kept())
-                seed_all(
-                    seed_of(
-                        self._seed.value, self._place.of(self._place.group), self.epoch, self.batches_done
-                    )
-                )
+                seed_all(seed_of(self._seed.value, self._place.home, self.epoch, self.batches_done))
             if not draw.count:
-                self._compare(self._place.group, reads)
+                self._compare(group, reads)
             draw.count += 1
             draw.end, draw.ends_epoch = reads[0].end, reads[0].ends_epoch
             yield reads[0].batch
 
     def _take_one(self, virtual_group: int, position: int, begins_step: bool) -> list[Read]:
         self._open(virtual_group, position)
-        if self._sample is None or not begins_step or self.batch != "wait":
+        if self._sample is None or not begins_step or self.batch == "elastic":
             return self._data.cursors.take(self._place.of(virtual_group), position, 1)
         reads = self._take_first(virtual_group, position, 1)
         if self._sample.watches(virtual_group):
@@ -332,11 +361,8 @@ class StepLoader(EpochLoop):
 
     def positions(self) -> dict[str, int]:
         """See ``DataOfSteps``."""
-        if self._phase.steps and self.batch == "wait":
-            raise UnsupportedLoopError(
-                'with batch="wait" a restarted group must be able to compute any step, but this loop takes a second step '
-                'for one batch: pass batch="elastic"'
-            )
+        if self._follows_loop:  # A loop over ``steps`` would have decided.
+            self._decide_to_wait()
         positions = super().positions()
         return positions | self._data.uncommitted_layout() if positions else positions
 
@@ -369,6 +395,8 @@ class StepLoader(EpochLoop):
 
     def _first_start(self) -> None:
         """Fix the layout and the seed, and tell the Manager how the micro-batches are assigned."""
+        if self._follows_loop and (mode := self._mode_beside_others()):
+            self._set_mode(mode)
         self._data.settle()
         self._add_terms()
         groups = self._place.groups
@@ -381,13 +409,19 @@ class StepLoader(EpochLoop):
             policy = batch_policy(self._options, groups * self._splits)
             if self._splits > 1:  # Further groups remain spares.
                 policy.active_groups = min(policy.active_groups or groups, groups)
-            self._calls.use(policy, None)
-            self._set_up_steps()
-            self._idle.prepare_filler()
+                self._follows_loop = False
+            self._calls.use(policy, self._place.home_group if self._follows_loop else None)
+            if not self._follows_loop:
+                self._set_up_steps()
+            if not self._is_flat:
+                self._idle.prepare_filler()
         elif self.batch == "wait":
             self._calls.use(pb.BatchPolicy(shards=groups, wait=True), self._place.group)
-            for reducer in self._reducers():
-                reducer.contribution.take_buffers_of_one_group(self._place.group == 0)
+            self._take_buffers_of_first_group()
+
+    def _take_buffers_of_first_group(self) -> None:
+        for reducer in self._reducers():
+            reducer.contribution.take_buffers_of_one_group(self._place.group == 0)
 
     def _add_terms(self) -> None:
         source = self._source
@@ -429,6 +463,76 @@ class StepLoader(EpochLoop):
         """Return whether the code that computes a batch is known to ignore its place in the accumulation."""
         return False
 
+    # --- the mode, if nothing names one ---
+
+    def _mode_beside_others(self) -> BatchMode | None:
+        """Return the mode that the Manager's other loaders need, or None if it has no others."""
+        followers = [one for one in job_of(self._manager).parts.observers if isinstance(one, _Follower)]
+        others = [follower.loader for follower in followers if follower.loader is not self]
+        if not others:
+            return None
+        # The first step does not show how the script will read the others, and "wait" serves every loop.
+        return next((other.batch for other in others if not other._follows_loop), "wait")
+
+    def _set_mode(self, mode: BatchMode) -> None:
+        """Continue as if the script had named ``mode``. Call before the first step."""
+        self._follows_loop = False
+        if mode == "constant":
+            return
+        self.batch = mode
+        group, groups = self._fixed_split(self._manager)
+        self._place.group = group
+        self._data.may_adopt_groups = False
+        if mode == "elastic" or groups != self._place.groups:
+            self._place.groups = groups
+            self._data.replace_source()
+
+    def _fit_step(self) -> None:
+        """Give the running step the policy that the script's loop needs. A draw may be a peek, so this is not final."""
+        manager = self._manager
+        if not self._follows_loop or any(part.has_inputs() for part in manager.attached):
+            return
+        before = self._calls.policy.wait
+        self._calls.keep_own(self._is_flat)
+        if self._calls.policy.wait != before:
+            manager.start_step()  # Its weight and its virtual rank may have changed.
+
+    def _step_begins(self) -> None:
+        """Follow the policy, which a returning group gets from the run."""
+        if not self._follows_loop:
+            return
+        if self._calls.policy.wait:
+            self.batch = "wait"
+            self._place.group = self._place.home_group
+            self._take_buffers_of_first_group()
+        else:
+            self.batch = "constant"
+            self._place.group = None
+
+    def _decide_to_wait(self) -> None:
+        """Make "wait" final, before the first step is voted on.
+
+        Raises:
+            DataLoopError: the loader has adopted another number of groups from a checkpoint.
+        """
+        if not self._calls.policy.wait:  # The step has begun without a draw.
+            if not self._calls.microbatches:
+                self._calls.abstain("this group was a spare when its step began")
+            self._calls.keep_own(True)
+            self._step_begins()
+        self._follows_loop = False
+        _, groups = self._fixed_split(self._manager)
+        if groups != self._place.groups:
+            cause = (
+                f"the checkpoint was saved by {self._place.groups} groups, and a flat loop cannot take the same steps with "
+                f"{groups}. Resume with as many groups, or write the loop as `for step in loader.steps()`"
+            )
+            raise DataLoopError(refusal(Code.RESUMED_WITH_OTHER_BATCH, cause))
+
+    def _was_elastic(self) -> bool:
+        """Return whether the loaded state may be that of an elastic run, although this one is not."""
+        return self._data.has_default_mode and self._seed.is_unshared
+
     # --- steps ---
 
     def _steps(self, stop: int | None) -> Iterator[Step]:
@@ -469,7 +573,12 @@ class StepLoader(EpochLoop):
             if stop is not None and manager.current_step() >= stop:
                 self._draw = None  # A group that has caught up finds the run finished.
                 return
-            manager.ensure_step()
+            if not manager.in_step:
+                manager.start_step()
+                self._fit_step()
+            if self._follows_loop and self.batch == "wait":
+                self._decide_to_wait()
+            self._follows_loop = False
             setup = self._setup or self._set_up_steps()
             draw.count = self.accumulate
             self._follow_seed()
@@ -583,7 +692,9 @@ class StepLoader(EpochLoop):
             )
             absent = max(0, place.groups - present)
             samples = place.ranks * self._source.samples_in(draw.start, draw.count) if absent else 0
-            self._skipped.step_committed(outcome.head.step, absent, place.groups, samples)
+            self._skipped.step_committed(
+                outcome.head.step, absent, place.groups, samples, self.batch == "elastic"
+            )
 
 
 class LoaderServices(NamedTuple):
@@ -609,13 +720,17 @@ class _Follower(StepObserver):
 
     def __init__(
         self,
+        loader: StepLoader,
         first_start: Callable[[], None],
+        step_begins: Callable[[], None],
         initial_digest: Callable[[], str],
         step_finished: Callable[[StepOutcome], None],
         plan_seek: Callable[[], Callable[[], None] | None],
         states: Callable[[], Mapping[str, ReaderState]],
     ) -> None:
+        self.loader = loader
         self._first_start = first_start
+        self._step_begins = step_begins
         self._step_finished = step_finished
         self._plan_seek = plan_seek
         self._states = states
@@ -623,6 +738,9 @@ class _Follower(StepObserver):
 
     def first_start(self) -> None:
         self._first_start()
+
+    def step_begins(self, plan: StepPlan, at_boundary: bool) -> None:
+        self._step_begins()
 
     def initial_digest(self) -> str:
         return self._initial_digest()

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import Any
 
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.config import DEFAULT_READER_STATE_EVERY
 from torchft_plus.core.data.streams.checked_reader import CheckedReader
 from torchft_plus.core.manager.job.peers.group_index import group_in_run
+from torchft_plus.core.manager.job.services import RunsJob, job_of
 from torchft_plus.core.manager.training.readers import ReaderState
 from torchft_plus.core.process.scaling import declare_own_share
 from torchft_plus.scripting.loaders.loader import NamedManager
@@ -23,7 +26,7 @@ class CommittedStream(CommittedData):
     ``StatefulDataLoader`` does) continues from a state that the other groups have kept. The batches between that state and the
     committed position, or all earlier batches if there is no state, are read and dropped while the others train. They are
     compared with fingerprints of the batches that were trained on. If they differ, the stream is read again from the start of
-    the epoch; if that does not help, the event ``samples_lost`` reports it.
+    the epoch; if that does not help, the run stops, unless the user accepts ``samples_lost``.
 
     The persistent workers of ``batches`` keep running after ``Manager.shutdown``.
 
@@ -84,7 +87,7 @@ class CommittedStream(CommittedData):
         self._checked = CheckedReader(
             batches,
             names[group],
-            lambda kind, **fields: manager.events.emit(kind, **fields),
+            partial(_report_loss, manager),
             saver=batches if stateful else None,
             epochs=epochs,
             note_every=note_every,
@@ -113,6 +116,16 @@ class CommittedStream(CommittedData):
         """Stop reading, and shut down the worker processes, except those that the script's loader keeps for itself."""
         super().close()
         self._checked.close()
+
+
+def _report_loss(manager: FollowedManager, kind: str, **fields: Any) -> None:
+    """Take the event of a stream that cannot be reproduced. A script's own ``FollowedManager`` can only log it."""
+    if not isinstance(manager, RunsJob) or Code.SAMPLES_LOST in job_of(manager).differences.accepted:
+        manager.events.emit(kind, **fields)
+        return
+    # No other group can read this one's data, so keeping it out would lose samples too.
+    reservation = Reservation(Code.SAMPLES_LOST, "samples may have been lost or repeated")
+    job_of(manager).differences.report(reservation, fields["text"], may_keep_out=False)
 
 
 class _Stream:

@@ -43,7 +43,8 @@ def prepare(
         manager: this rank's Manager, before its first step.
         objects: what training changes or consumes. Do not pass an evaluation loader or a frozen model.
         batch: "constant", "wait" or "elastic": whether the batches of a group that is down are computed by the others,
-            waited for, or skipped. Default: the run file's ``fault_tolerance.batch``, else "elastic".
+            waited for, or skipped. Default: the run file's ``fault_tolerance.batch``, else "constant" for a loop over
+            ``loader.steps()`` and "wait" for a flat loop.
         virtual_groups: under "constant", the number of groups of the DDP job that the run equals.
         accumulate: batches of each virtual rank in a step.
         rank_local: the modules and tensors that differ between the ranks of a group on purpose, or ``[]`` if there are

@@ -14,7 +14,7 @@ from test_run_seed import managers
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
-from torchft_plus import SettingsError, prepare
+from torchft_plus import GracefulExit, SettingsError, prepare
 from torchft_plus.core.data.randomness.seeding import generators_kept, seed_all
 from torchft_plus.scripting.loaders.copies.rank_loaders import EPOCH
 from torchft_plus.scripting.loaders.randomness.stream_generators import get_states
@@ -33,9 +33,7 @@ def train(monkeypatch, tmp_path):
         net = nn.Linear(1, 1, bias=False)
         nn.init.zeros_(net.weight)
         optimizer = torch.optim.SGD(net.parameters(), 1.0)
-        model, optimizer, loader = prepare(
-            manager, net, optimizer, lambda *_: Halves(DataLoader(rows, 2)), batch="constant"
-        )
+        model, optimizer, loader = prepare(manager, net, optimizer, lambda *_: Halves(DataLoader(rows, 2)))
         try:
             for step in loader.steps(4):
                 for batch in step:
@@ -43,6 +41,8 @@ def train(monkeypatch, tmp_path):
                 optimizer.step()
         except SettingsError as error:
             return str(error), net.weight.item()
+        except GracefulExit as left:
+            return left.code, net.weight.item()
         return None, net.weight.item()
 
     def train(step):
@@ -60,8 +60,9 @@ def test_a_difference_in_the_first_step_is_refused_before_the_update(train):
     assert "seed=0" in error and updates == 0
 
 
-def test_a_later_difference_is_a_reservation(train):
-    assert train(1) == ({(None, 4)}, ["the groups read different batches from the training data (list)"])
+@pytest.mark.policy("groups_data_differs")
+def test_a_later_difference_stops_the_run(train):
+    assert train(1) == ({(2, 2)}, ["the groups read different batches from the training data (list)"])
 
 
 def test_equal_streams_pass(train):

@@ -51,7 +51,7 @@ def test_the_plan_splits_like_torch(drop_last, pad):
 def test_a_converted_loader_gives_torchs_batches_despite_a_peek(manager, workers):
     sampler = DistributedSampler(Numbers(23), 3, 1, seed=7)
     theirs = DataLoader(Numbers(23), 3, sampler=sampler, **workers)
-    ours = EpochDataLoader.from_loader(manager, theirs, group=1, groups=3)
+    ours = EpochDataLoader.from_loader(manager, theirs, group=1, groups=3, batch="elastic")
     next(iter(ours))
     model, optimizer = training(manager)
     for epoch in ours.epochs(2):
@@ -152,7 +152,7 @@ def test_the_skipped_batches_of_absent_groups_reach_the_report(manager, monkeypa
     events = []
     monkeypatch.setattr(type(manager.events), "emit", lambda _, kind, **fields: events.append((kind, fields)))
     model, optimizer = training(manager)
-    for batch in EpochDataLoader(manager, Numbers(12), group=0, groups=3):
+    for batch in EpochDataLoader(manager, Numbers(12), group=0, groups=3, batch="elastic"):
         step(model, optimizer, batch)
     skipped = [(fields["step"], fields["groups"]) for kind, fields in events if kind == "batches_skipped"]
     assert skipped[:3] == [(1, 2), (2, 2), (3, 2)]

@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from support.data_world import FakeManager
+from support.data_world import Differences, Events, FakeManager
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sampler
 
 from torchft_plus import prepare
@@ -424,8 +424,8 @@ def test_a_copy_that_differs_is_a_reservation_that_names_the_data(kind, absence)
 @pytest.mark.parametrize("has_contributed", [False, True])
 @pytest.mark.parametrize("was_compared", [False, True])
 def test_only_a_batch_that_was_read_again_makes_the_difference_known(was_compared, has_contributed):
-    emit = mock.Mock()
-    reservations = DataReservations(emit, [])
+    events = Events()
+    reservations = DataReservations(lambda: Differences(events), [])
     if has_contributed:
         reservations.contributed()
     if was_compared:
@@ -434,7 +434,7 @@ def test_only_a_batch_that_was_read_again_makes_the_difference_known(was_compare
     reservations.generators_are_unknown(1)
     reservations.is_shared()
     reservations.contributed()
-    [warning] = [call.kwargs for call in emit.call_args_list]
+    [(_, warning)] = events.emitted
     assert (warning["code"], warning.get("known", False)) == ("data_not_repeatable", was_compared)
 
 
@@ -579,6 +579,10 @@ class Asking(IterableDataset):
     def __init__(self):
         self.state = FrameworkState()
 
+    def __setstate__(self, state):
+        assert os.environ["RANK"] == "3"
+        vars(self).update(state)
+
     def __iter__(self):
         yield int(os.environ["RANK"]), int(os.getenv("WORLD_SIZE"))
         yield self.state.process_index, 5
@@ -623,20 +627,34 @@ def test_workers_with_pythons_default_start_see_the_virtual_rank_in_each_epoch(m
             assert list(loader) == [[3, 5]] * 3
         assert getattr(loader, "inner", loader).multiprocessing_context is None
     assert identity.rank_is_read
-    assert not identity.has_spawned_workers
 
 
-def test_only_a_forked_worker_that_never_asks_for_its_rank_is_refused():
-    builder = Builder(lambda *_: DataLoader(range(2), num_workers=1))
+class Started(IterableDataset):
+    """Tells whether its worker has unpickled it."""
+
+    is_unpickled = False
+
+    def __getstate__(self):
+        return {"is_unpickled": True}
+
+    def __iter__(self):
+        yield self.is_unpickled
+
+
+@pytest.mark.parametrize("method", ["fork", "forkserver"])
+def test_workers_start_by_the_scripts_method_and_are_refused_if_they_never_ask_for_their_rank(
+    method, monkeypatch
+):
+    monkeypatch.setattr(
+        multiprocessing.context._default_context, "_actual_context", multiprocessing.get_context(method)
+    )
+    builder = Builder(lambda *_: DataLoader(Started(), None, num_workers=1))
     builder.if_rank_is_unread = "not split"
     loaders = RankLoaders(builder, Reading(), 2, 0, lambda: False, FakeManager(0, {}, knows=True))
     with loaders.using(0), one_pass(loaders.own) as batches:
-        next(batches)
+        assert next(batches) == (method != "fork")
     with pytest.raises(SettingsError, match="not split"):
         loaders.check_split(0)
-    builder.identity(0, 2).spawned_worker(multiprocessing.get_context("spawn").Process)
-    loaders.check_split(0)
-    assert not builder.has_read_any_rank(), "an unsplit loader must keep its reservation"
 
 
 def test_code_that_restores_the_environment_leaves_the_rank_of_the_group(monkeypatch):

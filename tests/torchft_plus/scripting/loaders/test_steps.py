@@ -29,7 +29,7 @@ def three_groups(monkeypatch):
     monkeypatch.setenv("NUM_REPLICA_GROUPS", "3")
 
 
-def training(manager, data, batch="constant", **options):
+def training(manager, data, batch=None, **options):
     model = nn.Linear(1, 1)
     return prepare(manager, model, torch.optim.SGD(model.parameters(), 0.01), data, batch=batch, **options)
 
@@ -252,6 +252,7 @@ def test_the_position_of_an_earlier_release_keeps_its_order(manager, as_function
     assert seen == [expected[2:]]
 
 
+@pytest.mark.policy("resumed_with_other_batch")
 @pytest.mark.parametrize("change", [{"accumulate": 2}, {"virtual_groups": 3}, {"batch": "wait"}])
 def test_a_checkpoint_with_other_steps_is_refused(manager, change):
     *_, loader = training(manager, DataLoader(Numbers(12)), **change)
@@ -304,27 +305,20 @@ def test_a_flat_loop_is_refused_where_it_would_not_be_exact(manager):
         next(iter(EpochDataLoader(manager, Numbers(4), batch="constant")))
 
 
-def test_wait_refuses_two_steps_for_a_batch(manager, monkeypatch):
-    monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")
-    model, optimizer, loader = training(manager, DataLoader(Numbers(4)), "wait")
-    with pytest.raises(UnsupportedLoopError, match="second step"):
-        for batch in loader:
-            for _ in range(2):
-                optimizer.zero_grad()
-                backward(model, batch)
-                optimizer.step()
-
-
 @pytest.mark.parametrize(
     ("data", "options", "message"),
     [
         (DataLoader(Numbers(9)), {"batch": "fixed"}, "prepare.batch"),
-        (DataLoader(Numbers(9)), {"virtual_groups": 2}, 'virtual_groups needs batch="constant"'),
+        (
+            DataLoader(Numbers(9)),
+            {"batch": "wait", "virtual_groups": 2},
+            'virtual_groups needs batch="constant"',
+        ),
         (DataLoader(Numbers(9)), {"batch": "constant", "virtual_groups": -1}, "prepare.virtual_groups"),
         (DataLoader(Numbers(9)), {"batch": "constant", "balanse": False}, "balance"),
         (DataLoader(Range(9)), {"batch": "constant"}, r"function \(rank, world_size\)"),
         (lambda *_: iter([1]), {"batch": "constant"}, "in every epoch"),
-        (lambda *_: DataLoader(Range(9)), {}, 'batch="constant" or "wait"'),
+        (lambda *_: DataLoader(Range(9)), {"batch": "elastic"}, 'remove batch="elastic"'),
         (nn.Linear(1, 1), {"batch": "constant"}, "no loader"),
         (torch.amp.GradScaler, {}, "pass an instance"),
     ],

@@ -5,16 +5,17 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from lighthouse.common.reservations import Code, Reservation, warning_fields
+from lighthouse.common.reservations import Code, Reservation
+from torchft_plus.core.manager.job.differences import Differences
 
 logger = logging.getLogger(__name__)
 
 
 class DataReservations:
-    """Reports each kind of doubt about ``data`` once."""
+    """Reports each kind of doubt about ``data`` once, to the object that ``differences`` returns."""
 
-    def __init__(self, emit: Callable[..., None], data: object) -> None:
-        self._emit = emit
+    def __init__(self, differences: Callable[[], Differences], data: object) -> None:
+        self._differences = differences
         self.name = f"the training data ({type(data).__name__})"
         self.is_repeatable = True
         """False once it is known that healthy groups can read different batches at one position."""
@@ -44,8 +45,8 @@ class DataReservations:
         """Report that a batch that was read again is not what it was."""
         self._after_failure(
             f"{self.name} does not repeat the batches of virtual rank {virtual_rank}. Its dataset, sampler or collator has a "
-            "random generator or another state of its own, or has no seed, or the script has changed it. If it "
-            "iterates over a set of strings, set PYTHONHASHSEED",
+            "random generator or another state of its own, or has no seed, or the script has changed it. Seed its "
+            "shuffles, and augment with the global generators. If it iterates over a set of strings, set PYTHONHASHSEED",
             self._differs,
         )
 
@@ -103,16 +104,25 @@ class DataReservations:
             ),
         )
 
-    def groups_differ(self, advice: str) -> None:
-        """Report that the groups have dealt out different readings of one stream."""
+    def groups_differ(self, advice: str, in_labels: bool) -> None:
+        """Report that a committed step has dealt out different readings of one stream.
+
+        Unless they differ ``in_labels``, the samples may be equal and only their augmentation not.
+        """
         self.is_repeatable = False
         self._report(
             f"the groups have read different batches from {self.name}, so samples may be repeated and left out. {advice}",
-            Reservation(Code.GROUPS_DATA_DIFFERS, f"the groups read different batches from {self.name}"),
+            Reservation(
+                Code.GROUPS_DATA_DIFFERS,
+                f"the groups read different batches from {self.name}",
+                is_guess=not in_labels,
+            ),
+            is_trained=True,
         )
 
     def _after_failure(self, text: str, reservation: Reservation) -> None:
-        if not self._has_contributed:
+        halts = reservation.is_known and reservation.code not in self._differences().accepted
+        if not (self._has_contributed or halts):
             if self._withheld is None or reservation.is_known:
                 self._withheld = (text, reservation)
             return
@@ -121,8 +131,8 @@ class DataReservations:
         if self._differs not in self._reported:  # After that, a suspicion adds nothing.
             self._report(text, reservation)
 
-    def _report(self, text: str, reservation: Reservation) -> None:
+    def _report(self, text: str, reservation: Reservation, is_trained: bool = False) -> None:
         if reservation not in self._reported:
             self._reported.add(reservation)
             logger.warning("%s", text)
-            self._emit("warning", **warning_fields(text, reservation))
+            self._differences().report(reservation, text, is_trained)

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from enum import IntEnum
 
-from lighthouse.common.reservations import Code, Reservation, warning_fields
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
@@ -53,7 +53,7 @@ class JobTerms(StepObserver):
         self._own: Terms = {}
         self._agreed: Terms = {}
         self._tolerated: set[str] = set()
-        """The terms whose difference is only a reservation."""
+        """The terms whose difference a user can accept."""
         self._has_offered = False
         self._has_warned = False
         self._must_correct = False
@@ -65,7 +65,7 @@ class JobTerms(StepObserver):
             self._own |= {name: int(value) for name, value in terms.items() if value is not None}
 
     def tolerate(self, *names: str) -> None:
-        """Let the groups differ in these terms, with a reservation."""
+        """Let the groups differ in these terms, if the user accepts that."""
         self._tolerated.update(names)
 
     def add_end(self, name: str, value: float | None) -> None:
@@ -79,7 +79,9 @@ class JobTerms(StepObserver):
     def step_begins(self, plan: StepPlan, at_boundary: bool) -> None:
         if self._own == self._agreed:
             return
-        if difference := self._blocker(self._own, self._agreed, "{} in this group and {} in the run"):
+        if difference := self._blocker(
+            self._own, self._agreed, "{} in this group and {} in the run", is_trained=False
+        ):
             raise SettingsError(f"this group cannot join, because {difference}. {_ADVICE}")
 
     def notes(self) -> Mapping[str, float]:
@@ -108,12 +110,12 @@ class JobTerms(StepObserver):
             return
         for rank, _, terms in offers:  # All ranks raise together.
             if difference := self._blocker(
-                terms, founders.get(rank, {}), "{} in one group and {} in another"
+                terms, founders.get(rank, {}), "{} in one group and {} in another", is_trained=True
             ):
                 raise SettingsError(f"the groups do not train the same job: {difference}. {_ADVICE}")
         self._agreed.update(founders[self._rank])
 
-    def _blocker(self, these: Terms, those: Terms, values: str) -> str:
+    def _blocker(self, these: Terms, those: Terms, values: str, is_trained: bool) -> str:
         """Like ``_difference``, but only report the tolerated terms, and only once."""
         binding = {name: value for name, value in these.items() if name not in self._tolerated}
         if blocker := _difference(binding, those, values):
@@ -122,25 +124,28 @@ class JobTerms(StepObserver):
             return ""
         if difference := _difference(these, those, values):
             self._has_warned = True
-            job_of(self._manager).events.warn(
-                f"{difference}, so the groups' epochs end at different steps",
+            job_of(self._manager).differences.report(
                 Reservation(Code.GROUPS_DATA_DIFFERS, "the groups had different batches"),
+                f"{difference}, so the groups' epochs end at different steps. Give all groups the same batch size",
+                is_trained,
             )
         return ""
 
     def _check_late_founders(self, offers: list[Terms]) -> None:
-        """Warn about each offer that differs from the run's terms, and note that they must be corrected.
+        """Report each offer that differs from the run's terms, and note that they must be corrected.
 
         A group whose checkpoint has the run's current step fetches nothing, so it must be told the terms.
         """
         for terms in offers:
             if difference := _difference(terms, self._agreed, "{} in that group and {} in the run"):
                 self._must_correct = True
-                text = f"a group that resumed from a checkpoint has taken part, although {difference}"
+                text = (
+                    f"a group that resumed from a checkpoint has taken part, although {difference}. {_ADVICE}"
+                )
                 reservation = Reservation(
                     Code.GROUPS_DATA_DIFFERS, "a group with other data or arguments contributed gradients"
                 )
-                job_of(self._manager).events.emit("warning", **warning_fields(text, reservation))
+                job_of(self._manager).differences.report(reservation, text, is_trained=True)
 
     def _receive(self, terms: Terms) -> None:
         if self._manager.started:  # Otherwise they come from a checkpoint.

@@ -3,8 +3,8 @@
 The default process group and the variables of torchrun cover one replica group, so a dataset that splits itself by them
 would give all groups the same samples. Other threads keep the group's answers.
 
-A forked worker inherits the identity, so a loader forks where Python's default would be a fork server. A worker that the
-script wants spawned is sent the variables and the framework's answers. As in the stock job, it has no process group.
+Workers start by the stock job's method. A forked worker inherits the identity. Any other is sent the variables and the
+framework's answers. As in the stock job, it has no process group.
 """
 
 from __future__ import annotations
@@ -99,13 +99,8 @@ class Identity:
         """Whether anything has asked for the rank or the world size."""
         return bool(self._asked[0] or self._asked[1]) or any(self._asked_by_spawned or ())
 
-    @property
-    def has_spawned_workers(self) -> bool:
-        """Whether a worker was not forked. It may have learned its rank unseen, for example while it was unpickled."""
-        return self._asked_by_spawned is not None
-
     def spawned_worker(self, kind: Callable[..., BaseProcess], /, *args: Any, **kwargs: Any) -> BaseProcess:
-        """Return the process ``kind(*args, **kwargs)``, which takes this identity once it has unpickled its dataset."""
+        """Return the process ``kind(*args, **kwargs)``, which takes this identity before it unpickles its dataset."""
         if self._asked_by_spawned is None:
             self._asked_by_spawned = multiprocessing.RawArray(ctypes.c_ubyte, 2)
         attributes = [
@@ -113,25 +108,21 @@ class Identity:
             for owner, name, _, answer in self._overrides
             if answer is not None and isinstance(owner, type)
         ]
-        arguments = (self._rank, self._world_size, attributes, self._asked_by_spawned)
+        arguments = (self._rank, self._world_size, self._asked_by_spawned)
         process = kind(*args, **kwargs)
-        vars(process)["_torchft_plus_identity"] = CallInChild(Identity._begin_in_spawned, arguments)
+        # The child unpickles these in order, and the dataset imports the classes whose attributes are replaced.
+        process.__dict__ = {
+            "_torchft_plus_identity": CallInChild(Identity._begin_in_spawned, arguments),
+            **vars(process),
+            "_torchft_plus_attributes": CallInChild(_replace_attributes, (attributes,)),
+        }
         return process
 
     @staticmethod
-    def _begin_in_spawned(
-        rank: int, world_size: int, attributes: list[_SentAttribute], asked: _SharedBytes
-    ) -> None:
+    def _begin_in_spawned(rank: int, world_size: int, asked: _SharedBytes) -> None:
         identity = Identity(rank, world_size)
         identity._asked = asked
-        overrides = list(_OF_ENVIRONMENT)
-        for sent in attributes:
-            owner: object = sys.modules.get(sent.module)
-            for part in sent.class_name.split("."):
-                owner = getattr(owner, part, None)
-            if isinstance(owner, type):  # Otherwise the worker has received no instance of it.
-                overrides.append(attribute(owner, sent.name, sent.answer))
-        _install(overrides)
+        _install(_OF_ENVIRONMENT)
         _keep_for_process(identity)
 
     def __enter__(self) -> Identity:
@@ -236,24 +227,9 @@ def _wrap_worker_context() -> None:
         caller = sys._getframe(1).f_locals.get("self")  # pyright: ignore[reportPrivateUsage]
         if not issubclass(type(caller), _BaseDataLoaderIter):
             return chosen
-        return _context_with(identity, chosen or _default_context(loader))
+        return _context_with(identity, chosen or multiprocessing.get_context())
 
     setattr(DataLoader, "multiprocessing_context", property(get, stock.fset))  # noqa: B010 - For pyright.
-
-
-def _default_context(loader: Any) -> Any:
-    """Return the context for a loader that names none. Python does not tell whether a script has chosen its default."""
-    of_python = multiprocessing.get_all_start_methods()[0]
-    method = multiprocessing.get_start_method(allow_none=True) or of_python
-    if method == of_python == "forkserver" and not _hangs_in_fork(loader):
-        method = "fork"
-    return multiprocessing.get_context(method)
-
-
-def _hangs_in_fork(loader: Any) -> bool:
-    """litdata reads Parquet files with Polars, whose threads a fork lacks."""
-    reads_parquet = getattr(sys.modules.get("litdata.streaming.dataloader"), "_has_parquet_loader", None)
-    return reads_parquet is not None and bool(reads_parquet(loader.dataset))
 
 
 def _context_with(identity: Identity, context: Any) -> Any:
@@ -262,6 +238,15 @@ def _context_with(identity: Identity, context: Any) -> Any:
     passing = copy.copy(context)
     passing.Process = functools.partial(identity.spawned_worker, context.Process)
     return passing
+
+
+def _replace_attributes(attributes: Sequence[_SentAttribute]) -> None:
+    for sent in attributes:
+        owner: object = sys.modules.get(sent.module)
+        for part in sent.class_name.split("."):
+            owner = getattr(owner, part, None)
+        if isinstance(owner, type):  # Otherwise the worker has received no instance of it.
+            _install([attribute(owner, sent.name, sent.answer)])
 
 
 def _keep_in_child() -> None:

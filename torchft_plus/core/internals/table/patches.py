@@ -47,9 +47,8 @@ LASTING_PATCHES = (
         falls_back=True,
     ),
     Entry(
-        "A loader's iterator gets a `multiprocessing_context` whose workers see the virtual rank. They are forked where"
-        " Python's default is a fork server, unless litdata reads Parquet files. The calling frame tells the iterator from"
-        " other code.",
+        "A loader's iterator gets a `multiprocessing_context` whose workers see the virtual rank. It keeps the start"
+        " method. The calling frame tells the iterator from other code.",
         if_wrong="A dataset that splits itself in its workers gives all groups the same samples. The comparison of"
         " batches looks for that.",
         files="core/data/copies/identity.py",
@@ -62,7 +61,7 @@ LASTING_PATCHES = (
             ),
         ),
         checked_by=(Feature.LOADERS,),
-        marks="_has_parquet_loader _begin_in_spawned() frames",
+        marks="_begin_in_spawned() frames",
     ),
     Entry(
         "`Thread.start` is wrapped, to notice a loader that reads on a thread of its own.",

@@ -70,5 +70,5 @@ class Comparisons(StepObserver):
                 raise SettingsError(
                     f"the groups read different batches from {source.reservations.name}. {_SEED_ADVICE}"
                 )
-            source.reservations.groups_differ(_SEED_ADVICE)
+            source.reservations.groups_differ(_SEED_ADVICE, in_labels=len(labels) > 1)
             source.follow_other_groups()

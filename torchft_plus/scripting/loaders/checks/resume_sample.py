@@ -51,7 +51,8 @@ class ResumeSample:
         manager, autosave: this rank's.
         name: the loader's.
         data_may_vary: returns whether an unchanged job may read other batches after a restart.
-        has_own_seed: whether dropout follows the seed of the process, and not that of the run.
+        has_own_seed: returns whether dropout follows the seed of the process, and not that of the run.
+        was_elastic: returns whether the batch may have been recorded in that mode, and so with other random numbers.
     """
 
     def __init__(
@@ -60,7 +61,8 @@ class ResumeSample:
         autosave: Autosave,
         name: str,
         data_may_vary: Callable[[], bool],
-        has_own_seed: bool,
+        has_own_seed: Callable[[], bool],
+        was_elastic: Callable[[], bool],
     ) -> None:
         self._manager = manager
         self._job = job_of(manager)
@@ -69,6 +71,7 @@ class ResumeSample:
         self._name = name
         self._data_may_vary = data_may_vary
         self._has_own_seed = has_own_seed
+        self._was_elastic = was_elastic
         self._digests: dict[int, int] = {}
         """By virtual group, that of the first batch in a step that is recorded or compared. 0 if a rank has none."""
         self._batches: dict[int, Batch] = {}
@@ -117,6 +120,9 @@ class ResumeSample:
             )
             return reads
         self._of_data = Finding(Answer.UNCLEAR, "the next batch has other data, which may be random")
+        if self._was_elastic():
+            self._proof.has_random_data = True
+            return reads
         if any(
             self._job.group.exchange(
                 self._data_may_vary() or self._proof.lacks_state or not self._proof.is_seeded
@@ -127,6 +133,7 @@ class ResumeSample:
             with self._manager.phase("repeating a batch"):
                 for _ in range(1, REPEATS if is_stream else THOROUGH_REPEATS):
                     if self._digest(reads := take()) != digest:
+                        self._proof.has_random_data = True
                         return reads
         self._of_data = Finding(Answer.DIFFERENT, "the next batch has other data")
         return reads
@@ -170,7 +177,7 @@ class ResumeSample:
             self._proof.compared(finding, self._has_same_data)
 
     def _result_may_vary(self) -> bool:
-        has_new_seed = self._has_own_seed and not self._proof.is_seeded
+        has_new_seed = self._was_elastic() or (self._has_own_seed() and not self._proof.is_seeded)
         return (
             has_new_seed
             or self._proof.lacks_state

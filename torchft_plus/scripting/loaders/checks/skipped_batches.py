@@ -11,20 +11,24 @@ logger = logging.getLogger(__name__)
 
 
 class SkippedBatches:
-    """Emits an event for each such step. If ``is_elastic``, it also logs whenever the number of absent groups changes."""
+    """Emits an event for each such step."""
 
-    def __init__(self, events: EventLog, is_elastic: bool) -> None:
+    def __init__(self, events: EventLog) -> None:
         self._events = events
-        self._is_elastic = is_elastic
         self._absent: float = 0
 
-    def step_committed(self, step: int, absent: float, groups: int, samples_of_group: int) -> None:
-        """Report that ``step`` lacks ``absent`` of ``groups`` virtual groups. A split accumulation may lack a fraction."""
-        if self._is_elastic and absent != self._absent:
+    def step_committed(
+        self, step: int, absent: float, groups: int, samples_of_group: int, is_elastic: bool
+    ) -> None:
+        """Report that ``step`` lacks ``absent`` of ``groups`` virtual groups. A split accumulation may lack a fraction.
+
+        If ``is_elastic``, also log whenever the number of absent groups changes.
+        """
+        if is_elastic and absent != self._absent:
             if absent:
                 logger.warning(
                     "from step %s on, the batches of %s of %s groups are skipped because those groups do not contribute. "
-                    'To train on them, pass batch="constant" or batch="wait" to prepare()',
+                    'To train on them, remove batch="elastic"',
                     step,
                     absent,
                     groups,

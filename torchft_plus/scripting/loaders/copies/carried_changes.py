@@ -26,13 +26,17 @@ class CarriedChanges(StepObserver):
         attributes: stores them with the state.
         name: the loader's name.
         source: returns the loader's source, which must have ``changes``.
-        to_joiners: whether they also reach a returning group. Under a constant batch, its proof checks its data instead.
+        to_joiners: returns whether they also reach a returning group. Under a constant batch, its proof checks its data instead.
     """
 
     stage = Stage.DATA
 
     def __init__(
-        self, attributes: ChangedAttributes, name: str, source: Callable[[], EpochSource], to_joiners: bool
+        self,
+        attributes: ChangedAttributes,
+        name: str,
+        source: Callable[[], EpochSource],
+        to_joiners: Callable[[], bool],
     ) -> None:
         self._attributes = attributes
         self._name = name
@@ -62,7 +66,7 @@ class CarriedChanges(StepObserver):
     def _capture(self) -> str:
         if not self._has_begun:  # Another group may fetch the state that this one has only just loaded.
             return self._attributes.received_attachments.get(self._name, "")
-        if not (self._in_autosave or self._to_joiners) or (made := self._changes.during_training()) == []:
+        if not (self._in_autosave or self._to_joiners()) or (made := self._changes.during_training()) == []:
             return ""
         return to_json({"made": made, "is_autosave": self._in_autosave}) or ""
 

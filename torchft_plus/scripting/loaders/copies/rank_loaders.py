@@ -16,10 +16,10 @@ from torchft_plus.core.data.copies.changes import ChangeReplayer, ScriptChanges
 from torchft_plus.core.data.copies.identity import Identity, Override
 from torchft_plus.core.data.copies.loader_parts import Path, find, parts_near
 from torchft_plus.core.data.randomness.seeding import generators_kept, seed_all
+from torchft_plus.core.manager.job.services import RunsJob, job_of
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.scripting.loaders.copies.references import References
 from torchft_plus.scripting.loaders.copies.unread import Unread
-from torchft_plus.scripting.loaders.positions.committed import FollowedManager
 from torchft_plus.scripting.loaders.positions.place import rank_in_group
 from torchft_plus.scripting.loaders.sources.epoch_source import Reading, epoch_takers
 from torchft_plus.scripting.watch.loader_variables import watch_variables
@@ -156,7 +156,7 @@ class RankLoaders:
         ranks: the number of virtual ranks.
         build_seed: ``builder`` runs under this seed, because it is called before the groups have met.
         is_older_run: returns whether the run lacks the mark ``reads_scripts_objects``, and so keeps the order that it began with.
-        manager: writes the events.
+        manager: takes what is found about the data.
     """
 
     def __init__(
@@ -166,7 +166,7 @@ class RankLoaders:
         ranks: int,
         build_seed: int,
         is_older_run: Callable[[], bool],
-        manager: FollowedManager,
+        manager: RunsJob,
     ) -> None:
         self.builder = builder
         self.home = reading.home
@@ -202,7 +202,9 @@ class RankLoaders:
         """Whether a batch is read earlier than in the stock job, so that it misses the script's next change."""
         if self.is_ahead_of_stock:
             watch_variables(self.changes)
-        self.reservations = DataReservations(manager.events.emit, getattr(self.own, "dataset", self.own))
+        self.reservations = DataReservations(
+            lambda: job_of(manager).differences, getattr(self.own, "dataset", self.own)
+        )
 
     def open(self, virtual_rank: int, may_be_own: bool = True) -> RankLoader:
         """Return an unread loader. It is the script's own if that belongs to ``virtual_rank``, and was not handed out yet."""
@@ -263,8 +265,7 @@ class RankLoaders:
         builder = self.builder
         if not builder.if_rank_is_unread or self._ranks == 1:
             return
-        identity = builder.identity(virtual_rank, self._ranks)
-        if not (identity.rank_is_read or identity.has_spawned_workers):
+        if not builder.identity(virtual_rank, self._ranks).rank_is_read:
             raise SettingsError(builder.if_rank_is_unread)
 
     def takers(self, loader: Any) -> list[Any]:

@@ -46,7 +46,7 @@ def declare_fixed_split(events: EventLog, loader: str, groups: int, advice: str,
     if (starting := starting_groups()) is not None and starting < groups:
         raise RegistrationError(
             f"{problem}, but the run starts with {starting}: remove launch.max_replicas, or read the data with"
-            ' prepare(..., batch="constant") or CommittedDataLoader'
+            " loader.steps() and a constant batch, or with CommittedDataLoader"
         )
     if os.environ.get("TORCHFT_PLUS_LAUNCHED"):
         events.emit("fixed_split", reason=f"{problem}: {advice}", needed_groups=groups if waits else 0)

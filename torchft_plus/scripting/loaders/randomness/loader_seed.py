@@ -30,6 +30,11 @@ class LoaderSeed:
         self._own: int | None = None
         """The seed of this process, if that stands in for the run's."""
 
+    @property
+    def is_unshared(self) -> bool:
+        """Whether the run has no seed of the script's, because it began as an elastic one or in an early release."""
+        return self._record.get(LOADER_SEED) is None
+
     def propose(self, has_positions: bool) -> None:
         """See ``propose_seed``."""
         propose_seed(self._manager, has_positions, LOADER_SEED)

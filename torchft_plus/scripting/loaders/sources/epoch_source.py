@@ -26,6 +26,7 @@ from torchft_plus.core.data.copies.identity import Identity
 from torchft_plus.core.data.randomness.seeding import generators_kept, seed_all
 from torchft_plus.core.data.sources.closing import close_reader
 from torchft_plus.core.data.sources.opening import Openings
+from torchft_plus.core.manager.job.differences import Differences
 from torchft_plus.core.manager.training.readers import ReaderState
 from torchft_plus.core.process.object_graph import walk
 from torchft_plus.scripting.loaders.checks.repeated_batches import RepeatedBatches
@@ -35,9 +36,7 @@ from torchft_plus.scripting.loaders.positions.epoch_plan import EpochPlan
 from torchft_plus.scripting.loaders.positions.place import rank_in_group
 from torchft_plus.scripting.loaders.sources.source import Read
 
-USE_FUNCTION = (
-    'pass a function (rank, world_size) -> loader to prepare(..., batch="constant"), or use CommittedStream'
-)
+USE_FUNCTION = "pass a function (rank, world_size) -> loader to prepare(), or use CommittedStream"
 ALL_GROUPS = "all groups"
 """Follows the loader's name in the name of a ``SplitSource``'s position."""
 
@@ -222,7 +221,7 @@ class SplitSource(EpochSource):
         seeds_batches: False lets the global generators run on.
         sets_dataset_epoch: returns whether to call the dataset's ``set_epoch``, unless the script does.
         reading: how this process reads.
-        emit: writes an event.
+        differences: takes what is found about the data.
 
     Raises:
         ValueError: an epoch has no batch.
@@ -237,7 +236,7 @@ class SplitSource(EpochSource):
         seeds_batches: bool,
         sets_dataset_epoch: Callable[[], bool],
         reading: Reading,
-        emit: Callable[..., None],
+        differences: Differences,
     ) -> None:
         samples = len(split.dataset if split.sampler is None else split.sampler)
         self._split = split
@@ -268,7 +267,7 @@ class SplitSource(EpochSource):
             ScriptChanges(parts, ()) if reading.carries_changes or epoch_takers(split.dataset) else None
         )
         self._unrecorded = self.changes or nullcontext()
-        self.reservations = DataReservations(emit, split.dataset)
+        self.reservations = DataReservations(lambda: differences, split.dataset)
         self.repeated = RepeatedBatches(self.reservations, self._load_again)
         IndexLoader(split.dataset, split.options)  # This checks the options.
 

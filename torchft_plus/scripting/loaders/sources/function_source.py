@@ -17,13 +17,13 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Se
 
 from torchft_plus.core.data.randomness.seeding import generators_kept, seed_of
 from torchft_plus.core.data.sources.closing import close_reader
+from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.record_encoding import loader_fields
 from torchft_plus.core.manager.training.readers import ReaderState
 from torchft_plus.scripting.loaders.checks.repeated_batches import RepeatedBatches
 from torchft_plus.scripting.loaders.copies.rank_loaders import EPOCH, Builder, RankLoader, RankLoaders
 from torchft_plus.scripting.loaders.copies.rank_loaders import LoaderFunction as LoaderFunction
 from torchft_plus.scripting.loaders.indexed.index_rank import IndexRank
-from torchft_plus.scripting.loaders.positions.committed import FollowedManager
 from torchft_plus.scripting.loaders.positions.entry import Entry
 from torchft_plus.scripting.loaders.randomness.stream_generators import States
 from torchft_plus.scripting.loaders.sources.dealt import Dealt, Rounds
@@ -53,7 +53,7 @@ class FunctionSource(EpochSource):
 
     def __init__(
         self,
-        manager: FollowedManager,
+        manager: Manager,
         function: LoaderFunction,
         ranks: int,
         name: str,

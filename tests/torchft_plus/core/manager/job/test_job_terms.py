@@ -3,6 +3,7 @@
 import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from datetime import timedelta
 
 import pytest
@@ -12,7 +13,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from lighthouse.server.threaded import LighthouseServer
-from torchft_plus import Manager, ProcessGroupGloo, SettingsError, prepare
+from torchft_plus import GracefulExit, Manager, ProcessGroupGloo, SettingsError, prepare
 from torchft_plus.core.manager.job.observers import StepObserver
 from torchft_plus.core.manager.job.services import job_of
 
@@ -51,6 +52,8 @@ class Group:
                     break
         except SettingsError as error:
             return str(error)
+        except GracefulExit as left:
+            return f"status {left.code}"
         finally:
             self.manager.end(None)
         return ""
@@ -111,7 +114,7 @@ def test_a_job_resumes_with_more_steps(tmp_path):
         assert (group.manager.current_step(), group.contributed) == (steps, 2)
 
 
-def test_a_group_with_a_current_checkpoint_is_refused_too_and_is_a_reservation_if_it_has_contributed(
+def test_a_group_with_a_current_checkpoint_is_refused_too_and_stops_the_run_if_it_has_contributed(
     tmp_path,
 ):
     def pause():
@@ -135,28 +138,40 @@ def test_a_group_with_a_current_checkpoint_is_refused_too_and_is_a_reservation_i
         finally:
             has_asked.set()
             is_over.set()
-        assert running.result() == ""
+        staying = running.result()
     events = map(json.loads, (tmp_path / "replica_0.0.jsonl").read_text().splitlines())
-    assert "25 in this group and 24 in the run" in refusal
+    if late.contributed:
+        assert staying == "status 2" and refusal
+    else:
+        assert staying == "" and "25 in this group and 24 in the run" in refusal
     assert any(event.get("reservation") for event in events) == (late.contributed > 0)
 
 
-def test_groups_with_an_elastic_batch_may_differ_in_its_size(tmp_path):
+@pytest.mark.policy("groups_data_differs")
+@pytest.mark.parametrize("is_accepted", [False, True])
+def test_groups_with_an_elastic_batch_may_differ_in_its_size_if_that_is_accepted(tmp_path, is_accepted):
+    accepted = ["groups_data_differs", "samples_lost"] if is_accepted else []
+
     def train(index):
         place = {"lighthouse_addr": lighthouse.address(), "replica_id": f"replica_{index}"}
-        manager = Manager(ProcessGroupGloo(), rank=0, world_size=1, **place)
+        manager = Manager(ProcessGroupGloo(), rank=0, world_size=1, accept_differences=accepted, **place)
         net = nn.Linear(1, 1)
         model, optimizer, loader = prepare(
-            manager, net, torch.optim.SGD(net.parameters(), 1e-3), DataLoader(Numbers(96), 2 + 2 * index)
+            manager,
+            net,
+            torch.optim.SGD(net.parameters(), 1e-3),
+            DataLoader(Numbers(96), 2 + 2 * index),
+            batch="elastic",
         )
-        for step in loader.steps(4):
-            for batch in step:
-                model(batch.float()[:, None]).mean().backward()
-            optimizer.step()
+        with suppress(GracefulExit):
+            for step in loader.steps(4):
+                for batch in step:
+                    model(batch.float()[:, None]).mean().backward()
+                optimizer.step()
         manager.shutdown()
         return manager.current_step(), net.weight.item()
 
     with server(2) as lighthouse, ThreadPoolExecutor(2) as pool:
         first, second = pool.map(train, range(2))
-    assert first == second and first[0] == 4
+    assert first == second and first[0] == (4 if is_accepted else 1)
     assert any("the groups had different batches" in log.read_text() for log in tmp_path.glob("*.jsonl"))
