@@ -21,7 +21,7 @@ def test_a_changed_program_is_refused_on_a_host_that_has_run_nothing_yet(make_ru
         run.start_agent(f"host-{index}-0")
     run.await_all()
     used = {host for name in run.names for host in run.life(name)["hosts"]}
-    script.write_text(f"{original.read_text()}# edited\n")
+    script.write_text(f"{original.read_text()}EDITED = True\n")
     run.tool("drain", "replica_1", "--address", "run")
 
     def is_refused():

@@ -8,7 +8,6 @@ A second file has the policy's part of ``launcher.json`` for a group that fails 
 
 import contextlib
 import json
-import os
 import shutil
 import sys
 import tempfile
@@ -22,7 +21,6 @@ from stored_state import pack
 from support.ports import free_port
 from test_stored_launcher import NOW_MS, make_policy
 
-from lighthouse.common.events import ENVIRONMENT_VARIABLE
 from lighthouse.common.security import Security
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch import supervisor
@@ -114,11 +112,8 @@ def interrupt_update(directory):
 
 def write_fingerprint():
     """Record train.py as a rank does whose events folder is the run's. Agents keep their own."""
-    with (
-        mock.patch.dict(sys.modules, train=SimpleNamespace(__file__="train.py")),
-        mock.patch.dict(os.environ, {ENVIRONMENT_VARIABLE: str(FOLDER / "events")}),
-    ):
-        same_program.check(SimpleNamespace(on_program_change="refuse", version=1))
+    with mock.patch.dict(sys.modules, train=SimpleNamespace(__file__="train.py")):
+        same_program.StoredPrograms(FOLDER / "events", 1, "replica_0").admit(same_program.fingerprint(), True)
 
 
 def write_folder():

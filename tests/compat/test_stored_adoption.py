@@ -11,7 +11,6 @@ from stored_state import unpack
 from support.releases import stored_since
 from test_stored_launcher import leaves
 
-from lighthouse.common.events import ENVIRONMENT_VARIABLE
 from torchft_plus import SettingsError
 from torchft_plus.cli import main
 from torchft_plus.core.config import ConfigError, RunFile
@@ -115,15 +114,19 @@ def test_an_update_is_compared_with_the_stored_settings(monkeypatch, number):
         fixed_settings.check(SimpleNamespace(version=2, group_rank=0), state, ready)
 
 
-def test_a_script_is_compared_with_the_stored_fingerprint(monkeypatch):
-    def fingerprint():
-        return {loaded_program._label("__main__", script): loaded_program.digest(script.read_bytes())}
+@pytest.mark.parametrize("is_strict", [True, False])
+def test_a_script_is_compared_with_the_stored_fingerprint(monkeypatch, is_strict):
+    def objections():
+        monkeypatch.setattr(loaded_program, "_parts", {})
+        monkeypatch.setattr(loaded_program, "_numbers", {})
+        loaded_program._note_source("__main__", script)
+        return stored.admit(loaded_program._parts, is_strict)
 
-    script, settings = Path("train.py").resolve(), SimpleNamespace(on_program_change="refuse", version=1)
-    monkeypatch.setenv(ENVIRONMENT_VARIABLE, str(FOLDER / "events"))
-    monkeypatch.setattr(same_program, "fingerprint", fingerprint)
+    script, stored = (
+        Path("train.py").resolve(),
+        same_program.StoredPrograms(FOLDER / "events", 1, "replica_0"),
+    )
     assert (FOLDER / "events/program.1.json").exists()
-    same_program.check(settings)
+    assert objections() == []
     script.write_text("changed")
-    with pytest.raises(SettingsError, match=r"differs from the run's in train\.py"):
-        same_program.check(settings)
+    assert objections() == ["train.py"]

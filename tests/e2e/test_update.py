@@ -137,7 +137,7 @@ def launcher_log(folder: Path) -> str:
     return (folder / "run/events/launcher.jsonl").read_text()
 
 
-def finish(folder: Path, run: subprocess.Popen[bytes]) -> tuple[int, list[str]]:
+def finish(folder: Path, run: subprocess.Popen[bytes], status: int = 0) -> tuple[int, list[str]]:
     """End the run once all groups contribute on version 1. Return its last step, and the verdict about updates."""
     since = max(one["step"] for one in commits(folder))
 
@@ -152,7 +152,7 @@ def finish(folder: Path, run: subprocess.Popen[bytes]) -> tuple[int, list[str]]:
     last = max(one["step"] for one in commits(folder)) + 10
     (folder / "next").write_text(str(last))
     (folder / "next").rename(folder / "last")
-    assert run.wait(120) == 0
+    assert run.wait(120) == status
     summary = json.loads((folder / "run/summary.json").read_text())
     return last, texts_of(summary, "update_not_applied", "update_left_traces", "other_program")
 
@@ -207,7 +207,7 @@ torch.save("""
             assert status == 0, output
             (tmp_path / "save").touch()
             wait_for(run, lambda: "was reverted" in launcher_log(tmp_path))
-            last, verdict = finish(tmp_path, run)
+            last, verdict = finish(tmp_path, run, status=9)
         finally:
             run.terminate()
     (text,) = verdict

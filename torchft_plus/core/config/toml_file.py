@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from lighthouse.common.text_files import TooLarge, decode, read_bounded
-from torchft_plus.core.process import documents
+from torchft_plus.core.process import documents, launch_file
 
 MAX_FILE_BYTES = 1 << 20
 _LIMITS = documents.Limits(values=125_000, characters=MAX_FILE_BYTES)
@@ -23,7 +23,12 @@ class TooDeep(TomlError):
 
 
 def read_text(path: Path) -> str:
-    """Return the text of a run file, without a byte order mark and with Unix line ends. Raises TomlError."""
+    """Return the text of a run file, without a byte order mark and with Unix line ends. Raises TomlError.
+
+    A process of a launch gets that launch's run file as it was then.
+    """
+    if (text := launch_file.text_of(path)) is not None:
+        return text
     try:
         data = read_bounded(path, MAX_FILE_BYTES)
     except TooLarge as error:

@@ -30,7 +30,7 @@ from lighthouse.history.summary import Summary
 from lighthouse.history.suspects import LINK_TESTS, failing_ranks
 from lighthouse.tools import ADDRESS_FILE
 from torchft_plus.core.config import RunFile
-from torchft_plus.core.launch import deadlines
+from torchft_plus.core.launch import deadlines, launch_record
 from torchft_plus.core.launch.backends.choice import make_fleet
 from torchft_plus.core.launch.clock import LoopClock
 from torchft_plus.core.launch.cluster.backup_sweeper import BackupSweeper
@@ -177,6 +177,9 @@ class Supervisor:
             # An earlier launcher of this run may have died while it copied.
             ownership.remove_own(folder / versions.FOLDER / "1", within=folder)
             versions.create(folder / versions.FOLDER, 1, run)
+        earlier = environment.get(launch_record.CONTINUES_VARIABLE)
+        if earlier and not (history.spawns or is_stock_job):
+            launch_record.inherit_program(Path(earlier), folder, run)
         self._fleet = make_fleet(run, folder, environment, security, self._log, self._follower, history.hosts)
 
         self._clock = LoopClock()

@@ -42,6 +42,8 @@ BARRIER_THREAD_S = 1.0
 """The wait for the thread that reports saves, at exit."""
 LISTING_S = 10.0
 """The wait for the list of checkpoints, in a restarted group whose peers hold the state."""
+FINGERPRINTS_S = 10.0
+"""The wait for the fingerprint of the run's program, in a starting group. Then only the launcher compares the two."""
 SILENT_OWNER_S = 45.0
 """The wait for a heartbeat of the launch that owns the checkpoint folder, in a second launch. Then the second launch takes
 the folder. If the first was only paused, it ends without saving.

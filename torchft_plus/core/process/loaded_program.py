@@ -4,18 +4,25 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import os
 import sys
+import time
 from collections.abc import Mapping
 from pathlib import Path
 
 from torchft_plus.core.process.code_origin import is_in_project, is_installed
-from torchft_plus.core.process.command import Command, digest
-from torchft_plus.core.process.named_files import settings_in_files
+from torchft_plus.core.process.command import Command
+from torchft_plus.core.process.named_files import SETTINGS, settings_in_files, text_at_launch
 from torchft_plus.core.process.object_graph import instance_dict
+from torchft_plus.core.process.source_digests import digests_of
 
 _parts: dict[str, str] = {}
 """Invariant: a part keeps the value that it had when it was first seen, because its file may be edited afterwards."""
 _seen_modules: set[str] = set()
+_numbers: dict[str, str] = {}
+_written: set[str] = set()
+_START_TIME_FIELD = 19
+"""In ``/proc/self/stat``, counted from the field after the program's name."""
 
 
 def note_modules() -> None:
@@ -31,7 +38,17 @@ def note_modules() -> None:
                 _parts.setdefault(f"package {name}", version)
         elif file.endswith(".py") and is_in_project(name, file):
             with contextlib.suppress(OSError):
-                _parts.setdefault(_label(name, Path(file)), digest(Path(file).read_bytes()))
+                _note_source(name, Path(file))
+
+
+def _note_source(module: str, file: Path) -> None:
+    label = _label(module, file)
+    digests = digests_of(file.read_bytes())
+    # Either digest may match. Stored fingerprints have only the first.
+    _parts.setdefault(label, f"{digests.text}|{digests.code}")
+    _numbers.setdefault(label, digests.numbers)
+    if module != "__main__" and _is_newer_than_process(file):
+        _written.add(label)
 
 
 def fingerprint() -> dict[str, str]:
@@ -40,9 +57,35 @@ def fingerprint() -> dict[str, str]:
     Files and settings are given as digests, so no secret reaches a log.
     """
     note_modules()
-    for name, value in settings_in_files(Command(sys.argv)):
+    command = Command(sys.argv)
+    files = [
+        word for word in command.arguments if word.path.endswith(SETTINGS) and text_at_launch(word) is None
+    ]
+    written = [Path(word.path).name for word in files if _is_newer_than_process(Path(word.path))]
+    for name, value in settings_in_files(command):
         _parts.setdefault(name, value)
+        if any(f" {name}".endswith(f" {file}") for file in written):
+            _written.add(name)
     return dict(_parts)
+
+
+def numbers_in_sources() -> dict[str, str]:
+    """Return a digest of the numeric literals in each source file of the last ``fingerprint``."""
+    return dict(_numbers)
+
+
+def written_parts() -> set[str]:
+    """Return the parts of the last ``fingerprint`` whose files were written after this process had started."""
+    return set(_written)
+
+
+def _is_newer_than_process(file: Path) -> bool:
+    try:
+        ticks = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[_START_TIME_FIELD]
+        age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - int(ticks) / os.sysconf("SC_CLK_TCK")
+        return 0 <= time.time() - file.stat().st_mtime < age_s
+    except (OSError, ValueError):
+        return False
 
 
 def _label(module: str, file: Path) -> str:

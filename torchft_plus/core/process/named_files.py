@@ -9,7 +9,8 @@ from typing import Any, cast
 
 from lighthouse.common import strict_paths
 from lighthouse.common.text_files import read_bounded
-from torchft_plus.core.process.command import Command, digest
+from torchft_plus.core.process import launch_file
+from torchft_plus.core.process.command import Command, Word, digest
 from torchft_plus.core.process.documents import Limits, OverLimit, parse_toml, with_bounded_keys
 
 SETTINGS = (".toml", ".yaml", ".yml")
@@ -17,6 +18,7 @@ LAUNCHER_TABLES = ("launch", "chaos", "workers")
 """The tables of a run file that only the launcher reads."""
 BY_TEXT = "text "
 """In a fingerprint, this precedes the digest of a TOML file that is over the limits, in place of that of its keys."""
+_OF_RUN_FILE = ("--job.config_file", "--job.config-file")
 _LIMITS = Limits(values=25_000, characters=512 << 10)
 _MOST_KEY_CHARACTERS = 1 << 20
 _MOST_BYTES = 1 << 20
@@ -39,12 +41,19 @@ def settings_in_files(command: Command) -> Iterator[tuple[str, str]]:
     for word in command.arguments:
         path = Path(word.path)
         with contextlib.suppress(OSError, ValueError):
-            if (
+            if (text := text_at_launch(word)) is not None:
+                yield from _settings(path, text.encode()) if path.suffix in SETTINGS else ()
+            elif (
                 path.suffix in SETTINGS
                 and strict_paths.is_file(path)
                 and path.stat().st_size <= _MOST_BYTES_OF_SETTINGS
             ):
-                yield from _settings(path)
+                yield from _settings(path, read_bounded(path, _MOST_BYTES_OF_SETTINGS))
+
+
+def text_at_launch(word: Word) -> str | None:
+    """Return the launch's text of the run file, if ``word`` names it for our own reader. A script reads the file itself."""
+    return launch_file.text_of(Path(word.path)) if word.option in _OF_RUN_FILE else None
 
 
 def training_keys(
@@ -76,8 +85,7 @@ def _flat_keys(table: Mapping[Any, object], prefix: str = "") -> Iterator[tuple[
             yield f"{prefix}{key}", cast("object", value)
 
 
-def _settings(path: Path) -> Iterator[tuple[str, str]]:
-    data = read_bounded(path, _MOST_BYTES_OF_SETTINGS)
+def _settings(path: Path, data: bytes) -> Iterator[tuple[str, str]]:
     if path.suffix != ".toml":
         yield path.name, digest(data)
         return

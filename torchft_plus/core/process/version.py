@@ -10,3 +10,8 @@ FOLDER_VARIABLE = "TORCHFT_PLUS_VERSIONS"
 """The folder in which the ranks of version 1 record the settings that later versions must keep."""
 FINGERPRINTS_VARIABLE = "TORCHFT_PLUS_FINGERPRINTS"
 """The folder for each version's first fingerprint. An agent sets it, because its ranks' events folder is per host."""
+
+
+def fingerprint_file(number: int) -> str:
+    """Return the name of the file in that folder with a version's first fingerprint. Without versions, ``number`` is 0."""
+    return f"program.{number}.json"

@@ -52,13 +52,15 @@ TORCHFT_PLUS_TLS_CERT, _KEY and _CA. A run that starts its own Lighthouse writes
 exit status:
   0    the run finished, the replicas are equal, and no survivor lost a step; the last line notes other problems
   1    the run did not finish: a group was given up, the deadline passed, it was stopped, or the Lighthouse did not start
-  2    the file, the command line or the installation is wrong; nothing was started
+  2    the file, the command line or the installation is wrong; or the run has saved and stopped, instead of training
+       a known difference from the stock job
   3    the run finished, but the replicas are not proved equal
   4    the run finished, but steps were lost, by a survivor or because all groups failed at once
   5    the replicas differ, and there is no majority to decide which is right (the trainers exit with 76)
   6    no group's gradients were finite for max_nonfinite_steps steps (77)
   7    the data ran out (78)
   8    the run finished, but the last checkpoint could not be written
+  9    the run finished with a known difference from the stock job (see fault_tolerance.accept_differences)
   130  stopped by Ctrl-C (128 + the signal number)
 """
 _CHAOS = """\

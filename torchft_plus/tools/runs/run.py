@@ -29,7 +29,7 @@ from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.backends import BACKENDS, BackendTraits
 from torchft_plus.core.config.front_ends import TORCHTITAN
 from torchft_plus.core.config.paths import escape
-from torchft_plus.core.launch import deadlines, open_mounts
+from torchft_plus.core.launch import deadlines, launch_record, open_mounts
 from torchft_plus.core.launch.cluster.exit_cause import ends_with_our_message
 from torchft_plus.core.launch.display.launcher_page import LauncherPage
 from torchft_plus.core.launch.display.view import View
@@ -40,6 +40,7 @@ from torchft_plus.core.launch.run_paths import for_launcher
 from torchft_plus.core.launch.supervisor import LighthouseFailed, RunResult, Supervisor
 from torchft_plus.core.launch.updates import versions
 from torchft_plus.core.launch.verdict import Verdict, verdict_of
+from torchft_plus.core.process import launch_file
 from torchft_plus.titan.display import Figures, LogPlace
 from torchft_plus.tools.runs.check import check
 
@@ -180,6 +181,8 @@ def supervise(
     Raises:
         ConfigError: The run file or the machine is unfit. Nothing was started.
     """
+    if run_file.launch.cluster.adopt:
+        run_file = launch_record.adopted(run_file, folder_of(for_launcher(run_file, environment)))
     run_file = for_launcher(run_file, environment)
     check(run_file, thorough=False)
     earlier = folder_of(run_file)
@@ -203,6 +206,7 @@ def supervise(
         security = make_security(run_file, folder, environment)
         limit = {LIMIT_VARIABLE: str(_log_file_bytes(run_file))}
         environment = without_security(environment) | security.environment() | limit
+        environment |= launch_file.variables(run_file.path, run_file.text)
         if bind := run_file.launch.http_bind:
             view.page = LauncherPage(bind, run_file.fault_tolerance.job_id, security)
         supervisor = Supervisor(run_file, folder, environment, view, security, backlog, chaos, is_stock_job)
@@ -214,6 +218,8 @@ def supervise(
                 with contextlib.suppress(OSError):
                     ownership.remove_own(folder / name, within=folder)
         raise
+    if not run_file.launch.is_local and history.description is None:
+        launch_record.write(folder, run_file)
     console.print(
         Text(f"to watch it: torchft-plus top {folder}, or torchft-plus dashboard {folder}"), soft_wrap=True
     )
@@ -235,7 +241,9 @@ def supervise(
     if folders := history.record.autosave_folders:
         from torchft_plus.scripting.autosave.launcher import clean_up  # TorchTitan runs without that package.
 
-        for line in clean_up(run_file, folders, has_succeeded=outcome.summary.exit_code == ExitCode.GOOD):
+        status = outcome.summary.exit_code
+        differences = outcome.summary.unaccepted if status == ExitCode.MODEL_DIFFERS else ()
+        for line in clean_up(run_file, folders, status == ExitCode.GOOD, differences):
             console.print(Text(line), soft_wrap=True)
     _conclude(
         folder, outcome, console, view, with_verdict=chaos is None, is_stock_job=is_stock_job, traits=traits

@@ -1,4 +1,4 @@
-"""A group that restarts after its source was edited is named, or refused."""
+"""A group that restarts after its source was edited stays out, unless the user accepts that."""
 
 import json
 import os
@@ -10,9 +10,12 @@ import pytest
 from support import forks
 from support.summaries import codes_of
 
+from lighthouse.common import policy
 from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.event import Event
-from lighthouse.history.programs import Programs
+from lighthouse.history.programs import Programs, changed_parts
+from torchft_plus.core.manager.start.same_program import StoredPrograms, objections
+from torchft_plus.core.process.source_digests import digests_of
 
 ROOT = Path(__file__).parents[4]
 VARIABLES = {"PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": "1"}
@@ -23,14 +26,17 @@ import torch, torchft_plus as ft
 from recipe import loss
 
 manager, model = ft.Manager(), torch.nn.Linear(2, 1)
-model, optimizer = ft.prepare(manager, model, torch.optim.SGD(model.parameters(), lr=0.001))
-for step in manager.steps(300):
+rows = torch.utils.data.DataLoader(torch.linspace(0, 1, 1200).view(600, 2))
+model, optimizer, loader = ft.prepare(manager, model, torch.optim.SGD(model.parameters(), lr=0.001), rows)
+for batches in loader.steps(300):
+    step = manager.current_step()
     if "replica_1" in os.environ.values() and step >= 3 and not Path("killed").exists():
         Path("killed").touch()
         Path("recipe/loss.py").write_text("FACTOR = 22")
         os.kill(os.getpid(), signal.SIGKILL)
     optimizer.zero_grad()
-    (loss.FACTOR * model(torch.ones(2)).square().sum()).backward()
+    for batch in batches:
+        (loss.FACTOR * model(batch).square().sum()).backward()
     optimizer.step()
     Path(f"factor-{loss.FACTOR}").touch()
     if not (Path("factor-22").exists() or "differs from" in Path("run/logs/replica_1.0.log").read_text()):
@@ -46,12 +52,12 @@ def python(folder, *arguments):
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=280)
 
 
-def run_with_an_edit(folder, action):
+def run_with_an_edit(folder, setting="", script=SCRIPT):
     (folder / "recipe").mkdir()
     (folder / "recipe/loss.py").write_text("FACTOR = 1")
-    (folder / "train.py").write_text(SCRIPT)
+    (folder / "train.py").write_text(script)
     (folder / "run.toml").write_text(
-        f'[fault_tolerance]\nenable = true\non_program_change = "{action}"\n'
+        f"[fault_tolerance]\nenable = true\n{setting}\n"
         '[launch]\nreplicas = 2\nmax_restarts = 1\nfolder = "run"\ncommand = ["python", "train.py"]\n'
     )
     command, environment = [sys.executable, forks.LAUNCHER, "run", "run.toml"], os.environ | VARIABLES
@@ -67,20 +73,111 @@ def run_with_an_edit(folder, action):
 @pytest.mark.timeout(300)
 @pytest.mark.long
 def test_the_output_and_the_verdict_name_the_edited_file(tmp_path):
-    status, output, factors = run_with_an_edit(tmp_path, "warn")
+    status, output, factors = run_with_an_edit(tmp_path, 'on_program_change = "warn"\nbatch = "elastic"')
     assert (status, factors) == (0, ["factor-1", "factor-22"]), output
     assert "replica_1 runs another program than the run began with: it differs in recipe/loss.py" in output
     assert "recipe/loss.py [other_program]" in output.rpartition("Exit status")[2]
 
 
 @pytest.mark.e2e
-@pytest.mark.long
+@pytest.mark.policy("other_program")
 @pytest.mark.timeout(300)
 def test_a_refused_group_never_trains_and_the_other_finishes(tmp_path):
-    _, output, factors = run_with_an_edit(tmp_path, "refuse")
-    assert factors == ["factor-1"] and "differs from the run's in recipe/loss.py" in output, output
+    status, output, factors = run_with_an_edit(tmp_path)
+    assert (status, factors) == (0, ["factor-1"]), output
+    assert (
+        "stays out, and the others continue: its program differs from the run's in recipe/loss.py" in output
+    )
     summary = json.loads((tmp_path / "run/summary.json").read_text())
     assert summary["steps"] == 300 and "other_program" not in codes_of(summary)
+
+
+@pytest.mark.e2e
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_the_run_stops_if_all_groups_restart_after_an_edit(tmp_path):
+    kills_all = 'step >= 3 and not Path("killed" + os.environ["REPLICA_ID"]).exists()'
+    script = SCRIPT.replace(
+        '"replica_1" in os.environ.values() and step >= 3 and not Path("killed").exists()', kills_all
+    )
+    status, output, factors = run_with_an_edit(tmp_path, script=script)
+    summary = json.loads((tmp_path / "run/summary.json").read_text())
+    assert (status, summary["halted_for"], factors) == (2, "other_program", ["factor-1"]), output
+    assert "differs from the run's in recipe/loss.py" in output and "other_program" not in codes_of(summary)
+
+
+@pytest.mark.parametrize(
+    ("part", "has_started", "is_launched", "stays_out"),
+    [
+        ("train.py", False, False, True),
+        ("lr in run.toml", False, True, True),
+        ("lr in run.toml", False, False, False),  # A group that is started by hand may have its own file.
+        ("lr in run.toml", True, False, True),
+        ("package triton", False, True, False),  # Hosts may differ from the start.
+        ("package triton", True, True, True),
+    ],
+)
+def test_which_changes_keep_a_group_out(part, has_started, is_launched, stays_out):
+    first, own = {part: "1"}, {part: "2", "late.py": "3"}
+    assert objections(first, first if has_started else None, own, is_launched) == [part] * stays_out
+    assert stays_out or not objections(first, own, own, is_launched)
+
+
+def test_a_launch_without_a_launcher_replaces_the_fingerprints_of_an_earlier_one(tmp_path):
+    first, second = (StoredPrograms(tmp_path, 0, group) for group in "ab")
+    old, new = {"train.py": "1"}, {"train.py": "2"}
+    assert [first.admit(old, False), second.admit(old, False), first.admit(new, False)] == [
+        [],
+        [],
+        ["train.py"],
+    ]
+    first.begin_launch(new)
+    assert [second.admit(new, False), second.admit(old, False)] == [[], ["train.py"]]
+
+
+def test_files_that_the_run_writes_and_harmless_edits_keep_no_group_out(tmp_path):
+    script = """
+import sys, time
+from pathlib import Path
+Path("out.yaml").write_text(f"began: {time.time()}")
+Path("generated.py").write_text(f"BEGAN = {time.time()}")
+import generated, helper
+from torchft_plus.core.manager.start.same_program import StoredPrograms, fingerprint
+print(*StoredPrograms(Path("events"), 0, "a").admit(fingerprint(), True))
+"""
+
+    def start(helper):
+        (tmp_path / "helper.py").write_text(helper)
+        os.utime(tmp_path / "helper.py", (len(helper), len(helper)))
+        ended = forks.run(
+            [sys.executable, "train.py", "--dump=out.yaml"],
+            cwd=tmp_path,
+            env=os.environ | VARIABLES,
+            capture_output=True,
+            text=True,
+            timeout=280,
+        )
+        assert ended.returncode == 0, ended.stderr
+        return ended.stdout.split()
+
+    (tmp_path / "train.py").write_text(script)
+    assert [start(helper) for helper in ("a = 1", "# Why.\na = 1\n", "a = 2")] == [[], [], ["helper.py"]]
+
+
+@pytest.mark.parametrize(
+    ("edited", "has_same_code", "has_same_numbers"),
+    [
+        ('# 3 "\r\n\r\nif a1:  # it\'s 4\r\n    b = f(1e-3, "#5")  \r\n', True, True),
+        ('if a1:\n    b = f(1e-3, "#6")', False, True),
+        ('if a2:\n    b = g(1e-3, "#5")', False, True),
+        ('if a1:\nb = f(1e-3, "#5")', False, True),
+        ('if a1:\n    b = f(1e-4, "#5")', False, False),
+    ],
+)
+def test_the_digests_of_a_source_file(edited, has_same_code, has_same_numbers):
+    old, new = digests_of(b'if a1:\n    b = f(1e-3, "#5")'), digests_of(edited.encode())
+    assert (old.code == new.code, old.numbers == new.numbers) == (has_same_code, has_same_numbers)
+    assert not changed_parts({"a.py": new.text}, {"a.py": f"{new.text}|{new.code}"})
 
 
 def test_the_fingerprint_follows_sources_packages_and_training_settings(tmp_path):
@@ -127,6 +224,7 @@ def test_the_verdict_names_the_updates_that_did_not_complete():
     ]
 
 
+@pytest.mark.policy("update_left_traces")
 @pytest.mark.parametrize(
     ("commits", "ending"),
     [
@@ -149,6 +247,7 @@ def test_a_reverted_version_is_in_the_result_unless_all_its_steps_were_trained_a
             f"the update to version 2 was reverted{ending}",
         )
     ]
+    assert policy.unaccepted(programs.reservations(), ()) == [Code.UPDATE_LEFT_TRACES] * bool(ending)
 
 
 def test_modules_may_be_imported_while_the_fingerprint_is_taken(tmp_path):

@@ -252,6 +252,7 @@ time.sleep(600)
 
 
 @pytest.mark.e2e
+@pytest.mark.policy("worker_given_up")
 @pytest.mark.parametrize("is_broken", [True, pytest.param(False, marks=pytest.mark.long)])
 def test_workers_are_restarted_alone_and_ended_with_the_run(tmp_path: Path, is_broken: bool) -> None:
     (tmp_path / "worker.py").write_text(WORKER)
@@ -282,7 +283,7 @@ def test_workers_are_restarted_alone_and_ended_with_the_run(tmp_path: Path, is_b
     (tmp_path / "go").touch()
     status, printed = run.finish()
     summary = run.summary()
-    assert (status, summary["failures"], len(run.events("spawn"))) == (0, [], 2), printed
+    assert (status, summary["failures"], len(run.events("spawn"))) == (9 if is_broken else 0, [], 2), printed
     assert (
         texts_of(summary, "worker_given_up", "worker_without_host")
         == ["it gave up the worker broken_0"] * is_broken

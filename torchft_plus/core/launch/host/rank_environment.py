@@ -21,7 +21,7 @@ from torchft_plus.core.device.environment import (
     slice_devices,
 )
 from torchft_plus.core.device.sharing import as_own_host
-from torchft_plus.core.process import fault_orders, recorder_notes, succession, version
+from torchft_plus.core.process import fault_orders, launch_file, recorder_notes, succession, version
 from torchft_plus.core.process.launch_id import launch_of
 from torchft_plus.core.process.scaling import STARTING_GROUPS_VARIABLE
 from torchft_plus.core.process.verify_orders import FIRST_INCARNATION, LATER_INCARNATION, REHEARSAL_VARIABLE
@@ -127,6 +127,8 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
         "TORCHFT_PLUS_LAUNCHED": "1",
         STOP_GRACE_VARIABLE: str(round(1000 * run.launch.stop_grace_s)),
         **sizes,
+        # A version has its own copy of the run file, which an update replaces.
+        **launch_file.variables(run.path, None if run.launch.copy_code else run.text),
         **(patching_path({**base, **run.launch.env}) if is_patched else {}),
         **run.fault_tolerance.variables(),
         **run.fault_tolerance.batching.variables(),

@@ -77,11 +77,21 @@ def create(versions: Path, number: int, run: RunFile) -> None:
         _copy([*scripts, *project_files.named_by(command[place + 1 :]), *found], folder)
         if option_without_path(command[1:place]):
             command.insert(place, str(folder / "startup" / "sitecustomize.py"))
-        (folder / RUN_FILE).write_bytes(read_bounded(run.path))
+        (folder / RUN_FILE).write_bytes(read_bounded(run.path) if run.text is None else run.text.encode())
         origin = {"directory": os.getcwd(), "file": str(run.path), "arguments": run.trainer_arguments}
         write(folder / PROGRAM, {"command": command, "env": env, "preload": preload_of(run), **origin})
     except OSError as error:
         raise ConfigError(f"launch.copy_code cannot copy the program to {folder}: {error}.") from error
+
+
+def take_files(source: Path, folder: Path) -> None:
+    """Replace the copies of the version in ``folder`` with those of the version in ``source``. Raises ConfigError."""
+    try:
+        ownership.remove_own(folder / version_site.COPIES, within=folder)
+        shutil.copytree(source / version_site.COPIES, folder / version_site.COPIES)
+        shutil.copyfile(source / version_site.INDEX, folder / version_site.INDEX)
+    except OSError as error:
+        raise ConfigError(f"launch.copy_code cannot copy the program from {source}: {error}.") from error
 
 
 def check_command(command: Sequence[str], env: Mapping[str, str]) -> None:

@@ -16,12 +16,14 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from lighthouse.common import strict_paths
+from lighthouse.common import ownership, strict_paths
 from lighthouse.common.command_line import PROGRAM
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.paths import Expander, escape
+from torchft_plus.core.launch import launch_record
 from torchft_plus.core.launch.backends.slurm_nodes import STARTED
 from torchft_plus.core.launch.host.process import dying_with_parent
+from torchft_plus.core.process import launch_file
 from torchft_plus.tools.commands import chain
 from torchft_plus.tools.commands.batch import decisions
 
@@ -72,6 +74,8 @@ def common_parser() -> argparse.ArgumentParser:
 class Launches:
     """Runs one child at a time, and passes the job's signals on to it.
 
+    Each launch of a chain, and of a requeued job, continues the one before it. So only the first reads the user's run file.
+
     Args:
         options: The result of ``common_parser``.
         run: The run file and its overrides.
@@ -91,6 +95,14 @@ class Launches:
         self._child_saves = False
         self._is_child_told = False
         self._used: list[Path] = []
+        self._list = self.folder / f"launches-{self._chain}"
+        """Has the name of each run folder of the chain."""
+        self._of_updates: list[str] = []
+        """The overrides that updates of earlier launches have added."""
+        if os.environ.get(decisions.SUCCESSION_VARIABLE) == decisions.Start(self._chain, 0).succession:
+            with contextlib.suppress(OSError):  # SLURM reuses the IDs of jobs.
+                ownership.remove_own(self._list, within=self.folder)
+        self._continue_last_launch()
         for number in (signal.SIGTERM, signal.SIGUSR1):
             signal.signal(number, self.end_job)
 
@@ -128,27 +140,33 @@ class Launches:
         """Check the run with the command ``python``, unless the user has declined that. Return the status."""
         if not self._options.check:
             return 0
-        status = self.call([*python, *_PACKAGE, "check", "--require-files", *self._run, *overrides])
+        status = self.call([*python, *_PACKAGE, "check", "--require-files", *self._arguments, *overrides])
         return 128 + self.signal if self.signal else status
 
     def train(self, name: str, watch: Callable[[], None], *overrides: str) -> int:
         """Run the launcher in the run folder ``name``, and replace it whenever it is killed. Return its status."""
         folder = self.folder / name
         self._used.append(folder)
-        words = [sys.executable, *_PACKAGE, "run", *self._run, *overrides]
-        words += ["--launch.adopt=true", f"--launch.folder={escape(str(folder))}"]
+        with contextlib.suppress(OSError):  # A full disk must not end the job.
+            self.folder.mkdir(mode=0o750, parents=True, exist_ok=True)
+            with self._list.open("a") as file:
+                file.write(f"{name}\n")
+        own = [*overrides, "--launch.adopt=true", f"--launch.folder={escape(str(folder))}"]
         if autosave := self._autosave(name):
-            words.append(f"--fault_tolerance.autosave={escape(str(autosave))}")
+            own.append(f"--fault_tolerance.autosave={escape(str(autosave))}")
         ends_s: list[float] = []
         while True:
-            status = self.call(words, watch, saves=True)
+            self._continue_last_launch(name)
+            status = self.call([sys.executable, *_PACKAGE, "run", *self._arguments, *own], watch, saves=True)
             ends_s.append(time.monotonic())
             if not decisions.restarts_launcher(status, ends_s):
+                self._continue_last_launch(name)  # This job may check and launch the run again.
                 return status
             say(f"the launcher has died with status {status}. The next one adopts the groups.")
 
     def verdict(self, name: str, since_s: float) -> int | None:
         """Return the exit status of the run in the run folder ``name``, if it has ended after the file time ``since_s``."""
+        self._continue_last_launch(name)
         summary = self.folder / name / "summary.json"
         with contextlib.suppress(OSError, ValueError, KeyError, ConfigError):
             is_fresh = summary.stat().st_mtime >= since_s
@@ -190,9 +208,31 @@ class Launches:
             return None
         if self._options.max_jobs > 1:
             return self.folder / f"autosave-{self._chain}"
-        self.folder.mkdir(mode=0o750, parents=True, exist_ok=True)
-        record = self.folder / f"launches-{self._chain}"
-        with contextlib.suppress(OSError), record.open("a") as file:  # A full disk must not end the job.
-            file.write(f"{name}\n")
-        earlier = (self.folder / one / "autosave" for one in record.read_text().split() if one != name)
+        earlier = (self.folder / one / "autosave" for one in self._listed() if one != name)
         return next(filter(strict_paths.is_dir, earlier), None)
+
+    @property
+    def _arguments(self) -> list[str]:
+        return [*self._run, *self._of_updates]
+
+    def _listed(self) -> list[str]:
+        try:
+            return self._list.read_text().split()
+        except OSError:
+            return []
+
+    def _continue_last_launch(self, own: str = "") -> None:
+        """Give this process and its children the run file of the chain's last launch, which may be that named ``own``."""
+        for variable in (launch_file.VARIABLE, launch_record.CONTINUES_VARIABLE):
+            os.environ.pop(variable, None)
+        earlier = [name for name in self._listed() if name != own]
+        for name in reversed([*earlier, own] if own else earlier):
+            record = None
+            with contextlib.suppress(ConfigError):  # A later release has written that folder.
+                record = launch_record.to_continue(self.folder / name)
+            if record is not None and launch_file.VARIABLE not in os.environ:
+                os.environ.update(launch_file.variables(Path(self._run[0]), record.text))
+                self._of_updates = record.arguments
+            if record is not None and name != own:
+                os.environ[launch_record.CONTINUES_VARIABLE] = str(self.folder / name)
+                return

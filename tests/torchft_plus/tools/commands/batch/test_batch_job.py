@@ -25,6 +25,8 @@ JOB = Job.parse(LINE)
     [
         (0, 0, True, False, Next.END),
         (5, 0, True, False, Next.END),
+        (2, SIGUSR1, True, True, Next.END),
+        (9, SIGUSR1, True, True, Next.END),
         (1, 0, False, False, Next.END),
         (1, 0, True, False, Next.REQUEST_NODES),
         (143, 0, True, False, Next.REQUEST_NODES),
@@ -94,7 +96,7 @@ def test_a_requeued_job_names_the_autosave_that_an_earlier_launch_has_left(tmp_p
     assert named == [False, False, True, True]
 
 
-@pytest.mark.parametrize(("status", "retries"), [(75, decisions.MAX_RETRIES), (1, 0)])
+@pytest.mark.parametrize(("status", "retries"), [(75, decisions.MAX_RETRIES), (1, 0), (2, 0), (9, 0)])
 def test_a_job_without_a_usable_quorum_is_requeued_but_not_for_ever(status, retries, tmp_path, monkeypatch):
     monkeypatch.setattr(os, "environ", {"TORCHFT_PLUS_CHAIN": "7", "TORCHFT_PLUS_STEP": str(tmp_path)})
     monkeypatch.setattr(signal, "signal", lambda *_: None)

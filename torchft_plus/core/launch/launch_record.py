@@ -1,0 +1,128 @@
+"""``launch.json`` in the run folder: what a launch has read, for a launcher that adopts the run or a job that continues it."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import os
+import shutil
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+
+from lighthouse.common.formats import FormatError, check_format
+from torchft_plus.core.config import ConfigError, RunFile
+from torchft_plus.core.config.overrides import parse_overrides
+from torchft_plus.core.launch import open_mounts
+from torchft_plus.core.launch.updates import versions
+from torchft_plus.core.process.version import fingerprint_file
+
+logger = logging.getLogger(__name__)
+
+FILE = "launch.json"
+FORMAT = 1
+CONTINUES_VARIABLE = "TORCHFT_PLUS_CONTINUES"
+"""The run folder of the launch that this one continues. A batch job sets it after a requeue, and in a chain."""
+_COMMAND_KEYS = ("command", "expand_command")
+"""The keys of ``[launch]`` that ``update`` may add to the overrides."""
+
+
+@dataclass(frozen=True, slots=True)
+class LaunchRecord:
+    """A run file's text, and its overrides."""
+
+    text: str | None
+    arguments: list[str]
+
+
+def write(folder: Path, run: RunFile) -> None:
+    """Store the first launcher's record, for its user alone. Without one, only the ranks' fingerprints show an edit."""
+    if open_mounts.is_on_open_mount(folder):  # The file and the overrides may hold secrets.
+        return
+    record = LaunchRecord(run.text, list(run.trainer_arguments))
+    try:
+        with open(os.open(folder / FILE, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
+            json.dump({"format": FORMAT, **asdict(record)}, file)
+    except FileExistsError:
+        pass
+    except OSError as error:
+        logger.warning("The launcher cannot save the run file for a successor: %s.", error)
+
+
+def read(folder: Path) -> LaunchRecord | None:
+    """Return the record, or None if it is missing or damaged. Raises ConfigError if a later release wrote it."""
+    try:
+        stored = json.loads((folder / FILE).read_bytes())
+        check_format(str(folder / FILE), stored.get("format"), FORMAT)
+        return LaunchRecord(stored["text"], list(stored["arguments"]))
+    except FormatError as error:
+        raise ConfigError(f"{error}.") from error
+    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+        return None
+
+
+def adopted(run: RunFile, folder: Path) -> RunFile:
+    """Return ``run`` with all that its groups read as it was at the launch in ``folder``. Raises ConfigError.
+
+    The launcher keeps its own settings, because it may have moved. ``check_adoptable`` compares the shape of the run.
+    """
+    if (record := read(folder)) is None:
+        return run
+    first = RunFile.read(run.path, parse_overrides(record.arguments), text=record.text or "")
+    program = {key: getattr(first.launch, key) for key in (*_COMMAND_KEYS, "module", "env", "copy_code")}
+    own = {key: getattr(run.fault_tolerance, key) for key in ("lighthouse", "group_size")}
+    return replace(
+        run,
+        text=first.text,
+        trainer_arguments=first.trainer_arguments,
+        training=first.training,
+        fault_tolerance=replace(first.fault_tolerance, **own),
+        launch=replace(run.launch, **program),
+    )
+
+
+def to_continue(folder: Path) -> LaunchRecord | None:
+    """Return the run file with which the launch in ``folder`` continues, and the overrides that updates have added.
+
+    Raises:
+        ConfigError: a later release wrote the folder.
+    """
+    if (record := read(folder)) is None:
+        return None
+    stable = folder / versions.FOLDER / str(_stable_version(folder))
+    if (program := versions.read(stable / versions.PROGRAM)) is None:
+        return LaunchRecord(record.text, [])
+    text = record.text
+    with contextlib.suppress(OSError):
+        text = text and (stable / versions.RUN_FILE).read_text(encoding="utf-8")
+    overrides = parse_overrides(program["arguments"])
+    return LaunchRecord(
+        text,
+        [
+            f"--launch.{key}={value}"
+            for table, key, value in overrides
+            if table == "launch" and key in _COMMAND_KEYS
+        ],
+    )
+
+
+def inherit_program(earlier: Path, folder: Path, run: RunFile) -> None:
+    """Give the launch in ``folder`` the fingerprint of the one that it continues, and its copy of the code, if it has one.
+
+    Raises:
+        ConfigError: that copy cannot be taken over.
+    """
+    stable = _stable_version(earlier)
+    if run.launch.copy_code and stable:
+        versions.take_files(earlier / versions.FOLDER / str(stable), folder / versions.FOLDER / "1")
+    with contextlib.suppress(OSError):  # The earlier launch may have ended before any rank was ready.
+        target = folder / "events" / fingerprint_file(int(run.launch.copy_code))
+        shutil.copyfile(earlier / "events" / fingerprint_file(stable), target)
+
+
+def _stable_version(folder: Path) -> int:
+    """Return the version that a new group of the run in ``folder`` would get, or 0 if the run has none."""
+    stored = folder / versions.FOLDER
+    if versions.read(stored / "1" / versions.PROGRAM) is None:
+        return 0
+    return (versions.read(stored / versions.STATE) or {}).get("stable", 1)
