@@ -75,10 +75,8 @@ def test_a_time_limit_costs_no_step_and_a_finished_job_leaves_no_autosave(stoppe
     assert stopped.steps() == list(range(1, STEPS + 1))
     stopped.assert_stock_model()
     assert not stopped.autosave.parent.exists()
-    assert (
-        f"resumed by itself from step {stopped.saved}" in console
-        and ("[resumed]" in console or "[resumed_after_change]" in console)
-        and "[autosave_unproven]" not in console
+    assert f"resumed by itself from step {stopped.saved}" in console and (
+        "[resumed]" in console or "[resumed_after_change]" in console
     )
 
 

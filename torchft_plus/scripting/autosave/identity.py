@@ -11,6 +11,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from lighthouse.common import policy
+from lighthouse.common.reservations import Code
 from lighthouse.history.programs import changed_parts, some
 from torchft_plus.core.process.command import Command, digest
 from torchft_plus.core.process.documents import OverLimit, parse_toml
@@ -18,7 +20,10 @@ from torchft_plus.core.process.named_files import BY_TEXT, LAUNCHER_TABLES, SETT
 from torchft_plus.core.process.yaml_documents import parse_yaml
 from torchft_plus.scripting.autosave.evidence import Answer, Finding
 
-TO_CONTINUE = 'set fault_tolerance.on_program_change to "warn" (TORCHFT_PLUS_ON_PROGRAM_CHANGE=warn)'
+TO_CONTINUE = (
+    f"{policy.how_to_accept(Code.AUTOSAVE_OF_OTHER_JOB)}, or set fault_tolerance.on_program_change to"
+    ' "warn" (TORCHFT_PLUS_ON_PROGRAM_CHANGE=warn)'
+)
 _OWN_TABLES = (*LAUNCHER_TABLES, "fault_tolerance")
 _BOOKKEEPING = re.compile(
     r"(?<![a-z])(o|out|output|outdir|log|logs|logdir|logging|save|eval|print|report|verbose|wandb|run|job|slurm|workers|port)(?![a-z])"
@@ -77,6 +82,10 @@ class Identity:
     """The job's ID, and how often it has been requeued."""
     restart_offsets: dict[str, str] = field(default_factory=dict[str, str], compare=False)
     """For each seed, a digest of its distance from the number of requeues. That stays the same if it counts them."""
+    numbers_in_sources: dict[str, str] = field(default_factory=dict[str, str], compare=False)
+    """See ``loaded_program.numbers_in_sources``."""
+    group: str = field(default="", compare=False)
+    """The groups of one launch may have arguments of their own."""
 
 
 class Changes(NamedTuple):
@@ -98,6 +107,10 @@ class Changes(NamedTuple):
     """Whatever may have given the script another seed. If there is nothing, the script has drawn it."""
     uncompared: Sequence[str] = ()
     """The keys of TOML files that are now over the limits. The record has no digest of their text."""
+    numbers_in_sources: Sequence[str] = ()
+    """The source files whose numeric literals differ."""
+    is_requeued: bool = False
+    """Whether the two are starts of one SLURM job."""
 
     @property
     def names(self) -> list[str]:
@@ -116,6 +129,22 @@ class Changes(NamedTuple):
         if finding.answer is Answer.DIFFERENT or not unanswered:
             return finding
         return Finding(Answer.DIFFERENT, f"it differs in {some(unanswered)}")
+
+    def doubt(self, finding: Finding) -> str:
+        """Return why a settled ``finding`` about the next batch does not prove that the job is the same, if it does not.
+
+        An unchanged job needs no batch as proof. Neither do other packages or limits, which make no other job.
+        """
+        if self.uncompared:
+            return f"{some(self.uncompared)} are too many or too deep to compare"
+        if self.numbers_in_sources:
+            return (
+                f"it differs in the numbers of {some(self.numbers_in_sources)}, which one batch may not show"
+            )
+        unanswered = [*self.flags, *(name for name in self.code if name.endswith(".py"))]
+        if unanswered and finding.answer is not Answer.SAME:
+            return f"it differs in {some(unanswered)}, and {finding.text}"
+        return ""
 
 
 def identity_of(
@@ -300,4 +329,15 @@ def changes_between(old: Identity, new: Identity) -> Changes:
         seed_sources |= {*values, *paths, *(name for name in code if name.endswith(".py"))}
     elif _TORCH_SEED in excused:  # Any other variable, such as the number of a GPU, may have moved as much.
         seed_sources.clear()
-    return Changes(numbers, values, paths, flags, limits, code, sorted(seed_sources - excused), uncompared)
+    return Changes(
+        numbers,
+        values,
+        paths,
+        flags,
+        limits,
+        code,
+        sorted(seed_sources - excused),
+        uncompared,
+        numbers_in_sources=changed_parts(old.numbers_in_sources, new.numbers_in_sources),
+        is_requeued=is_requeued,
+    )

@@ -5,22 +5,25 @@ Without a launcher, the ranks remove them.
 
 from __future__ import annotations
 
+import json
 import os
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
 from lighthouse.common import ownership
+from lighthouse.common.reservations import Code
 from lighthouse.history.event import Event
 from lighthouse.history.programs import some
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.autosave_location import expand_autosave
+from torchft_plus.core.config.options import resolve_options
 from torchft_plus.core.config.paths import Expander
 from torchft_plus.core.config.urls import local_path, without_password
 from torchft_plus.core.launch.updates.program import entry_point
 from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
-from torchft_plus.core.process.autosave_layout import OWNER, RECORD, SUBFOLDER, SUSPECT, parse
+from torchft_plus.core.process.autosave_layout import FORMAT, OWNER, RECORD, SUBFOLDER, SUSPECT, parse
 from torchft_plus.core.process.command import SCRIPT, Command
 from torchft_plus.core.process.named_files import named_files
 from torchft_plus.core.process.typed_json import validated
@@ -52,8 +55,13 @@ def preview(run: RunFile) -> list[str]:
     return [refusal] if refusal else warnings
 
 
-def clean_up(run: RunFile, announced: Iterable[Event], has_succeeded: bool) -> list[str]:
-    """Remove what is no longer needed of the folders in these ``autosaving`` events. Return lines for the console."""
+def clean_up(
+    run: RunFile, announced: Iterable[Event], has_succeeded: bool, differences: Sequence[str] = ()
+) -> list[str]:
+    """Remove what is no longer needed of the folders in these ``autosaving`` events. Return lines for the console.
+
+    ``differences`` are the codes for which a run that has finished ends with status 9.
+    """
     by_folder: dict[str, list[Event]] = {}
     for event in announced:
         by_folder.setdefault(event.text("folder"), []).append(event)
@@ -62,12 +70,14 @@ def clean_up(run: RunFile, announced: Iterable[Event], has_succeeded: bool) -> l
 
     def clean_all() -> None:
         for name, events in by_folder.items():
-            if not has_succeeded and events[0].fields.get("named"):
+            if not (has_succeeded or differences) and events[0].fields.get("named"):
                 continue
             try:
                 folder = _Folder(configured if without_password(configured) == name else name)
                 if has_succeeded:
                     lines.extend(folder.after_success(events))
+                elif differences:
+                    lines.extend(folder.after_differences(events, differences))
                 else:
                     lines.extend(folder.after_default_run(events))
             except Exception as error:  # noqa: BLE001 - the libraries behind fsspec have their own exceptions
@@ -104,11 +114,11 @@ class _Folder:
             )
         record = self._read(RECORD)
         environment = {**os.environ, **run.launch.env}
-        action = run.fault_tolerance.on_program_change or environment.get("TORCHFT_PLUS_ON_PROGRAM_CHANGE")
+        accepted = resolve_options({}, environment | run.fault_tolerance.variables()).accepted()
         chain = environment.get("TORCHFT_PLUS_CHAIN")
         is_own_chain = bool(chain) and record.get("launch") == chain
         command = run.launch.command
-        if not record or not command or action == "warn" or is_own_chain:
+        if not record or not command or Code.AUTOSAVE_OF_OTHER_JOB in accepted or is_own_chain:
             return "", []
         kind, start = entry_point(command)
         if kind == "unknown" or not os.path.basename(command[0]).startswith("python"):
@@ -144,6 +154,16 @@ class _Folder:
             lines.append(f"The autosaves directly in {self._name} are no longer needed.")
         self._remove()
         return lines
+
+    def after_differences(self, events: list[Event], codes: Sequence[str]) -> list[str]:
+        """Keep the autosaves, which may be the only copy. A launch that resumed from them unasked would end with status 0."""
+        if self._is_of_other_run(events) or not self._read(RECORD):
+            return []
+        reason = f"a known difference from the stock job [{', '.join(codes)}]"
+        with self._files.open(f"{self._own}/{SUSPECT}", "wb") as file:
+            file.write(json.dumps({"format": FORMAT, "reason": reason}).encode())
+        place = f"{self._name}/{SUBFOLDER}"
+        return [f"The autosaves in {place} are kept. To resume from them, remove {SUSPECT} there."]
 
     def after_default_run(self, events: list[Event]) -> list[str]:
         """Remove the default folder of an unfinished run, unless it has the newest state."""

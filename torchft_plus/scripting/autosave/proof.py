@@ -2,6 +2,9 @@
 
 What is known at the start is compared before the first step. A recorded batch is compared by the group that computes
 it, whose finding travels with the step. All groups therefore refuse together, before the first update.
+
+A job is refused if it is found to differ. A new launch is also refused if it has changed, and the batch leaves open whether
+that matters.
 """
 
 from __future__ import annotations
@@ -23,9 +26,10 @@ from lighthouse.history.programs import changed_parts, some
 from torchft_plus.core.manager.job.services import JobServices
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.manager.start import fixed_settings
+from torchft_plus.core.manager.start.same_program import launch_refusal
 from torchft_plus.core.process.command import Command
 from torchft_plus.core.process.launch_id import launch_id
-from torchft_plus.core.process.loaded_program import fingerprint
+from torchft_plus.core.process.loaded_program import fingerprint, numbers_in_sources
 from torchft_plus.core.process.named_files import named_files
 from torchft_plus.core.reduce.local_tensors import local_part
 from torchft_plus.core.state.model.registry import StateRegistry
@@ -100,7 +104,7 @@ class ResumeProof:
         self._old: Record | None = None
         """The record that this process has found, until its first commit."""
         self._is_same_launch = False
-        """This launch, or its chain, wrote that record. No difference may then stop the job."""
+        """This launch, or its chain, wrote that record. Only a certain difference then stops the job."""
         self._changes = Changes()
         self._has_other_seed = False
         self._due_settings: list[str] = []
@@ -111,6 +115,8 @@ class ResumeProof:
         """What this group has to tell the others."""
         self.expected: Sample | None = None
         """The batch to compare in the first step."""
+        self.has_random_data = False
+        """Whether reading that batch twice has given different data."""
         self._resumed_step: int | None = None
         self._has_reservation = False
         job.events.listeners.append(self._note_event)
@@ -140,6 +146,8 @@ class ResumeProof:
             identity_of(command, os.getcwd(), os.environ, named_files(command), seed or 0),
             program=fingerprint(),
             settings=fixed_settings.built_values(state),
+            numbers_in_sources=numbers_in_sources(),
+            group=self._job.settings.replica_id,
         )
 
     def signed(self, record: Record) -> Record:
@@ -175,26 +183,27 @@ class ResumeProof:
             return
         self._is_same_launch = job.group.from_leader(lambda: self._is_own(record))
         self._old = record
-        self._changes = Changes(
-            *job.group.from_leader(lambda: changes_between(record.identity, self.identity))
-        )
+        self._changes = Changes(*job.group.from_leader(lambda: self._changes_since(record)))
         self._has_other_seed = job.group.from_leader(lambda: self._differs_in_seed(record))
         self._compare_settings(record, state)
         if self._changes.code and job.settings.on_program_change == "refuse":
-            raise self._refusal(f"it differs in {some(self._changes.code)}")
-        if uncompared := self._changes.uncompared:
-            self._conclude(Finding(Answer.UNCLEAR, f"{some(uncompared)} are too many or too deep to compare"))
+            self._conclude(Finding(Answer.DIFFERENT, f"it differs in {some(self._changes.code)}"))
         finding = self._changes.settle(Finding())
         if self._has_other_seed:  # Other weights must wait for the loaded ones.
             finding = max(self._from_leader(lambda: self._against_start(record)), finding, key=_answer)
         self._conclude_start(finding)
+
+    def _changes_since(self, record: Record) -> Changes:
+        if self._is_own(record) and record.identity.group != self.identity.group:
+            return Changes()  # The group that has written the record makes this comparison.
+        return changes_between(record.identity, self.identity)
 
     def _compare_settings(self, record: Record, state: StateRegistry) -> None:
         job = self._job
         old = record.identity.settings
         new = self.identity.settings
         differences = job.group.from_leader(lambda: fixed_settings.differences(old, new))
-        if differences and job.settings.on_program_change != "warn":
+        if differences and self.may_refuse:
             raise self._refusal(f"it differs in {differences[0]}", " with the new value")
         if differences:
             self._conclude(Finding(Answer.DIFFERENT, f"it continues with a new {some(differences)}"))
@@ -218,17 +227,20 @@ class ResumeProof:
 
     def resumed(self, head: Head | None) -> None:
         """Call with the state that was loaded unasked, or with None if there is none."""
-        if self._old is None:
+        if (record := self._old) is None:
             return
         if head is None:  # The job is still about to replace the folder's states.
             if self._refuses(finding := self._changes.settle(Finding(Answer.UNCLEAR))):
                 raise self._refusal(finding.text)
             return
-        found = [sample for sample in self._old.samples if Head(sample.step, sample.quorum_id) == head]
+        found = [sample for sample in record.samples if Head(sample.step, sample.quorum_id) == head]
+        if self._has_other_seed and not self._is_restart:
+            text = self._from_leader(lambda: self._against_start(record)).text
+            self._conclude_start(Finding(Answer.DIFFERENT, text))
         if all(self._job.group.exchange(bool(found))):
             self.expected = found[0]
         else:
-            self._conclude(self._changes.settle(_NO_BATCH))
+            self._conclude(self._settle(_NO_BATCH))
         self._resumed_step = head.step
 
     # --- the first step ---
@@ -236,7 +248,7 @@ class ResumeProof:
     @property
     def may_refuse(self) -> bool:
         """False if the job continues whatever differs."""
-        return not self._is_same_launch and self._job.settings.on_program_change != "warn"
+        return Code.AUTOSAVE_OF_OTHER_JOB not in self._job.differences.accepted
 
     @property
     def is_seeded(self) -> bool:
@@ -251,7 +263,10 @@ class ResumeProof:
 
     def compared(self, finding: Finding, has_same_data: bool) -> None:
         """Take the result for ``expected``."""
-        finding = self._changes.settle(finding, has_same_data)
+        finding = self._settle(finding, has_same_data)
+        is_open = finding.answer in (Answer.UNCLEAR, Answer.UNTESTED)
+        if is_open and not (has_same_data or self._may_read_other_data):
+            finding = Finding(Answer.DIFFERENT, "the next batch has other data")
         self._finding = max(self._finding or Finding(), finding, key=_answer)
 
     def refuse_now(self) -> None:
@@ -269,7 +284,7 @@ class ResumeProof:
         if (offer := self._job.step.notes.chosen(_NOTE)) is not None:
             self._conclude(Finding(Answer(offer[0]), offer[1]))
         elif self.expected is not None:
-            self._conclude(self._changes.settle(_NO_BATCH))
+            self._conclude(self._settle(_NO_BATCH))
         if self._resumed_step is not None:
             text = f"the job resumed by itself from step {self._resumed_step}"
             changed = self._changes.names + ["the seed"] * self._has_other_seed
@@ -283,6 +298,26 @@ class ResumeProof:
         self.expected = None
 
     # --- internals ---
+
+    @property
+    def _is_restart(self) -> bool:
+        """Whether a launcher or scheduler has started the saving job again, rather than a user."""
+        is_torchruns = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
+        return self._is_same_launch or self._changes.is_requeued or is_torchruns
+
+    @property
+    def _may_read_other_data(self) -> bool:
+        """Whether other data in the next batch says nothing against this being the same job."""
+        is_elastic = not self._job.step.calls.policy.shards
+        is_accepted = Code.DATA_NOT_REPEATABLE in self._job.differences.accepted
+        return is_elastic or is_accepted or self.has_random_data or self._is_restart
+
+    def _settle(self, finding: Finding, has_same_data: bool = False) -> Finding:
+        """Return what the next batch's ``finding`` means for a job that resumes unasked. A doubt counts as a difference."""
+        finding = self._changes.settle(finding, has_same_data)
+        if finding.answer is not Answer.DIFFERENT and (doubt := self._changes.doubt(finding)):
+            return Finding(Answer.DIFFERENT, doubt)
+        return finding
 
     def _note_event(self, kind: str, fields: dict[str, Any]) -> None:
         self._has_reservation |= kind == "warning" and "reservation" in fields
@@ -345,13 +380,12 @@ class ResumeProof:
             self._reserve(
                 Code.AUTOSAVE_OF_OTHER_JOB, f"the job has changed since its autosave: {finding.text}"
             )
-        elif finding.answer is not Answer.SAME and not self._is_same_launch:
-            self._reserve(
-                Code.AUTOSAVE_UNPROVEN, f"the autosave is not proven to be of this job: {finding.text}"
-            )
 
     def _refusal(self, cause: str, how: str = "") -> SettingsError:
-        return SettingsError(
-            f"the autosave is of another job: {cause}. To continue from it{how}, {TO_CONTINUE}. To start over, name"
+        reason = (
+            f"the autosave may be of another job: {cause}. To continue from it{how}, {TO_CONTINUE}. To start over, name"
             f" another autosave folder, or remove {self._place}"
         )
+        if self._is_same_launch:
+            return launch_refusal(self._job, Code.AUTOSAVE_OF_OTHER_JOB, reason)
+        return SettingsError(reason)

@@ -28,7 +28,7 @@ from torchft_plus.scripting.checkpoints import folder_save
 from torchft_plus.scripting.checkpoints.folder import RankFolder
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
-OF_ANY_RESUME = ("resumed", "resumed_after_change", "autosave_unproven")
+OF_ANY_RESUME = ("resumed", "resumed_after_change")
 TAKEN = "another launch has taken over the autosave folder"
 
 
@@ -92,10 +92,10 @@ def finish(job):
     assert not clean_up_after(fields, has_succeeded=True)
 
 
-def clean_up_after(fields, has_succeeded):
+def clean_up_after(fields, has_succeeded, differences=()):
     """Do what the launcher does at its end, after an ``autosaving`` event with these fields."""
     event = SimpleNamespace(fields=fields, text=fields.get, integer=fields.get)
-    return clean_up(SimpleNamespace(fault_tolerance=Options()), [event], has_succeeded)
+    return clean_up(SimpleNamespace(fault_tolerance=Options()), [event], has_succeeded, differences)
 
 
 def contents(folder):

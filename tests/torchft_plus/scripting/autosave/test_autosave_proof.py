@@ -10,9 +10,11 @@ import os
 import random
 import shutil
 import signal
+import sys
 import threading
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -22,17 +24,21 @@ from support.fork_server import hide_heap
 from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
+from lighthouse.history.event import Event
 from torchft_plus import GracefulExit, SettingsError, prepare
 from torchft_plus.core.config import ConfigError, RunFile
+from torchft_plus.core.config.options import Options
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.process import loaded_program, named_files
 from torchft_plus.core.process.documents import Limits
 from torchft_plus.scripting.autosave.autosave import autosave_of
+from torchft_plus.scripting.autosave.launcher import clean_up
 from torchft_plus.tools.runs.check import check, check_for_elsewhere
 
 STEPS = 8
 RECORD = Path("saves/torchft-plus-autosave/job.json")
 WARN = {"TORCHFT_PLUS_ON_PROGRAM_CHANGE": "warn"}
+RANDOM_DATA = {"TORCHFT_PLUS_ACCEPT_DIFFERENCES": "data_not_repeatable"}
 
 
 @pytest.fixture(autouse=True)
@@ -76,6 +82,8 @@ class Job:
     arguments: str = "--clip 1"
     variables: dict = field(default_factory=dict)
     files: dict = field(default_factory=dict)
+    source: str = ""
+    """The text of a module that the script has imported."""
     first_id: int = 0
     torch_version: str = torch.__version__
     loads_own_weights: bool = False
@@ -106,8 +114,27 @@ class Job:
             mock.patch("sys.argv", ["train.py", *self.arguments.split()]),
             mock.patch.dict(os.environ, self.variables),
             mock.patch("torch.__version__", type(torch.__version__)(self.torch_version)),
+            self._imported(),
         ):
             yield
+
+    @contextlib.contextmanager
+    def _imported(self):
+        if not self.source:
+            yield
+            return
+        Path("recipe.py").write_text(self.source)
+        loaded_program.note_modules()
+        # A process keeps the first digest that it has seen of a file, but each launch is a new process.
+        noted = {
+            name: getattr(loaded_program, name).copy() for name in ("_parts", "_numbers", "_seen_modules")
+        }
+        sys.modules["recipe"] = SimpleNamespace(__file__=os.path.abspath("recipe.py"))
+        try:
+            with mock.patch.multiple(loaded_program, **noted):
+                yield
+        finally:
+            del sys.modules["recipe"]
 
     def run(self, ending="", steps=STEPS):
         """Return the weights, the number of forwards and the reservations. ``ending`` is "leave" or "crash"."""
@@ -185,6 +212,10 @@ def options(first, second, **both):
     return Job(arguments=first, **both), Job(arguments=second, **both)
 
 
+def sources(first, second, **both):
+    return Job(source=first, **both), Job(source=second, **both)
+
+
 def in_file(name, first, second, seeds=(0, 0), **both):
     return [
         Job(seed, arguments=f"--config {name}", files={name: text}, **both)
@@ -255,28 +286,42 @@ CHANGES = {
     "moved data": (*options("--data s/1", "--data s/2"), CONTINUES, "change in --data"),
     "moved data, flat loop": (*options("--data s/1", "--data s/2", flat=True), CONTINUES, "change in --data"),
     "moved data in a file": (*in_file("a.yaml", "data: /s/1", "data: /s/2"), CONTINUES, "data in a.yaml"),
-    "rounding": (Job(), Job(label=1.0001), CONTINUES, "rounding may explain"),
-    "new torch": (Job(), Job(label=1.000001, torch_version="9.0"), CONTINUES, "not proven"),
-    "drawn seed": (*seeds({}, {}, 7311), CONTINUES, "may have drawn"),
+    "comment in the source, flat loop": (
+        *sources("a = 1", "# Better.\n\na = 1  # or 2", flat=True),
+        SAME,
+        "",
+    ),
+    "source with the same gradient": (*sources("a = 1", "a = 1\nprint(a)"), CONTINUES, "change in recipe.py"),
+    "source, flat loop": (*sources("a = mse", "a = l1", flat=True), REFUSED, "recipe.py, and no gradient"),
+    "source, with noise": (*sources("a = mse", "a = l1", kernel_noise=0.3), REFUSED, "in recipe.py"),
+    "number in the source": (*sources("clip = 1", "clip = 2"), REFUSED, "the numbers of recipe.py"),
+    "new flag, with noise": (*options("", "--mixup", kernel_noise=0.3), REFUSED, "in --mixup"),
+    "no seed": (Job(None), Job(None), CONTINUES, ""),
+    "no seed, flat loop": (Job(None, flat=True), Job(None, flat=True), CONTINUES, ""),
+    "other data without a seed": (Job(None), Job(None, label=-1.0), REFUSED, "other data"),
+    "rounding": (Job(), Job(label=1.0001), CONTINUES, ""),
+    "new torch": (Job(), Job(label=1.000001, torch_version="9.0"), CONTINUES, ""),
+    "drawn seed": (*seeds({}, {}, 7311), REFUSED, "may have drawn"),
     "drawn seed, new job": (
         *seeds(IN_JOB, {"SLURM_JOB_ID": "8102", "SHLVL": "7"}),
-        CONTINUES,
+        REFUSED,
         "may have drawn",
     ),
     "drawn seed, Lightning": (
-        *seeds({"PL_GLOBAL_SEED": "0"}, {"PL_GLOBAL_SEED": "1"}),
+        *requeued(*seeds({"PL_GLOBAL_SEED": "0"}, {"PL_GLOBAL_SEED": "1"})),
         CONTINUES,
-        "may have drawn",
+        "change in the seed",
     ),
-    "seed counts restarts": (
-        *seeds({"SLURM_RESTART_COUNT": "0"}, {"SLURM_RESTART_COUNT": "1"}),
+    "seed counts torchrun's restarts": (
+        *seeds({"TORCHELASTIC_RESTART_COUNT": "0"}, {"TORCHELASTIC_RESTART_COUNT": "1"}),
         CONTINUES,
-        "may have drawn",
+        "change in the seed",
     ),
+    "seed counts restarts": (*seeds(IN_JOB, REQUEUED), CONTINUES, "change in the seed"),
     "variable counts requeues": (
         *seeds(IN_JOB | {"SEED": "0"}, REQUEUED | {"SEED": "1"}),
         CONTINUES,
-        "may have drawn",
+        "change in the seed",
     ),
     "flag counts requeues": (
         Job(arguments="--seed 0", variables=IN_JOB),
@@ -292,9 +337,9 @@ CHANGES = {
     "script counts requeues, on the next GPU": (
         *requeued(*seeds({"SLURM_JOB_GPUS": "2"}, {"SLURM_JOB_GPUS": "3"})),
         CONTINUES,
-        "may have drawn",
+        "change in the seed",
     ),
-    "drawn seed in a requeue": (*requeued(*seeds({}, {}, 7311)), CONTINUES, "may have drawn"),
+    "drawn seed in a requeue": (*requeued(*seeds({}, {}, 7311)), CONTINUES, "change in the seed"),
     "requeue restarts a sweep by flag": (
         *requeued(Job(2, arguments="--seed 2"), Job(1, arguments="--seed 1")),
         REFUSED,
@@ -421,6 +466,9 @@ IN_CI = {
     "more steps",
     "moved data, flat loop",
     "drawn seed",
+    "comment in the source, flat loop",
+    "source, flat loop",
+    "number in the source",
     "requeue restarts a sweep by flag",
     "seed by variable",
     "other weights",
@@ -431,6 +479,7 @@ IN_CI = {
 }
 
 
+@pytest.mark.policy("autosave_of_other_job")
 @pytest.mark.variants(long=20)
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=() if name in IN_CI else pytest.mark.long) for name in CHANGES]
@@ -439,7 +488,9 @@ def test_a_change_between_two_launches(name, crash):
     first, second, outcome, text = CHANGES[name]
     crash(first)
     if outcome == REFUSED:
-        remedies = "TORCHFT_PLUS_ON_PROGRAM_CHANGE=warn.*remove saves/torchft-plus-autosave"
+        remedies = (
+            "accept_differences.*TORCHFT_PLUS_ON_PROGRAM_CHANGE=warn.*remove saves/torchft-plus-autosave"
+        )
         with pytest.raises(SettingsError, match=f"{text}.*{remedies}"):
             second.run()
         second = replace(second, variables=second.variables | WARN)
@@ -449,6 +500,7 @@ def test_a_change_between_two_launches(name, crash):
     assert any("has changed since" in one for one in reservations) == (outcome == REFUSED)
     if outcome == SAME:
         assert reservations == ["the job resumed by itself from step 2"]
+    if outcome == SAME and not second.flat:
         assert weights == undisturbed()
 
 
@@ -501,7 +553,10 @@ def test_a_file_that_an_earlier_release_has_read_without_limits(monkeypatch, cap
     if name.endswith(".yaml"):  # Those releases have also stored a digest of its text.
         with pytest.raises(SettingsError, match=r"differs in large\.yaml"):
             launch(2).run()
-    *doubts, resumed = launch(1).run("leave")[2]
+    else:  # They have not stored that of a TOML file, so nothing shows that it is unchanged.
+        with pytest.raises(SettingsError, match=r"the keys of large\.toml"):
+            launch(1).run()
+    *doubts, resumed = replace(launch(1), variables=WARN if name.endswith(".toml") else {}).run("leave")[2]
     assert resumed == "the job resumed by itself from step 2"
     assert ["the keys of large.toml" in text for text in doubts] == [True] * name.endswith(".toml")
     with pytest.raises(SettingsError, match="differs in the whole text"):
@@ -552,6 +607,7 @@ def test_check_tells_what_the_launch_would(capsys):
         checked("--lr 2 --data s/1", clip=2)
     assert "differs in --lr" in checked("--lr 2 --data s/1", function=check_for_elsewhere)
     assert "autosave" not in checked("--lr 2", setting='on_program_change = "warn"')
+    assert "autosave" not in checked("--lr 2", setting='accept_differences = ["autosave_of_other_job"]')
     RECORD.write_text("{")
     assert "job.json is damaged" in checked("--lr 1 --data s/1")
     RECORD.with_name("suspect.json").write_text("{}")
@@ -559,11 +615,26 @@ def test_check_tells_what_the_launch_would(capsys):
         checked("--lr 1 --data s/1")
 
 
+def test_a_run_that_has_finished_with_a_difference_keeps_autosaves_that_no_launch_loads_unasked():
+    Job().run("leave")
+    epoch = json.loads(RECORD.with_name("owner.json").read_text())["epoch"]
+    event = Event("a", 0, 0.0, "autosaving", fields={"folder": "saves", "epoch": epoch, "named": True})
+    (line,) = clean_up(SimpleNamespace(fault_tolerance=Options()), [event], False, ["diverged"])
+    assert "remove suspect.json" in line
+    with pytest.raises(SettingsError, match=r"may be bad.*\[diverged\]"):
+        Job().run()
+    RECORD.with_name("suspect.json").unlink()
+    assert Job().run(steps=0)[2] == ["the job resumed by itself from step 2"]
+
+
 @pytest.mark.variants(ci=1)
-@pytest.mark.parametrize("job", [Job(kernel_noise=0.3), Job(data_noise=1.0), Job(seeds_late=True)])
-def test_noise_gives_a_reservation(job):
+@pytest.mark.parametrize(
+    "job", [Job(kernel_noise=0.3), Job(data_noise=1.0, variables=RANDOM_DATA), Job(seeds_late=True)]
+)
+def test_an_unchanged_job_resumes_in_spite_of_noise(job):
     job.run("leave")
-    assert any("not proven" in text for text in job.run(steps=0)[2])
+    of_resume = [text for text in job.run(steps=0)[2] if "(Rows)" not in text]
+    assert of_resume == ["the job resumed by itself from step 2"]
 
 
 @pytest.mark.slow
@@ -576,14 +647,18 @@ def test_a_batch_that_is_computed_again_counts_once():
     assert (weights, forwards) == (expected, 4 * (STEPS - 2) + 2)
 
 
-def test_a_chain_continues_whatever_differs_but_another_chain_does_not(monkeypatch):
+@pytest.mark.policy("autosave_of_other_job")
+def test_a_chain_may_draw_another_seed_but_stops_for_another_job(monkeypatch):
     monkeypatch.setenv("TORCHFT_PLUS_CHAIN", "7")
     Job().run("leave")
-    other = Job(seed=1, label=2.0, variables={"SEED": "1"})
-    assert any("the seed is 1" in text for text in other.run(steps=0)[2])
+    assert Job(seed=7311).run(steps=0)[2][-1].endswith("after a change in the seed")
+    with pytest.raises(SettingsError, match="another gradient"):
+        Job(scale=2.0).run()
+    accepts = {"TORCHFT_PLUS_ACCEPT_DIFFERENCES": "autosave_of_other_job"}
+    assert "has changed since" in Job(scale=2.0, variables=accepts).run(steps=0)[2][0]
     monkeypatch.setenv("TORCHFT_PLUS_CHAIN", "8")
-    with pytest.raises(SettingsError, match="the seed is 1"):
-        other.run()
+    with pytest.raises(SettingsError, match="the seed is 7311"):
+        Job(seed=7311).run()
 
 
 @pytest.mark.variants(long=2)
@@ -594,7 +669,7 @@ def test_a_chain_continues_whatever_differs_but_another_chain_does_not(monkeypat
         Job(seeds_late=True),
         Job(kernel_noise=1e-4),
         Job(seed=None, bf16=True, kernel_noise=1e-2),
-        Job(data_noise=0.1),
+        Job(data_noise=0.1, variables=RANDOM_DATA),
         Job(flat=True, seed=None, bf16=True),
     ],
 )
