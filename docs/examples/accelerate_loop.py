@@ -16,7 +16,6 @@ folder = os.environ.get("CHECKPOINTS", "outputs/accelerate_loop")
 accelerator = Accelerator(
     cpu=not torch.cuda.is_available(),
     gradient_accumulation_steps=2,
-    batch="constant",
     project_config=ProjectConfiguration(folder, automatic_checkpoint_naming=True, total_limit=2),
 )
 torch.manual_seed(0)

@@ -44,8 +44,6 @@ arguments = GRPOConfig(
     use_cpu=not torch.cuda.is_available(),
     bf16=False,
 )
-trainer = GRPOTrainer(
-    model, share_of_a, arguments, train_dataset=prompts, processing_class=tokenizer, batch="wait"
-)
+trainer = GRPOTrainer(model, share_of_a, arguments, train_dataset=prompts, processing_class=tokenizer)
 trainer.train(resume_from_checkpoint=True)  # starts from scratch if there is no checkpoint
 trainer.save_model()

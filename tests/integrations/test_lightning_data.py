@@ -163,7 +163,9 @@ def unchanged_script(monkeypatch):
 
 
 @pytest.mark.policy("other_order")
-def test_a_run_that_would_keep_such_a_split_stops_before_its_first_step(train, tmp_path, unchanged_script):
+def test_a_run_that_would_keep_such_a_split_stops_before_its_first_step(
+    train, tmp_path, unchanged_script, caplog
+):
     train("shuffled", use_distributed_sampler=False, **saving_at(2, tmp_path))
     unchanged_script()
     batch_ends = []
@@ -174,7 +176,7 @@ def test_a_run_that_would_keep_such_a_split_stops_before_its_first_step(train, t
         train(
             "shuffled", use_distributed_sampler=False, checkpoint=tmp_path / "saved.ckpt", callbacks=[counter]
         )
-    assert (stop.value.code, batch_ends) == (2, [2])
+    assert (stop.value.code, batch_ends) == (2, []) and 'add "other_order"' in caplog.text
 
 
 class ScaledRate(recipes.Module):
