@@ -77,11 +77,11 @@ _OTHERS_IN_LONG = {
     "trainer-wait-stock-checkpoint": "front_end=trainer data=stream batch=wait masked=True from_stock_checkpoint=True",
     "accelerate-wait-kill": (
         "front_end=accelerate ranks=2 parallel=zero2 offload=True precision=bf16 accumulate=2 data=stream"
-        " sets_epoch=True holds_scheduler=True spelling=property batch=wait fault=kill"
+        " sets_epoch=True holds_scheduler=True spelling=property batch=wait nan=True fault=kill"
     ),
     "lightning-wait-kill": (
         "front_end=lightning batch=wait curriculum=True spelling=getattr other_job=before asks_to_resume=False"
-        " fault=kill"
+        " nan=True fault=kill"
     ),
     "patched-lightning-beside-another": (
         "front_end=patched_lightning other_job=beside asks_to_resume=False fault=time_limit"

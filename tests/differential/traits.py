@@ -298,8 +298,8 @@ _NEEDS = [
             "clears_output": False,
         },
     ),
-    # Only with a constant batch can another group compute a batch again. A group that is late or slow may get none.
-    ({"nan": True}, {"batch": "constant", "condition": "none"}),
+    # An elastic run drops the batch. A group that is late or slow may get none.
+    ({"nan": True}, {"batch": ("constant", "wait"), "condition": "none"}),
     # The oracle knows only these traits. DiLoCo promises no result for a sync that lacks a group.
     (
         {"windows": VALUES["windows"][1:]},
