@@ -24,7 +24,7 @@ def main() -> None:
     points = torch.randn(48_000, 16)
     loader = DataLoader(TensorDataset(points, points.sum(dim=1, keepdim=True)), batch_size=32, shuffle=True)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-    replicated, optimizer, loader = ft.prepare(manager, model, optimizer, loader, batch="constant")
+    replicated, optimizer, loader = ft.prepare(manager, model, optimizer, loader)
 
     for step in loader.steps(STEPS):  # A restarted group continues at the run's step.
         for inputs, targets in step:  # This includes the batches of a group that is down.

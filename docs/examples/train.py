@@ -101,9 +101,7 @@ def main() -> None:
     validation_data = Spirals(SAMPLES, 510)
 
     # A restarted group receives all that is prepared, and checkpoints contain it.
-    replicated, optimizer, loader = ft.prepare(
-        manager, model, optimizer, loader, batch="constant", accumulate=ACCUMULATE
-    )
+    replicated, optimizer, loader = ft.prepare(manager, model, optimizer, loader, accumulate=ACCUMULATE)
     ft.prepare(manager, scheduler, scaler, stopping)
     manager.load_checkpoint(folder)
     steps = EPOCHS * loader.steps_per_epoch

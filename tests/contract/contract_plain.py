@@ -13,8 +13,10 @@ def train(probe):
     model, optimizer, loader = ft.prepare(manager, model, recipe.make_optimizer(model), loader)
     resume(probe, manager)
     for _ in loader.epochs(recipe.EPOCHS):
-        for batch in loader:
-            recipe.step(model, optimizer, batch)
+        for step in loader.steps():
+            for batch in step:
+                model(*batch)["loss"].backward()
+            optimizer.step()
             after_step(probe, manager)
     finish(probe, manager)
 

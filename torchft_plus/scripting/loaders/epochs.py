@@ -271,7 +271,8 @@ class EpochLoop(ABC):
         """Begin a step, which tells a restarted group the run's position. The script may still be setting up."""
         manager = self._manager
         own = self._source.name
-        if manager.started or manager.attached:
+        # A script without the wrappers has registered its optimizer. If it drew first, a restart would cost a step.
+        if manager.started or manager.attached or manager.state.optimizers():
             data = job_of(manager).step.data
             before = dict(data.positions) if manager.started else {}
             manager.ensure_step()

@@ -327,6 +327,9 @@ class StepLoader(EpochLoop):
             if self.batch != "elastic" and self._owes_sample(left):
                 self._take_one(self._place.home_group, self._position(), begins_step=True)
             raise
+        finally:
+            if self._follows_loop:  # After a peek, the script may seed the generators, or build a model.
+                self._seeded.close()
 
     def _batches(self) -> Iterator[Any]:
         for number, draw in enumerate(self._draws()):
@@ -339,7 +342,7 @@ class StepLoader(EpochLoop):
                 raise self._data.no_batch(group, draw.end)
             if not number:  # It may be a peek.
                 self._data.cursors.may_repeat(self._place.home, draw.end, reads[0])
-            if self.batch != "elastic":
+            if self.batch == "wait":
                 self._seeded.enter_context(generators_kept())
                 seed_all(seed_of(self._seed.value, self._place.home, self.epoch, self.batches_done))
             if not draw.count:

@@ -86,7 +86,8 @@ def test_the_launcher_learns_of_data_that_cannot_follow_a_scaled_run(
     model(torch.ones(1)).backward()
     optimizer.step()
     lines = (tmp_path / "replica_0.0.jsonl").read_text().splitlines()
-    assert [json.loads(line)["kind"] for line in lines if loader in line] == kinds
+    mark = "the loader, whose batch is" if loader == "EpochDataLoader" else loader
+    assert [json.loads(line)["kind"] for line in lines if mark in line] == kinds
 
 
 def test_a_batch_that_was_drawn_for_another_position_does_not_count(manager: Manager) -> None:

@@ -120,7 +120,7 @@ def test_a_group_that_joins_late_records_the_rollback_if_it_saves_first(tmp_path
 
     def job_with_loader(manager):
         job = Job(manager)
-        prepare(manager, DataLoader(range(100)))
+        prepare(manager, DataLoader(range(100)), batch="elastic")
         return job
 
     with lone_manager() as manager:

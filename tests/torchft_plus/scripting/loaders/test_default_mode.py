@@ -101,7 +101,9 @@ def flat_groups(groups, least=None, **loop):
 def test_a_loop_over_steps_computes_the_batches_of_an_absent_group(manager, peeks):
     script = Script(manager)
     if peeks:
+        generator = torch.get_rng_state()
         assert next(iter(script.loader)).item() == 0
+        assert torch.equal(torch.get_rng_state(), generator)
     assert_is_stock(script.in_steps())
     assert script.loader.batch == "constant"
 
@@ -221,7 +223,7 @@ def test_a_group_does_not_stand_in_with_batches_that_are_known_to_differ(manager
     with pytest.raises(GracefulExit) as left:
         for batch in next(loader.steps()):
             backward(model, batch)
-    assert (left.value.code, left.value.save, manager.current_step()) == (2, True, 0)
+    assert (left.value.code, manager.current_step()) == (2, 0)
 
 
 @pytest.mark.policy("samples_lost")
@@ -237,6 +239,7 @@ def test_a_stream_that_cannot_be_continued_stops_the_run(tmp_path):
             try:
                 manager.load_checkpoint(tmp_path)
                 for batch in itertools.islice(stream, 4):
+                    manager.ensure_step()
                     backward(model, batch)
                 manager.save_checkpoint(tmp_path)
             except GracefulExit as left:
@@ -246,3 +249,35 @@ def test_a_stream_that_cannot_be_continued_stops_the_run(tmp_path):
         return 0, manager.current_step()
 
     assert [launch(), launch()] == [(0, 4), (2, 4)]
+
+
+def test_a_flat_loop_without_the_wrappers_loses_no_step_to_a_restart():
+    def run(group, last_step=None):
+        manager = a_manager(lighthouse, group)
+        model = net()
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        manager.state.register_module("model", model)
+        manager.state.register_optimizer("optimizer", optimizer)
+        loader = prepare(manager, DataLoader(Numbers(2 * BATCHES)))
+        for batch in (batch for _ in loader.epochs(EPOCHS) for batch in loader):
+            manager.start_quorum()
+            optimizer.zero_grad()
+            backward(model, batch)
+            for parameter in model.parameters():
+                manager.allreduce(parameter.grad)
+            if manager.should_commit():
+                optimizer.step()
+            if manager.current_step() == last_step:
+                break
+        manager.shutdown()
+        return model, manager.current_step()
+
+    with (
+        LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=2) as lighthouse,
+        ThreadPoolExecutor(1) as pool,
+    ):
+        staying = pool.submit(run, 0)
+        run(1, last_step=4)
+        for model, steps in [run(1), staying.result(60)]:
+            assert_is_stock(model)
+            assert steps == EPOCHS * BATCHES

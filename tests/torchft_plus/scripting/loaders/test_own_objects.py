@@ -504,10 +504,32 @@ class BetweenEpochs(InClosure):
 _offset = 0
 
 
-@pytest.mark.parametrize("kind", [Curriculum, InClosure, InGlobal])
-def test_a_plain_loop_is_told_that_its_stream_was_read_ahead_of_a_change(kind):
-    [(code, _)] = ours(kind, NEVER, Builder)[1]
+class Bookkeeping(Script):
+    """It resets a counter of the stream's, and stores a number that the stream never reads."""
+
+    class Data(Script.Data):
+        count = 0
+
+        def __iter__(self):
+            for row in super().__iter__():
+                self.count += 1
+                yield row
+
+        def set_offset(self, offset):
+            self.offset = offset
+
+    def after_step(self, step):
+        self.data.count = 0
+        self.data.step = step
+        self.data.set_offset(0)
+
+
+@pytest.mark.policy("data_change_late")
+@pytest.mark.parametrize("kind", [Curriculum, Setter, InClosure, InGlobal, Bookkeeping])
+def test_a_late_change_is_a_known_difference_if_the_stream_reads_the_value(kind):
+    [(code, text)] = ours(kind, NEVER, Builder)[1]
     assert code == "data_change_late"
+    assert ("may have" in text) == (kind is Bookkeeping)
 
 
 def test_a_variable_that_changes_between_epochs_is_no_reservation():

@@ -99,6 +99,7 @@ def test_a_class_with_a_state_is_a_loader_that_resumes_from_that_state(tmp_path,
             manager = Manager(ProcessGroupGloo(), rank=0, world_size=1, handle_sigterm=False, **place)
             try:
                 model, optimizer, loader = training(manager, build)
+                optimizer.param_groups[0]["lr"] = 1e-5  # These large numbers would diverge.
                 manager.load_checkpoint(tmp_path)
                 seen = batches_by_step(model, optimizer, loader.steps(steps))
                 manager.save_checkpoint(tmp_path)

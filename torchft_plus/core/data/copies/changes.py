@@ -50,6 +50,8 @@ class _Change:
     value: Any
     position: int | None = None
     """The first batch that was read after the change. None until a read begins."""
+    effects: tuple[Path, ...] = ()
+    """The values that a call has changed."""
 
     @property
     def sets_epoch(self) -> bool:
@@ -165,7 +167,7 @@ class ScriptChanges:
             if change.position is not None:
                 break
             change.position = position
-            names.append(name_of(change.path))
+            names += map(name_of, change.effects or [change.path])
         if self.variables is not None:
             names += self.variables.take_changed()
         return names if position > epoch_start else []
@@ -267,7 +269,10 @@ class ScriptChanges:
         with self, self._identity:
             kept = tuple(map(_kept, args)), {name: _kept(value) for name, value in kwargs.items()}
             self._add(ChangeKind.CALL, (*path, method.__name__), kept)
-            return method(part, *args, **kwargs)
+            change = self.all[-1]
+            result = method(part, *args, **kwargs)
+            change.effects = tuple(path for _, path, _ in self._watched.differences())
+            return result
 
     def _as_values(self, change: _Change) -> list[Any]:
         initial = str(self.initial.get(change.path))

@@ -21,6 +21,7 @@ from torchft_plus.scripting.loaders.randomness.stream_generators import (
     unpacked,
 )
 from torchft_plus.scripting.loaders.streams.stream_state import Stream
+from torchft_plus.scripting.watch.loader_variables import is_input
 
 
 class _Beginning(NamedTuple):
@@ -40,6 +41,8 @@ class RankGenerators:
     def __init__(self, stream: Stream, virtual_rank: int, field: TextField) -> None:
         self._stream = stream
         self._virtual_rank = virtual_rank
+        self._late: set[str] = set()
+        """The names of the values whose change has been reported as late."""
         self._field = field
         self._is_home = virtual_rank == stream.loaders.home
         self._began: _Beginning | None = None
@@ -87,7 +90,7 @@ class RankGenerators:
         stream.epoch_begins(epoch)
         with loaders.using(self._virtual_rank):
             if (changed := loaders.changes.assign_positions(epoch * EPOCH)) and not repeats:
-                self._changed_within_epoch(changed[0])
+                self._changed_within_epoch(changed)
             # The stock job makes this very read, so it advances the script's own generators.
             if self._is_home and not repeats and stream.seed() is None:
                 yield
@@ -103,11 +106,13 @@ class RankGenerators:
             set_states(left)
             stream.left = left
 
-    def _changed_within_epoch(self, attribute: str) -> None:
+    def _changed_within_epoch(self, names: list[str]) -> None:
         loaders = self._stream.loaders
         # A stream with a thread of its own reads ahead in the stock job too.
         if loaders.is_ahead_of_stock and not loaders.changes.has_threads:
-            loaders.reservations.read_ahead(attribute)
+            for name in sorted(set(names) - self._late):
+                self._late.add(name)
+                loaders.reservations.read_ahead(name, is_input(loaders.changes, name))
 
     def _generators_at(self, epoch: int, follows_on: bool) -> States:
         """Return the generators with which this rank begins ``epoch``. ``follows_on``: it has just ended the one before."""
