@@ -24,7 +24,7 @@ def prepare(run: ClusterRun, keys: str = "") -> None:
     (run.directory / "slow").touch()
     (run.directory / "run.toml").write_text(
         'run = "unchanged_recipe:small_llama"\n'
-        '[fault_tolerance]\nenable = true\nbatch = "constant"\nprocess_group = "gloo"\n'
+        '[fault_tolerance]\nenable = true\nprocess_group = "gloo"\n'
         "balance = false\n"  # On a busy machine it could leave a group without a shard.
         f'[launch]\nreplicas = 2\nfolder = "run"\n{keys}\n'
     )

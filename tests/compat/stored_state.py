@@ -150,6 +150,8 @@ enable = true
 group_size = 2
 """
 VOCABULARY = 258
+ELASTIC = "--fault_tolerance.batch=elastic"
+"""The default up to release 0.7.0. The expected figures are those of one group whose peer is absent."""
 
 
 def has_titan(version):
@@ -176,7 +178,7 @@ def tiny_llama(attn_backend, **_):
     return config
 
 
-def run_titan(folder):
+def run_titan(folder, *overrides):
     """Train the run file in ``folder`` in this process, and write observed.json there. Return the exit status."""
     from torchft_plus.titan import cpu
     from torchft_plus.titan.__main__ import main
@@ -222,7 +224,7 @@ def run_titan(folder):
     with LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as lighthouse:
         os.environ.update(RANK="0", LOCAL_RANK="0", WORLD_SIZE="1", REPLICA_ID="replica_0")
         os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0", TORCHFT_LIGHTHOUSE=lighthouse.address())
-        return main(["--job.config_file", "run.toml"])
+        return main(["--job.config_file", "run.toml", *overrides])
 
 
 def write_titan(mode):
@@ -234,7 +236,7 @@ def write_titan(mode):
     Path("run.toml").write_text(TITAN_RUN + windows)
 
     def final_weights():
-        subprocess.run([sys.executable, __file__, "--titan", "."], check=True, timeout=300)
+        subprocess.run([sys.executable, __file__, "--titan", ".", ELASTIC], check=True, timeout=300)
         shutil.rmtree("dump/checkpoint/exports" if titan_version() >= (0, 5) else "dump/checkpoint/step-8")
         return json.loads(Path("observed.json").read_text())["weights"]
 
@@ -283,7 +285,7 @@ def unpack(archive, folder):
 
 if __name__ == "__main__":
     if sys.argv[1] == "--titan":
-        sys.exit(run_titan(sys.argv[2]))
+        sys.exit(run_titan(*sys.argv[2:]))
     target = Path(sys.argv[1]).resolve()
     target.mkdir(parents=True, exist_ok=True)
     prefix = {(0, 2): "titan02", (0, 3): "titan", (0, 4): "titan04", (0, 5): "titan05"}[titan_version()]

@@ -19,6 +19,7 @@ from lighthouse.common.formats import FormatError, check_format
 from lighthouse.common.messages import Head
 from torchft_plus.titan.metrics.run_statistics import RunStatistics
 from torchft_plus.titan.training.checkpoint import SavedHead
+from torchft_plus.titan.training.checkpoint_origin import saved_head_in
 
 FIXTURES = Path(__file__).with_name("fixtures")
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
@@ -82,8 +83,10 @@ def test_a_version_that_is_not_a_positive_integer_is_refused(found):
         check_format("the store", found, 3)
 
 
-def continue_titan(folder):
-    process = Forked([stored_state.__file__, "--titan", str(folder)], os.environ, folder / "log", TITAN)
+def continue_titan(folder, *overrides):
+    process = Forked(
+        [stored_state.__file__, "--titan", str(folder), *overrides], os.environ, folder / "log", TITAN
+    )
     try:
         return process.wait(200)
     finally:
@@ -93,7 +96,7 @@ def continue_titan(folder):
 def assert_titan_continues(archive, folder):
     expected = unpack(archive, folder)
     assert len(expected["losses"]) == 4
-    assert continue_titan(folder) == 0, (folder / "log").read_text()
+    assert continue_titan(folder, stored_state.ELASTIC) == 0, (folder / "log").read_text()
     assert_same(json.loads((folder / "observed.json").read_text()), expected, 1e-3)
 
 
@@ -123,6 +126,22 @@ if has_titan("0.4") or has_titan("0.5"):
     @pytest.mark.parametrize(("release", "mode"), titan_cases("titan04", RELEASES_ON_0_4))
     def test_titan_0_4_continues_as_in_the_release(tmp_path, release, mode):
         assert_titan_continues(FIXTURES / release / f"titan04_{mode}.tar.xz", tmp_path)
+
+    @pytest.mark.titan
+    @pytest.mark.timeout(300)
+    def test_an_elastic_titan_run_resumes_whole_with_its_own_run_file(tmp_path):
+        """Its second group was always absent. The batch is now constant, so each step also has that group's next batch."""
+        expected = unpack(FIXTURES / "0.7.0/titan04_plain.tar.xz", tmp_path)
+        assert continue_titan(tmp_path, "--checkpoint.no_last_save_model_only") == 0, (
+            tmp_path / "log"
+        ).read_text()
+        losses = json.loads((tmp_path / "observed.json").read_text())["losses"]
+        assert len(losses) == 8 and 2 * losses[0] == pytest.approx(expected["losses"][0], abs=1e-3)
+        positions = [
+            saved_head_in(str(tmp_path / f"dump/checkpoint/step-{step}")).positions for step in (4, 8)
+        ]
+        assert positions == [{"0": 4}, {"0": 8, "1": 4}]
+        assert "does not repeat" not in (tmp_path / "log").read_text()
 
 
 if has_titan("0.5"):

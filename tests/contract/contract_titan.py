@@ -1,4 +1,4 @@
-"""TorchTitan 0.4 with a small Llama. All batches are equal, because a group that was down reads its share later."""
+"""TorchTitan 0.4 with a small Llama. All batches are equal, so that the stock job needs only one group's ranks."""
 
 import functools
 import os

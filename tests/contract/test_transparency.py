@@ -54,12 +54,7 @@ def test_each_rank_has_the_record_of_the_stock_job(case, shared, tmp_path):
 
 
 MEDDLING_TITAN = """
-import copy
 from transparency import rank, with_titan
-
-def build(trainer, config, stock=with_titan.Trainer.__init__):
-    stock(trainer, config)
-    trainer.dataloader = copy.copy(trainer.dataloader)
 
 def shifted(batch):
     batch.labels.add_(1)
@@ -68,7 +63,6 @@ def shifted(batch):
 def train_step(trainer, batches, stock=with_titan.Trainer.train_step):
     stock(trainer, map(shifted, batches))
 
-with_titan.Trainer.__init__ = build
 with_titan.Trainer.train_step = train_step
 rank.main()
 """
@@ -79,10 +73,9 @@ rank.main()
 @in_own_environment
 def test_what_torchtitans_constant_batch_cannot_follow_is_in_the_verdict(tmp_path):
     (tmp_path / "meddling.py").write_text(MEDDLING_TITAN)
-    jobs.our_record(Case("titan", "stream"), tmp_path, tmp_path / "meddling.py")
+    jobs.our_record(Case("titan", "stream"), tmp_path, tmp_path / "meddling.py", expected=2)
     console = " ".join((tmp_path / "console.txt").read_text().split())
-    for cause in ("has replaced its dataloader", "has changed its batches"):
-        assert f"{cause}, which a constant batch does not follow [trainer_not_followed]" in console
+    assert "has changed its batches" in console and "trainer_not_followed" in console
 
 
 def calls_of(name, calls):

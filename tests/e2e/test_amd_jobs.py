@@ -73,7 +73,7 @@ metrics.enable_tensorboard = true
 debug.seed = 1
 """
 WITH_A_KILL = """
-fault_tolerance = { enable = true, batch = "constant", digest_every = 1, timeout_ms = 120000 }
+fault_tolerance = { enable = true, digest_every = 1, timeout_ms = 120000 }
 launch = { replicas = 2, ranks_per_replica = 2, max_restarts = 1 }
 chaos = [{ at_step = 3, kill = "replica_1" }]
 """

@@ -218,8 +218,8 @@ if versions.numbers(versions.installed("torchtitan") or "0.0") >= (0, 4):
     @pytest.mark.titan
     @pytest.mark.long
     def test_groups_without_a_seed_all_take_the_first_step_of_an_elastic_batch(guide):
-        commands = [[word for word in words if "fault_tolerance.batch" not in word] for words in guide.groups]
-        groups = [guide.run([*words, "--training.steps=4"]) for words in commands]
+        flags = ["--training.steps=4", "--fault_tolerance.batch=elastic"]
+        groups = [guide.run([*words, *flags]) for words in guide.groups]
         assert [group.wait(280) for group in groups] == [0, 0], guide.log()
         report = fetch_report(guide.address)
         assert any("catching up" in dict(map(reversed, group["states"])) for group in report["groups"])

@@ -21,7 +21,6 @@ run = "tiny_recipe:recipe"
 [fault_tolerance]
 enable = true
 process_group = "gloo"
-batch = "constant"
 digest_every = 1
 [launch]
 replicas = 2

@@ -21,7 +21,7 @@ def stock_record(case, folder):
     return _run(case, folder, [*torchrun, *_script(case, folder)])
 
 
-def our_record(case, folder, script=_RANK):
+def our_record(case, folder, script=_RANK, expected=0):
     keys = {
         "launch.replicas": GROUPS,
         "launch.ranks_per_replica": case.ranks,
@@ -31,10 +31,8 @@ def our_record(case, folder, script=_RANK):
         "launch.max_restarts": 0,
         "fault_tolerance.enable": True,
     }
-    if case.front_end == "titan":
-        keys["fault_tolerance.batch"] = "constant"
     (folder / "run.toml").write_text("".join(f"{key} = {json.dumps(one)}\n" for key, one in keys.items()))
-    return _run(case, folder, [forks.LAUNCHER, "run", str(folder / "run.toml")])
+    return _run(case, folder, [forks.LAUNCHER, "run", str(folder / "run.toml")], expected)
 
 
 def read_record(folder):
@@ -49,7 +47,7 @@ def _script(case, folder, script=_RANK):
     return [str(script), json.dumps({"case": case, "folder": str(folder)})]
 
 
-def _run(case, folder, arguments):
+def _run(case, folder, arguments, expected=0):
     if case.front_end == "titan":
         from torchft_plus.titan import assets
 
@@ -64,7 +62,7 @@ def _run(case, folder, arguments):
         process.kill()
         process.wait()
     logs = [console, *folder.glob("run/logs/replica_*.log")]
-    assert status == 0, f"status {status} in {folder}\n" + "\n".join(
+    assert status == expected, f"status {status} in {folder}\n" + "\n".join(
         without_noise(one)[-1500:] for one in logs
     )
     return read_record(folder)

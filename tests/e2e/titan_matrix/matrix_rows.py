@@ -26,6 +26,8 @@ class Row:
     seed: bool = True
     not_finite: bool = False
     """No group's gradients of step 1 are finite, nor are replica_1's of step 3."""
+    batch: str = "elastic"
+    """With an elastic batch, the survivor's own record shows that each share is computed in order."""
     lock_step: bool = False
     """The optimizer's step may communicate, so it is not replayed in the background."""
 
@@ -34,7 +36,7 @@ PIPELINE = "--parallelism.pipeline_parallel_degree 2 --parallelism.pipeline_para
 DISK = "--checkpoint.enable --checkpoint.interval 5 --checkpoint.no_last_save_model_only"
 EXPERTS = "--parallelism.expert_parallel_degree 2"
 RECOMPUTE = "--activation_checkpoint.mode"
-CONSTANT = "--fault_tolerance.batch constant --fault_tolerance.audit_every 2 --training.global_batch_size 12"
+CONSTANT = "--fault_tolerance.audit_every 2 --training.global_batch_size 12"
 VALIDATE = "--validation.enable --validation.freq 5 --validation.steps 1 --validation.dataset c4_test"
 VALIDATE += " --validation.dataset_path {assets}/text --validation.local_batch_size 2 --validation.seq_len 16"
 EMA = "--optim.ema.decays 0.9 --optim.ema.half_life_fractions 0.3 --optim.ema.update_every_n_steps 2"
@@ -74,6 +76,7 @@ ROWS = [
         "ep",
         "deepseek_v3, expert parallelism, full activation checkpointing, weighting by tokens, gradients that are not finite",
         f"{EXPERTS} {RECOMPUTE} full --fault_tolerance.weighting tokens",
+        own_keys='accept_differences = ["steps_skipped"]',
         ranks=2,
         model="deepseek_v3",
         not_finite=True,
@@ -84,6 +87,7 @@ ROWS = [
         "qwen3-moe, whose auxiliary loss keeps counts, expert and tensor parallelism",
         f"--model.flavor debugmodel_moe {EXPERTS} --parallelism.tensor_parallel_degree 2",
         ranks=2,
+        own_keys='accept_differences = ["loss_needs_whole_batch"]',
         model="qwen3",
         shows=(" tp=2, ep=2",),
     ),
@@ -99,6 +103,7 @@ ROWS = [
         "constant batch, audits, FSDP2 that keeps layers gathered, validation, compiled regions (aot_eager)",
         f"{CONSTANT} {VALIDATE} --parallelism.fsdp_reshard_after_forward never --compile.enable",
         ranks=2,
+        batch="constant",
         shows=("constant: 3 micro-batches", "validate step", "compiling a region"),
     ),
     Row(

@@ -92,7 +92,7 @@ def watch(plot, wrap):
             write(step=session.step, batches=list(computed), **hashes(session.port._engine))
 
     def close(ours, session):
-        if session.context.joined and not session.plugin.fault_tolerance.batching.is_constant:
+        if session.context.joined and not session.plugin.is_constant:
             loader = session.build_loader(session.virtual_group)
             count = session.manager.positions.get(session.reader.name, 0)
             write(share=[sha([one.input]) for one in itertools.islice(loader, count)])

@@ -49,6 +49,7 @@ comm.trace_buf_size = 0
 enable = true
 digest_every = 1
 timeout_ms = 120000
+batch = "{row.batch}"
 {row.own_keys}
 [launch]
 replicas = 2
@@ -93,7 +94,7 @@ def play(row: Row, place: Path) -> str:
     # Step times on a busy machine are not under test here.
     codes = [code for code in codes_of(summary) if code != "stall"]
     short = texts_of(summary, "short_steps")
-    is_elastic = summary["steps_per_commit"] == 1 and "batch constant" not in row.arguments
+    is_elastic = summary["steps_per_commit"] == 1 and row.batch == "elastic"
     assert bool(short) == is_elastic, said
     of_loss = texts_of(summary, "loss_needs_whole_batch")
     assert all("BatchWiseLoadBalanceLoss" in one for one in of_loss), said
@@ -123,7 +124,7 @@ def play(row: Row, place: Path) -> str:
             continue
         assert max(one.get("recorded_steps", 0) for one in victim) >= REPLAYED_STEPS
         assert (folder / "lock_step").exists() == row.lock_step
-        if rank == 0 and "batch constant" in row.arguments:
+        if rank == 0 and row.batch == "constant":
             assert "top_up" in {one["kind"] for one in survivor}
         assert "replay_rejected" not in {one["kind"] for one in victim}
         if row.model != "llama3":
@@ -159,7 +160,7 @@ def judge_own_record(row: Row, folder: Path, window: int) -> None:
             assert [ours[step][key] for step in after] == [theirs[step][key] for step in after], key
         assert len({ours[step]["parameters"] for step in after}) == len(after)
         assert (len({one["ema"] for one in ours.values()}) > 1) == ("optim.ema" in row.arguments)
-        if "batch constant" in row.arguments:  # Its shards move between the groups.
+        if row.batch == "constant":  # Its shards move between the groups.
             continue
         assert not set(both[0][-1]["share"]) & set(both[1][-1]["share"])
         for *record, last in both if window == 1 else ():

@@ -20,7 +20,7 @@ import torchft_plus
 from torchft_plus.titan import assets
 
 sys.path.append(str(Path(__file__).parents[2] / "torchft_plus" / "titan"))
-from in_process import CONSTANT, STOCK, Job, digest, micro_batches
+from in_process import CONSTANT, ELASTIC, STOCK, Job, digest, micro_batches
 
 MICRO_BATCHES = 3
 COUNTED_STEP = 7
@@ -59,12 +59,13 @@ class StepCounts:
         return counted | {"idle_calls": self.idle_calls, "reads_after_forwards": self.reads_after_forwards}
 
 
-def train(job, mode, layers):
+def train(job, mode, layers, groups=1):
     flags = (
         "--metrics.log_freq=100 --training.disable_cuda_graphs=true --dataloader.num_prefetch_microbatches=0"
     )
     with mock.patch.object(tiny_llama, "tiny_llama", functools.partial(tiny_llama.tiny_llama, layers=layers)):
-        group = job.build(COUNTED_STEP + 1, mode, flags, micro_batches(MICRO_BATCHES), digest_every=None)
+        size = micro_batches(groups * MICRO_BATCHES)
+        group = job.build(COUNTED_STEP + 1, mode, flags, size, groups=groups, digest_every=None)
     group.stop_recording()  # That reads tensors.
     stock_step = group.trainer.train_step
     row = {}
@@ -87,6 +88,7 @@ def train(job, mode, layers):
 os.chdir(sys.argv[1])
 assets.make(Path("assets"), count=40)
 with closing(Job(pytest.MonkeyPatch(), backend="nccl")) as job:
-    modes = {"stock": STOCK, "constant": CONSTANT, "elastic": ""}
+    modes = {"stock": STOCK, "constant": CONSTANT, "elastic": ELASTIC}
     rows = {f"{name} {layers}": train(job, mode, layers) for name, mode in modes.items() for layers in (1, 4)}
+    rows["weighted"] = train(job, ELASTIC, 1, groups=2)
 Path("counts.json").write_text(json.dumps(rows))

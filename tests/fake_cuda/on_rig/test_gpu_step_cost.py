@@ -128,6 +128,7 @@ def test_the_device_waits_for_torchtitans_step_only_during_the_vote(tmp_path: Pa
             assert ours["idle_calls"] <= MOST_IDLE_CALLS
         assert many["launches"] - stock_many["launches"] <= few["launches"] - stock_few["launches"] + 2
         assert many["idle_calls"] <= few["idle_calls"] + 5
+    assert rows["weighted"]["host_syncs"] == 1  # One of two groups, whose weight is its number of tokens.
 
 
 @pytest.mark.long

@@ -64,8 +64,10 @@ OF_THE_FILE = {
     "--parallelism.tensor_parallel_degree 2": "needs 2 ranks in a group (tensor_parallel_degree 2)",
     "--parallelism.pipeline_parallel_degree 2": "needs 2 ranks in a group (pipeline_parallel_degree 2)",
     "--parallelism.expert_parallel_degree 3": "experts are not spread over groups",
-    "--training.global_batch_size 4": "counts over all 3 groups",
-    "--training.global_batch_size 9 --training.local_batch_size 2": "a multiple of 6",
+    "--fault_tolerance.batch elastic --training.global_batch_size 4": "counts over all 3 groups",
+    "--fault_tolerance.batch wait --training.global_batch_size 9 --training.local_batch_size 2": "a multiple of 6",
+    "--training.global_batch_size 9 --training.local_batch_size 2": "a multiple of 2",
+    "--fault_tolerance.batch wait --launch.max_replicas 4 --fault_tolerance.group_size 4": "remove launch.max_replicas",
     "--launch.gpus_per_rank 1 --fault_tolerance.process_group gloo": "on the GPU: remove it",
     "--fault_tolerance.process_group nccl --training.enable_cpu_offload": "on the CPU: remove it",
     "--optimizer.lr nan": "optimizer.lr is nan",
@@ -93,7 +95,7 @@ def test_a_mistake_is_found_without_starting(
 ) -> None:
     for name in VISIBLE:
         monkeypatch.delenv(name, raising=False)
-    Path("run.toml").write_text(Path(DEMO).read_text().replace('batch = "constant"', ""))
+    Path("run.toml").write_text(Path(DEMO).read_text())
     assert main([*command.split(), "run.toml", *mistake.split()]) == 2
     said = capsys.readouterr()
     assert MISTAKES[mistake] in said.err and said.err.count("\n") == 1 and not said.out
@@ -122,7 +124,8 @@ def test_the_micro_batches_of_a_step_follow_from_the_data_parallel_ranks(text: s
 
 def test_an_elastic_batch_counts_over_the_groups_that_the_run_starts_with() -> None:
     Path("run.toml").write_text(
-        "training.global_batch_size = 8\nfault_tolerance.enable = true\n[launch]\nreplicas = 2\nmax_replicas = 4"
+        "training.global_batch_size = 8\nfault_tolerance = { enable = true, batch = 'elastic' }\n"
+        "[launch]\nreplicas = 2\nmax_replicas = 4"
     )
     config = read(["--job.config_file", "run.toml"], {"TORCHFT_LIGHTHOUSE": "b:1"})
     assert (config.group_size, config.batch_groups, config.tables["training"]["global_batch_size"]) == (
@@ -166,7 +169,8 @@ def test_lighthouse_addresses_are_compared_whole(written: str, given: str, noted
 def test_the_global_batch_is_split_between_groups_and_overrides_are_reported(tmp_path: Path) -> None:
     file = tmp_path / "run.toml"
     file.write_text(
-        "[fault_tolerance]\nenable = true\ngroup_size = 4\nlighthouse = 'a:1'\n[training]\nglobal_batch_size = 64"
+        "[fault_tolerance]\nenable = true\nbatch = 'elastic'\ngroup_size = 4\nlighthouse = 'a:1'\n"
+        "[training]\nglobal_batch_size = 64"
     )
     config = read(["--job.config_file", str(file)], {"TORCHFT_LIGHTHOUSE": "b:1"})
     assert config.tables["training"]["global_batch_size"] == 16

@@ -64,10 +64,10 @@ def test_a_command_line_of_torchtitan_needs_no_file() -> None:
     assert getattr(made.training, f"disable_{GRAPH}s")
     assert hasattr(made._owner, "manager") and not hasattr(stock._owner, "manager")
     if VERSION == (0, 3):
-        assert (made.training.global_batch_size, stock.training.global_batch_size) == (16, 32)
+        assert (made.training.global_batch_size, stock.training.global_batch_size) == (32, 32)
         assert (made.checkpoint.folder, made.activation_checkpoint) == ("/out/checkpoint", None)
     else:
-        assert [one.training.num_tokens_per_train_step for one in (made, stock)] == [16 * 2048, 32 * 2048]
+        assert [one.training.num_tokens_per_train_step for one in (made, stock)] == [32 * 2048] * 2
         assert (made.checkpointer.folder, made.activation_remat) == ("/out/checkpoint", None)
 
 
@@ -102,7 +102,7 @@ def test_the_command_line_overrides_the_file_and_that_the_function() -> None:
             f"{'precision' if VERSION >= (0, 5) else 'training'}.dtype is 'int8', expected",
         ),
         ("steps", "steps.a", "cannot be a table"),
-        ("seq_len = 64", "global_batch_size = 3", "counts over all 2 groups"),
+        ("seq_len = 64", "num_tokens_per_train_step = 65", "make it a multiple of"),
         ("seq_len = 64", "disable_cuda_graphs = false", f"training.disable_{GRAPH}s is false"),
         ("assets/text", "none", "dataloader.dataset_path is 'outputs/none'"),
         ("[training]", "parallelism.tensor_parallel_degree = 2\n[training]", "needs 2 ranks"),

@@ -59,8 +59,13 @@ class Group:
         table = SimpleNamespace(reader_state_every=16)
         self.events = []
         events = SimpleNamespace(emit=lambda kind, **fields: self.events.append(fields))
+        differences = SimpleNamespace(
+            accepted=(), report=lambda reservation, *_, **__: self.events.append(reservation)
+        )
+        job = SimpleNamespace(differences=differences)
         self.context = SimpleNamespace(
-            manager=SimpleNamespace(reader_states=states, positions={}, events=events),
+            manager=SimpleNamespace(reader_states=states, positions={}, events=events, __job__=lambda: job),
+            has_other_loader=False,
             plugin=SimpleNamespace(fault_tolerance=table),
             port=SimpleNamespace(
                 loader=loaders.own,
@@ -117,8 +122,8 @@ def test_a_further_loader_follows_the_trainers_own(monkeypatch):
 def test_a_loader_that_does_not_repeat_its_batches_is_named_in_a_reservation(monkeypatch):
     monkeypatch.setattr(Loader, "noise", 1.0)
     survivor, _ = run_with_a_death()
-    [event] = survivor.events
-    assert "(Loader)" in event["reservation"]
+    [reservation] = survivor.events
+    assert "(Loader)" in reservation.text
     assert not survivor.readers.reservations.is_repeatable
 
 

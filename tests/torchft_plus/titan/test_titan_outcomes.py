@@ -15,6 +15,7 @@ from in_process import (
     EMA,
     STOCK,
     TOKENS,
+    accepting,
     micro_batches,
     not_finite,
     refuse,
@@ -91,7 +92,7 @@ def test_committed_steps_are_the_stock_trainers_and_refused_ones_change_nothing(
 
 @each_batch
 def test_a_step_that_is_not_finite_consumes_its_batches_and_updates_nothing(job, batch):
-    group = job.train(3, batch, EMA, micro_batches(2), faults={2: not_finite})
+    group = job.train(3, batch, EMA, micro_batches(2), accepting("steps_skipped"), faults={2: not_finite})
     skipped = group.attempts[1]
     assert skipped.outcome.skipped and skipped.after == replace(skipped.before, step=2)
     assert len(set(group.batches)) == 6 and group.manager.positions == {"0": 6}
@@ -150,7 +151,7 @@ def test_half_batches_take_twice_the_steps_at_a_lower_rate(job, half, groups, sc
     assert used == [rate_after(steps) for steps in (0, 0, 1, 1)]
     assert (group.state.step, group.state.tokens, group.state.rate) == (4, 4 * TOKENS, rate_after(2))
     assert group.reservations() == ["short_steps"] and not group.events("plan")
-    assert any("are ever read" in one["text"] for one in group.events("warning")) == bool(half)
+    assert any("are ever read" in one["text"] for one in group.events("warning")) == (half != ELASTIC)
 
 
 def test_one_group_computes_the_constant_batch_of_the_groups_that_are_absent(job):

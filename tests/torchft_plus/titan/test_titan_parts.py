@@ -365,8 +365,7 @@ def test_a_joiner_draws_weights_only_for_a_warm_up(
 ):
     monkeypatch.setattr(session, "by_leader", lambda decide, device: peers)
     monkeypatch.setattr(session, "prepare_download", prepare := Mock())
-    plugin = Mock(replica_index=0, group_size=2)
-    plugin.fault_tolerance.batching.is_constant = False
+    plugin = Mock(replica_index=0, group_size=2, is_constant=False)
     started = session.Session(plugin)
     started.groups_formed(
         torch.device(device), trains=trains, compiles=compiles, pipeline_degree=1, may_warm_up=may_warm_up

@@ -24,7 +24,8 @@ pytestmark = [pytest.mark.titan, pytest.mark.torchtitan("0.4", "0.5")]
 VERSION = versions.check_installed()
 PAGE = (Path(__file__).parents[3] / "docs" / "torchtitan.md").read_text()
 RECIPE = "--module my_recipes --config small_llama"
-GROUPS = "--fault_tolerance.enable --fault_tolerance.group_size 2"
+GROUPS = "--fault_tolerance.enable --fault_tolerance.group_size 2 --fault_tolerance.batch elastic"
+"""Unlike a constant batch, this one is divided among the groups in torchtitan's config."""
 
 
 @pytest.fixture(autouse=True)

@@ -158,14 +158,19 @@ def test_the_stock_trainer_continues_from_an_export_and_we_from_its_checkpoint(j
 
 
 @pytest.mark.policy("samples_lost")
-def test_a_stock_checkpoint_whose_data_cannot_continue_is_refused(job):
-    job.train(1, STOCK, saving(1))
-    with pytest.raises(
-        ConfigError, match=r'positions of 1 data-parallel ranks.*exclude_from_loading.*"samples_lost"'
-    ):
-        loaded(job, 2, saving(100), groups=2)
-    again = job.train(2, saving(100), accepting("samples_lost"), groups=2)
-    assert again.manager.positions == {"0": 1, "1": 1} and again.reservations() == ["samples_lost"]
+def test_a_stock_checkpoint_of_fewer_ranks_continues_its_data_or_is_refused(job):
+    stock = job.train(3, STOCK, saving(1))
+    for step in (2, 3):
+        shutil.rmtree(FOLDER / f"step-{step}")
+    with pytest.raises(ConfigError, match=r'of 1 data-parallel ranks.*exclude_from_loading.*"samples_lost"'):
+        loaded(job, 2, ELASTIC, saving(100), groups=2)
+    ours = job.train(2, saving(100), groups=2)
+    assert (ours.batches, ours.manager.positions, ours.reservations()) == (stock.batches[1:], {"0": 3}, [])
+    shutil.rmtree(FOLDER / "step-2")
+    split = job.train(
+        2, "--fault_tolerance.virtual_groups=2", saving(100), accepting("samples_lost"), groups=2
+    )
+    assert (split.manager.positions, split.reservations()) == ({"0": 1, "1": 1}, ["samples_lost"])
 
 
 @pytest.mark.slow

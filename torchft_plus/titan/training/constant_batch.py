@@ -150,6 +150,7 @@ class ConstantSteps(GradientSteps):
             stride=context.batches_per_step,
             model_seed_rank=seeds.index(script_seed()),
             before_wait=self._count_next_tokens,
+            on_start_over=lambda: self._losses.begin(self._context.step),
         )
 
     # --- a step begins, and the trainer gets placeholders -------------------------------------------------------------

@@ -93,8 +93,12 @@ class Context:
 
     def warn(self, text: str, reservation: Reservation | None = None) -> None:
         """Write a warning to the group's event log, or report a ``reservation`` that all ranks see. Only rank 0 does."""
-        if dist.get_rank() == 0:
-            job_of(self.manager).events.warn(text, reservation)
+        if dist.get_rank() != 0:
+            return
+        if reservation is None:
+            self.manager.events.emit("warning", text=text)
+        else:
+            job_of(self.manager).differences.report(reservation, text)
 
     def report(self, reservation: Reservation, text: str, is_trained: bool = False) -> None:
         """Log what this rank has found, and let the policy respond. See ``Differences.report``."""

@@ -370,9 +370,14 @@ class Session:
         positions: dict[str, int] = {}
         has_positions = is_same_split or self._mode.virtual_groups == 1
         if has_positions and not restarts_data:
+            # Without a global batch size, a rank of the stock job has read one micro-batch in each step.
+            per_step = (
+                self._mode.batches_per_virtual_group
+                if self.port.has_global_batch
+                else self.port.pipeline_batches
+            )
             positions = {
-                str(virtual_group): step * self._mode.batches_per_virtual_group
-                for virtual_group in range(self._mode.virtual_groups)
+                str(virtual_group): step * per_step for virtual_group in range(self._mode.virtual_groups)
             }
         saved = SavedHead(step, quorum_id=0, virtual_ranks=self._virtual_ranks, positions=positions)
         self._saved = saved.for_steps_per_commit(self._mode.steps_per_commit)

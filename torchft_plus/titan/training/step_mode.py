@@ -204,6 +204,7 @@ class GradientSteps:
         reducer = gradient_reducer(parameters, port.gradients_change_late(), manager.wire_options())
         manager.attach(reducer)
         self._reducers = [reducer]
+        job_of(manager).step.calls.halt_if_nonfinite()  # torchtitan stops before such an update.
         # Only in a group without any other parallelism is a parameter that is no DTensor known to be the same on all ranks.
         only_replicates = 1 < port.layout.dp_replicate == dist.get_world_size()
         manager.ranks.declare(compared_layout(parameters, only_replicates))
@@ -380,7 +381,8 @@ class GradientSteps:
             # A group whose replay was rejected in this step has nothing to validate or save.
             self._catching_up = outcome.catching_up
         # All ranks of all groups advance by the same amount, which includes the tokens of every group.
-        tokens_per_rank = round(outcome.scalars.get("tokens", 0.0) / dist.get_world_size())
+        tokens = outcome.scalars.get("tokens", 0.0) if outcome.applied else 0.0
+        tokens_per_rank = round(tokens / dist.get_world_size())
         self._add_tokens(tokens_per_rank, outcome.head.step)
         if outcome.contributed:
             self._report_short_step(outcome)
