@@ -476,6 +476,8 @@ class RunRecord:
             "lost",
         ):
             self._surviving.discard(group)
+            if kind == "nonfinite":
+                self._forgive_step(group, event.integer("step"))
         elif kind == "divergence":
             self._surviving -= set(event.texts("condemned"))
         elif kind == "commit" and event.fields.get("contributed"):
@@ -485,3 +487,9 @@ class RunRecord:
                 (group, event.integer("step"), event.text("reason") or "its window did not count")
             )
             self.lost_step_count += 1
+
+    def _forgive_step(self, group: str, step: int) -> None:
+        """A group may have given up a step in order to repeat it, because its gradients were not finite."""
+        for lost in [lost for lost in self.lost_steps if lost[:2] == (group, step)]:
+            self.lost_steps.remove(lost)
+            self.lost_step_count -= 1

@@ -89,6 +89,20 @@ def test_the_verdict_on_a_script_claims_only_what_was_checked(state, end):
     assert summary_lines(history.summary(FINISHED))[-1].endswith(end)
 
 
+@pytest.mark.parametrize(("outcome", "status"), [("recomputed", 0), ("shown", 0), ("dropped", 9)])
+def test_gradients_that_are_not_finite_change_the_status_only_if_their_batch_is_lost(outcome, status):
+    nonfinite = event("nonfinite", step=2, in_a_row=1, outcome=outcome, text="the gradients were not finite")
+    summary = history_of(commit(1), event("refused", step=2), nonfinite, commit(2)).summary(FINISHED)
+    assert (summary.exit_code, summary.lost_step_count) == (status, 0)
+    assert any("finite" in line for line in summary_lines(summary))
+
+
+@pytest.mark.policy("other_run")
+def test_a_group_of_another_run_in_a_quorum_gives_status_9():
+    history = history_of(commit(1), seen(Code.OTHER_RUN))
+    assert history.summary(FINISHED).unaccepted == ["other_run"]
+
+
 def test_a_run_of_an_earlier_release_keeps_its_status():
     history = RunHistory()
     for one in (event("quorum", quorum_id=1, in_sync=True, members=["a"]), commit(1), seen(Code.SAME_DATA)):
