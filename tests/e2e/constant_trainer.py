@@ -56,7 +56,12 @@ def main() -> None:
     if os.environ["WORLD_SIZE"] != "1":
         dist.init_process_group("gloo")
     model, optimizer = build(noisy=setting("noisy"))
-    manager = ft.Manager(ft.ProcessGroupGloo(), digest_every=1, exact_sums=bool(setting("exact")))
+    manager = ft.Manager(
+        ft.ProcessGroupGloo(),
+        digest_every=1,
+        exact_sums=bool(setting("exact")),
+        accept_differences=["steps_skipped"] if setting("nan_every") else [],
+    )
     manager.state.register_module("model", model)
     manager.state.register_optimizer("optimizer", optimizer)
     if how := os.environ.get("TRAINER_WRONG"):

@@ -10,7 +10,7 @@ from simulator.network import LIGHTHOUSE_ADDRESS
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.manager.control.leader import LeaderControlThread
 from torchft_plus.core.manager.control.mesh import Mesh
-from torchft_plus.core.manager.protocol.topology import TreeShape
+from torchft_plus.core.manager.protocol.topology import DEFAULT_SHAPE, TreeShape
 from torchft_plus.pb import peer_pb2 as pb
 
 CONSTANT = pb.BatchPolicy(shards=2, top_up=True)
@@ -242,3 +242,16 @@ def a_group_returns_within_a_validation(m: pytest.MonkeyPatch) -> None:
     run.once(1, "in_sync", validate)
     run.play(80_000)
     assert run.stalls_ms(0, 70_000) and not run.events("away") and not run.events("fault")[1:]
+
+
+def one_rank_finds_a_difference(m: pytest.MonkeyPatch) -> None:
+    """All groups halt, although the first that leaves aborts the others' reductions (rule M34)."""
+    for tree in (DEFAULT_SHAPE, TreeShape(2, 1)):
+        run = Scripted(4, ranks=2, tree=tree, delay_ms=(1, 30), **STEPS)
+        run.world.calm = True
+        run.launcher.restarts_groups = False
+        halt = pb.Halt(code="same_data", reason="a difference")
+        run.once(2, "commit", lambda run=run, halt=halt: setattr(run.trainer(2, 1), "halt", halt), step=3)
+        run.play(5_000)
+        assert len(run.events("gave_up")) == 4 and not any(group.view.alive for group in run.launcher.all)
+        assert run.cluster.checkpoints["shared"][0].step == run.cluster.quorums.lineage.last_step == 3

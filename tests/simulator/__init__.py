@@ -5,7 +5,7 @@ PYTHONPATH=tests python -m simulator --seed 17 --trace   # replay one seed, even
 
 The faults are partitions, delays and broken connections; deaths, pauses, hangs and duplicates of ranks, groups and the
 Lighthouse; lost stores; wrong exit reports; orders during a stall; collectives that succeed at only some members;
-bad transfers and replays; and restarted groups that compute other gradients.
+bad transfers and replays; restarted groups that compute other gradients; gradients that are not finite; and halts.
 Clocks drift by up to 1 % with outages up to the limit (L5), or by 20 % without such outages.
 ``core/manager/surviving_rank.py`` and its retained shard are not simulated.
 

@@ -11,6 +11,7 @@ from simulator.doubles.collective import Collectives
 from simulator.doubles.donors import Directory
 from simulator.fabric import Fabric
 from simulator.network import Life, Network
+from simulator.oracle.halts import HaltOracle
 from simulator.oracle.hangs import HangOracle
 from simulator.oracle.liveness import LivenessOracle
 from simulator.oracle.quorums import QuorumOracle
@@ -35,10 +36,12 @@ class Cluster:
         self.steps = StepOracle(world, self.quorums.by_id)
         self.sentinels = SentinelOracle(world, self.quorums.groups)
         self.liveness = LivenessOracle(self.network, self.fabric, self.quorums)
+        self.halts = HaltOracle(world, self.quorums)
         self.readers: list[Callable[[str, Process, str, Mapping[str, Any]], None]] = [
             HangOracle(world, self.quorums).read,
             SuspectOracle(world, self.fabric, self.quorums).read,
             self.liveness.read,
+            self.halts.read,
         ]
         """Each is called with the arguments of ``log``."""
         self.checkpoints: dict[str, tuple[Head, State]] = {}

@@ -25,7 +25,10 @@ class Gradient:
     fragment: int = 0
     """Index of the model fragment (DiLoCo)."""
     flaw: str = ""
-    """Why the gradient must not be committed: "stale", "not finite", "spike", "changed code" or FORGETFUL. Empty if it is valid."""
+    """Why the gradient must not be committed: "stale", "not finite", "spike", "changed code", "halted" or FORGETFUL.
+
+    It is empty if the gradient is valid.
+    """
 
     @property
     def positions(self) -> dict[str, int]:

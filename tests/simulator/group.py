@@ -141,6 +141,8 @@ class Group(Processes):
             )
             self.view.ended = self.view.ended or reason
             cluster.steps.gave_up(view, reason)
+            if isinstance(error, Left):
+                cluster.halts.left(view, error)
             if isinstance(error, Left) and error.code:
                 trainer.save_after_giving_up()
             if settings.seed % 2:  # Every other script calls shutdown() in a ``finally``.

@@ -11,6 +11,7 @@ from lighthouse.common.timeouts import Timeouts
 from simulator.faults import PROFILES
 from simulator.simulation import Report, Simulation
 from simulator.world import Settings
+from torchft_plus.core.manager.protocol.nonfinite import is_repaired
 from torchft_plus.core.manager.protocol.topology import DEFAULT_SHAPE, TreeShape
 from torchft_plus.pb import peer_pb2 as pb
 
@@ -24,6 +25,8 @@ FIRST_SEED_WITH_TRANSPORT_CHOICE = 200_000
 """From this seed on, the communicator may carry the state (rule M32)."""
 FIRST_SEED_WITH_ANNOUNCED_GROUPS = 300_000
 """From this seed on, the groups may know how many they are (rule R3)."""
+FIRST_SEED_WITH_HALTS = 400_000
+"""From this seed on, ranks may halt the run (rule M34), batches may give NaN (rule M11), and a loop may be flat."""
 _ONLY_BY_NAME = ("successors", "waits", "nics", "fabric")
 """No seed chooses these profiles, so that known seeds keep theirs."""
 
@@ -88,7 +91,21 @@ def settings_of(seed: int, profile: str | None = None, **changes: Any) -> Settin
     )
     if may_spike and (settings.batch.shards or seed % 3 == 0):
         settings = settings.but(spike_chance=changes.get("spike_chance", 0.02))
+    if may_spike and seed >= FIRST_SEED_WITH_HALTS and not settings.torchft:
+        settings = _with_differences(settings)
     return settings
+
+
+def _with_differences(settings: Settings) -> Settings:
+    """Add halts, and with a constant batch data that gives NaN and each response to it."""
+    random = Random(f"differences {settings.seed}")
+    settings = settings.but(halt_chance=random.choice((0.0, 0.0, 0.01)))
+    if not is_repaired(settings.batch):
+        return settings
+    if settings.batch.wait and random.random() < 0.6:
+        settings = settings.but(flat_loop=True, min_replica_size=1)
+    responses = (pb.Nonfinite.SHOW, pb.Nonfinite.SKIP, pb.Nonfinite.HALT)
+    return settings.but(nan_chance=random.choice((0.0, 0.02)), on_nonfinite=random.choice(responses))
 
 
 def _fit(settings: Settings) -> Settings:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
+from random import Random
 from typing import Any, cast
 
 from lighthouse.common.messages import Head
+from lighthouse.common.reservations import Code
 from simulator.cluster import Cluster
 from simulator.content import FORGETFUL, Gradient, State, next_content
 from simulator.doubles.gradients import Gradients
@@ -48,6 +51,8 @@ class Trainer:
         """The step that the script discards and computes again."""
         self.wrong_digest = 0
         """The digest that this rank reports in an audit. The correct one is 0."""
+        self.halt: pb.Halt | None = None
+        """A difference from the stock job, which this rank reports before its next vote."""
         self._cluster = cluster
         self._world = cluster.world
         self._life = life
@@ -61,8 +66,11 @@ class Trainer:
         settings = self._settings = cluster.world.settings
         self._schedule = Schedule(settings.fragments * max(1, settings.window), settings.fragments)
         pinned = int(view.group.process.replica_id.rpartition("_")[2]) if settings.batch.wait else None
-        self._core.use_constant_batch(settings.batch, pinned)
+        constant = pb.BatchPolicy(shards=settings.batch.shards, top_up=True, proves=True)
+        self._core.use_constant_batch(constant if settings.flat_loop else settings.batch, pinned)
+        self._core.on_nonfinite = settings.on_nonfinite
         self._gradients = Gradients(cluster.world, cluster.steps.dropped)
+        self._gradients.on_spoiled = lambda: cluster.steps.spoiled.update([self._core.head.step + 1])
         runtime.loop.norms.update(pb.NormHistory(steps=WARM_UP_STEPS, peak=1.0, earlier_peak=1.0))
         runtime.loop.reductions.append(cast(Any, self._gradients))
 
@@ -103,7 +111,7 @@ class Trainer:
                 self._loop.busy("")
 
     def save_after_giving_up(self) -> None:
-        """Write the last committed step, if this group holds it (rule L18)."""
+        """Write the last committed step, if this group holds it (rules L18, M34)."""
         core = self._core
         if self._life.rank == 0 and core.head.step and not (core.catching_up or core.unverified):
             self._saved(core.head, self._replica.snapshot())
@@ -117,8 +125,11 @@ class Trainer:
         runtime.touch("start")
         caught_up = self._open()
         runtime.touch("compute")
-        self._gradients.own = None
-        self._gradients.spikes = 0
+        self._gradients.reset()
+        if self._settings.flat_loop:
+            self._core.keep_own(True)
+        else:
+            self._core.allow_start_over()
         if self._settings.batch.shards:
             self._audit()
             self._compare()
@@ -131,15 +142,34 @@ class Trainer:
             self.repeated_step = 0
             self._loop.start_over()
             return
+        is_halted = self._report_difference()
         while (outcome := self._finish()).top_up:
             self._world.hit("a top-up")
+            if self._core.starts_over:
+                self._world.hit("a group starts over")
+                self._gradients.reset()
             self._compute_microbatches(outcome.top_up)
+        if is_halted and not outcome.refused:
+            self._world.fail("M34", f"{self._life.name} has reported a halt, but commits {outcome.head}")
         own = self._gradients.own
         runtime.touch("apply")
         self._core.validate()
         result = self._cluster.steps.ended(self.view, outcome, own, self._gradients.operation, script.seen())
         if not outcome.refused:
             self._apply(outcome, result)
+
+    def _report_difference(self) -> bool:
+        """Sometimes find a difference from the stock job. Return whether this rank has reported one."""
+        world = self._world
+        chance = self._settings.halt_chance
+        if self.halt is None and chance and not world.calm and world.chance(chance):
+            self.halt = pb.Halt(code=Code.SAME_DATA, reason="a difference", keeps_out=world.chance(0.6))
+        if self.halt is None:
+            return False
+        self._core.halt(self.halt)
+        if self._gradients.own is not None:
+            self._gradients.own = replace(self._gradients.own, flaw="halted")
+        return True
 
     def _maybe_hang(self, place: str) -> None:
         if place == self.hangs_in and not self._world.calm:
@@ -205,12 +235,21 @@ class Trainer:
             self._forward()
             gradients.own = Gradient(batches, replica.content, flaw=self._flaw)
             self._maybe_spike(str(microbatch))
+            if self._is_bad_batch(microbatch):
+                gradients.spoil()
             self._post_in_backward()
         meter.compute_s += meter.now_s() - since_s
         if coming := self._core.coming:
             self._world.hit("a shard is announced")
             # Each rank needs its own time to open a reader.
             self._core.opened(coming if self._world.calm or self._world.chance(0.7) else coming[1:])
+
+    def _is_bad_batch(self, microbatch: int) -> bool:
+        """Return whether the data of a micro-batch gives every group a gradient that is not finite."""
+        if self._world.calm or not self._settings.nan_chance:
+            return False
+        position = self._replica.positions.get(str(microbatch), 0)
+        return Random(f"{self._settings.seed} {microbatch} {position}").random() < self._settings.nan_chance
 
     def _open(self) -> bool:
         """Begin a step. Return True if the group has just caught up."""
@@ -319,12 +358,13 @@ class Trainer:
 
     def _apply(self, outcome: StepOutcome, result: tuple[Gradient, ...]) -> None:
         replica = self._replica
+        updates = outcome.applied and self._core.average_is_finite
         if outcome.catching_up:
             self.runtime.healing.begin_recording()
-            self.runtime.healing.record([cast(Any, result)] if outcome.applied else [])
+            self.runtime.healing.record([cast(Any, result)] if updates else [])
         else:
             self._cluster.sentinels.applied(self.view, len(result))
-            if outcome.applied:
+            if updates:
                 self._maybe_hang("optimizer")
                 sleep(self._life, self._world.between(self._settings.pace.apply_ms))
                 replica.content = next_content(replica.content, result)

@@ -117,6 +117,14 @@ class Settings:
     """Probability that the replay of a recorded step on one rank produces a wrong state or hangs."""
     spike_chance: float = 0.0
     """Probability that a batch gives a huge gradient, and that a host computes one. Above 0, spikes are skipped (rule M23)."""
+    nan_chance: float = 0.0
+    """Probability that a micro-batch of a constant batch has a gradient that is not finite, in any group (rule M11)."""
+    on_nonfinite: pb.Nonfinite.Response = pb.Nonfinite.SKIP
+    """With SHOW, the script skips the update itself."""
+    flat_loop: bool = False
+    """If True, a batch that waits is declared as a constant one, and the loop cannot compute a batch again."""
+    halt_chance: float = 0.0
+    """Probability that a rank finds a difference from the stock job in a step (rule M34)."""
     slow_reduction_chance: float = 0.0
     """Probability that an operation takes up to three times ``timeout_ms`` while still making progress (rule M18)."""
     max_recorded_steps: int | None = None

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from mutations.registry import mutation
-from torchft_plus.core.manager.protocol import proof, voting
+from torchft_plus.core.manager.protocol import nonfinite, proof, voting
 from torchft_plus.core.manager.protocol.audit import AuditResult
 from torchft_plus.core.manager.protocol.microbatches import cover
 from torchft_plus.core.manager.protocol.rank_core import RankCore
@@ -34,7 +34,7 @@ def shards_of_each_quorum(m: pytest.MonkeyPatch) -> None:
 
     def command(self: RankCore, command: pb.Command):
         if command.HasField("configure"):
-            self.microbatches = tuple(command.configure.shards)
+            self._assigned = tuple(command.configure.shards)
         return original(self, command)
 
     m.setattr(RankCore, "command", command)
@@ -53,6 +53,17 @@ def first_group_decides_the_audit(m: pytest.MonkeyPatch) -> None:
 @mutation("F101: a returning group's gradient counts only once it agrees with another's", "shards")
 def returning_group_is_trusted(m: pytest.MonkeyPatch) -> None:
     m.setattr(proof, "kept_out", lambda findings: set())
+
+
+@mutation("M11: a micro-batch whose gradient is not finite is computed again", "shards")
+def nonfinite_is_not_repaired(m: pytest.MonkeyPatch) -> None:
+    original = nonfinite.judge
+
+    def judge(*given):
+        verdict = original(*given)
+        return verdict and verdict._replace(action=nonfinite.Action.GIVE_UP)
+
+    m.setattr(nonfinite, "judge", judge)
 
 
 @mutation("M13: a batch that waits is not voted on without a joiner's micro-batch", "shards")

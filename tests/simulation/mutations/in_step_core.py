@@ -152,6 +152,29 @@ def nothing_is_skipped(m: pytest.MonkeyPatch) -> None:
     m.setattr(voting, "summarise", summarise)
 
 
+@mutation("M34: every rank of a group can halt the run", schedule=schedules.one_rank_finds_a_difference)
+def only_the_leader_halts(m: pytest.MonkeyPatch) -> None:
+    original = StepCore.rank_posted
+
+    def rank_posted(self: StepCore, rank: int, report: pb.RankPosted, now_ms: int) -> list[Effect]:
+        if rank:
+            report.ClearField("halt")
+        return original(self, rank, report, now_ms)
+
+    m.setattr(StepCore, "rank_posted", rank_posted)
+
+
+@mutation("M34: a fence tells of a halt", schedule=schedules.one_rank_finds_a_difference)
+def fence_hides_the_halt(m: pytest.MonkeyPatch) -> None:
+    original = Voting.hear_verdict
+
+    def hear_verdict(self: Voting, fenced: pb.PeerFenced) -> None:
+        fenced.ClearField("halt")
+        original(self, fenced)
+
+    m.setattr(Voting, "hear_verdict", hear_verdict)
+
+
 @mutation("M1: a stale block repeats the round for all")
 def stale_data_counts(m: pytest.MonkeyPatch) -> None:
     original = control_blocks.summarise

@@ -119,7 +119,11 @@ class LivenessOracle:
         ]
         # A standby or a successor is newer than the process that holds the state.
         healthy = list({**newest, **{group.process.replica_id: group for group in holders}}.values())
-        needed = max(settings.lighthouse.min_replicas, settings.min_replica_size)
+        needed = max(
+            settings.lighthouse.min_replicas,
+            settings.min_replica_size,
+            settings.batch.wait * settings.batch.shards,
+        )
         if not holders or len(healthy) < needed:
             return Outlook.UNKNOWN
         for holder in holders:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 
 from lighthouse.common.messages import Head, Process, Quorum
@@ -13,6 +14,7 @@ from simulator.oracle.lineage import Key, key_of
 from simulator.oracle.views import RankView
 from simulator.world import World
 from torchft_plus.core.manager.training.outcome import StepOutcome
+from torchft_plus.pb import peer_pb2 as pb
 
 SHELL_ENDS = (
     "this group has lost a rank",
@@ -45,6 +47,8 @@ class StepOracle:
         self.bad_batches: dict[tuple[str, int], bool] = {}
         """By the position after it, whether a batch gives a spike in every group."""
         self.spiked_steps: set[int] = set()
+        self.spoiled: Counter[int] = Counter()
+        """By step, how many gradients of a batch that is repaired were not finite."""
         self._quorums = quorums
         self._positions: dict[Key, dict[str, int]] = {}
         self._contents: dict[Key, str] = {}
@@ -180,13 +184,18 @@ class StepOracle:
             self.world.fail("M29", f"the gradient of a group that has lost state is committed: {what}")
         if outcome.contributed and rank.group.process in self.canaries:
             self.world.hit("a canary's gradient counts")
-        if outcome.applied and any(gradient.flaw == "spike" for gradient in result):
+        if outcome.applied and rank.core.average_is_finite and any(one.flaw == "spike" for one in result):
             self.world.fail("M23", f"a spike is applied: {what}")
-        if any(gradient.flaw not in ("", "spike", FORGETFUL) for gradient in result):
+        if any(gradient.flaw == "halted" for gradient in result):
+            self.world.fail("M34", f"the gradient of a group that has reported a halt is committed: {what}")
+        is_given_up = self._check_repair(rank, outcome, what)
+        harmless = ("", "spike", FORGETFUL, *["not finite"] * is_given_up)
+        if any(gradient.flaw not in harmless for gradient in result):
             self.world.fail("M1", f"a stale or non-finite gradient is committed: {what}")
         if (
             outcome.skipped
             and outcome.total_weight
+            and not is_given_up
             and outcome.head.step not in self.spiked_steps
             and not (outcome.replaced and outcome.head in self.replaced)
         ):
@@ -200,6 +209,18 @@ class StepOracle:
             self.world.fail("P1", f"gradients of different states or parts are averaged: {what}")
         if outcome.applied and seen and seen != {sum(map(number_of, result))}:
             self.world.fail("P1", f"the script saw a result other than the committed one: {what}")
+
+    def _check_repair(self, rank: RankView, outcome: StepOutcome, what: str) -> bool:
+        """Return whether the step may have a gradient that is not finite, because a second computation has failed (M11)."""
+        settings = self.world.settings
+        # A flat loop cannot start over, and the last holder cannot join again.
+        has_failed_twice = self.spoiled[outcome.head.step] >= (1 if settings.flat_loop else 2)
+        if not rank.core.average_is_finite:
+            self.world.hit("a script gets an average that is not finite")
+            if not (has_failed_twice and settings.on_nonfinite == pb.Nonfinite.SHOW):
+                self.world.fail("M11", f"an average that is not finite is left to the script: {what}")
+            return True
+        return outcome.skipped and has_failed_twice
 
     def _compare(self, rank: RankView, outcome: StepOutcome, result: tuple[Gradient, ...]) -> None:
         key = key_of(outcome.head)

@@ -2,12 +2,14 @@
 
 import json
 import math
+import os
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import timedelta
 
 import pytest
 import torch
+from support.rank_processes import run_ranks
 from torch import nn
 from torch.utils.data import DataLoader
 
@@ -31,6 +33,8 @@ class Job:
     guard: str = ""
     """How the script treats gradients that are not finite: "skip", "clean" or not at all."""
     exact_sums: bool = False
+    ranks: int = 1
+    """The ranks of a group. Only its last one is faulty."""
 
     def rows(self):
         rows = torch.randn(GROUPS * SIZE * STEPS, 4, generator=torch.Generator().manual_seed(0))
@@ -60,29 +64,31 @@ class Training:
 
 
 def stock(job, steps=STEPS):
+    ranks = GROUPS * job.ranks
     training = Training(job)
     for rows in job.rows().split(GROUPS * SIZE)[:steps]:
         training.optimizer.zero_grad()
-        for rank in range(GROUPS):
-            (training.loss(training.net, rows[rank::GROUPS]) / GROUPS).backward()
+        for rank in range(ranks):
+            (training.loss(training.net, rows[rank::ranks]) / ranks).backward()
         if training.may_update():
             training.optimizer.step()
     return list(training.net.parameters())
 
 
 class Group(Training):
-    def __init__(self, job, address, index):
+    def __init__(self, job, address, index, rank=0, **store):
         super().__init__(job)
-        self._is_faulty = index in job.faulty
+        self._is_faulty = index in job.faulty and rank == job.ranks - 1
         self.manager = Manager(
             ProcessGroupGloo(),
             timeout=timedelta(seconds=60),
             handle_sigterm=False,
             lighthouse_addr=address,
             replica_id=f"replica_{index}",
-            rank=0,
-            world_size=1,
+            rank=rank,
+            world_size=job.ranks,
             exact_sums=job.exact_sums,
+            **store,
         )
         self.status = 0
 
@@ -92,7 +98,7 @@ class Group(Training):
         except Left as left:
             self.status = left.code
         finally:
-            self.manager.end(None)
+            self.manager.shutdown()
         return self
 
     def loss(self, model, rows):
@@ -103,7 +109,7 @@ class Group(Training):
         return loss
 
     def _with_loader(self):
-        data = DataLoader(self.job.rows(), SIZE)
+        data = DataLoader(self.job.rows(), SIZE // self.job.ranks)
         model, optimizer, loader = prepare(self.manager, self.net, self.optimizer, data, seed=0)
         if self.job.loop == "flat":
             for rows in loader:
@@ -220,3 +226,25 @@ def test_an_accepted_skip_leaves_out_the_whole_step(play, monkeypatch, tmp_path)
             list(group.net.parameters()), stock(Job("steps", has_bad_batch=True, guard="skip"))
         )
     assert [event["step"] for event in events(tmp_path, "skip")] == [BAD_STEP] * GROUPS
+
+
+def _rank_of_a_group(process, address, job):
+    index, rank = divmod(process.rank, job.ranks)
+    os.environ.update(NUM_REPLICA_GROUPS=str(GROUPS), RANK=str(rank), WORLD_SIZE=str(job.ranks))
+    group = Group(job, address, index, rank, store_addr="127.0.0.1", store_port=process.port)
+    group.manager.set_rank_local([])
+    group.train()
+    assert group.status == exit_status.REFUSED * job.has_bad_batch
+    steps = BAD_STEP - 1 if job.has_bad_batch else STEPS
+    torch.testing.assert_close(list(group.net.parameters()), stock(job, steps), rtol=1e-4, atol=1e-4)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "job", [Job("steps", faulty=(0, 1), ranks=2), Job("steps", has_bad_batch=True, ranks=2)]
+)
+def test_all_ranks_of_a_group_follow_one_whose_gradient_is_not_finite(job):
+    with LighthouseServer(
+        bind="127.0.0.1:0", min_replicas=1, expected_replicas=GROUPS, heartbeat_timeout_ms=30_000
+    ) as lighthouse:
+        run_ranks(_rank_of_a_group, GROUPS * job.ranks, lighthouse.address(), job, timeout_s=110)

@@ -92,7 +92,7 @@ def _has_failed_elsewhere(own: pb.ShardWork, work: Sequence[pb.ShardWork]) -> bo
 
 def response_of(blocks: Sequence[pb.ControlBlock]) -> pb.Nonfinite.Response:
     """Return the response for a step that is not repaired. The values are ordered by precedence."""
-    return max(block.on_nonfinite for block in blocks if not block.finite)
+    return max(block.on_nonfinite for block in blocks)
 
 
 def halt_for(step: int, names: Sequence[str], blames_host: bool) -> pb.Halt:
