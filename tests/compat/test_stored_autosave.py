@@ -7,11 +7,25 @@ from pathlib import Path
 
 import pytest
 import stored_autosave
+import stored_state
 from stored_autosave import SAVED_STEP, STEPS, job
-from stored_state import unpack
 from support import forks
 from support.releases import stored_since
 from support.stored_forms import one_of_each_form
+
+
+def unpack(archive, folder):
+    """The job's scripts have been edited since the release. Leave out of its record what no batch could show to be harmless."""
+    expected = stored_state.unpack(archive, folder)
+    for path in folder.rglob("job.json"):
+        record = json.loads(path.read_text())
+        identity = record["identity"]
+        identity.pop("numbers_in_sources", None)
+        if not record.get("samples"):
+            parts = identity["program"].items()
+            identity["program"] = {name: value for name, value in parts if not name.endswith(".py")}
+        path.write_text(json.dumps(record))
+    return expected
 
 
 def run_in_this_process(folder, monkeypatch, variant):

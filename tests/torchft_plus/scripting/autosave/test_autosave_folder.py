@@ -366,7 +366,8 @@ def test_a_group_that_does_not_see_the_writers_folder_warns(folder, monkeypatch,
         monkeypatch.setattr(autosave, "RankFolder", own_disk)
     results = run_all(script, groups=2)
     assert all(isinstance(texts, list) for texts in results), results
-    reports = [text for texts in results for text in texts]
+    # The groups of this job do read the same data.
+    reports = [text for texts in results for text in texts if "identical gradients" not in text]
     assert len(reports) == (not is_shared) and all("does not see what replica_" in text for text in reports)
     assert len(list(folder.parents[1].glob("autosave*/*/marker-*"))) == 1
 
@@ -467,11 +468,17 @@ def train_levels(steps, as_function, change):
         ({"level": 1, "table": [1]}, 0, "cannot be restored"),
     ],
 )
-def test_an_autosave_restores_or_reports_the_changes_to_a_dataset(values, level, report, as_function, folder):
+def test_an_autosave_restores_or_reports_the_changes_to_a_dataset(
+    values, level, report, as_function, folder, monkeypatch
+):
     def change(data):
         vars(data).update(values)
 
     train_levels(3, as_function, change)
+    if report == "cannot be restored":
+        with pytest.raises(SettingsError, match="the next batch has other data"):
+            train_levels(5, as_function, change)
+        monkeypatch.setenv("TORCHFT_PLUS_ACCEPT_DIFFERENCES", "data_not_repeatable")
     seen, reports = train_levels(5, as_function, change)
     assert seen == [level + 2, level + 3, level + 4]
     assert report in reports and ("(Levels)" in reports) == bool(report)
