@@ -66,6 +66,8 @@ class EpochLoop(ABC):
         """The draw of the last step, until ``_settle`` has seen the outcome."""
         self._warned_of_mismatch = False
         self._phase = LoopPhase()
+        self._least_steps: int | None = None
+        """The fewest steps that the loop has taken for one draw. A GAN takes two."""
         self._is_cut_off = job_of(manager).end.is_cut_off
         self._was_cut_off = False
         manager.follow(self)
@@ -146,6 +148,8 @@ class EpochLoop(ABC):
         if self._draw is not None:
             self._ended = self._draw
             self._draw = None
+        if self._phase.steps and self._phase.steps < (self._least_steps or 0):
+            self._begun[self._unfinished] = self._manager.current_step()
 
     # --- for subclasses ---
 
@@ -187,6 +191,8 @@ class EpochLoop(ABC):
             self._phase.steps = 0
             try:
                 yield draw
+                if steps := self._phase.steps:
+                    self._least_steps = min(self._least_steps or steps, steps)
             finally:
                 self._begun[self._inside] = -1
                 self._phase.steps = None
@@ -223,6 +229,22 @@ class EpochLoop(ABC):
     def _inside(self) -> str:
         """Key in ``RankRecord.epochs`` for the epoch whose batch loop is running, or -1."""
         return f"{self._source.name}, inside"
+
+    @property
+    def _unfinished(self) -> str:
+        """Key in ``RankRecord.epochs`` for the last step after which the loop had further steps to take for its batch."""
+        return f"{self._name}: unfinished batch"
+
+    def _report_unfinished_batch(self) -> None:
+        """Call at a draw. Report if this process begins from a state that was saved between the steps of one batch."""
+        manager = self._manager
+        step = manager.current_step()
+        if manager.last_outcome is None and self._begun.get(self._unfinished) == step:
+            job_of(manager).events.warn(
+                f"the state of step {step} was saved between the steps of one batch, and the loop continues with the next "
+                "batch. To train the missing steps, resume from a checkpoint that was saved after a batch's last step",
+                Reservation(Code.SHORT_STEPS, "a batch lacks its last steps since the job resumed"),
+            )
 
     def _announce(self, epoch: int) -> Iterator[int]:
         self._announced = epoch
@@ -309,6 +331,7 @@ class EpochLoop(ABC):
                 )
             self._loop_epoch = epoch + 1
             return None
+        self._report_unfinished_batch()
         start = self._position()
         if self._source.batches_before(start) or self._begun.get(name, -1) >= epoch:
             self._restore_held()

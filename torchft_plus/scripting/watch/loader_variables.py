@@ -6,19 +6,13 @@ They are never repeated on a copy of the loader. It runs the same functions, and
 from __future__ import annotations
 
 import dis
-from collections.abc import Iterator
 from types import CellType, CodeType, FunctionType
 from typing import Any
-
-from torch.utils.data import DataLoader
 
 from torchft_plus.core.data.copies.changes import ScriptChanges
 from torchft_plus.core.data.copies.loader_parts import contents, is_long, name_of, parts_near
 from torchft_plus.core.data.copies.shallow_snapshot import ShallowSnapshot
 from torchft_plus.core.process.code_origin import is_library_code
-
-_NOT_READING = ("__init__", "__repr__", "set_", "state_dict", "load_state_dict")
-"""How the names of methods begin that do not run when a batch is read."""
 
 
 def watch_variables(changes: ScriptChanges) -> None:
@@ -26,32 +20,6 @@ def watch_variables(changes: ScriptChanges) -> None:
     watch = _Variables(changes)
     if watch.values:
         changes.variables = watch
-
-
-def is_input(changes: ScriptChanges, changed: str) -> bool:
-    """Return whether the loader's code reads the value whose path is named ``changed``, and does not write it itself.
-
-    A value that it writes, such as a counter that the script resets, need not affect the batches.
-    """
-    *holders, name = (key for key in changed.split(".") if not key.isdecimal())
-    roots = [changes.loader]
-    if isinstance(changes.variables, _Variables):
-        roots.append(changes.variables.values)
-        if not holders and name in changes.variables.values:
-            return True
-    parts = parts_near(roots, changes.shared).values()
-    scopes = [contents(part) for part in parts if not is_long(part)]
-    scopes += [vars(kind) for part in parts for kind in type(part).__mro__ if kind is not DataLoader]
-    functions = {
-        value
-        for scope in scopes
-        for key, value in scope.items()
-        if type(value) is FunctionType and not str(key).startswith(_NOT_READING)
-    }
-    uses = {
-        one.opname for function in functions for one in _instructions(function.__code__) if one.argval == name
-    }
-    return bool(uses & {"LOAD_ATTR", "LOAD_CONST"}) and "STORE_ATTR" not in uses
 
 
 class _Variables:
@@ -91,11 +59,6 @@ class _Variables:
 
 
 def _globals_read(code: CodeType) -> list[str]:
-    return [one.argval for one in _instructions(code) if one.opname == "LOAD_GLOBAL"]
-
-
-def _instructions(code: CodeType) -> Iterator[dis.Instruction]:
-    yield from dis.get_instructions(code)
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _instructions(constant)
+    own = [one.argval for one in dis.get_instructions(code) if one.opname == "LOAD_GLOBAL"]
+    nested = [constant for constant in code.co_consts if isinstance(constant, CodeType)]
+    return own + [name for inner in nested for name in _globals_read(inner)]

@@ -2,6 +2,7 @@
 
 import copy
 import itertools
+import json
 import random
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -136,6 +137,22 @@ def test_a_failure_between_two_steps_of_a_batch_stops_the_run():
         start(1, last_step=3).result(60)
         start(1)
         assert first.result(60) == (2, True, 3)
+
+
+@pytest.mark.policy("short_steps")
+@pytest.mark.parametrize("saved_step", [3, 4])
+def test_a_resume_from_between_two_steps_of_a_batch_is_a_known_difference(tmp_path, monkeypatch, saved_step):
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")
+    monkeypatch.setenv("TORCHFT_PLUS_EVENTS", str(tmp_path))
+    for last_step in (saved_step, None):
+        with LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as lighthouse:
+            script = Script(manager := a_manager(lighthouse), groups=1)
+            manager.load_checkpoint(tmp_path / "checkpoints")
+            script.flat(last_step, updates=2)
+            manager.save_checkpoint(tmp_path / "checkpoints")
+            manager.shutdown()
+    events = [json.loads(line) for log in tmp_path.glob("*.jsonl") for line in log.read_text().splitlines()]
+    assert [event["code"] for event in events if "reservation" in event] == ["short_steps"] * (saved_step % 2)
 
 
 def test_several_loaders_wait_so_that_either_loop_can_read_them(manager, monkeypatch):

@@ -504,32 +504,17 @@ class BetweenEpochs(InClosure):
 _offset = 0
 
 
-class Bookkeeping(Script):
-    """It resets a counter of the stream's, and stores a number that the stream never reads."""
-
-    class Data(Script.Data):
-        count = 0
-
-        def __iter__(self):
-            for row in super().__iter__():
-                self.count += 1
-                yield row
-
-        def set_offset(self, offset):
-            self.offset = offset
-
+class SameValue(Setter):
     def after_step(self, step):
-        self.data.count = 0
-        self.data.step = step
         self.data.set_offset(0)
 
 
 @pytest.mark.policy("data_change_late")
-@pytest.mark.parametrize("kind", [Curriculum, Setter, InClosure, InGlobal, Bookkeeping])
-def test_a_late_change_is_a_known_difference_if_the_stream_reads_the_value(kind):
+@pytest.mark.parametrize("kind", [Curriculum, Setter, InClosure, InGlobal, SameValue])
+def test_a_plain_loop_that_changes_a_value_after_the_stream_was_read_ahead_has_a_known_difference(kind):
     [(code, text)] = ours(kind, NEVER, Builder)[1]
     assert code == "data_change_late"
-    assert ("may have" in text) == (kind is Bookkeeping)
+    assert ("may have" in text) == (kind is SameValue)
 
 
 def test_a_variable_that_changes_between_epochs_is_no_reservation():

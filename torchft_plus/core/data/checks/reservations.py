@@ -94,18 +94,15 @@ class DataReservations:
             Reservation(Code.DATA_CHANGE_RESTARTED, f"the changes to {self.name} may differ since a restart"),
         )
 
-    def read_ahead(self, attribute: str, is_input: bool) -> None:
-        """Report that the script has changed a stream whose next batch was read already, unlike in the stock job.
-
-        The difference is known if the ``attribute`` ``is_input`` to the batches.
-        """
-        effect = "has taken effect" if is_input else "may have taken effect"
+    def read_ahead(self, attribute: str, is_known: bool) -> None:
+        """Report that the script has changed a stream whose next batch was read already, unlike in the stock job."""
+        effect = "has taken effect" if is_known else "may have taken effect"
         self._report(
             f"the script has changed {attribute} of {self.name} within an epoch. A stream is read one batch ahead to find "
             "its end, so such a change takes effect one batch later than in the stock job. Make the change between epochs, "
             "or let the stream derive the value from its own position",
             Reservation(
-                Code.DATA_CHANGE_LATE, f"a change of {self.name} {effect} one batch late", is_known=is_input
+                Code.DATA_CHANGE_LATE, f"a change of {self.name} {effect} one batch late", is_known=is_known
             ),
         )
 

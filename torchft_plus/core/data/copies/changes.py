@@ -50,8 +50,8 @@ class _Change:
     value: Any
     position: int | None = None
     """The first batch that was read after the change. None until a read begins."""
-    effects: tuple[Path, ...] = ()
-    """The values that a call has changed."""
+    has_effect: bool = True
+    """False for a call that has changed no value near the loader."""
 
     @property
     def sets_epoch(self) -> bool:
@@ -159,18 +159,22 @@ class ScriptChanges:
         """Return whether the script has called ``set_epoch`` of ``part``, or for None of any part."""
         return bool(self._told) if part is None else id(part) in self._told
 
-    def assign_positions(self, epoch_start: int) -> list[str]:
-        """Call in the block before reading from an epoch. Return the names of the new changes that lie within it."""
+    def assign_positions(self, epoch_start: int) -> dict[str, bool]:
+        """Call in the block before reading from an epoch. Return the names of the new changes that lie within it.
+
+        Each comes with whether a value has changed. A setter may have set the value that was there already.
+        """
         position = 0 if self.front is None else max(self.front, epoch_start)
-        names: list[str] = []
+        names: dict[str, bool] = {}
         for change in reversed(self.all):
             if change.position is not None:
                 break
             change.position = position
-            names += map(name_of, change.effects or [change.path])
+            name = name_of(change.path)
+            names[name] = names.get(name, False) or change.has_effect
         if self.variables is not None:
-            names += self.variables.take_changed()
-        return names if position > epoch_start else []
+            names |= dict.fromkeys(self.variables.take_changed(), True)
+        return names if position > epoch_start else {}
 
     def batch_read(self, position: int) -> None:
         """Note that a loader is asked for the batch at ``position``."""
@@ -271,7 +275,7 @@ class ScriptChanges:
             self._add(ChangeKind.CALL, (*path, method.__name__), kept)
             change = self.all[-1]
             result = method(part, *args, **kwargs)
-            change.effects = tuple(path for _, path, _ in self._watched.differences())
+            change.has_effect = bool(self._watched.differences())
             return result
 
     def _as_values(self, change: _Change) -> list[Any]:

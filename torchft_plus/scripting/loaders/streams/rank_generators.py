@@ -21,7 +21,6 @@ from torchft_plus.scripting.loaders.randomness.stream_generators import (
     unpacked,
 )
 from torchft_plus.scripting.loaders.streams.stream_state import Stream
-from torchft_plus.scripting.watch.loader_variables import is_input
 
 
 class _Beginning(NamedTuple):
@@ -41,8 +40,6 @@ class RankGenerators:
     def __init__(self, stream: Stream, virtual_rank: int, field: TextField) -> None:
         self._stream = stream
         self._virtual_rank = virtual_rank
-        self._late: set[str] = set()
-        """The names of the values whose change has been reported as late."""
         self._field = field
         self._is_home = virtual_rank == stream.loaders.home
         self._began: _Beginning | None = None
@@ -106,13 +103,12 @@ class RankGenerators:
             set_states(left)
             stream.left = left
 
-    def _changed_within_epoch(self, names: list[str]) -> None:
+    def _changed_within_epoch(self, changed: dict[str, bool]) -> None:
         loaders = self._stream.loaders
         # A stream with a thread of its own reads ahead in the stock job too.
         if loaders.is_ahead_of_stock and not loaders.changes.has_threads:
-            for name in sorted(set(names) - self._late):
-                self._late.add(name)
-                loaders.reservations.read_ahead(name, is_input(loaders.changes, name))
+            for name, has_effect in changed.items():
+                loaders.reservations.read_ahead(name, is_known=has_effect)
 
     def _generators_at(self, epoch: int, follows_on: bool) -> States:
         """Return the generators with which this rank begins ``epoch``. ``follows_on``: it has just ended the one before."""
