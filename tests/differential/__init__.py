@@ -1,7 +1,7 @@
 """The differential test: whatever fails, a job under torchft_plus leaves what it leaves under stock torchrun.
 
 ``traits.py`` says what a case consists of, and ``jobs/`` has its script for each front end. ``play.py`` runs that twice,
-``disturbances.py`` acts on our run, and ``judge.py`` compares the two. ``known.py`` lists what fails today.
+``disturbances.py`` acts on our run, and ``judge.py`` compares the two. ``known.py`` lists the jobs that must not end with 0.
 
 Our run has two or three groups and the default timeouts, on CPUs, the fake CUDA or the fake ROCm. The jobs have no dropout,
 because our random numbers differ from the stock job's. The run file has only the keys that a trait asks for. These are the checks:

@@ -41,6 +41,8 @@ class Record:
     reports: list
     reservations: tuple[tuple[str, str], ...] = ()
     """The code and the text of each."""
+    reason: str = ""
+    """Why it has ended. A stop for a difference quotes the code."""
 
 
 @dataclass(frozen=True)
@@ -108,7 +110,8 @@ def verdict(case, stock, ours):
     kept_out = {text.split()[0] for code, text in found if code == "group_kept_out"}
     if kept_out != ({"replica_0"} if case.hidden_state else set()):
         return f"the reservations are wrong about a group that stays out: {found}"
-    if silent := [one.code for one in known_for(case) if one.code not in texts]:
+    admitted = {*texts, *re.findall(r'"(\w+)"', ours.launches[-1].reason)}
+    if silent := [one.code for one in known_for(case) if one.code not in admitted]:
         return f"a known defect lacks its reservation {silent}: {found}"
     doubts = texts.keys() & _DOUBTS
     if case.has(moment="recovery", paused="one_rank", groups=2) and _returning_group_trained_alone(

@@ -1,4 +1,6 @@
-"""What fails today. The list is strict: a case that an entry describes must fail in that way, and in no other.
+"""The jobs that cannot get the stock job's model today, and so end with status 9 or 2.
+
+The list is strict: a case that an entry describes must fail in that way, and in no other.
 
 Whoever fixes a defect deletes its entry. Its cases are then drawn like all others.
 """
@@ -20,7 +22,7 @@ class Known:
         when: arguments of ``Case.has``.
         fails: the check of ``judge.py`` that always fails.
         may_fail: the checks that can fail as a consequence.
-        code: the reservation with which the run must admit it.
+        code: the reservation with which the run must admit it, or for which it stops.
         status: that of the last launch, which is never 0.
     """
 
@@ -33,6 +35,8 @@ class Known:
 
 
 _READ_AHEAD = ("torch", "webdataset", "torchdata", "one_buffer")
+_NOT_TRAINED = ("samples", "files")
+"""A run that stops lacks later steps and their files. All weights that it has saved must be right."""
 KNOWN: list[Known] = [
     Known(
         "a plain loop reads a stream one batch ahead, so a change to it takes effect late",
@@ -50,9 +54,10 @@ KNOWN: list[Known] = [
             "asks_to_resume": False,
             "fault": ("stop", "sigterm", "stop_in_hang"),
         },
-        fails="samples",
-        may_fail=("weights",),
-        code="autosave_unproven",
+        fails="steps",
+        may_fail=_NOT_TRAINED,
+        code="autosave_of_other_job",
+        status=2,
     ),
     Known(
         "an autosave lacks a change that reaches a stream's collator through an enclosing variable",
@@ -63,9 +68,10 @@ KNOWN: list[Known] = [
             "asks_to_resume": False,
             "fault": ("stop", "sigterm", "stop_in_hang", "time_limit"),
         },
-        fails="samples",
-        may_fail=("weights",),
+        fails="steps",
+        may_fail=_NOT_TRAINED,
         code="data_not_repeatable",
+        status=2,
     ),
 ]
 

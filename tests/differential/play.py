@@ -263,8 +263,7 @@ def _window_keys(case):
 
 
 def _record(launch):
-    summary = launch.folder / "run/summary.json"
-    reservations = json.loads(summary.read_text())["coded_reservations"] if summary.exists() else ()
-    return Record(
-        launch.process.returncode, launch.reports, tuple((one["code"], one["text"]) for one in reservations)
-    )
+    file = launch.folder / "run/summary.json"
+    summary = json.loads(file.read_text()) if file.exists() else {}
+    reservations = tuple((one["code"], one["text"]) for one in summary.get("coded_reservations", ()))
+    return Record(launch.process.returncode, launch.reports, reservations, summary.get("reason", ""))

@@ -24,7 +24,7 @@ def original(player):
     return player._stock_of(Case(front_end="accelerate", variant="guide")).output
 
 
-def run_with_kills(player, folder, steps, keys, **traits):
+def run_with_kills(player, folder, steps, keys, status=0, **traits):
     """Kill group 0 and then group 1 in the second batch of a step. Each is the writer then."""
 
     def kill_writers(launch, case):
@@ -37,7 +37,7 @@ def run_with_kills(player, folder, steps, keys, **traits):
             os.kill(launch.catch(is_due).pid, signal.SIGKILL)
 
     ours = run_launches(player, Case(front_end="accelerate", **traits), folder, (keys, kill_writers))
-    assert ours.launches[0].status == 0 and count_starts(ours) == 4, describe(folder)
+    assert ours.launches[0].status == status and count_starts(ours) == 4, describe(folder)
     return ours
 
 
@@ -79,12 +79,13 @@ def test_the_port_saves_and_logs_what_the_original_does(player, tmp_path, origin
     assert not [one for one in events(tmp_path, "warning") if "min_replica_size" not in one["text"]]
 
 
+@pytest.mark.policy("own_counter")
 @pytest.mark.feature("A script's own step counter is reported", "accelerate")
 def test_with_only_the_import_no_checkpoint_is_wrong_and_the_verdict_has_a_reservation(
     player, tmp_path, original
 ):
     """The restarted groups begin at epoch 0 with a counter of 0, and call ``item()`` on the sum of each past epoch."""
-    ours = run_with_kills(player, tmp_path, (16, 19), {}, variant="guide_import", batch="wait")
+    ours = run_with_kills(player, tmp_path, (16, 19), {}, status=9, variant="guide_import", batch="wait")
     assert_close(checkpoints(ours.output), checkpoints(original))
     assert [step for step, _ in curves(ours.output)["ema"]] == [0, 1, 2]
     assert "own_counter" in dict(ours.launches[0].reservations)
