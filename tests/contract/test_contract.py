@@ -178,13 +178,14 @@ def test_the_best_checkpoint_outlives_a_writer_that_dies_in_its_evaluation(evalu
     assert len(list(job.output.glob("best/*.ckpt"))) == (job.name == "lightning")
 
 
+@pytest.mark.policy("checkpoints_not_written")
 @pytest.mark.long
 @pytest.mark.front_ends("trainer", "lightning")
 def test_a_checkpoint_that_could_not_be_written_is_not_the_best(job):
     """Lightning compares later steps with the lost one, so it saves none of them."""
     best = 2 * SAVE_EVERY
     run = job.launch(Fault("full_disk", "write", best, rank=None, always=True), best=best)
-    assert run.status == 0 and NOT_WRITTEN in run.codes and "is missing" in run.console, run
+    assert run.status == 9 and NOT_WRITTEN in run.codes and "is missing" in run.console, run
     assert_best(job, run, best + SAVE_EVERY if job.name == "trainer" else best - SAVE_EVERY)
 
 

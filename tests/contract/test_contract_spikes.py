@@ -7,15 +7,10 @@ from contract_probe import Fault
 from support.event_logs import events_in
 
 AFTER = 13
-SKIP = 'fault_tolerance.on_spike = "skip"\n'
-CONSTANT = 'fault_tolerance.batch = "constant"'
-RECOMPUTING = ("titan", "trainer", "lightning")
+SKIP = 'fault_tolerance.on_spike = "skip"'
+RECOMPUTING = ("plain", "titan", "trainer", "lightning")
 """The rig's other scripts have flat loops, which cannot compute another group's batch."""
 long = pytest.mark.long
-
-
-def skipping(job):
-    return SKIP + CONSTANT * (job.name in RECOMPUTING)
 
 
 def faulty_host(job):
@@ -34,21 +29,22 @@ def spikes(run):
 
 @pytest.mark.feature("Gradient spikes are reported")
 @long
-def test_by_default_a_spike_is_applied_and_named_in_the_verdict(job):
+def test_by_default_a_spike_is_applied_and_reported(job):
     """It comes in the last step, because these models would not recover from it."""
     run = job.launch(Fault("spike", "step", recipe.STEPS - 1, group=1, rank=job.ranks - 1))
     assert run.status == 0 and spikes(run) == [("replica_1", recipe.STEPS, "applied")], run
-    assert "spikes_applied" in run.codes and "spikes of replica_1 were" in run.verdict, run
+    assert not run.codes, run
     assert f"replica_1: gradient spike in {'sync' if job.name == 'diloco' else 'step'} 24" in run.console, run
     assert job.name == "diloco" or "up to position" in run.console, run
     with pytest.raises(AssertionError, match="not close"):
         job.assert_right_output()
 
 
+@pytest.mark.policy("spikes_dropped")
 @pytest.mark.feature('`on_spike = "skip"`')
 @long
 def test_a_faulty_host_does_not_change_the_result(job):
-    run = job.launch(faulty_host(job), keys=skipping(job))
+    run = job.launch(faulty_host(job), keys=SKIP)
     action = "recomputed" if job.name in RECOMPUTING else "dropped"
     assert spikes(run) == [("replica_1", AFTER + 1, action)], run
     assert run.status == 0 and ("spikes_dropped" in run.codes) == (action == "dropped"), run
@@ -59,7 +55,7 @@ def test_a_faulty_host_does_not_change_the_result(job):
 @long
 def test_a_bad_batch_is_left_out(job):
     """If only the batch is dropped, the step remains, and the other group's batch equals the intact one."""
-    run, recomputes = job.launch(keys=skipping(job), bad_batch=10), job.name in RECOMPUTING
+    run, recomputes = job.launch(keys=SKIP, bad_batch=10), job.name in RECOMPUTING
     action = "skipped" if recomputes else "dropped"
     assert run.status == 0 and [one[1:] for one in spikes(run)] == [(11, action), (23, action)], run
     assert ("steps_skipped" if recomputes else "spikes_dropped") in run.codes, run
@@ -73,7 +69,7 @@ def test_a_bad_batch_is_left_out(job):
 def test_steps_with_a_spike_in_all_groups_are_left_out(job):
     """All batches are equal, so the run ends where the stock trainer is one checkpoint before its end."""
     steps = range(AFTER, AFTER + recipe.SAVE_EVERY)
-    run = job.launch(*(Fault("spike", "step", step, always=True) for step in steps), keys=skipping(job))
+    run = job.launch(*(Fault("spike", "step", step, always=True) for step in steps), keys=SKIP)
     assert spikes(run) == [(f"replica_{group}", step + 1, "skipped") for group in (0, 1) for step in steps], (
         run
     )

@@ -65,7 +65,10 @@ def events(tmp_path, monkeypatch):
     """Return the events of one kind from all ranks."""
     (folder := tmp_path / "events").mkdir()
     monkeypatch.setenv("TORCHFT_PLUS_EVENTS", str(folder))
-    lines = lambda: [json.loads(line) for path in folder.iterdir() for line in path.read_text().splitlines()]  # noqa: E731
+
+    def lines():
+        return [json.loads(line) for path in folder.glob("*.jsonl") for line in path.read_text().splitlines()]
+
     return lambda kind: [event for event in lines() if event["kind"] == kind]
 
 
