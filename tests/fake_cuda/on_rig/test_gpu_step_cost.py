@@ -39,6 +39,7 @@ def _constant_steps(rank: Rank, lighthouse: str) -> None:
         lighthouse_addr=lighthouse,
         replica_id=f"group_{rank.rank}",
         timeout=timedelta(seconds=120),
+        accept_differences=["steps_skipped"],
     )
     manager.state.register_module("model", model)
 

@@ -99,7 +99,8 @@ def test_a_step_that_is_not_finite_consumes_its_batches_and_updates_nothing(job,
     assert (group.state.tokens, group.state.rate) == (4 * TOKENS, rate_after(2))
     assert group.weights.isfinite().all() and not group.reservations()
     assert group.curve("ft/skips") == [0, 1, 1] and group.curve("ft/batches_lost") == [0, 2, 2]
-    assert group.curve("ft/contributors") == [1, 0, 1]
+    # A constant batch's second computation counts, and then the whole step is skipped.
+    assert group.curve("ft/contributors") == [1, batch == CONSTANT, 1]
     assert math.isnan(group.curve("loss")[1])
 
 

@@ -81,7 +81,8 @@ def test_float8_keeps_its_settings_except_for_precomputed_scales():
 @pytest.mark.parametrize("thorough", [True, False], ids=["check", "run"])
 @pytest.mark.parametrize("start", ["", FUNCTION][: 1 + (VERSION >= (0, 3))])
 def test_the_launcher_prints_the_note_on_the_global_batch(start, thorough, capsys):
-    Path("run.toml").write_text(f"{start}training.global_batch_size = 32\n{ENABLED}[launch]\nreplicas = 2")
+    keys = f"{ENABLED}batch = 'elastic'\n[launch]\nreplicas = 2"
+    Path("run.toml").write_text(f"{start}training.global_batch_size = 32\n{keys}")
     for overrides, each in (([], 16), (["--training.global_batch_size", "64"], 32)):
         check(RunFile.load(Path("run.toml"), overrides), thorough=thorough)
         assert capsys.readouterr().err.count(f"counts over all 2 groups, {each} each") == 1

@@ -160,7 +160,7 @@ def test_a_warm_up_computes_two_of_a_steps_micro_batches(job, monkeypatch):
     engine = find("torchtitan.training_engine:TrainingEngine")
     name = "_non_pp_forward_backward_microbatch"
     with patch.object(engine, name, autospec=True, side_effect=getattr(engine, name)) as computed:
-        group = job.build(1, micro_batches(5))
+        group = job.build(1, ELASTIC, micro_batches(5))
     assert computed.call_count == 2
     assert len(group.train().batches) == 5
 

@@ -13,9 +13,14 @@ _MULTI_TOKEN = "the multi-token loss is normalized over only a part of the batch
 
 
 class BatchLosses:
-    """The losses that torchtitan's config ``made`` and its ``model`` describe, on all pipeline stages."""
+    """The losses of the model that the config ``model`` describes, on all pipeline stages.
 
-    def __init__(self, made: Any, model: Any) -> None:
+    Args:
+        model: The model's config.
+        dataloader: The dataloader's config, which says whether there are further objectives.
+    """
+
+    def __init__(self, model: Any, dataloader: Any = None) -> None:
         configs = [config for _, config, _, _ in model.traverse(AuxLoss.Config, recurse=True) if config.coeff]
         kinds: set[Any] = {config._owner for config in configs}
         self._auxiliary = ", ".join(sorted(kind.__name__ for kind in kinds))
@@ -25,7 +30,7 @@ class BatchLosses:
         """How the loss differs whatever the batches hold, or an empty string."""
         if cumulative:
             self.in_every_step = f"the auxiliary loss {', '.join(cumulative)} counts only a part of the batch"
-        elif getattr(made.dataloader, "num_mtp_layers", 0):
+        elif getattr(dataloader, "num_mtp_layers", 0):
             self.in_every_step = _MULTI_TOKEN
         self.may_differ = bool(self.in_every_step or self._auxiliary)
 

@@ -57,7 +57,7 @@ class Port(StockPort):
         self._aux_losses: list[Any] = [module for module in modules if isinstance(module, AuxLoss)]
         self._taken_aux: dict[str, torch.Tensor] = {}
         """The auxiliary losses of the running step, as of the last ``take_loss_metrics``."""
-        self._batch_losses = BatchLosses(trainer.config, engine.model_config)
+        self._batch_losses = BatchLosses(engine.model_config, trainer.config.dataloader)
         self.has_batch_loss = self._batch_losses.may_differ
         self.overrides_backward = is_overridden(engine, "forward_backward")
         self.grad_norm: torch.Tensor | None = None
