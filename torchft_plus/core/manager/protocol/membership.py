@@ -103,6 +103,8 @@ class Membership:
         """Group ranks that have not built their communicator yet."""
         self.configuring_since_ms: int | None = None
         """When the mesh began to connect; None before that, and once all ranks have their communicators."""
+        self.is_revoked = False
+        """The Lighthouse has asked to end the quorum at its next boundary."""
         self.gone: set[int] = set()
         """Replica ranks that have fenced or died: the quorum ends with the current step at the latest."""
 
@@ -197,6 +199,8 @@ class Membership:
         if self.lacks_groups():
             self.quorum_status = QuorumStatus.TOO_FEW
             self.configuring_since_ms = None
+            if self.is_revoked:
+                self.fence("revoked, and too small to reach a boundary")
             return
         self.hellos = hellos
         self.missed_steps = [hello.missed_steps for _, hello in sorted(hellos.items())]

@@ -118,9 +118,13 @@ class NonfiniteGate:
         self._earlier: Sequence[int] = ()
         self._is_withdrawn = False
 
+    def has_failed_in(self, step: int) -> bool:
+        """Return whether this group has given up a gradient of ``step``, because it was not finite."""
+        return self._step == step
+
     def fill(self, block: pb.ControlBlock, reports: Sequence[pb.RankPosted]) -> None:
         """Add this group's failures in the step to its ``block``, which has its work."""
-        has_failed = self._step == block.step
+        has_failed = self.has_failed_in(block.step)
         if block.finite and not has_failed:
             return
         own = block.work[0].nonfinite
@@ -143,7 +147,7 @@ class NonfiniteGate:
             self.skips_in_a_row += 1
         elif summary.contributors:
             self.skips_in_a_row = 0
-        has_failed = rank in summary.nonfinite or self._step == step
+        has_failed = rank in summary.nonfinite or self.has_failed_in(step)
         self._step = 0
         if not has_failed:
             if block.weight > 0:

@@ -352,6 +352,7 @@ class StepCore:
         else:
             # The next block carries this, so all members fence after the same commit (rule M3).
             self._liveness.change_wanted = True
+            member.is_revoked = True
             if self.in_sync:
                 self._pinned_snapshots.expect(Head(attempt.step, quorum_id))
         return self._out.take()

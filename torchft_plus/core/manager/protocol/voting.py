@@ -1103,7 +1103,8 @@ class Voting:
 
     def _join(self, base: Head) -> None:
         """Drop the step in flight, and become a joiner at ``base``."""
-        if self.attempt.posted:
+        # A gradient that was not finite is no lost work (rule M11).
+        if self.attempt.posted and not self._nonfinite.has_failed_in(self.attempt.step):
             reason = f"this group was left behind at step {self._replica.head.step}"
             self._out.emit("refused", step=self.attempt.step, reason=reason)
         self._retries = 0

@@ -20,6 +20,15 @@ def test_after_a_flat_step_a_quorum_without_all_groups_takes_no_step() -> None:
     assert a.connect() == [] and a.core.deadline_ms() is None and a.core.in_force()
 
 
+def test_a_quorum_that_is_revoked_before_it_turns_out_too_small_ends_at_once() -> None:
+    a = Driver(batch=CONSTANT)
+    a.step(PEER, shards=[0], waits=True)
+    a.stop()
+    a.adopt(8, "a")
+    a.stop(now=False)
+    assert a.connect() == FENCE
+
+
 def test_a_first_quorum_without_all_groups_ends_instead_of_topping_up() -> None:
     assert Driver("a", batch=CONSTANT).reduce(shards=[0], waits=True) == FENCE
 

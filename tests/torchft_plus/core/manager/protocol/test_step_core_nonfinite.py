@@ -153,7 +153,8 @@ def test_a_flat_loop_joins_again_once_and_its_peers_keep_their_gradients() -> No
     a = Driver("ba", batch=WAITS, max_nonfinite_steps=1)
     peer = block(work(0, 0))
     assert not a.reduce(peer, shards=[1], finite=False).of["QuorumRequest"].position.in_sync
-    assert "join" in a.adopt(8, "bA")
+    did = a.adopt(8, "bA")
+    assert "join" in did and "log refused" not in did
     a.connect()
     a.boundary(fetched=True)
     did = a.step(peer, shards=[1], finite=False)
