@@ -387,5 +387,5 @@ class ResumeProof:
             f" another autosave folder, or remove {self._place}"
         )
         if self._is_same_launch:
-            return launch_refusal(self._job, Code.AUTOSAVE_OF_OTHER_JOB, reason)
+            return launch_refusal(self._job.events.emit, Code.AUTOSAVE_OF_OTHER_JOB, reason)
         return SettingsError(reason)

@@ -56,7 +56,9 @@ def report_ready(job: JobServices, runtime: Runtime, data_groups: Callable[[], i
     if runtime.settings.version:
         fixed_settings.check(runtime.settings, job.state, ready)
     loaded_program.note_modules()
-    same_program.check(job)
+    same_program.check(
+        runtime.settings, job.differences.accepted, runtime.events, job.resuming.peers_hold_state
+    )
     if isinstance(runtime.control_thread, LeaderControlThread):
         runtime.control_thread.identity = identity.describe(
             runtime.settings, job.state.optimizers(), data_groups(), job.status.windowed

@@ -10,9 +10,8 @@ import json
 import logging
 import os
 import uuid
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from lighthouse.common import exit_status, ownership, policy, strict_paths
 from lighthouse.common.events import ENVIRONMENT_VARIABLE, EventLog
@@ -24,9 +23,6 @@ from torchft_plus.core.process import deadlines, standby, succession
 from torchft_plus.core.process.launch_id import launch_id
 from torchft_plus.core.process.loaded_program import fingerprint, written_parts
 from torchft_plus.core.process.version import FINGERPRINTS_VARIABLE, fingerprint_file
-
-if TYPE_CHECKING:
-    from torchft_plus.core.manager.job.services import JobServices
 
 logger = logging.getLogger(__name__)
 
@@ -40,14 +36,15 @@ _outputs: set[str] = set()
 """The names of those parts, once ``check`` has read them."""
 
 
-def check(job: JobServices) -> None:
+def check(
+    settings: Settings, accepted: Collection[Code], events: EventLog, peers_hold_state: Callable[[], bool]
+) -> None:
     """End this process with status 80 if its program has changed, and other groups train on without it.
 
     Raises:
         SettingsError: the program has changed, and no other group holds the state.
     """
-    settings = job.settings
-    if Code.OTHER_PROGRAM in job.differences.accepted:
+    if Code.OTHER_PROGRAM in accepted:
         return
     is_strict = settings.on_program_change == "refuse"
     folder = os.environ.get(FINGERPRINTS_VARIABLE) or os.environ.get(ENVIRONMENT_VARIABLE)
@@ -67,26 +64,32 @@ def check(job: JobServices) -> None:
     # No revert restores a package, so the audit that follows one decides about it.
     is_audited = settings.canary and not is_strict
     if changed := [name for name in reading.result() if not (is_audited and name.startswith(_PACKAGE))]:
-        _turn_away(job, stored, changed, is_strict)
+        _turn_away(events, peers_hold_state, stored, changed, is_strict)
 
 
-def _turn_away(job: JobServices, stored: StoredPrograms, changed: Collection[str], is_strict: bool) -> None:
+def _turn_away(
+    events: EventLog,
+    peers_hold_state: Callable[[], bool],
+    stored: StoredPrograms,
+    changed: Collection[str],
+    is_strict: bool,
+) -> None:
     difference = f"program differs from the run's in {some(changed)}"
     advice = "To change a running job, set launch.copy_code and use `torchft-plus update`"
     if standby.is_waiting() or succession.overlaps():  # Its group trains on.
         raise SettingsError(f"this group's {difference}: restore that")
-    if job.resuming.peers_hold_state():
+    if peers_hold_state():
         reason = "this group stays out, and the others continue: " + policy.refusal(
             Code.OTHER_PROGRAM, f"its {difference}. {advice}"
         )
-        job.events.emit("fatal", reason=reason, status=exit_status.NOT_REPRODUCIBLE)
+        events.emit("fatal", reason=reason, status=exit_status.NOT_REPRODUCIBLE)
         exit_status.end_now(reason, exit_status.NOT_REPRODUCIBLE)
     if launch_id():
         cause = (
             f"the {difference}, and no group with the run's own holds the state. Launch the run again, with the old"
             " files or with the new ones: it resumes from its last save"
         )
-        raise launch_refusal(job, Code.OTHER_PROGRAM, policy.refusal(Code.OTHER_PROGRAM, cause))
+        raise launch_refusal(events.emit, Code.OTHER_PROGRAM, policy.refusal(Code.OTHER_PROGRAM, cause))
     if is_strict:
         raise SettingsError(
             f"this group's {difference}, and {_KEY}: restore that, or delete {stored.path} to accept the change"
@@ -96,9 +99,9 @@ def _turn_away(job: JobServices, stored: StoredPrograms, changed: Collection[str
     ends_within(start_reading(lambda: stored.begin_launch(own)), deadlines.FINGERPRINTS_S)
 
 
-def launch_refusal(job: JobServices, code: Code, reason: str) -> SettingsError:
+def launch_refusal(emit: Callable[..., None], code: Code, reason: str) -> SettingsError:
     """Have the launcher end the run with status 2, instead of restarting this group. Return the error to raise."""
-    job.events.emit("gave_up", reason=reason, code=code)
+    emit("gave_up", reason=reason, code=code)
     return SettingsError(reason)
 
 
