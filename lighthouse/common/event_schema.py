@@ -173,6 +173,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
         "step": int,
         "norm": _NUMBER | None,
         "usual": _NUMBER,
+        "alone": bool,
         "action": str,
         "positions": dict,
         "shards": list,
