@@ -35,11 +35,16 @@ def test_without_a_failure_the_result_is_that_of_trls_ddp(tmp_path):
 
 @pytest.mark.e2e
 @pytest.mark.long
-def test_a_killed_group_returns_and_the_reward_rises_without_a_repeated_prompt(tmp_path):
+@pytest.mark.parametrize("batch", [None, "elastic"])
+@pytest.mark.variants(ci=0, long=1)
+def test_a_killed_group_returns_and_the_reward_rises_without_a_repeated_prompt(tmp_path, monkeypatch, batch):
+    if batch:
+        monkeypatch.setenv("TORCHFT_PLUS_BATCH", batch)
     arguments = {"max_steps": 30, "save_steps": 4, "log_completions": True, "num_completions_to_print": 1}
     grpo(tmp_path, arguments, kill=5, resume=True)
     counted = {(row["step"], row["name"]) for row in rows(tmp_path, "steps") if row["contributed"]}
-    assert max(counted)[0] == 30 and (30, "replica_0.0") in counted and (6, "replica_0.0") not in counted
+    assert max(counted)[0] == 30 and (30, "replica_0.0") in counted
+    assert (6, "replica_0.0") not in counted if batch else len(counted) == 2 * 30
     assert_equal(*weights(tmp_path))
     generated = rows(tmp_path, "generated")
     assert all(row["in_sync"] for row in generated)

@@ -176,7 +176,7 @@ def test_a_run_that_would_keep_such_a_split_stops_before_its_first_step(
         train(
             "shuffled", use_distributed_sampler=False, checkpoint=tmp_path / "saved.ckpt", callbacks=[counter]
         )
-    assert (stop.value.code, batch_ends) == (2, []) and 'add "other_order"' in caplog.text
+    assert (stop.value.code, batch_ends) == (2, []) and "keeps that split" in caplog.text
 
 
 class ScaledRate(recipes.Module):
