@@ -117,9 +117,9 @@ def test_training_continues_after_a_failed_save(troubled_run):
 
 
 def death_in_a_save(job):
-    """The output is copied one step later, before further saves remove that checkpoint."""
+    """The survivor copies the output one step later, before further saves remove that checkpoint."""
     step = 2 * SAVE_EVERY
-    return job.launch(Fault("kill", "write", step), Fault("copy_output", "step", step + 1))
+    return job.launch(Fault("kill", "write", step), Fault("copy_output", "step", step + 1, group=1))
 
 
 @pytest.fixture

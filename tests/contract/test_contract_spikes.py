@@ -33,7 +33,7 @@ def test_by_default_a_spike_is_applied_and_reported(job):
     """It comes in the last step, because these models would not recover from it."""
     run = job.launch(Fault("spike", "step", recipe.STEPS - 1, group=1, rank=job.ranks - 1))
     assert run.status == 0 and spikes(run) == [("replica_1", recipe.STEPS, "applied")], run
-    assert not run.codes, run
+    assert set(run.codes) <= {"same_data"}, run  # The rig's ranks have equal batches.
     assert f"replica_1: gradient spike in {'sync' if job.name == 'diloco' else 'step'} 24" in run.console, run
     assert job.name == "diloco" or "up to position" in run.console, run
     with pytest.raises(AssertionError, match="not close"):
