@@ -1,6 +1,8 @@
 """Decisions that a group of one rank never meets, against doubles of the trainer and the Manager."""
 
+import contextlib
 import functools
+import itertools
 import sys
 from dataclasses import replace
 from types import SimpleNamespace
@@ -22,6 +24,7 @@ from torchft_plus.titan.metrics.shared_logger import Row, Term
 from torchft_plus.titan.metrics.wandb_sink import WandbSink
 from torchft_plus.titan.setup_errors import SetupError, setting_up
 from torchft_plus.titan.stock import loggers
+from torchft_plus.titan.stock.validator import DividedValidator
 from torchft_plus.titan.stock.weights import are_stock, drawing_zeros
 from torchft_plus.titan.training import save_process, session, sources
 from torchft_plus.titan.training.context import Context
@@ -374,6 +377,26 @@ def test_a_joiner_draws_weights_only_for_a_warm_up(
     assert prepare.call_count == started.relies_on_peers
     with pytest.raises(OSError if started.relies_on_peers else KeyError):
         started.build_own_loader(Mock(side_effect=KeyError), dp_world_size=1, dp_rank=0)
+
+
+def test_a_group_that_takes_over_a_validation_of_torchtitan_0_2_reads_on_as_the_stock_job_does(monkeypatch):
+    """The stock loop reads one batch more than its steps, from a loader that keeps its position."""
+    module = SimpleNamespace(build_text_validation_dataloader=lambda **_: itertools.count())
+    monkeypatch.setitem(sys.modules, "torchtitan.components.validate", module)
+    validator = SimpleNamespace(
+        should_validate=lambda step: step == 1 or step % 5 == 0,
+        validation_dataloader=SimpleNamespace(dp_rank=0, dp_world_size=1),
+        job_config=SimpleNamespace(validation=SimpleNamespace(steps=2)),
+        tokenizer=None,
+    )
+    port = Mock(token_counts_of=lambda batch: [1])
+    divided = DividedValidator(validator, port, Mock(), Mock(identity=lambda _: contextlib.nullcontext()))
+
+    def batches_of(step):
+        loader, _ = divided._data_of(VirtualGroup(1, 2), step)
+        return list(itertools.islice(loader, 3))
+
+    assert [batches_of(step) for step in (1, 5, 15, 15)] == [[0, 1, 2], [3, 4, 5], [9, 10, 11], [9, 10, 11]]
 
 
 def test_only_the_parameters_of_stock_models_are_left_undrawn():
