@@ -34,7 +34,7 @@ _TITAN_IN_LONG = {
     "titan-hang": "hook=attribute fault=hang",
     "titan-return-after-the-last-step": "ranks=2 parallel=fsdp2 near_the_end=True fault=kill",
     "titan-own-attention-nccl-kill": (
-        "ranks=2 parallel=fsdp2 device=cuda rounds_attention=True clears_output=True fault=kill"
+        "ranks=2 parallel=fsdp2 device=cuda batch=wait masked=True rounds_attention=True clears_output=True fault=kill"
     ),
     "titan-interleaved-sigterm": "ranks=2 parallel=interleaved fault=sigterm",
     "titan-expert-kill": "ranks=2 parallel=expert validates=True fault=kill",

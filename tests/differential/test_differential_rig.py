@@ -109,7 +109,7 @@ def test_the_fixed_cases_kill_every_front_end_and_meet_every_known_defect():
     assert {case.front_end for case in killed} == set(VALUES["front_end"])
     assert {case.reader for case in killed if case.batch == "constant"} == set(VALUES["reader"])
     waiting = {case.stock_job().front_end for case in FIXED if case.batch == "wait"}
-    assert waiting >= {"plain", "trainer", "accelerate", "lightning"}
+    assert waiting >= {"plain", "titan", "trainer", "accelerate", "lightning"}
     assert [known for known in map(known_for, FIXED) if known] == [[one] for one in KNOWN]
 
 

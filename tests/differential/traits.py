@@ -229,7 +229,6 @@ _NEEDS = [
     # Under FSDP2 each rank has its own buffers, and a sharded checkpoint takes each from any rank.
     ({"buffers": True, "parallel": "fsdp2"}, {"front_end": ("plain", *TRAINERS)}),
     ({"hook": "unfreeze"}, {"front_end": ("plain", *FRAMEWORKS), "parallel": "ddp", "lora": False}),
-    ({"batch": "wait"}, {"front_end": ("plain", *FRAMEWORKS)}),
     ({"batch": "elastic"}, {"front_end": "titan"}),
     # Whether a short pause of one group costs this mode a batch depends on the timing.
     ({"batch": "elastic"}, _NO_GROUP_IS_LEFT_OUT),
@@ -291,6 +290,7 @@ _NEEDS = [
         {"validates": True},
         {
             "front_end": "titan",
+            "batch": ("constant", "elastic"),
             "condition": "none",
             "fault": ("none", "kill"),
             "hidden_state": False,

@@ -4,6 +4,7 @@ import ctypes
 import importlib
 import json
 import math
+import multiprocessing
 import os
 import select
 import signal
@@ -95,6 +96,8 @@ def main(plan):
     if job.case.clears_output and os.environ["RANK"] == "0":
         subprocess.run(["find", job.output, "-mindepth", "1", "-delete"], check=False, timeout=300)
     torch.backends.cudnn.enabled = False  # The fake CUDA has none.
+    # The stock job's ranks are children of multiprocessing, and so fork their workers anyway. Ours would not.
+    multiprocessing.set_start_method("fork", force=True)
     os.environ.update(plan["variables"])
     kind = "with" if job.case.windows == "none" else "windows_of"
     script = importlib.import_module(f"differential.jobs.{kind}_{job.case.stock_job().front_end}")
