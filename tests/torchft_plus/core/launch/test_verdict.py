@@ -6,7 +6,8 @@ import pickle
 from dataclasses import replace
 
 import pytest
-from test_summary import KILLED, commit, digest, event, judge, summary_of
+from test_summary import KILLED as KILLED_IN_ELASTIC_RUN
+from test_summary import commit, digest, event, judge, summary_of
 
 from lighthouse.history.event import Event
 from lighthouse.history.progress import ReplicaProgress, RunProgress
@@ -14,12 +15,17 @@ from lighthouse.history.record import RunRecord
 from lighthouse.history.summary import End
 from lighthouse.history.summary_text import summary_lines
 
+KILLED = [
+    replace(one, fields={**one.fields, "micro_batches": 2}) if one.kind == "commit" else one
+    for one in KILLED_IN_ELASTIC_RUN
+]
 GOOD = [*KILLED, digest("replica_0.0", 1, "a"), digest("replica_1.0", 1, "a")]
 
 
 def test_a_healed_kill_keeps_all_promises_if_replicas_were_compared() -> None:
     assert summary_lines(judge(GOOD))[-1] == "Exit status 0: all promises kept."
     assert "[replicas_not_compared]" in summary_lines(judge(KILLED))[-1]
+    assert "[short_steps]" in summary_lines(judge(KILLED_IN_ELASTIC_RUN))[-1]
 
 
 def test_a_run_that_may_have_compared_some_slices_is_not_said_to_have_compared_nothing() -> None:
