@@ -72,8 +72,8 @@ GUESSES = (
     ),
     Entry(
         "Frames, bytecode and the autograd graph show whether the loss depends on a collective of the script's.",
-        if_wrong="A false finding gives a needless reservation. **After a miss, the loss silently covers one group instead"
-        " of the job.**",
+        if_wrong="A false finding stops the run until the user accepts it, or gives a needless suspicion. **After a miss,"
+        " the loss silently covers one group instead of the job.**",
         files="scripting/watch/loss_collectives.py scripting/watch/skipped_collectives.py scripting/watch/value_flow.py",
         marks="frames walk autograd tensors bytecode closures",
     ),
@@ -267,7 +267,8 @@ GUESSES = (
         marks="communicator",
     ),
     Entry(
-        "The loaded modules show what to import in advance for later starts, and which files make up the program.",
+        "The loaded modules show what to import in advance for later starts, and which files make up the program."
+        " A file that is written while the first group starts is an output.",
         if_wrong="Ranks start cold or import in another order, or a changed file goes unnoticed.",
         files="core/process/imported.py core/process/loaded_program.py",
         marks="walk",

@@ -10,8 +10,8 @@ import pytest
 from made_up import event, history_of, step
 from rich.console import Console
 
-from lighthouse.common import event_link
-from lighthouse.common.reservations import Code, Reservation, warning_fields
+from lighthouse.common import event_link, policy
+from lighthouse.common.reservations import RETIRED, Code, Reservation, warning_fields
 from lighthouse.history.model_reservations import HEADING, SUSPICION_HEADING, Announcer, known_so_far
 from lighthouse.history.report import report_of
 from lighthouse.history.summary import End
@@ -28,12 +28,17 @@ DOUBT = warning_fields("the details", Reservation(Code.SAME_DATA, "a doubt"))
 FINISHED = End(True, "")
 MAY_BE_GUESSED = [
     "same_data",
+    "groups_data_differs",
     "loss_uses_collective",
-    "update_left_traces",
+    "split_accumulation",
     "state_not_restored",
-    "newer_checkpoint_loaded",
+    "proof_disputed",
+    "epoch_end_skipped",
+    "other_program",
+    "update_left_traces",
 ]
-MAY_BE_SEEN = ["other_order", "data_not_repeatable", "other_world_size", "own_counter"]
+ALWAYS_GUESSED = ["newer_checkpoint_loaded", "audit_differed"]
+MAY_BE_SEEN = ["other_order", "data_not_repeatable", "data_change_late", "other_world_size", "own_counter"]
 
 
 def run_with(*more):
@@ -59,22 +64,39 @@ def test_the_manual_gives_each_code_a_meaning_and_a_remedy_under_its_concern():
     listed = [
         (code, concerns[section.partition("\n")[0]])
         for section in (ROOT / "docs/reservations.md").read_text().split("\n## ")
-        for code in re.findall(r"(?m)^\| `(\w+)` \|(?: \w+ \|)? [^|]+ \| [^|]+ \|$", section)
+        for code in re.findall(r"(?m)^\| `(\w+)` \|(?: \w+ \| [\w ]+ \|)? [^|]+ \| [^|]+ \|$", section)
     ]
-    assert sorted(listed) == sorted(CATALOGUE.items())
+    assert sorted(listed) == sorted(one for one in CATALOGUE.items() if one[0] not in RETIRED)
 
 
 def test_the_manual_says_of_each_code_about_the_model_whether_it_is_known():
     manual = (ROOT / "docs/reservations.md").read_text()
     listed = dict(re.findall(r"(?m)^\| `(\w+)` \| (known|suspected|either) \|", manual))
-    of_codes = {code.value: code.certainty for code in Code if code.concerns == "model"}
+    of_codes = {
+        code.value: code.certainty for code in Code if code.concerns == "model" and code not in RETIRED
+    }
+    of_codes |= dict.fromkeys(ALWAYS_GUESSED, "suspected")
     assert listed == of_codes | dict.fromkeys(MAY_BE_GUESSED + MAY_BE_SEEN, "either") | {
         "proof_other_data": "known"
     }
 
 
+def test_the_manual_gives_the_policys_responses_and_what_each_setting_accepts():
+    manual = (ROOT / "docs/reservations.md").read_text()
+    listed = dict(re.findall(r"(?m)^\| `(\w+)` \| \w+ \| (stop|keep out|status 9) \|", manual))
+    assert "`validation_differs`" in manual and "stops the run" in manual.partition("`validation_differs`")[2]
+    responses = {code.value: one.value.replace("fail", "status 9") for code, one in policy.RESPONSES.items()}
+    assert listed | {"validation_differs": "stop"} == responses
+    table = manual.partition("| Setting | Accepts |")[2].partition("\n\n")[0].splitlines()[2:]
+    elastic, windows, *others = (set(re.findall(r"`(\w+)`", row.split("|")[2])) for row in table)
+    assert [elastic, elastic | windows, *others] == list(policy.ASKED_FOR.values())
+
+
 def test_a_stored_warning_that_states_no_certainty_keeps_the_one_of_its_release():
-    for codes, certainty in ((MAY_BE_GUESSED, "known"), ([*MAY_BE_SEEN, "proof_other_data"], "suspected")):
+    for codes, certainty in (
+        (MAY_BE_GUESSED + ALWAYS_GUESSED, "known"),
+        ([*MAY_BE_SEEN, "proof_other_data"], "suspected"),
+    ):
         history = run_with(
             *(event("a", 30, "warning", text="", reservation="x", code=code) for code in codes)
         )
@@ -122,7 +144,7 @@ def test_every_code_is_raised_and_no_event_gets_a_reservation_without_one():
         for call in ast.walk(ast.parse(source)):
             if isinstance(call, ast.Call) and any(one.arg == "reservation" for one in call.keywords):
                 assert ast.unparse(call.func).endswith("warn"), f"{path}:{call.lineno}: use warning_fields"
-    assert used == {code.name for code in Code}
+    assert used == {code.name for code in Code if code not in RETIRED}
 
 
 def test_a_stall_and_a_doubt_about_the_model_read_differently(tmp_path):

@@ -40,7 +40,7 @@ class Options:
     on_program_change: Literal["warn", "refuse"] | None = None
     """Whether a group may join if its source files, settings or packages differ from those that the run began with.
 
-    None warns of such a group, but refuses the autosave of another job.
+    None keeps such a group out, and refuses the autosave of another job. "refuse" also allows no difference between hosts.
     """
     catch_up_max_mb: float | None = number(None, 0, above=True)
     """Host memory for the gradients that a rank buffers while it downloads state. None: its share of a quarter of the RAM.
