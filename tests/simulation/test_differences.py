@@ -44,7 +44,7 @@ def test_the_others_continue_without_a_group_that_stays_out_unless_they_wait_for
     run.once(1, "catching_up", find_difference)
     run.play(8_000)
     last_step = run.cluster.quorums.lineage.last_step
-    assert not run.group(1).view.alive and run.group(0).view.alive != waits
+    assert len(run.events("gave_up")) == 2 * waits
     if waits:
         assert run.cluster.checkpoints["shared"][0].step == last_step == 3
     else:

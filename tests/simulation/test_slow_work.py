@@ -69,6 +69,7 @@ def test_a_slow_batch_evicts_only_the_first_group(
 ) -> None:
     slow_batch(monkeypatch, seconds, position)
     run = three_groups(watchdog=True, **changes)
+    run.world.calm = True  # Otherwise a batch may be computed again, because its gradient is not finite.
     play_to(run, position + 3)
     assert evicted(run) == ["replica_1"]
     assert {one.name for one in run.events("lighthouse lost")} == {"replica_1"}
@@ -80,6 +81,7 @@ def test_a_batch_that_never_ends_is_reported_at_once_and_waited_for_until_the_bu
 ) -> None:
     slow_batch(monkeypatch, FOR_EVER_S)
     run = three_groups(busy_timeout_ms=90_000)
+    run.world.calm = True
     run.play(115_000)
     top_up, lost = run.events("top_up", 0)[0], run.events("lighthouse lost", 0)[0]
     overdue = next(one for one in run.events("overdue", 0) if one.fields["ranks"])
