@@ -2,6 +2,7 @@
 
 import importlib
 import json
+import multiprocessing
 import os
 import sys
 
@@ -12,6 +13,7 @@ from transparency.recording import RECORDER, seed_by_rank
 
 
 def main():
+    multiprocessing.set_start_method("fork", force=True)  # The workers inherit the recorder.
     options = json.loads(sys.argv[1])
     case = Case(*options["case"])
     is_stock = "REPLICA_ID" not in os.environ

@@ -112,7 +112,7 @@ def test_a_return_costs_the_survivor_one_micro_batch():
     ("noise", "code"), [("loss_noise", "proof_noisy"), ("data_noise", "proof_other_data")]
 )
 def test_noise_that_hides_the_answer_is_a_reservation(noise, code, tmp_path, monkeypatch):
-    monkeypatch.setenv("TORCHFT_PLUS_ACCEPT_DIFFERENCES", "proof_other_data")
+    monkeypatch.setenv("TORCHFT_PLUS_ACCEPT_DIFFERENCES", "proof_other_data,data_not_repeatable")
     _, _, ended = play(Script(**{noise: 3.0}), Script(**{noise: 3.0}))
     [warning] = events(tmp_path, "warning")
     assert ended is None and warning["code"] == code

@@ -97,7 +97,9 @@ def test_gradients_weights_and_numbers_keep_what_float32_would_lose(exact):
     assert step.sums == {"number": 1.0} and step.outcome.total_weight == math.fsum([0.1] * 3)
 
 
-def test_a_nonfinite_gradient_skips_the_step_and_does_not_affect_the_next(exact):
+def test_a_nonfinite_gradient_skips_the_step_and_does_not_affect_the_next(monkeypatch, request):
+    monkeypatch.setenv("TORCHFT_PLUS_ACCEPT_DIFFERENCES", "steps_skipped")
+    exact = request.getfixturevalue("exact")
     model, optimizer, loader = steps(exact, [1.0, math.inf, 2.0, 4.0], batch="constant", virtual_groups=2)
     before, applied = model.module.weight.item(), []
     for step in loader.steps():
