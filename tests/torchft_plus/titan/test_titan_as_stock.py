@@ -11,12 +11,10 @@ import torch
 if importlib.util.find_spec("torchtitan") is None:
     pytest.skip("needs torchtitan", allow_module_level=True)
 
-from in_process import CONSTANT, STOCK, accepting
+from in_process import CONSTANT, STOCK, accepting, stopped
 from support.forks import TITAN, Forked
 from support.ports import free_port
 from titan_runs import Runs
-
-from torchft_plus.core.config import ConfigError
 
 pytestmark = [pytest.mark.titan, pytest.mark.long, pytest.mark.timeout(1800)]
 
@@ -160,11 +158,9 @@ def test_a_model_family_gives_the_stock_weights_or_a_reservation_in_the_first_st
     recipe = "--module family_recipes --config recipe --dump_folder=dump"
     expected = job.train(2, recipe, STOCK).weights
     if doubt:
-        with pytest.raises(ConfigError, match=f"{doubt}.*loss_needs_whole_batch"):
-            job.build(2, recipe, CONSTANT)
-        assert (
-            job.train(2, recipe).weights - expected
-        ).abs().mean() < 1e-7  # One group computes the whole step.
+        assert doubt in stopped(job.build(2, recipe, CONSTANT))
+        whole = job.train(2, recipe)  # By default, a single group computes its step in one call.
+        assert (whole.weights - expected).abs().mean() < 1e-7 and not whole.reservations()
     group = job.train(2, recipe, CONSTANT, accepting("loss_needs_whole_batch") * bool(doubt))
     assert (group.weights - expected).abs().mean() < (1e-4 if doubt else 1e-7)
     found = [event for event in group.events("warning") if event.get("reservation")]

@@ -22,7 +22,10 @@ def run_file(**table: object) -> RunFile:
 @pytest.mark.parametrize(
     ("table", "sentence"),
     [
-        ({"batch": "elastic", "audit_every": 5}, 'audit_every needs a constant batch, but batch is "elastic"'),
+        (
+            {"batch": "elastic", "audit_every": 5},
+            'audit_every needs a constant batch, but batch is "elastic"',
+        ),
         ({"audit_every": 5, "semi_sync_method": "diloco"}, "audit_every applies only when"),
         ({"active_groups": 3}, "only 2 groups"),
         ({"on_death": "topup"}, 'on_death .* "recompute", "skip"'),
