@@ -11,6 +11,7 @@ import torch
 from lighthouse.common.policy import refusal
 from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.config.batch import BatchMode
+from torchft_plus.core.data.copies.identity import preload_for_workers
 from torchft_plus.core.data.sources.opening import Openings
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.record_encoding import loader_fields
@@ -64,6 +65,7 @@ class LoaderData:
         as_split: Callable[[LoaderFunction], Split],
         has_default_mode: bool,
     ) -> None:
+        preload_for_workers(__name__)
         self.has_default_mode = has_default_mode
         self._loader = loader
         self._manager = place.manager

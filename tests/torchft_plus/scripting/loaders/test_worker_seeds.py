@@ -1,9 +1,12 @@
 """What a worker derives from ``get_worker_info()`` varies as in the stock job, and not with failures."""
 
+from multiprocessing import forkserver
+
 import pytest
 from support.data_world import Numbers
-from torch.utils.data import get_worker_info
+from torch.utils.data import DataLoader, get_worker_info
 
+from torchft_plus import prepare
 from torchft_plus.scripting.loaders.indexed.by_index import IndexLoader
 
 BATCHES = [[0], [1], [2], [3]]
@@ -38,3 +41,11 @@ def test_a_group_that_takes_over_gives_each_batch_to_the_same_worker():
     whole = load(num_workers=2)
     assert len({text.split()[1] for text in whole}) == 2
     assert load(start=1, num_workers=2) == whole[1:]
+
+
+def test_a_fork_server_imports_what_the_workers_need_beside_the_scripts_modules(manager, monkeypatch):
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")
+    monkeypatch.setattr(forkserver._forkserver, "_preload_modules", ["__main__"])
+    prepare(manager, DataLoader(range(4)))
+    of_script, ours = forkserver._forkserver._preload_modules
+    assert of_script == "__main__" and ours.startswith("torchft_plus.scripting.loaders.")

@@ -20,6 +20,7 @@ import sys
 import threading
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
+from multiprocessing import forkserver
 from multiprocessing.process import BaseProcess
 from typing import Any, NamedTuple
 
@@ -66,6 +67,7 @@ class Identity:
     def __init__(self, rank: int, world_size: int, overrides: Sequence[Override] = ()) -> None:
         require(Feature.LOADERS)
         _wrap_worker_context()
+        preload_for_workers(__name__)
         self._rank = rank
         self._world_size = world_size
         self._overrides = (*_COMMON_ANSWERS, *overrides)
@@ -230,6 +232,14 @@ def _wrap_worker_context() -> None:
         return _context_with(identity, chosen or multiprocessing.get_context())
 
     setattr(DataLoader, "multiprocessing_context", property(get, stock.fset))  # noqa: B010 - For pyright.
+
+
+def preload_for_workers(module: str) -> None:
+    """Let a fork server that starts later import ``module``. Otherwise each worker would, in each epoch."""
+    server: Any = vars(forkserver)["_forkserver"]
+    preloaded: list[str] = server._preload_modules
+    if module not in preloaded:
+        multiprocessing.set_forkserver_preload([*preloaded, module])
 
 
 def _context_with(identity: Identity, context: Any) -> Any:

@@ -48,13 +48,15 @@ LASTING_PATCHES = (
     ),
     Entry(
         "A loader's iterator gets a `multiprocessing_context` whose workers see the virtual rank. It keeps the start"
-        " method. The calling frame tells the iterator from other code.",
+        " method, and a fork server also imports our modules. The calling frame tells the iterator from other code.",
         if_wrong="A dataset that splits itself in its workers gives all groups the same samples. The comparison of"
         " batches looks for that.",
         files="core/data/copies/identity.py",
         names=(
             Names("torch.utils.data.dataloader", has="_BaseDataLoaderIter"),
             Names("torch.utils.data.dataloader:DataLoader", has="multiprocessing_context"),
+            Names("multiprocessing.forkserver", has="_forkserver"),
+            Names("multiprocessing.forkserver:ForkServer", uses="_preload_modules"),
             Names(
                 "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter",
                 uses="multiprocessing_context Process",
