@@ -17,6 +17,7 @@ from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import GracefulExit, Manager
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.integrations.accelerate import Accelerator
+from torchft_plus.integrations.hf import trainer_data
 from torchft_plus.integrations.lightning import FaultTolerantStrategy
 from torchft_plus.integrations.transformers import Trainer
 
@@ -156,6 +157,32 @@ def test_lightning_stops_if_a_checkpoint_lacks_the_metric_for_a_scheduler(new_ma
     with pytest.raises(GracefulExit) as stop:
         fit(kind(), manager := new_manager(), "step=4.ckpt")
     assert (stop.value.code, manager.current_step()) == (2, 4) and "lacks a metric" in caplog.text
+
+
+# --- a stored elastic run ---
+
+
+@pytest.mark.long
+def test_an_elastic_run_of_trainer_keeps_the_loader_that_was_built_for_one_group(new_manager, monkeypatch):
+    class Dividing(Trainer):
+        def get_train_dataloader(self):
+            return self.accelerator.prepare(DataLoader(DATA, BATCH // self.args.world_size, shuffle=True))
+
+    def train(checkpoint=None):
+        arguments = transformers.TrainingArguments(
+            "out", use_cpu=True, max_steps=6, save_steps=3, disable_tqdm=True
+        )
+        Dividing(
+            model := Model(), arguments, train_dataset=DATA, manager=new_manager(), batch="elastic"
+        ).train(checkpoint)
+        return model.state_dict()
+
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "2")
+    with monkeypatch.context() as as_in_0_7:
+        as_in_0_7.setattr(trainer_data, "home_rank", lambda _: (0, 1))
+        as_in_0_7.setattr(trainer_data.TrainerLoaders, "function", lambda *_: None)
+        expected = train()
+    torch.testing.assert_close(train("out/checkpoint-3"), expected, rtol=0, atol=0)
 
 
 # --- a stop within a step ---

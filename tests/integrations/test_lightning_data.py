@@ -115,6 +115,19 @@ def test_a_checkpoint_with_the_position_of_an_epoch_loader_keeps_its_order(train
 
 
 @pytest.mark.long
+def test_a_stored_elastic_run_keeps_the_loader_that_was_built_for_one_group(train, tmp_path):
+    name = "batch_size_by_world_size"
+    options = {"groups": 2, "batch": "elastic", "accumulate_grad_batches": 1}
+    with (
+        mock.patch.object(VirtualLoaders, "function", return_value=None),
+        mock.patch("torchft_plus.integrations.pl.loaders.home_rank", return_value=(0, 1)),
+    ):
+        whole = train(name, **options)
+        train(name, **options, **saving_at(3, tmp_path))
+    assert_same_weights(train(name, checkpoint=tmp_path / "saved.ckpt", **options), recipes.result_of(whole))
+
+
+@pytest.mark.long
 def test_wait_reads_a_stream_as_constant_does(train):
     expected = recipes.result_of(train("stream", groups=1))
     assert_same_weights(train("stream", groups=1, batch="wait"), expected)

@@ -63,6 +63,7 @@ NOT_FOREIGN = {
     "changes.py": "_is_recorded",
     "cli.py": "_ARGCOMPLETE",  # A documented variable of argcomplete.
     "commands/rendering.py": "walk",
+    "common/framework_steps.py": "keeps_whole _name",
     "communicators/gloo.py": "watcher",
     "communicators/nccl/api.py": "restype",
     "device/runtime.py": "restype",
