@@ -167,3 +167,12 @@ def test_each_code_of_the_table_has_a_test_of_its_repair_its_stop_or_its_status(
     )
     shown = set(re.findall(r'"(\w+)"', "".join(marks)))
     assert set(policy.RESPONSES) - shown == set()
+
+
+@pytest.mark.policy("data_unread")
+@pytest.mark.parametrize(("accepted", "status"), [((), 9), (policy.ASKED_FOR[Choice.ELASTIC], 0)])
+def test_data_that_no_group_reads_gives_status_9_unless_the_batch_is_elastic(accepted, status):
+    run = event("run", "launcher", groups=["a"], max_replicas=2)
+    history = history_of(run, event("own_share", loader="a stream", groups=2), commit(1), accepted=accepted)
+    summary = history.summary(FINISHED)
+    assert (summary.exit_code, [one.code for one in summary.coded_reservations]) == (status, ["data_unread"])

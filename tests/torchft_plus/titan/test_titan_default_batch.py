@@ -136,7 +136,7 @@ def replacing_init(trainer, config):
     trainer.dataloader = copy.copy(trainer.dataloader)
 
 
-@pytest.mark.policy(NOT_FOLLOWED)
+@pytest.mark.policy("trainer_not_followed")
 @pytest.mark.variants(ci=2)
 @pytest.mark.parametrize(
     ("members", "flags", "cause"),
@@ -180,7 +180,7 @@ def halving_engine():
 
 
 @pytest.mark.slow
-@pytest.mark.policy(NOT_FOLLOWED)
+@pytest.mark.policy("trainer_not_followed")
 @pytest.mark.variants(ci=2)
 @pytest.mark.parametrize(
     ("members", "flags"),
@@ -236,7 +236,7 @@ def test_a_loader_that_the_trainer_splits_only_within_its_group_is_refused(job):
 # --- losses ------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.policy(WHOLE_BATCH)
+@pytest.mark.policy("loss_needs_whole_batch")
 @pytest.mark.parametrize("mode", ["", ELASTIC], ids=["default", "elastic"])
 def test_a_batch_whose_loss_needs_the_others_is_not_trained_unless_that_is_accepted(job, mode):
     def build(*flags, groups=2):
@@ -250,7 +250,7 @@ def test_a_batch_whose_loss_needs_the_others_is_not_trained_unless_that_is_accep
     assert not build(groups=1).train().reservations()
 
 
-@pytest.mark.policy(WHOLE_BATCH)
+@pytest.mark.policy("loss_needs_whole_batch")
 @pytest.mark.parametrize(
     ("recipe", "keys", "is_refused"),
     [

@@ -21,7 +21,7 @@ LEAST_WEIGHT = 2.0**-40
 
 _PREFIX = NOTE_PREFIX + "bin "
 _WEIGHT = NOTE_PREFIX + "weight"
-_LOOPS = 'use prepare(..., batch="constant") with loader.steps(), or ConstantBatch; under TorchTitan set batch = "constant"'
+_LOOPS = "leave batch at its default, and in a script loop over loader.steps() or use ConstantBatch"
 
 
 class ExactStep:

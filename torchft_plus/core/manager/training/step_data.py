@@ -12,7 +12,6 @@ from torchft_plus.core.manager.training.outcome import StepOutcome
 from torchft_plus.core.manager.training.step_loop import StepLoop
 from torchft_plus.pb import peer_pb2 as pb
 
-SAME_DATA = Reservation(Code.SAME_DATA, "groups trained on the same data")
 OTHER_ORDER = Reservation(Code.OTHER_ORDER, "the order of the samples may differ from the stock job's")
 OTHER_SCALE = Reservation(Code.OTHER_LOSS_SCALE, "the loss may be scaled differently than in the stock job")
 """Reservations of the verdict."""
