@@ -20,6 +20,11 @@ def known_differences(unaccepted: Sequence[str], reservations: Iterable[Reservat
     return f"{'; '.join(texts)}. See docs/reservations.md for the remedy, or {policy.how_to_accept(*codes)}"
 
 
+def cause_of_halt(reason: str) -> str:
+    """Return the ``reason`` of a run that has stopped for a difference, as a clause."""
+    return reason.removeprefix("The run ends: ").rstrip(".")
+
+
 def accepted_causes(reservations: Iterable[Reservation]) -> list[str]:
     """Return advice for a run that differs from the stock job, if it has trained a difference that its user accepts."""
     codes = {one.code for one in reservations if policy.response_to(one, ()) is Response.STOP}

@@ -25,6 +25,7 @@ from torchft_plus.core.process import recorder_notes
 from torchft_plus.core.process.verify_orders import AUTOSAVE, VARIABLE, Marks, Orders
 from torchft_plus.tools.runs.run import supervise
 from torchft_plus.tools.verify import isolation
+from torchft_plus.tools.verify.claims import cause_of_halt
 from torchft_plus.tools.verify.record import InjectedKill, Record, record_of
 from torchft_plus.tools.verify.stock_job import run_torchrun, trace_in
 from torchft_plus.tools.verify.trial_observer import TrialObserver
@@ -238,7 +239,7 @@ def _record(folder: Path, marks: Marks, orders: Orders) -> Record:
     record.unaccepted = summary.get("unaccepted", [])
     record.halted_for = summary.get("halted_for", "")
     if record.halted_for:
-        record.failure = summary["reason"].rstrip(".")
+        record.failure = cause_of_halt(summary["reason"])
     else:
         record.failure = marks.get("failure") or ("" if record.stopped else _failure(summary))
     return record

@@ -188,8 +188,8 @@ def test_a_known_difference_passes_only_if_it_is_accepted(options):
 def test_a_job_that_stops_for_a_difference_is_not_stock():
     script = Script()
     script.log("launcher", "exit", replica_id=A, first=True, status=2)
-    status, report = script.report(halted_for="same_data", reason="Split the data.")
-    assert status == 7 and report.endswith("Not stock: the job has stopped itself: Split the data.")
+    status, report = script.report(halted_for="same_data", reason="The run ends: split the data.")
+    assert status == 7 and report.endswith("Not stock: the job has stopped itself: split the data.")
 
 
 def test_an_accepted_difference_is_named_but_excuses_no_step():

@@ -17,7 +17,13 @@ from lighthouse.history.units import duration
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.process.recorder_notes import COMPARED_STEPS
 from torchft_plus.tools.render.slurm import WARNING_S
-from torchft_plus.tools.verify.claims import LEFT_OUT, ONLY_FAILURES, accepted_causes, known_differences
+from torchft_plus.tools.verify.claims import (
+    LEFT_OUT,
+    ONLY_FAILURES,
+    accepted_causes,
+    cause_of_halt,
+    known_differences,
+)
 from torchft_plus.tools.verify.rehearsal.measurements import Measurements, Memory, Span, usual_step_s
 from torchft_plus.tools.verify.rehearsal.stages import Stage, Stages
 from torchft_plus.tools.verify.steps import Agreement
@@ -131,7 +137,7 @@ def _with_stock(
 ) -> tuple[Outcome, str]:
     """Only a failed stage matters more than a difference from the stock job, unless the difference has stopped the job."""
     if summary.halted_for:
-        return Outcome.NOT_STOCK, f"Not stock: the job has stopped itself: {summary.reason.rstrip('.')}."
+        return Outcome.NOT_STOCK, f"Not stock: the job has stopped itself: {cause_of_halt(summary.reason)}."
     if outcome is Outcome.UNSAFE:
         return outcome, verdict
     has_passed = outcome is Outcome.SAFE
