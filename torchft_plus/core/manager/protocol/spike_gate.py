@@ -137,6 +137,7 @@ class SpikeGate:
             step=block.step,
             norm=norm if math.isfinite(norm) else None,
             usual=verdict.usual,
+            alone=verdict.alone,
             action=verdict.action.value,
             positions=positions,
             shards=microbatches,

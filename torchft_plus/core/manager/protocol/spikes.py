@@ -47,6 +47,8 @@ class SpikeResult(NamedTuple):
     outliers: Sequence[pb.GroupNorm] = ()
     usual: float = 0.0
     """The largest norm of recent steps."""
+    alone: bool = False
+    """Whether the spike points to a host: most other groups had normal gradients, and nothing blames the data."""
 
 
 def judge_norms(
@@ -94,9 +96,10 @@ def judge_norms(
                 normal_peak = max(normal_peak, norm)
     if not (outliers or suspects):
         return SpikeResult(_after(history, normal_peak, 0))
+    alone = 2 * len(outliers) <= len(measured)
     # The larger norm has lasted, so it enters the history as the new normal.
     if history.in_a_row >= MAX_IN_A_ROW:
-        return SpikeResult(_after(history, finite_peak, 0), Action.APPLIED, outliers, usual)
+        return SpikeResult(_after(history, finite_peak, 0), Action.APPLIED, outliers, usual, alone)
     if not skips:
         action = Action.APPLIED
     elif suspects:
@@ -110,9 +113,11 @@ def judge_norms(
         # Computing the data again needs another group, and points to a host only if there is a single suspect.
         action = Action.SUSPECTED if is_one_group and len(contributors) > 1 else Action.SKIPPED
     else:
-        are_most_normal = 2 * len(outliers) <= len(measured)
-        action = Action.DROPPED if are_most_normal else Action.SKIPPED
-    return SpikeResult(_after(history, normal_peak, history.in_a_row + 1), action, outliers, usual)
+        action = Action.DROPPED if alone else Action.SKIPPED
+    if skips:
+        # Each action that leaves out single groups blames their hosts. A skipped step blames none.
+        alone = action is not Action.SKIPPED
+    return SpikeResult(_after(history, normal_peak, history.in_a_row + 1), action, outliers, usual, alone)
 
 
 def _is_refuted(suspect: pb.GroupNorm, measured: Sequence[pb.GroupNorm]) -> bool:

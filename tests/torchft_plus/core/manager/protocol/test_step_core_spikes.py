@@ -57,7 +57,12 @@ def test_a_small_batch_may_have_a_larger_norm() -> None:
 def test_by_default_a_spike_is_applied_and_logged_with_its_position() -> None:
     did = Driver(ranks=2).step(peer(1), norm=300, history=WARM, positions={"data": 7, "#layout": 1})
     spike, commit = did.of["log spike"], did.of["commit"]
-    assert (spike["step"], spike["positions"], spike["action"]) == (4, {"data": 7}, "applied")
+    assert (spike["step"], spike["positions"], spike["action"], spike["alone"]) == (
+        4,
+        {"data": 7},
+        "applied",
+        True,
+    )
     assert spike["norm"] == pytest.approx(300 * math.sqrt(2))
     assert (commit.skip, commit.contributors, commit.history.peak) == (False, 2, 1)
 
