@@ -71,7 +71,7 @@ class SimulatedRuntime(Runtime):
             Sentinel(self._life, state),
             WholeDigest(state),
         )
-        return StateParts(EventLog(None, self._life.name), *doubles, piece_transport=None)
+        return StateParts(cast(Any, EventLog(None, self._life.name)), *doubles, piece_transport=None)
 
     def _hand_over(self, has_taken_over: bool) -> None:
         """Do nothing, because simulated ranks write no event logs."""

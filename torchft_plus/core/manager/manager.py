@@ -16,6 +16,7 @@ from typing import Any
 
 import torch
 
+from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Head
 from torchft_plus.core.communicators.base import Backend
 from torchft_plus.core.internals.check import Feature, require
@@ -122,7 +123,7 @@ class Manager:
         self._control_thread = self._runtime.control_thread
         if settings.exact_sums:
             self._loop.exact = ExactStep(self.attached, settings.group_world_size)
-        self.events = self._runtime.events
+        self.events: EventLog = self._runtime.events
         """This rank's event log."""
 
         status = RankStatus(self._runtime, self.attached)

@@ -475,7 +475,8 @@ class StepLoader(EpochLoop):
         if not others:
             return None
         # The first step does not show how the script will read the others, and "wait" serves every loop.
-        return next((other.batch for other in others if not other._follows_loop), "wait")
+        named: list[BatchMode] = [other.batch for other in others if not other._follows_loop]
+        return named[0] if named else "wait"
 
     def _set_mode(self, mode: BatchMode) -> None:
         """Continue as if the script had named ``mode``. Call before the first step."""
