@@ -76,4 +76,4 @@ def test_a_launch_that_continues_a_model_with_a_difference_has_status_9_too(tmp_
     assert (summary["exit_code"], summary["first_step"], summary["unaccepted"]) == (9, 5, ["diverged"]), (
         console
     )
-    assert "the run's checkpoint has a difference from the stock job, found before step 4" in console
+    assert "the run's checkpoint has a difference from the stock job, found by step 4" in console

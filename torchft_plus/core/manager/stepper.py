@@ -23,6 +23,7 @@ import torch
 
 from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.manager.job.exits.exits import Exits
+from torchft_plus.core.manager.job.inherited import note_difference
 from torchft_plus.core.manager.job.notes import with_loss
 from torchft_plus.core.manager.job.services import JobServices
 from torchft_plus.core.manager.protocol.frame_validation import MAX_WEIGHT
@@ -426,6 +427,8 @@ class Stepper:
             f"the gradients of step {self._loop.core.head.step} were not finite, so its update was not applied. Check"
             " the data of that step and the learning rate, or skip optimizer.step() if the gradients' norm is not finite"
         )
+        # The save has the number and the data position of this step, so a resume would pass over its batch.
+        note_difference(self._job.record, Code.STEPS_SKIPPED, self._loop.core.head.step)
         self._job.differences.report(
             Reservation(Code.STEPS_SKIPPED, "steps were skipped"), text, is_trained=True
         )

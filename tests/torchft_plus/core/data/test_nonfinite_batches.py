@@ -17,6 +17,7 @@ from lighthouse.common import exit_status
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import ConstantBatch, Manager, ProcessGroupGloo, prepare
 from torchft_plus.core.data.randomness.seeding import generators_kept
+from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.training.outcome import Left
 
 GROUPS, SIZE, STEPS = 2, 4, 5
@@ -215,6 +216,8 @@ def test_without_a_guard_the_run_stops_with_the_last_right_model(play, tmp_path)
         assert group.status == exit_status.REFUSED and group.manager.current_step() == BAD_STEP
         torch.testing.assert_close(list(group.net.parameters()), stock(job, BAD_STEP - 1))
         assert group.net[1].num_batches_tracked == BAD_STEP - 1
+        # A launch that resumes from this state has left a batch out, and must not end with status 0.
+        assert job_of(group.manager).record.values["first step after steps_skipped"] == BAD_STEP
     assert {event["code"] for event in events(tmp_path, "gave_up")} == {"steps_skipped"}
 
 

@@ -7,13 +7,19 @@ from collections.abc import Mapping
 from lighthouse.common import policy
 from lighthouse.common.reservations import Code, Reservation, warning_fields
 from torchft_plus.core.manager.job.observers import StepObserver
-from torchft_plus.core.manager.job.run_record import RunField
+from torchft_plus.core.manager.job.run_record import RankRecord, RunField
 from torchft_plus.core.manager.job.services import JobServices
 from torchft_plus.core.manager.rank_events import RankEvents
 from torchft_plus.core.manager.training.outcome import StepOutcome, StepPlan
 
 _OFFER = "differences in the model"
 _FIELDS = {code: RunField(f"first step after {code}") for code in policy.IN_THE_WEIGHTS}
+
+
+def note_difference(record: RankRecord, code: Code, step: int) -> None:
+    """Make the checkpoints from the committed ``step`` on keep a difference. Call on all ranks of all groups."""
+    if record.get(_FIELDS[code]) is None:
+        record.set(_FIELDS[code], step)
 
 
 class InheritedDifferences(StepObserver):
@@ -40,8 +46,7 @@ class InheritedDifferences(StepObserver):
     def step_committed(self, outcome: StepOutcome, notes: Mapping[str, float]) -> None:
         """See ``StepObserver``."""
         for code in map(Code, self._job.step.notes.offered(_OFFER)):
-            if self._job.record.get(_FIELDS[code]) is None:
-                self._job.record.set(_FIELDS[code], outcome.head.step)
+            note_difference(self._job.record, code, outcome.head.step)
 
     def before_shutdown(self) -> None:
         """Report even if the checkpoint has left no step to take."""
@@ -54,7 +59,7 @@ class InheritedDifferences(StepObserver):
         self._has_reported = True
         for code, field in _FIELDS.items():
             if (step := self._job.record.get(field)) is not None:
-                cause = f"the run's checkpoint has a difference from the stock job, found before step {step}"
+                cause = f"the run's checkpoint has a difference from the stock job, found by step {step}"
                 text = f"{cause} [{code}]. To be rid of it, resume from an earlier checkpoint"
                 self._job.events.emit(
                     "warning", **warning_fields(text, Reservation(code, cause, is_known=True))
