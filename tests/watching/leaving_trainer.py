@@ -8,6 +8,8 @@ import time
 import torch
 
 import torchft_plus as ft
+from lighthouse.common.reservations import Code, Reservation
+from torchft_plus.core.manager.job.services import job_of
 
 
 def main():
@@ -25,11 +27,14 @@ def main():
             wrapped(torch.randn(8, 4)).square().mean().backward()
             optimizer.step()
             time.sleep(0.02)
+        if code := os.environ.get("DIFFERENCE"):
+            job_of(manager).differences.report(Reservation(Code(code), "it differed"), "the cause")
     finally:
-        manager.shutdown()
+        if ending != "no shutdown":
+            manager.shutdown()
         if ending == "raise":
             raise KeyError("the checkpoint folder")
-    return int(ending)
+    return 0 if ending == "no shutdown" else int(ending)
 
 
 if __name__ == "__main__":

@@ -153,3 +153,22 @@ def test_sys_exit_is_wrapped_only_without_a_launcher(monkeypatch, has_launcher):
     monkeypatch.setattr(sys, "exit", before := sys.exit)
     runpy.run_path(exit_report.__file__)
     assert (sys.exit is before) == has_launcher
+
+
+@pytest.mark.parametrize(
+    ("ending", "accepted", "status"), [("0", "", 9), ("no shutdown", "", 9), ("0", "diverged", 0)]
+)
+@pytest.mark.variants(ci=1)
+def test_the_writer_exits_with_status_9_after_a_difference_that_is_not_accepted(
+    tmp_path, ending, accepted, status
+):
+    with LighthouseServer("127.0.0.1:0") as server:
+        variables = {
+            "TORCHFT_LIGHTHOUSE": server.address(),
+            "REPLICA_ID": "replica_0",
+            "STEPS": "3",
+            "ENDING": ending,
+        }
+        variables |= {"DIFFERENCE": "diverged", "TORCHFT_PLUS_ACCEPT_DIFFERENCES": accepted}
+        assert Forked([TRAINER], os.environ | variables, tmp_path / "log").wait(60) == status
+    assert ('add "diverged" to' in (tmp_path / "log").read_text()) == bool(status)

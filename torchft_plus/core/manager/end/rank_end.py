@@ -65,7 +65,9 @@ class RankEnd:
         finish = None
         if reason is None:
             self._fail_if_given_up()
-            self._prepare_verdict(has_finished=False)
+            # A script need not call ``shutdown``, and must not escape status 9 that way.
+            is_done = bool(self._runtime.events.unaccepted) and self._final_state() is not None
+            self._prepare_verdict(has_finished=is_done)
             if self._job.end.script_writes_output:
                 finish = self._final_state()
         if process_end.is_refusal(process_end.unhandled_exception()):
