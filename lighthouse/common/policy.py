@@ -74,17 +74,16 @@ RESPONSES = {
     Code.SCRIPTS_KILLED: Response.FAIL,
 }
 """The response to a known difference that is not accepted. Any other code is only told."""
-IN_THE_WEIGHTS = (
-    Code.SHORT_STEPS,
-    Code.BATCHES_SKIPPED,
-    Code.DATA_CHANGE_LATE,
-    Code.STEPS_SKIPPED,
-    Code.NONFINITE_BATCHES,
-    Code.BUFFERS_DIFFER,
-    Code.DIVERGED,
-    Code.OTHER_RUN,
-)
-"""The differences that the ranks see only afterwards, and that stay in the model. Its checkpoints keep them."""
+_OF_OTHER_OUTPUT = {
+    Code.VALIDATION_DIFFERS,
+    Code.WORKER_GIVEN_UP,
+    Code.CHECKPOINTS_NOT_WRITTEN,
+    Code.CHECKPOINTS_REMOVED,
+    Code.OWN_COUNTER,
+    Code.SCRIPTS_KILLED,
+}
+IN_THE_WEIGHTS = [code for code in RESPONSES if code not in _OF_OTHER_OUTPUT]
+"""The differences that stay in the model once they are trained. Its checkpoints keep those that a rank has seen."""
 
 
 class Choice(Enum):

@@ -47,6 +47,10 @@ class Programs:
         """By version, the value with which each part was first reported."""
         self._groups: set[str] = set()
         self._changed: set[str] = set()
+        self._has_launcher = False
+        self._matched: set[str] = set()
+        """The groups that have once reported the run's program."""
+        self._is_known = False
         self._unapplied: dict[int, str] = {}
         """By version, how an update that did not complete has ended."""
         self._unaudited: set[int] = set()
@@ -56,6 +60,7 @@ class Programs:
 
     def add(self, event: Event) -> str | None:
         """Process one event, and return a message if it shows a difference."""
+        self._has_launcher |= event.replica_id == "launcher"
         if event.kind == "commit" and event.fields.get("contributed"):
             self._count(event.integer("version"), event.integer("step"), event.integer("quorum_id"))
         elif event.kind == "update" and event.text("state") == "unaudited":
@@ -71,7 +76,14 @@ class Programs:
         if len(first) < _MOST_PARTS:
             first.update({name: value for name, value in parts.items() if name not in first})
         if not changed:
+            self._matched.add(event.replica_id)
             return None
+        # Hosts may have other packages from the start, and groups that the user starts may have their own settings.
+        has_same_settings = self._has_launcher or event.replica_id in self._matched
+        self._is_known |= any(
+            name.endswith(".py") or (has_same_settings and not name.startswith("package "))
+            for name in changed
+        )
         if len(self._groups) < _MOST_GROUPS:
             self._groups.add(event.replica_id)
         self._changed.update(changed)
@@ -119,8 +131,7 @@ class Programs:
                 Reservation(
                     Code.OTHER_PROGRAM,
                     f"{some(self._groups)} ran another program, which differs in {some(self._changed)}",
-                    # Hosts with different hardware may have other versions of a package from the start.
-                    is_guess=all(name.startswith("package ") for name in self._changed),
+                    is_guess=not self._is_known,
                 )
             )
         return found

@@ -36,7 +36,8 @@ def disturb(manager):
         KILLED.touch()
         os.kill(os.getpid(), signal.SIGKILL)
     elif number == int(step) or KILLED.exists():
-        job_of(manager).differences.report(Reservation(Code(code), "it differed", is_known=True), "the cause")
+        found = Reservation(Code(code), "it differed", is_known=True)
+        job_of(manager).differences.report(found, "the cause", is_trained="IS_TRAINED" in os.environ)
 
 
 def main(rate):

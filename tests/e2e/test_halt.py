@@ -76,4 +76,14 @@ def test_a_launch_that_continues_a_model_with_a_difference_has_status_9_too(tmp_
     assert (summary["exit_code"], summary["first_step"], summary["unaccepted"]) == (9, 5, ["diverged"]), (
         console
     )
-    assert "the run's checkpoint has a difference from the stock job, found by step 4" in console
+    assert "the model has a difference from the stock job, found by step 4" in console
+
+
+@pytest.mark.long
+def test_a_halt_for_a_difference_that_is_trained_already_stays_with_its_save(tmp_path):
+    summary, console = launch(tmp_path, FIND="replica_1 0 3 same_data", IS_TRAINED="1")
+    assert (summary["exit_code"], summary["saved_step"]) == (2, 2), console
+    summary, console = launch(tmp_path)
+    assert (summary["exit_code"], summary["first_step"], summary["unaccepted"]) == (9, 2, ["same_data"]), (
+        console
+    )

@@ -103,6 +103,22 @@ def test_a_group_of_another_run_in_a_quorum_gives_status_9():
     assert history.summary(FINISHED).unaccepted == ["other_run"]
 
 
+@pytest.mark.parametrize(
+    ("part", "reporter", "has_launcher", "status"),
+    [
+        ("run.toml", "b", False, 0),
+        ("run.toml", "a", False, 9),
+        ("run.toml", "b", True, 9),
+        ("train.py", "b", False, 9),
+        ("package triton", "b", True, 0),
+    ],
+)
+def test_groups_that_the_user_starts_may_have_their_own_settings(part, reporter, has_launcher, status):
+    launcher = [event("run", "launcher", groups=["a"])] if has_launcher else []
+    programs = [event("program", parts={part: "1"}), event("program", reporter, parts={part: "2"})]
+    assert history_of(*launcher, *programs, commit(1)).summary(FINISHED).exit_code == status
+
+
 def test_a_run_of_an_earlier_release_keeps_its_status():
     history = RunHistory()
     for one in (event("quorum", quorum_id=1, in_sync=True, members=["a"]), commit(1), seen(Code.SAME_DATA)):

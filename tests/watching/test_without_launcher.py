@@ -162,7 +162,7 @@ def test_sys_exit_is_wrapped_only_without_a_launcher(monkeypatch, has_launcher):
 def test_the_writer_exits_with_status_9_after_a_difference_that_is_not_accepted(
     tmp_path, ending, accepted, status
 ):
-    with LighthouseServer("127.0.0.1:0") as server:
+    with LighthouseServer("127.0.0.1:0", expected_replicas=1) as server:
         variables = {
             "TORCHFT_LIGHTHOUSE": server.address(),
             "REPLICA_ID": "replica_0",

@@ -312,14 +312,16 @@ class Nonfinite(_message.Message):
     def __init__(self, is_in_sum: bool = ..., earlier: _Optional[_Iterable[int]] = ..., withdrawn: bool = ..., can_start_over: bool = ...) -> None: ...
 
 class Halt(_message.Message):
-    __slots__ = ("code", "reason", "keeps_out")
+    __slots__ = ("code", "reason", "keeps_out", "is_trained")
     CODE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     KEEPS_OUT_FIELD_NUMBER: _ClassVar[int]
+    IS_TRAINED_FIELD_NUMBER: _ClassVar[int]
     code: str
     reason: str
     keeps_out: bool
-    def __init__(self, code: _Optional[str] = ..., reason: _Optional[str] = ..., keeps_out: bool = ...) -> None: ...
+    is_trained: bool
+    def __init__(self, code: _Optional[str] = ..., reason: _Optional[str] = ..., keeps_out: bool = ..., is_trained: bool = ...) -> None: ...
 
 class GroupNorm(_message.Message):
     __slots__ = ("replica_rank", "norm", "weight", "added", "suspect")
@@ -974,12 +976,14 @@ class TakeOverCommand(_message.Message):
     def __init__(self) -> None: ...
 
 class SaveCommand(_message.Message):
-    __slots__ = ("failure", "status")
+    __slots__ = ("failure", "status", "trained")
     FAILURE_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
+    TRAINED_FIELD_NUMBER: _ClassVar[int]
     failure: str
     status: int
-    def __init__(self, failure: _Optional[str] = ..., status: _Optional[int] = ...) -> None: ...
+    trained: str
+    def __init__(self, failure: _Optional[str] = ..., status: _Optional[int] = ..., trained: _Optional[str] = ...) -> None: ...
 
 class EndLinkTestCommand(_message.Message):
     __slots__ = ()

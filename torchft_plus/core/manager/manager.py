@@ -140,7 +140,7 @@ class Manager:
         named_start = NamedStart(job.resuming.run_checkpoints, job.writer, job.events, self.state)
         guard = RehearsalGuard(settings, status, job.events, job.resuming.peers_hold_state)
         job.parts.add(self.ranks, named_start, guard, self._publishing, self._exits)
-        job.parts.add(InheritedDifferences(job, self._runtime.events))
+        job.parts.add(InheritedDifferences(job, self._runtime))
         self._stepper = Stepper(self, job, self._runtime, self._generators, self._first_start)
         job.parts.add(self._stepper)
         self._end = RankEnd(job, self._runtime)

@@ -23,7 +23,6 @@ import torch
 
 from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.manager.job.exits.exits import Exits
-from torchft_plus.core.manager.job.inherited import note_difference
 from torchft_plus.core.manager.job.notes import with_loss
 from torchft_plus.core.manager.job.services import JobServices
 from torchft_plus.core.manager.protocol.frame_validation import MAX_WEIGHT
@@ -97,6 +96,8 @@ class Stepper:
         Each step starts with ``weight``. ``set_weight`` may still change it until the step has its first gradient.
         """
         self._warned_of_late_weight = False
+        self._last_own_step = 0
+        """The last step that this process has committed in sync."""
         self._error: Exception | None = None
         """The first error given to ``report_error``. The start of a step clears it, unless that step abstains early."""
         self._early_abstention: str | None = None
@@ -262,7 +263,8 @@ class Stepper:
         for reduction in self._status.attached:
             reduction.caught_up()
         self._generators.caught_up(self._loop.core.head.step)
-        lost = self._job.resuming.lost_on_return if self._loop.core.head.step else []
+        has_missed_steps = self._loop.core.head.step != self._last_own_step
+        lost = self._job.resuming.lost_on_return if has_missed_steps else []
         self._job.events.report_lost_state([*lost, *self._attributes.take_unrestored()])
         self._runtime.events.emit(
             "caught_up", step=self._loop.core.head.step, recorded_steps=steps, size_bytes=size_bytes
@@ -361,8 +363,10 @@ class Stepper:
             self._runtime.healing.begin_recording()
             if outcome.skipped:
                 self._runtime.healing.record([])
-        elif outcome.applied and not self._status.windowed:
-            self._generators.update_begins()
+        else:
+            self._last_own_step = outcome.head.step
+            if outcome.applied and not self._status.windowed:
+                self._generators.update_begins()
         self._job.step.data.commit(outcome)
         self._runtime.readers.committed(outcome.reader_states)
         if outcome.replaced:
@@ -427,8 +431,7 @@ class Stepper:
             f"the gradients of step {self._loop.core.head.step} were not finite, so its update was not applied. Check"
             " the data of that step and the learning rate, or skip optimizer.step() if the gradients' norm is not finite"
         )
-        # The save has the number and the data position of this step, so a resume would pass over its batch.
-        note_difference(self._job.record, Code.STEPS_SKIPPED, self._loop.core.head.step)
+        # The save has the number and the data position of this step, so a resume passes over its batch.
         self._job.differences.report(
             Reservation(Code.STEPS_SKIPPED, "steps were skipped"), text, is_trained=True
         )

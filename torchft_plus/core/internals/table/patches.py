@@ -76,7 +76,7 @@ LASTING_PATCHES = (
     Entry(
         "Methods named `set_...` of a loader's parts are wrapped in their class, so that their calls can be"
         " repeated on a copy.",
-        if_wrong="A group that stands in reads other data. The comparison of batches gives a reservation if it sees that.",
+        if_wrong="A group that stands in reads other data. The comparison of batches stops that if it sees it.",
         files="core/data/copies/changes.py",
         marks="_record_setters()",
     ),

@@ -98,4 +98,5 @@ class Dispatcher:
         if not self._mailbox.save_is_wanted:
             self._mailbox.failure = save.failure
             self._mailbox.failure_status = save.status
+            self._mailbox.trained_difference = save.trained
         self._mailbox.save_is_wanted = True

@@ -25,6 +25,8 @@ class Mailbox:
         # Why the run is stopped, if it cannot continue (rules L18, M34), and the exit status. Set with ``save_is_wanted``.
         self.failure = ""
         self.failure_status = 0
+        # The code of the difference that has halted the run, if the state has it already.
+        self.trained_difference = ""
         # The first command that told of the group's leaving, or None. It and the fields above are final from
         # then on, so the ranks reach the same conclusions whenever each of them looks.
         self.left: pb.LeftCommand | None = None

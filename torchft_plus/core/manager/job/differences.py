@@ -84,7 +84,7 @@ class Differences:
             self._has_halted = True
             reason = policy.refusal(code, found.text[:_MAX_REASON])
             keeps_out = response is Response.KEEP_OUT and found.may_keep_out and not found.is_trained
-            self._halt(pb.Halt(code=code, reason=reason, keeps_out=keeps_out))
+            self._halt(pb.Halt(code=code, reason=reason, keeps_out=keeps_out, is_trained=found.is_trained))
 
 
 def _choices(batch: pb.BatchPolicy, is_windowed: bool) -> Iterator[Choice]:

@@ -341,7 +341,9 @@ class Membership:
         """
         self._halt = halt
         self._out.emit("gave_up", reason=halt.reason, code=halt.code)
-        self._out.tell(pb.Command(save=pb.SaveCommand(failure=halt.reason, status=exit_status.REFUSED)))
+        trained = halt.code if halt.is_trained else ""
+        save = pb.SaveCommand(failure=halt.reason, status=exit_status.REFUSED, trained=trained)
+        self._out.tell(pb.Command(save=save))
         self.leave("the run stops before it trains a difference from the stock job")
 
     def stay_out(self, reason: str) -> None:
