@@ -100,7 +100,8 @@ _OTHERS_IN_LONG = {
     "lightning-kill": "front_end=lightning best_model=True reader=one_buffer clears_output=True fault=kill",
     "known-read-ahead": "data=stream shuffle_buffer=True curriculum=True",
     "known-autosave-of-a-stream": (
-        "front_end=accelerate data=stream shuffle_buffer=True curriculum=True asks_to_resume=False fault=stop"
+        "front_end=accelerate data=stream shuffle_buffer=True curriculum=True asks_to_resume=False"
+        " fault=stop_in_hang"
     ),
     "known-autosave-of-a-collator": "data=stream reader=litdata curriculum=True asks_to_resume=False fault=stop",
 }

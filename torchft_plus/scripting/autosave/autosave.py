@@ -122,7 +122,9 @@ class Autosave(StepObserver):
         self.proof = ResumeProof(job, place)
         self._attached: list[AttachedReduction] = []
         self.unsampled: Head | None = None
-        """The state that this group has just saved, until a loader has recorded the next batch."""
+        """The state that this group has just saved, until a loader has recorded the result of the next batch."""
+        self.after_last_save: list[Callable[[], None]] = []
+        """Each records the data of the next batch if its loader has that, because the group may compute no more."""
         self._announced_epoch: int | None = None
         self._owner: FolderOwner | None = None
         """The group's claim, if another launch may use the folder. Rank 0 has it from the first step on."""
@@ -201,7 +203,8 @@ class Autosave(StepObserver):
 
     def note_sample(self, sample: Sample) -> None:
         """Record the batch that follows ``unsampled``. If the storage fails, a resume from there is unproven."""
-        self.unsampled = None
+        if sample.is_computed:
+            self.unsampled = None
         positions = self._job.writer.progress()["positions"]
         writing = start_reading(lambda: self._update_record(positions, sample=sample))
         if self._job.status.has_ended:
@@ -462,9 +465,15 @@ class Autosave(StepObserver):
             self._save(within_step=False, background=True)
 
     def save_last_state(self, within_step: bool) -> None:
-        if self._stage is _Stage.SAVES:
+        if self._stage is not _Stage.SAVES:
+            return
+        self.unsampled = None
+        self._save(within_step, background=False)
+        if self.unsampled is not None:
+            for record_data in self.after_last_save:
+                record_data()
+        if within_step:
             self.unsampled = None
-            self._save(within_step, background=False)
 
     def _save(self, within_step: bool, background: bool) -> None:
         job = self._job
@@ -494,7 +503,7 @@ class Autosave(StepObserver):
             if save.background is not None and self._settings.autosave_every_s is None:
                 delay_s = time.monotonic() - began_s
                 save.background.add_done_callback(lambda _: self._learn_interval(delay_s, began_s))
-        if save.written and not within_step:
+        if save.written:
             self.sample_next_batch()
 
     def _learn_interval(self, delay_s: float, began_s: float) -> None:
@@ -531,7 +540,7 @@ class Autosave(StepObserver):
                 others = [entry for entry in record.checkpoints if entry[2] != checkpoint[2]]
                 record = replace(record, checkpoints=[checkpoint, *others][:_KEPT_CHECKPOINTS])
             if sample is not None:  # Its own state may still be unwritten.
-                record = replace(record, samples=[sample, *record.samples[: _KEEP + _KEPT_CHECKPOINTS]])
+                record = record.with_sample(sample, kept=_KEEP + _KEPT_CHECKPOINTS)
             records.write_record(self._folder, self.proof.signed(record))
 
     # --- the end ---

@@ -116,8 +116,16 @@ class Sample:
     shard: int
     data: int
     result: Result
+    """Empty if the batch was only read."""
     batch: Batch | None = None
     """Without it, only the exact digest in ``data`` can be compared."""
+    is_elastic: bool | None = None
+    """Whether the batch had the random numbers of an elastic run. None in the record of an earlier release."""
+
+    @property
+    def is_computed(self) -> bool:
+        """Whether it has more than the data."""
+        return self.result != Result()
 
 
 def has_other_seed(old: Start, new: Start) -> bool:

@@ -269,6 +269,11 @@ class ResumeProof:
             finding = Finding(Answer.DIFFERENT, "the next batch has other data")
         self._finding = max(self._finding or Finding(), finding, key=_answer)
 
+    def cannot_compare(self, reason: str) -> None:
+        """Take ``expected`` for no batch at all, so that only an unchanged job continues."""
+        finding = self._settle(Finding(Answer.UNTESTED, reason))
+        self._finding = max(self._finding or Finding(), finding, key=_answer)
+
     def refuse_now(self) -> None:
         """Raise this group's refusal, if it has one. For a group that has no others to tell."""
         if self._finding is not None and self._refuses(self._finding):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from lighthouse.common.formats import FormatError
@@ -34,6 +34,13 @@ class Record:
     """The job began with autosaves that lie one folder up."""
     new_settings: dict[str, int] = field(default_factory=dict[str, int])
     """The settings that were changed on purpose, each with the last step whose saves have its old value."""
+
+    def with_sample(self, sample: Sample, kept: int) -> Record:
+        """Return this record with ``sample`` and ``kept`` others. Data alone replaces no sample of the same state."""
+        others = [old for old in self.samples if (old.step, old.quorum_id) != (sample.step, sample.quorum_id)]
+        if len(others) < len(self.samples) and not sample.is_computed:
+            return self
+        return replace(self, samples=[sample, *others[:kept]])
 
 
 def read_record(folder: RankFolder) -> Record | None:

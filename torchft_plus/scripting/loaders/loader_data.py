@@ -266,10 +266,6 @@ class LoaderData:
     def choose_seed(self) -> None:
         """Call on all ranks, just before the first step."""
         if not self.seed.follows_script:
-            if (
-                self.has_default_mode
-            ):  # The run's seed is not used, but it shows that the run was never elastic.
-                self.seed.propose(bool(self._stored_positions()))
             return
         if self._loader.batch != "elastic":
             has_positions = bool(self._stored_positions())

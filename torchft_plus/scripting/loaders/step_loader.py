@@ -188,8 +188,9 @@ class StepLoader(EpochLoop):
                 name,
                 self._data.may_vary,
                 lambda: self.batch == "elastic",
-                self._was_elastic,
+                self._began_elastic,
             )
+            autosave.after_last_save.append(self._record_next_data)
 
     def _find_place(self, manager: Manager, rank: int, ranks: int) -> VirtualRanks:
         if self.batch != "constant":
@@ -533,8 +534,8 @@ class StepLoader(EpochLoop):
             )
             raise DataLoopError(refusal(Code.RESUMED_WITH_OTHER_BATCH, cause))
 
-    def _was_elastic(self) -> bool:
-        """Return whether the loaded state may be that of an elastic run, although this one is not."""
+    def _began_elastic(self) -> bool:
+        """Return whether the loaded state may be that of an earlier release's elastic default."""
         return self._data.has_default_mode and self._seed.is_unshared
 
     # --- steps ---
@@ -550,6 +551,20 @@ class StepLoader(EpochLoop):
     def _owes_sample(self, left: Left) -> bool:
         """Return whether this group has saved the run's last state between two steps."""
         return left.save and not self._manager.in_step and self._sample is not None and self._sample.is_due
+
+    def _record_next_data(self) -> None:
+        """Record the batch that follows the last save if it has been read: by an abandoned step, or ahead in a stream.
+
+        Any other batch may depend on what the script would still have done before the next step.
+        """
+        assert self._sample is not None
+        source = self._data.source
+        if source.reads_ahead_as_stock:
+            group = self._place.home_group
+            self._sample.keep(group, self._data.cursors.peek(self._place.of(group), self._position()))
+        # Other data than the stock job's may be the reason why the run stops.
+        if all(job_of(self._manager).group.exchange(source.reservations.is_repeatable)):
+            self._sample.record_data()
 
     def _step_after_leaving(self, setup: StepSetup, left: Left) -> Iterator[Step]:
         """Yield a step that raises ``left`` after one batch. A job that resumes from the autosave must repeat its result."""

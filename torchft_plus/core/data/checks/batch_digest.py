@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, cast
@@ -67,9 +68,25 @@ def sketches_of(batch: object) -> list[list[float]]:
     return sketches
 
 
+class Excerpt:
+    """A copy of the few values of a batch that are hashed. It stands for the batch here, whatever is done to that later.
+
+    Raises:
+        RuntimeError, TypeError, ValueError: the batch cannot be hashed.
+    """
+
+    def __init__(self, batch: object) -> None:
+        self.parts = [
+            (is_signal, part.clone() if isinstance(part, torch.Tensor) else copy.copy(part))
+            for is_signal, part in _parts(batch, 0)
+        ]
+
+
 def _parts(value: object, depth: int) -> Iterator[tuple[bool, Any]]:
     """Yield the scalars and the sampled arrays in ``value``, each after whether it is a signal."""
-    if type(value) in _SCALARS or isinstance(value, bytes | bytearray):
+    if type(value) is Excerpt:
+        yield from value.parts
+    elif type(value) in _SCALARS or isinstance(value, bytes | bytearray):
         yield isinstance(value, float | complex), value
     elif isinstance(value, torch.Tensor):
         for leaf in leaves(value):

@@ -64,6 +64,8 @@ class EpochSource(ABC):
     """Opening a virtual rank may have to read all that comes before the position."""
     is_read_once = False
     """All virtual ranks take their batches from one reader."""
+    reads_ahead_as_stock = False
+    """An open reader already has its next batch, as in the stock job. No later change of the script's reaches that."""
 
     @abstractmethod
     def read(self, virtual_rank: int, position: int) -> Iterator[Read]:

@@ -88,6 +88,9 @@ class FunctionSource(EpochSource):
         self.dataset = getattr(first, "dataset", None)
         self.batch_size = getattr(first, "batch_size", None)
         self.is_stream = not _has_indices(first)
+        self.reads_ahead_as_stock = self.is_stream and not (
+            self._loaders.has_exact_length or self._loaders.is_ahead_of_stock
+        )
         self._stream: Stream | None = None
         if self.is_stream:
             self._stream = Stream(

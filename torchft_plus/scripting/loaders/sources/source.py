@@ -82,6 +82,15 @@ class Cursors:
                 break
         return reads
 
+    def peek(self, virtual_rank: int, position: int) -> list[Read]:
+        """Return the batch that ``take`` would begin with, or nothing unless ``virtual_rank`` is open at ``position``."""
+        if not self.is_at(virtual_rank, position):
+            return []
+        cursor = self._open[virtual_rank]
+        if not cursor.ahead:
+            cursor.ahead.extend(itertools.islice(cursor.reader, 1))
+        return list(cursor.ahead)
+
     def may_repeat(self, virtual_rank: int, position: int, read: Read) -> None:
         """Keep the one batch that was just taken at ``position``, so that taking it again does not open ``virtual_rank`` again."""
         if virtual_rank in self._open:
