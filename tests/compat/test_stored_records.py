@@ -10,6 +10,7 @@ import stored_autosave
 from stored_records import CHAIN, NAMED, SAVES, results_of_project
 from stored_state import unpack
 from support.releases import stored_since
+from test_stored_autosave import unpack as unpack_autosave
 
 from lighthouse.history.programs import Programs
 from torchft_plus import SettingsError
@@ -56,7 +57,7 @@ def test_a_launch_knows_that_verify_has_found_a_difference(tmp_path, monkeypatch
 
 @pytest.mark.parametrize("release", stored_since("0.4.0"))
 def test_a_suspect_autosave_is_refused_until_its_note_is_removed(tmp_path, monkeypatch, release):
-    expected = unpack(FIXTURES / release / "autosave.tar.xz", tmp_path)
+    expected = unpack_autosave(FIXTURES / release / "autosave.tar.xz", tmp_path)
     reason = unpack(FIXTURES / release / "autosave_notes.tar.xz", tmp_path)
     assert list(tmp_path.rglob("marker-*"))
     monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")
