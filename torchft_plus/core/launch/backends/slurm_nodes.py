@@ -33,6 +33,7 @@ from torchft_plus.core.launch.backends.base import AgentCommand, Backend
 from torchft_plus.core.launch.backends.slurm_commands import without_job
 from torchft_plus.core.launch.cluster.fleet import Loss
 from torchft_plus.core.launch.policy.host_status import HostPhase, HostStatus
+from torchft_plus.core.process import launch_file
 
 logger = logging.getLogger(__name__)
 
@@ -162,6 +163,9 @@ class SlurmNodesBackend(Backend):
     def _order(self, host: str, command: AgentCommand) -> None:
         wanted = without_job(command.host_environment())
         inherited = without_job(os.environ)
+        inherited.pop(
+            launch_file.VARIABLE, None
+        )  # The launcher's parent sets it, so the nodes' steps lack it.
         changes = {name: wanted.get(name) for name, _ in wanted.items() ^ inherited.items()}
         log = command.log_of(host).with_suffix(".0.log")
         order = Order(uuid.uuid4().hex, command.words(host, shared_folder=True)[1:], changes, str(log))

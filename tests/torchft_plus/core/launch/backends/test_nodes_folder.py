@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import socket
 from pathlib import Path
@@ -12,6 +13,7 @@ import pytest
 from torchft_plus.core.launch.backends import slurm_nodes
 from torchft_plus.core.launch.backends.slurm_nodes import STARTED, SlurmNodesBackend
 from torchft_plus.core.launch.policy.host_status import HostPhase
+from torchft_plus.core.process import launch_file
 from torchft_plus.tools.commands.batch import node
 from torchft_plus.tools.commands.batch.launches import claim_step
 
@@ -130,3 +132,12 @@ def test_a_step_has_one_process_at_a_time(tmp_path: Path) -> None:
             assert claim_step(first, tmp_path, "launcher")
             assert not claim_step(second, tmp_path, "launcher")
         assert claim_step(second, tmp_path, "launcher")
+
+
+def test_an_order_has_the_run_file_that_the_launcher_has_inherited(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(launch_file.VARIABLE, "of the first job")
+    Rig(tmp_path, monkeypatch, 2).run(1, missing="n1")
+    order = json.loads((tmp_path / "n1.order").read_text())
+    assert order["variables"] == {launch_file.VARIABLE: "of the first job"}
