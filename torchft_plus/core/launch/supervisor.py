@@ -30,7 +30,7 @@ from lighthouse.history.summary import Summary
 from lighthouse.history.suspects import LINK_TESTS, failing_ranks
 from lighthouse.tools import ADDRESS_FILE
 from torchft_plus.core.config import RunFile
-from torchft_plus.core.launch import deadlines, launch_record
+from torchft_plus.core.launch import deadlines, lasting_differences, launch_record
 from torchft_plus.core.launch.backends.choice import make_fleet
 from torchft_plus.core.launch.clock import LoopClock
 from torchft_plus.core.launch.cluster.backup_sweeper import BackupSweeper
@@ -178,8 +178,11 @@ class Supervisor:
             ownership.remove_own(folder / versions.FOLDER / "1", within=folder)
             versions.create(folder / versions.FOLDER, 1, run)
         earlier = environment.get(launch_record.CONTINUES_VARIABLE)
+        self._inherited: list[lasting_differences.Entry] = []
         if earlier and not (history.spawns or is_stock_job):
             launch_record.inherit_program(Path(earlier), folder, run)
+            if not run.launch.rehearse:  # A rehearsal starts over.
+                self._inherited = lasting_differences.left_by(Path(earlier))
         self._fleet = make_fleet(run, folder, environment, security, self._log, self._follower, history.hosts)
 
         self._clock = LoopClock()
@@ -308,6 +311,8 @@ class Supervisor:
             chaos=[describe(entry) for entry in self._faults.entries],
             **self._state.workers.description(),
         )
+        for entry in self._inherited:
+            self._log.emit(entry.kind, **entry.fields)
         if self._state.policy.is_scaled:
             self._log.emit("scale", groups=self._state.policy.wanted, reason="by an earlier launcher")
 

@@ -65,6 +65,14 @@ def events_so_far(folder: Path) -> Iterator[Event]:
     )
 
 
+def skimmed_events(folder: Path) -> Iterator[Event]:
+    """Return the events of a run folder in order of time, without most of those that every step logs."""
+    paths = sorted(strict_paths.glob(folder / "events", "*.jsonl"))
+    return heapq.merge(
+        *(_read(path, _skimmed, is_checked=False) for path in paths), key=lambda event: event.time
+    )
+
+
 def _fold(folder: Path, with_hosts: bool, lines: _Lines) -> RunHistory:
     events = folder / "events" if strict_paths.is_dir(folder / "events") else folder
     logs: defaultdict[str, list[Path]] = defaultdict(list)
