@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import importlib.util
 import os
 import sys
 import time
 from collections.abc import Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 from torchft_plus.core.process.code_origin import is_in_project, is_installed
 from torchft_plus.core.process.command import Command
@@ -16,11 +18,24 @@ from torchft_plus.core.process.named_files import SETTINGS, settings_in_files, t
 from torchft_plus.core.process.object_graph import instance_dict
 from torchft_plus.core.process.source_digests import digests_of
 
+
+class Rewrite(NamedTuple):
+    """A source file of the user's that was written after the process had started, by the run or in an edit."""
+
+    mark: str
+    """Equal in two processes if the file may be one that each start generates."""
+    was_imported: bool
+    """Whether the file's present text is known to be the one that was imported."""
+
+
 _parts: dict[str, str] = {}
 """Invariant: a part keeps the value that it had when it was first seen, because its file may be edited afterwards."""
 _seen_modules: set[str] = set()
 _numbers: dict[str, str] = {}
 _written: set[str] = set()
+_rewrites: dict[str, Rewrite] = {}
+_IMPORT_S = 5.0
+"""A program imports a file within this time of generating it. Another process that imports an edit takes longer."""
 _START_TIME_FIELD = 19
 """In ``/proc/self/stat``, counted from the field after the program's name."""
 
@@ -47,8 +62,32 @@ def _note_source(module: str, file: Path) -> None:
     # Either digest may match. Stored fingerprints have only the first.
     _parts.setdefault(label, f"{digests.text}|{digests.code}")
     _numbers.setdefault(label, digests.numbers)
-    if module != "__main__" and _is_newer_than_process(file):
+    if not _is_newer_than_process(file):
+        return
+    if module == "__main__":  # It was read when the process started, and no run generates it.
+        _rewrites.setdefault(label, Rewrite(f"written {digests.text}", was_imported=False))
+    elif _may_be_edited(file):
+        _rewrites.setdefault(label, Rewrite("written", _was_compiled_at_once(file)))
+    else:
         _written.add(label)
+
+
+def _may_be_edited(file: Path) -> bool:
+    """Return whether ``file`` is where a user works, and not in a library's cache of downloaded or generated code."""
+    path = Path(os.path.realpath(file))
+    roots = [".", os.path.dirname(sys.argv[0]), *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
+    return any(
+        path.is_relative_to(root) and not any(part.startswith(".") for part in path.relative_to(root).parts)
+        for root in map(os.path.realpath, roots)
+    )
+
+
+def _was_compiled_at_once(file: Path) -> bool:
+    try:
+        compiled_at_s = os.stat(importlib.util.cache_from_source(file)).st_mtime
+        return 0 <= compiled_at_s - file.stat().st_mtime < _IMPORT_S
+    except OSError:
+        return False
 
 
 def fingerprint() -> dict[str, str]:
@@ -75,14 +114,20 @@ def numbers_in_sources() -> dict[str, str]:
 
 
 def written_parts() -> set[str]:
-    """Return the parts of the last ``fingerprint`` whose files were written after this process had started."""
+    """Return the settings and cached code of the last ``fingerprint`` that were written after this process had started."""
     return set(_written)
+
+
+def rewritten_sources() -> dict[str, Rewrite]:
+    """Return the other parts of the last ``fingerprint`` that were written after this process had started."""
+    return dict(_rewrites)
 
 
 def _is_newer_than_process(file: Path) -> bool:
     try:
         ticks = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[_START_TIME_FIELD]
-        age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - int(ticks) / os.sysconf("SC_CLK_TCK")
+        # The start is rounded up, so that a file from just before it does not count.
+        age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - (int(ticks) + 1) / os.sysconf("SC_CLK_TCK")
         return 0 <= time.time() - file.stat().st_mtime < age_s
     except (OSError, ValueError):
         return False

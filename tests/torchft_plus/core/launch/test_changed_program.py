@@ -2,19 +2,25 @@
 
 import json
 import os
+import py_compile
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from support import forks
 from support.summaries import codes_of
 
+from lighthouse.calls import LighthouseUnreachable
 from lighthouse.common import policy
 from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.event import Event
 from lighthouse.history.programs import Programs, changed_parts
+from torchft_plus.core.manager.settings import SettingsError
+from torchft_plus.core.manager.start import same_program
 from torchft_plus.core.manager.start.same_program import StoredPrograms, objections
+from torchft_plus.core.process import loaded_program
 from torchft_plus.core.process.source_digests import digests_of
 
 ROOT = Path(__file__).parents[4]
@@ -123,6 +129,18 @@ def test_which_changes_keep_a_group_out(part, has_started, is_launched, stays_ou
     assert stays_out or not objections(first, own, own, is_launched)
 
 
+@pytest.mark.parametrize("answers", [[True, True], [False, True], [True, False]])
+def test_a_changed_group_ends_the_run_only_if_the_lighthouse_has_answered(monkeypatch, answers):
+    replies = [None if answer else LighthouseUnreachable("down") for answer in answers]
+    monkeypatch.setattr(same_program, "fetch_status", Mock(side_effect=replies))
+    monkeypatch.setattr(same_program, "launch_id", lambda: "launch")
+    monkeypatch.setattr(same_program.exit_status, "end_now", lambda _, status: sys.exit(status))
+    events = Mock()
+    with pytest.raises(SettingsError if all(answers) else SystemExit, match=r"Launch the run again|^75$"):
+        same_program._turn_away(Mock(), events, lambda: False, Mock(), ["train.py"])
+    assert [call.args[0] for call in events.emit.call_args_list] == ["gave_up" if all(answers) else "fatal"]
+
+
 def test_a_launch_without_a_launcher_replaces_the_fingerprints_of_an_earlier_one(tmp_path):
     first, second = (StoredPrograms(tmp_path, 0, group) for group in "ab")
     old, new = {"train.py": "1"}, {"train.py": "2"}
@@ -162,6 +180,37 @@ print(*StoredPrograms(Path("events"), 0, "a").admit(fingerprint(), True))
 
     (tmp_path / "train.py").write_text(script)
     assert [start(helper) for helper in ("a = 1", "# Why.\na = 1\n", "a = 2")] == [[], [], ["helper.py"]]
+
+
+@pytest.mark.policy("other_program")
+@pytest.mark.parametrize(
+    ("folder", "file", "is_imported_again", "stays_out"),
+    [
+        (".", "helper.py", False, True),
+        (".", "train.py", False, True),
+        (".", "helper.py", True, False),  # The run generates it once.
+        (".cache", "helper.py", False, False),
+    ],
+)
+def test_an_edit_while_the_first_group_starts_keeps_a_restarted_one_out(
+    tmp_path, monkeypatch, folder, file, is_imported_again, stays_out
+):
+    monkeypatch.chdir(tmp_path)
+    source = tmp_path / folder / file
+    source.parent.mkdir(exist_ok=True)
+    source.write_text("a = 2")
+    if is_imported_again:
+        py_compile.compile(str(source))
+
+    def start(is_written_meanwhile):
+        for name, empty in {"_parts": {}, "_numbers": {}, "_rewrites": {}, "_written": set()}.items():
+            monkeypatch.setattr(loaded_program, name, empty)
+        monkeypatch.setattr(same_program, "_outputs", set())
+        monkeypatch.setattr(loaded_program, "_is_newer_than_process", lambda _: is_written_meanwhile)
+        loaded_program._note_source("__main__" if file == "train.py" else "helper", source)
+        return StoredPrograms(tmp_path / "events", 0, "a").admit(loaded_program._parts, False)
+
+    assert [start(True), start(True), start(False)] == [[], [], [file] * stays_out]
 
 
 @pytest.mark.parametrize(

@@ -13,15 +13,16 @@ import uuid
 from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 
+from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_status
 from lighthouse.common import exit_status, ownership, policy, strict_paths
 from lighthouse.common.events import ENVIRONMENT_VARIABLE, EventLog
 from lighthouse.common.reservations import Code
-from lighthouse.history.programs import changed_parts, some
+from lighthouse.history.programs import ALTERNATIVES, changed_parts, some
 from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
 from torchft_plus.core.manager.settings import Settings, SettingsError
 from torchft_plus.core.process import deadlines, standby, succession
 from torchft_plus.core.process.launch_id import launch_id
-from torchft_plus.core.process.loaded_program import fingerprint, written_parts
+from torchft_plus.core.process.loaded_program import fingerprint, rewritten_sources, written_parts
 from torchft_plus.core.process.version import FINGERPRINTS_VARIABLE, fingerprint_file
 
 logger = logging.getLogger(__name__)
@@ -64,20 +65,22 @@ def check(
     # No revert restores a package, so the audit that follows one decides about it.
     is_audited = settings.canary and not is_strict
     if changed := [name for name in reading.result() if not (is_audited and name.startswith(_PACKAGE))]:
-        _turn_away(events, peers_hold_state, stored, changed, is_strict)
+        _turn_away(settings, events, peers_hold_state, stored, changed)
 
 
 def _turn_away(
+    settings: Settings,
     events: EventLog,
     peers_hold_state: Callable[[], bool],
     stored: StoredPrograms,
     changed: Collection[str],
-    is_strict: bool,
 ) -> None:
     difference = f"program differs from the run's in {some(changed)}"
     advice = "To change a running job, set launch.copy_code and use `torchft-plus update`"
     if standby.is_waiting() or succession.overlaps():  # Its group trains on.
         raise SettingsError(f"this group's {difference}: restore that")
+    # ``peers_hold_state`` is also False without an answer, so the Lighthouse must be up before and after it.
+    has_answered = bool(launch_id()) and _lighthouse_answers(settings)
     if peers_hold_state():
         reason = "this group stays out, and the others continue: " + policy.refusal(
             Code.OTHER_PROGRAM, f"its {difference}. {advice}"
@@ -85,18 +88,30 @@ def _turn_away(
         events.emit("fatal", reason=reason, status=exit_status.NOT_REPRODUCIBLE)
         exit_status.end_now(reason, exit_status.NOT_REPRODUCIBLE)
     if launch_id():
+        if not (has_answered and _lighthouse_answers(settings)):
+            reason = f"this group's {difference}, and the Lighthouse does not say whether the others train on"
+            events.emit("fatal", reason=reason, status=exit_status.TRY_AGAIN)
+            exit_status.end_now(reason, exit_status.TRY_AGAIN)
         cause = (
             f"the {difference}, and no group with the run's own holds the state. Launch the run again, with the old"
             " files or with the new ones: it resumes from its last save"
         )
         raise launch_refusal(events.emit, Code.OTHER_PROGRAM, policy.refusal(Code.OTHER_PROGRAM, cause))
-    if is_strict:
+    if settings.on_program_change == "refuse":
         raise SettingsError(
             f"this group's {difference}, and {_KEY}: restore that, or delete {stored.path} to accept the change"
         )
     # Without a launcher, only this shows that a new launch has begun.
     own = fingerprint()
     ends_within(start_reading(lambda: stored.begin_launch(own)), deadlines.FINGERPRINTS_S)
+
+
+def _lighthouse_answers(settings: Settings) -> bool:
+    try:
+        fetch_status(settings.lighthouse_address, settings.job_id, security=settings.security, wait=False)
+    except (LighthouseUnreachable, LighthouseRefused):
+        return False
+    return True
 
 
 def launch_refusal(emit: Callable[..., None], code: Code, reason: str) -> SettingsError:
@@ -140,6 +155,7 @@ class StoredPrograms:
 
     def __init__(self, folder: Path, version: int, group: str) -> None:
         self.path = folder / fingerprint_file(version)
+        self._runs_copies = bool(version)
         self._of_group = self.path.with_suffix(f".{group}.{os.environ.get('GROUP_RANK', '0')}.json")
 
     def admit(self, own: Mapping[str, str], is_strict: bool) -> list[str]:
@@ -148,6 +164,10 @@ class StoredPrograms:
             self._write_first(own)
         first: dict[str, str] = dict(json.loads(self.path.read_bytes()))
         _outputs.update(name for name, value in first.items() if value == _OUTPUT)
+        marks = {name: rewrite.mark for name, rewrite in rewritten_sources().items()}
+        # A source that was written during both starts may be generated.
+        regenerated = {name for name in marks if marks[name] in first.get(name, "").split(ALTERNATIVES)}
+        _outputs.update(regenerated)
         own = _without_outputs(own)
         if is_strict:
             return changed_parts(first, own)
@@ -160,24 +180,36 @@ class StoredPrograms:
 
     def begin_launch(self, own: Mapping[str, str]) -> None:
         """Replace the fingerprints that an earlier launch has left."""
-        ownership.write_own(self.path, _as_first(own))
+        ownership.write_own(self.path, self._as_first(own))
         ownership.write_own(self._of_group, json.dumps(own, indent=1))
 
     def _write_first(self, own: Mapping[str, str]) -> None:
         partial = self.path.with_suffix(f".{uuid.uuid4().hex}.tmp")
         self.path.parent.mkdir(parents=True, exist_ok=True)
         try:
-            partial.write_text(_as_first(own), encoding="utf-8")
+            partial.write_text(self._as_first(own), encoding="utf-8")
             with contextlib.suppress(FileExistsError):  # Unlike a rename, this lets only the first rank win.
                 os.link(partial, self.path)
         except OSError:  # Some mounts have no links.
-            ownership.write_own(self.path, _as_first(own))
+            ownership.write_own(self.path, self._as_first(own))
         finally:
             ownership.remove_own(partial)
 
-
-def _as_first(own: Mapping[str, str]) -> str:
-    return json.dumps({**own, **dict.fromkeys(written_parts(), _OUTPUT)}, indent=1)
+    def _as_first(self, own: Mapping[str, str]) -> str:
+        """A source that was edited after its import has no known digest, so no later start with that file matches."""
+        parts = {**own, **dict.fromkeys(written_parts(), _OUTPUT)}
+        for name, rewrite in rewritten_sources().items():
+            if name not in own:
+                continue
+            if (
+                self._runs_copies
+            ):  # Nobody edits those, and a file server's clock may make a new one look newer.
+                parts[name] = _OUTPUT
+            elif rewrite.was_imported:
+                parts[name] = ALTERNATIVES.join([own[name], rewrite.mark])
+            else:
+                parts[name] = rewrite.mark
+        return json.dumps(parts, indent=1)
 
 
 def _without_outputs(parts: Mapping[str, str]) -> dict[str, str]:
