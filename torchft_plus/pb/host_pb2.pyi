@@ -6,7 +6,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class HostHello(_message.Message):
-    __slots__ = ("host", "address", "session", "machine", "pid", "hostname", "instance")
+    __slots__ = ("host", "address", "session", "machine", "pid", "hostname", "instance", "run_file")
     HOST_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
@@ -14,6 +14,7 @@ class HostHello(_message.Message):
     PID_FIELD_NUMBER: _ClassVar[int]
     HOSTNAME_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
+    RUN_FILE_FIELD_NUMBER: _ClassVar[int]
     host: str
     address: str
     session: str
@@ -21,7 +22,8 @@ class HostHello(_message.Message):
     pid: int
     hostname: str
     instance: str
-    def __init__(self, host: _Optional[str] = ..., address: _Optional[str] = ..., session: _Optional[str] = ..., machine: _Optional[str] = ..., pid: _Optional[int] = ..., hostname: _Optional[str] = ..., instance: _Optional[str] = ...) -> None: ...
+    run_file: str
+    def __init__(self, host: _Optional[str] = ..., address: _Optional[str] = ..., session: _Optional[str] = ..., machine: _Optional[str] = ..., pid: _Optional[int] = ..., hostname: _Optional[str] = ..., instance: _Optional[str] = ..., run_file: _Optional[str] = ...) -> None: ...
 
 class RankExit(_message.Message):
     __slots__ = ("rank", "status", "last_lines", "out_of_memory", "memory_limit_bytes")

@@ -7,14 +7,18 @@ import json
 import logging
 import os
 import shutil
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
+from lighthouse.common import strict_paths
 from lighthouse.common.formats import FormatError, check_format
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.overrides import parse_overrides
+from torchft_plus.core.config.run_file import read_document
 from torchft_plus.core.launch import open_mounts
 from torchft_plus.core.launch.updates import versions
+from torchft_plus.core.process.command import digest
 from torchft_plus.core.process.version import fingerprint_file
 
 logger = logging.getLogger(__name__)
@@ -25,6 +29,8 @@ CONTINUES_VARIABLE = "TORCHFT_PLUS_CONTINUES"
 """The run folder of the launch that this one continues. A batch job sets it after a requeue, and in a chain."""
 _COMMAND_KEYS = ("command", "expand_command")
 """The keys of ``[launch]`` that ``update`` may add to the overrides."""
+_PROGRAM_KEYS = (*_COMMAND_KEYS, "module", "env", "copy_code")
+_NOT_OF_THE_PROGRAM = ("launch", "lighthouse", "security", "chaos")
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +75,7 @@ def adopted(run: RunFile, folder: Path) -> RunFile:
     if (record := read(folder)) is None:
         return run
     first = RunFile.read(run.path, parse_overrides(record.arguments), text=record.text or "")
-    program = {key: getattr(first.launch, key) for key in (*_COMMAND_KEYS, "module", "env", "copy_code")}
+    program = {key: getattr(first.launch, key) for key in _PROGRAM_KEYS}
     own = {key: getattr(run.fault_tolerance, key) for key in ("lighthouse", "group_size")}
     return replace(
         run,
@@ -79,6 +85,30 @@ def adopted(run: RunFile, folder: Path) -> RunFile:
         fault_tolerance=replace(first.fault_tolerance, **own),
         launch=replace(run.launch, **program),
     )
+
+
+def for_own_agent(path: Path, arguments: Sequence[str], folder: Path) -> RunFile | None:
+    """Return the run for an agent that the user has started, if ``folder`` shows a launch that is still going.
+
+    The agent keeps its own overrides. Raises ConfigError.
+    """
+    record = read(folder)
+    if record is None or record.text is None or strict_paths.exists(folder / "summary.json"):
+        return None
+    run = RunFile.read(path, parse_overrides(arguments), text=record.text)
+    return run if run.launch.cluster.traits.user_starts_agents else None
+
+
+def program_digest(run: RunFile) -> str:
+    """Return a digest of all that ranks and workers get from the run file, without the overrides.
+
+    Launchers and agents of different releases compare it.
+    """
+    document = read_document(run.path, run.text or "")
+    launch = document.get("launch", {})
+    parts = {name: table for name, table in document.items() if name not in _NOT_OF_THE_PROGRAM}
+    parts["launch"] = {key: launch[key] for key in (*_PROGRAM_KEYS, "workers") if key in launch}
+    return digest(json.dumps(parts, sort_keys=True, default=str))
 
 
 def to_continue(folder: Path) -> LaunchRecord | None:

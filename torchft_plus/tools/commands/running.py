@@ -138,7 +138,7 @@ def _check(options: argparse.Namespace) -> int:
 
 def _agent_parser() -> Parser:
     statuses = (
-        "exit status: 0 the run is over, 1 no launcher for outage_limit_ms, 2 usage error or wrong token,\n"
+        "exit status: 0 the run is over, 1 no launcher for outage_limit_ms, 2 wrong usage, token or run file,\n"
         "3 this host already has an agent"
     )
     parser = Parser("agent", _AGENT, statuses)
@@ -164,6 +164,7 @@ def _agent_parser() -> Parser:
 
 
 def _agent(options: argparse.Namespace) -> int:
+    from torchft_plus.core.launch import launch_record
     from torchft_plus.core.launch.host.main import serve
     from torchft_plus.tools.runs.run import load_for_launch
 
@@ -171,10 +172,11 @@ def _agent(options: argparse.Namespace) -> int:
     if options.variables_from_stdin:
         os.environ.update(json.load(sys.stdin))
     logging.basicConfig(level=logging.INFO, format="%(asctime)s agent: %(message)s")
-    run_file = for_agent(
-        load_for_launch(options.file, options.overrides), os.environ, options.expanded_autosave
-    )
     folder = Path(Expander(os.environ).path(str(options.folder), "--folder"))
+    run_file = launch_record.for_own_agent(options.file, options.overrides, folder)
+    if run_file is None:
+        run_file = load_for_launch(options.file, options.overrides)
+    run_file = for_agent(run_file, os.environ, options.expanded_autosave)
     return serve(run_file, folder.absolute(), options.host, options.launcher, os.environ)
 
 

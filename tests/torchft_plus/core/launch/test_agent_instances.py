@@ -6,6 +6,7 @@ import pytest
 
 from lighthouse.history.progress import RunProgress
 from torchft_plus.core.config import RunFile
+from torchft_plus.core.launch import launch_record
 from torchft_plus.core.launch.backends.base import Backend
 from torchft_plus.core.launch.cluster import remote_fleet
 from torchft_plus.core.launch.cluster.fleet import Arrival
@@ -52,9 +53,11 @@ class Launcher:
         self.fleet._server.take.return_value = received
         return self.fleet.poll(0, "127.0.0.1:1", True, lambda *_: True).hosts
 
-    def connect(self, instance, *incarnations):
+    def connect(self, instance, *incarnations, run_file=""):
         stream = Mock(send=lambda order: order.leave and self.pods.calls.append(("leave", order.leave)))
-        hello = pb.HostReport(hello=pb.HostHello(host=HOST, session="1", instance=instance))
+        hello = pb.HostReport(
+            hello=pb.HostHello(host=HOST, session="1", instance=instance, run_file=run_file)
+        )
         states = [pb.IncarnationState(incarnation=name) for name in incarnations]
         return self.poll((stream, hello), (stream, pb.HostReport(all_incarnations=True, incarnations=states)))
 
@@ -124,3 +127,15 @@ def test_a_host_that_cannot_start_is_lost_for_the_schedulers_reason_and_keeps_it
         watch.watch_silent(RunProgress(), lambda _: False, now_s)
     assert log.emit.call_args.kwargs["reason"].endswith("host_start_s = 300 (ErrImagePull: not found)")
     assert launcher.pods.calls == []
+
+
+@pytest.mark.policy("other_program")
+@pytest.mark.parametrize(
+    ("edit", "stays_out"),
+    [("# Why.\nspare_hosts = 1", False), ('env.LR = "2"', True), ("[optimizer]\nlr = 2", True)],
+)
+def test_an_agent_with_an_edited_run_file_stays_out(launcher, edit, stays_out):
+    edited = RunFile.read(launcher.run.path, [], text=launcher.run.text + edit)
+    arrivals = launcher.connect("", run_file=launch_record.program_digest(edited))
+    assert launcher.pods.calls == [("leave", remote_fleet.OTHER_RUN_FILE)] * stays_out
+    assert bool(arrivals) != stays_out

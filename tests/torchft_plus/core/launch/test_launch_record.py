@@ -79,6 +79,15 @@ def test_an_adopting_launcher_keeps_only_its_own_settings():
         launch_record.adopted(second, Path())
 
 
+def test_an_agent_that_the_user_restarts_reads_the_file_of_a_launch_that_is_still_going():
+    assert launch_record.for_own_agent(FILE, ON_HOSTS, Path()) is None
+    launch_record.write(Path(), RunFile.load(FILE, ON_HOSTS))
+    FILE.write_text("[half written")
+    assert launch_record.for_own_agent(FILE, ON_HOSTS, Path()).text == TEXT
+    Path("summary.json").touch()
+    assert launch_record.for_own_agent(FILE, ON_HOSTS, Path()) is None
+
+
 def start_job(monkeypatch, chain, start, *overrides):
     """Do what one start of a batch job and its launcher do. Return the run that the launcher has read, and its folder."""
     found = []

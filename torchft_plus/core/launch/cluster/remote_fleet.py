@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
@@ -15,17 +16,19 @@ from lighthouse.common.security import Security
 from lighthouse.history.clocks import ClockOffset
 from lighthouse.history.event import Event, line_of, parse_event, source_of
 from torchft_plus.core.config import ConfigError, RunFile
-from torchft_plus.core.launch import deadlines
+from torchft_plus.core.launch import deadlines, launch_record
 from torchft_plus.core.launch.backends.base import AgentCommand, Backend
 from torchft_plus.core.launch.background_io import BackgroundPoller
 from torchft_plus.core.launch.cluster.agent_server import AgentServer, Stream
 from torchft_plus.core.launch.cluster.fleet import Arrival, Runs, Updates
 from torchft_plus.core.launch.events.event_follower import EventFollower
-from torchft_plus.core.launch.host.main import BEING_DELETED, REPLACED, REPORT_EVERY_S
+from torchft_plus.core.launch.host.main import BEING_DELETED, OTHER_RUN_FILE, REPLACED, REPORT_EVERY_S
 from torchft_plus.core.launch.host.ports import PortPicker
 from torchft_plus.core.launch.policy.host_status import Allocation, HostPhase, HostStatus, Protection
 from torchft_plus.core.process import succession
 from torchft_plus.pb import host_pb2 as pb
+
+logger = logging.getLogger(__name__)
 
 ADDRESS_FILE = "launcher.address"
 _OWNER_FILE = "launcher.id"
@@ -154,6 +157,7 @@ class RemoteFleet:
         self._adopts = bool(earlier_hosts)
         self._agents_overlap = traits.restarts_agents
         """A Job starts the next pod while an evicted one still uses its grace period to save."""
+        self._run_file = _required_digest(run, folder, self._adopts)
         self._id = uuid.uuid4().hex
         self._successors = BackgroundPoller("run owner", self._read_successor, _OWNER_POLL_S)
         self._leave_by_s: float | None = None
@@ -374,6 +378,11 @@ class RemoteFleet:
         return is_new_and_idle and agent.instance is not None and self._backend.is_ending(agent.instance)
 
     def _greet(self, stream: Stream, hello: pb.HostHello, now_s: float) -> None:
+        if self._run_file and hello.run_file not in ("", self._run_file):
+            logger.warning("The agent of %r stays out, because %s.", hello.host[:100], OTHER_RUN_FILE)
+            stream.send(pb.HostOrder(leave=OTHER_RUN_FILE))
+            stream.end()
+            return
         agent = self._agents.get(hello.host)
         if agent is None and hello.host in self._requestable:
             # Its host is about to be added, or is being released. An agent that is ordered to exit is never restarted.
@@ -438,6 +447,16 @@ class RemoteFleet:
         if agent.receipt.lines < agent.lines_taken:
             self._follower.after_writes(partial(agent.receipt.advance, agent.lines_taken))
         return events
+
+
+def _required_digest(run: RunFile, folder: Path, adopts: bool) -> str:
+    """Return the digest that an agent's run file must have, or an empty string if any will do."""
+    # Other agents get the launch's file from their backend, and the ranks of a version read its own copy.
+    if not run.launch.cluster.traits.user_starts_agents or run.launch.copy_code:
+        return ""
+    if adopts and launch_record.read(folder) is None:  # It may be this launcher's file that was edited.
+        return ""
+    return launch_record.program_digest(run)
 
 
 def _bind(run: RunFile, folder: Path) -> str:

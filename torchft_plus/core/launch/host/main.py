@@ -36,7 +36,7 @@ from lighthouse.common.kubernetes import ADMITTED_FILE, POD_UID_VARIABLE
 from lighthouse.common.queued_logging import vital_thread
 from lighthouse.common.security import Security
 from torchft_plus.core.config import RunFile
-from torchft_plus.core.launch import deadlines
+from torchft_plus.core.launch import deadlines, launch_record
 from torchft_plus.core.launch.clock import LoopClock
 from torchft_plus.core.launch.events.event_follower import EventFollower
 from torchft_plus.core.launch.host.agent import HostAgent, is_start
@@ -61,7 +61,8 @@ REPLACED = "another agent has replaced it"
 """The launcher's reason for dismissing an agent whose host has a newer one."""
 BEING_DELETED = "its pod is being deleted"
 """The launcher's reason for dismissing an agent that has missed its SIGTERM, as PID 1 does before it has a handler."""
-_STATUS_FOR = {REPLACED: DUPLICATE, BEING_DELETED: SIGNALLED}
+OTHER_RUN_FILE = "its run file differs from the launch's: start it with the file as it was at the launch"
+_STATUS_FOR = {REPLACED: DUPLICATE, BEING_DELETED: SIGNALLED, OTHER_RUN_FILE: REFUSED}
 """With ``LEFT``, a Job would count these hosts as done, and never start them again."""
 
 
@@ -76,8 +77,8 @@ def serve(run: RunFile, folder: Path, host: str, launcher: str, environment: Map
         environment: the environment, with the run's token and certificates.
 
     Returns:
-        ``LEFT``, ``ORPHANED``, ``SIGNALLED``, ``REFUSED`` (wrong token), or ``DUPLICATE`` if this host has another agent.
-        On Kubernetes an orphaned agent returns ``LEFT``, because its Job would replace a failed pod for ever.
+        ``LEFT``, ``ORPHANED``, ``SIGNALLED``, ``REFUSED`` (wrong token or run file), or ``DUPLICATE`` if this host has
+        another agent. On Kubernetes an orphaned agent returns ``LEFT``, because its Job would replace a failed pod for ever.
     """
     with socket.socket(socket.AF_UNIX) as lock:
         try:  # The kernel frees an abstract name with its process, which no lock file on a shared disk can promise.
@@ -134,6 +135,7 @@ class _Service:
             pid=os.getpid(),
             hostname=socket.gethostname(),
             instance=environment.get(POD_UID_VARIABLE, ""),
+            run_file=launch_record.program_digest(run),
         )
         self._admitted_file = folder.parents[1] / ADMITTED_FILE if self._hello.instance else None
         """The file that makes this agent's pod ready. None outside a pod, and once it has been created."""
