@@ -575,10 +575,12 @@ def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
             f"fault_tolerance.group_size is {table.group_size}, but launch.{key} is {launch.most_replicas}: "
             "leave group_size out, or make them equal."
         )
-    if launch.restarts.on_slow != "report" and table.batching.batch == "constant":
+    # Unless a key names the mode, only a script's loop shows it. The launcher then warns.
+    has_known_mode = table.batching.needs_constant or launch.front_end is TORCHTITAN
+    if launch.restarts.on_slow != "report" and has_known_mode and table.batch_mode == "constant":
         raise ConfigError(
-            'launch.on_slow applies to an elastic batch. With batch = "constant" a slow group gets fewer'
-            " micro-batches instead: remove it."
+            "launch.on_slow applies to an elastic batch. With a constant batch, which is the default, a slow group gets"
+            ' fewer micro-batches instead: remove it, or set fault_tolerance.batch = "elastic".'
         )
     if table.min_replica_size > launch.replicas:
         raise ConfigError(

@@ -8,6 +8,11 @@ from torchft_plus.core.launch.policy.interface import Scale, Slow
 from torchft_plus.core.launch.run_state import Decide, RunState
 from torchft_plus.core.launch.watch.slow_watch import SlowWatch
 
+_NO_EFFECT = (
+    "launch.on_slow has no effect, because this run's batch is not elastic: remove it, or set"
+    ' fault_tolerance.batch = "elastic"'
+)
+
 
 class Scaler:
     """Adds to each reason what only the event logs say, such as the trainers' own least number of groups.
@@ -24,6 +29,8 @@ class Scaler:
         self._decide = decide
         self._follows_plan = follows_plan
         self.slow_watch = SlowWatch(state.run.launch.restarts.slow_after_s)
+        self._log = state.log
+        self._may_warn = state.run.launch.restarts.on_slow != "report"
 
     def scale(self, order_id: str, replicas: int, now_s: float) -> None:
         """Pass on an operator's order."""
@@ -32,6 +39,9 @@ class Scaler:
 
     def watch_slow(self, now_s: float) -> None:
         """Report a group that has been slow for long enough."""
+        if self._may_warn and self.slow_watch.is_balanced:
+            self._may_warn = False
+            self._log.emit("warning", text=_NO_EFFECT)
         slow = self.slow_watch.poll(self._history, self._policy.is_calm(), now_s)
         if slow and slow.replica_id in self._policy.groups:  # A script may create Managers with other names.
             self._pass_on(slow, now_s)

@@ -60,19 +60,19 @@ class SlowWatch:
         self._since: dict[str, tuple[float, int]] = {}
         """The time and the step from which each group has been slow."""
         self._due_s = 0.0
-        self._is_balanced = False
+        self.is_balanced = False
         """Whether the groups adapt their work to their speeds, so that none delays the others."""
 
     def feed(self, event: Event) -> None:
         """Receive an event from any log."""
         if event.kind == "commit":
-            self._is_balanced |= event.fields.get("micro_batches") is not None
+            self.is_balanced |= event.fields.get("micro_batches") is not None
 
     def poll(self, history: RunHistory, is_calm: bool, now_s: float) -> Slow | None:
         """Return the slowest group that is due. Nothing is judged during a recovery, which slows the donors down."""
         charts = history.charts
         step = history.progress.step
-        if now_s < self._due_s or self._is_balanced or not (is_calm and charts.recent):
+        if now_s < self._due_s or self.is_balanced or not (is_calm and charts.recent):
             return None
         self._due_s = now_s + _EVERY_S
         samples = {name: charts.groups[name].own_s for name in history.progress.training}
