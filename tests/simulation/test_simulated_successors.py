@@ -79,6 +79,25 @@ def test_a_canary_takes_over_only_after_its_audit(mode: str, groups: int, is_cha
     assert commits == {(groups, False)} and not run.events("refused")
 
 
+@pytest.mark.parametrize(("groups", "is_successor"), [(1, True), (3, True), (3, False)])
+def test_a_canary_of_a_flat_loop_trains_without_an_audit(
+    groups: int, is_successor: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(RankCore, "audit_is_due", False)
+    settings = {"batch": pb.BatchPolicy(shards=groups, wait=True), "groups": groups, "canaries": True}
+    if is_successor:
+        run = migrating(**settings)
+    else:
+        run = Scripted(**settings)
+        run.world.calm = True
+        run.once(0, "commit", lambda: run.group(0).end("killed"), step=3)
+    run.cluster.steps.canaries[Process("replica_0", f"{groups + 1:03d}")] = False
+    play(run)
+    assert run.world.hits["a canary's gradient counts"]
+    commits = {(one.fields["contributors"], one.fields["skipped"]) for one in run.events("commit")}
+    assert commits == {(groups, False)}
+
+
 def test_the_predecessor_stays_if_its_successor_dies() -> None:
     run = migrating()
     run.once(0, "catching_up", lambda: run.launcher.successors["replica_0"].end("killed"))

@@ -7,6 +7,8 @@ A commit with an in-sync canary gives the next step an audit, in which no other 
 that audit, or if no other member is in sync.
 
 A group that returns to the old code after a revert is a canary too.
+
+With a batch that waits, only a successor is audited, and only if both loops compute the audit's batch. A flat loop cannot.
 """
 
 from __future__ import annotations

@@ -130,7 +130,9 @@ class Voting:
         A commit drops the rounds of its step, and a new quorum drops all.
         """
         self._is_canary = member.group.canary and member.group.batch.shards > 0
-        """This group's gradients do not count yet. Cleared for good when it passes an audit (rule M14)."""
+        """This group's gradients do not count yet. Cleared for good when it passes an audit, or can have none (rule M14)."""
+        self._audited_in = 0
+        """The step for which the last commit has ordered this canary's audit."""
         self._has_doubted_audit = False
         self._retries = 0
         """How often a new quorum has made this group reduce the step in flight again."""
@@ -316,6 +318,8 @@ class Voting:
         reports = [attempt.posted[rank] for rank in sorted(attempt.posted)]
         if reports[0].waits:
             member.wait_for_all()
+        if member.batch.wait and not member.succession.is_successor:
+            self._is_canary = False  # No step can do without this group's gradient until an audit.
         block = self._make_block(reports)
         if block.HasField("halt") and self._may_stay_out(block.halt):
             reason = f"this group stays out, and the others continue: {block.halt.reason}"
@@ -986,6 +990,7 @@ class Voting:
             self._liveness.stalled_batches.taken_over(head.step, head.step + 1)
         self._follow_moves(coverage, command)
         self._follow_proofs(coverage, command)
+        self._follow_audits(head, coverage)
         if self._replica.in_sync:
             self._member.succession.inherit(blocks, coverage.next_step, command)
         self.next_microbatches = tuple(command.shards)
@@ -1012,6 +1017,14 @@ class Voting:
             self._proof.committed(finding, *self._own_proof(finding))
         if order is not None and (rank == order.witness or rank in order.repeats):
             command.proof.CopyFrom(pb.ProofOrder(shard=order.microbatch, repeats=order.repeats.get(rank, 0)))
+
+    def _follow_audits(self, head: Head, coverage: Coverage) -> None:
+        """End a canary's trial if its audit had nothing to compare, because a loop that waits need not compute audits."""
+        if self._member.batch.wait and self._audited_in == head.step:
+            self._is_canary = False
+        own_block = self.attempt.heard.blocks[self._member.rank]
+        if coverage.audits_canary and own_block.work:
+            self._audited_in = head.step + 1
 
     def _optional_event_fields(self, open_vote: OpenVote, command: pb.CommitCommand) -> dict[str, object]:
         """Return the fields that a ``commit`` event has only with a constant batch, or in a run that can be updated."""
@@ -1108,6 +1121,7 @@ class Voting:
             reason = f"this group was left behind at step {self._replica.head.step}"
             self._out.emit("refused", step=self.attempt.step, reason=reason)
         self._retries = 0
+        self._audited_in = 0
         self._gate.forget_step()
         self._replica.join(base)
 
