@@ -20,6 +20,7 @@ from in_process import (
 
 from torchft_plus.core.config import ConfigError
 from torchft_plus.core.process.patching import replaced
+from torchft_plus.titan.training.session import Session
 
 pytestmark = [pytest.mark.titan, pytest.mark.torchtitan("0.4", "0.5")]
 NOT_FOLLOWED = "trainer_not_followed"
@@ -103,6 +104,31 @@ def test_groups_with_masked_labels_are_weighted_like_the_stock_jobs_ranks(job, t
     two_ranks[1] = kept
     stock = job.train(3, STOCK, micro_batches(4))
     assert_as_stock(train_together(two_groups(job, 3, mode, micro_batches(4))), stock)
+
+
+@pytest.mark.slow
+def test_gradients_that_are_not_normalized_are_summed_like_those_of_the_stock_jobs_ranks(job, two_ranks):
+    """The engine stands in for the pipeline of torchtitan 0.2."""
+    from torchtitan.training_engine import TrainingEngine
+
+    class Summing(TrainingEngine):
+        def forward_backward(self, **named):
+            result = super().forward_backward(**named)
+            for parameter in self.model_parts[0].parameters():
+                parameter.grad.mul_(float(named["global_loss_token_counts"]))
+            return result
+
+    def built(session, port, stock=Session.built):
+        port.normalizes_loss = False
+        stock(session, port)
+
+    two_ranks[1] = 5
+    # With a train_step of its own, the logged loss is the one that travels with the scalars.
+    members = {"train_step": lambda trainer, batches: stock_class().train_step(trainer, batches)}
+    with subclass(engine_cls=Summing, **members), replaced(Session, built=built):
+        stock = job.train(2, STOCK, micro_batches(4))
+        groups = two_groups(job, 2, micro_batches(4))
+    assert_as_stock(train_together(groups), stock)
 
 
 # --- trainers ----------------------------------------------------------------------------------------------------------

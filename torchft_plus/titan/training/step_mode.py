@@ -19,6 +19,7 @@ from torchft_plus.core.device.copies import HostCopy
 from torchft_plus.core.manager.job.group.ranks import Layout
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.training.outcome import StepOutcome, StepPlan
+from torchft_plus.core.reduce.local_tensors import local_part
 from torchft_plus.core.reduce.reducer import GradientReducer, examine_ahead
 from torchft_plus.core.sentinel.ranks import Copy, replicas_of
 from torchft_plus.core.state.joiner.collective import CheckedContainer
@@ -172,8 +173,8 @@ class GradientSteps:
         self._full_micro_batches = context.plugin.batch_groups
         """The number of contributions to a full batch: groups, or with a constant batch micro-batches."""
         self._weight = 1.0
-        """This group's weight in the running step, unless the batch is constant."""
-        is_equal = context.plugin.fault_tolerance.weighting == "equal" or not context.port.normalizes_loss
+        """The weight of this group's mean loss in the running step, unless the batch is constant."""
+        is_equal = context.plugin.fault_tolerance.weighting == "equal"
         self._weighs_tokens = not is_equal and context.virtual_group.size > 1
         self._passed: list[Batch] = []
         """The batches that a user's ``train_step`` has had computed in the running attempt. It may have changed them."""
@@ -290,11 +291,11 @@ class GradientSteps:
         else:
             tokens = main_count(divisor)
         if not tokens and isinstance(divisor, torch.Tensor):
-            divisor.clamp_(
-                min=1
-            )  # The stock job never divides by zero here, because other ranks have tokens.
+            # The stock job never divides by zero here, because other ranks have tokens.
+            divisor.clamp_(min=1)
         self._weight = tokens or _NO_TOKENS
-        self._context.manager.set_weight(self._weight)
+        if self._port.normalizes_loss:  # Otherwise the gradient is a sum over the tokens.
+            self._context.manager.set_weight(self._weight)
 
     @property
     def _counts_ahead(self) -> bool:
@@ -317,7 +318,17 @@ class GradientSteps:
     def compute_and_vote(self) -> None:
         """Vote, and record the outcome. The trainer has already computed this group's batches."""
         self._refuse_second_vote()
-        self._record_outcome(self._vote())
+        outcome = self._vote()
+        if outcome.applied and not self._port.normalizes_loss:
+            self._scale_to_sum()
+        self._record_outcome(outcome)
+
+    def _scale_to_sum(self) -> None:
+        """Turn the groups' mean gradient into the sum over a full batch, which the stock job clips and applies."""
+        parameters = torch.nn.ModuleList(self._port.model_parts).parameters()
+        for parameter in parameters:
+            if parameter.grad is not None:
+                local_part(parameter.grad).mul_(self._full_micro_batches)
 
     def _refuse_second_vote(self) -> None:
         if self._outcome is not None:
@@ -344,6 +355,8 @@ class GradientSteps:
         scalars |= context.loss_scalars(loss.read(), weight=self._weight)
         if self._weighs_tokens:
             scalars["loss_sum"] = scalars["loss"] * self._weight
+            if not self._port.normalizes_loss:  # The step's total weight is then the number of groups.
+                scalars["loss_weight"] = self._weight / dist.get_world_size()
         outcome = context.manager.finish_step(scalars=scalars, positions=positions)
         if not outcome.refused:
             batches.commit()
@@ -455,7 +468,7 @@ class GradientSteps:
         return {**self._losses.values, MEAN_LOSS: self.mean_loss(own)}
 
     def mean_loss(self, own: float) -> float:
-        """Return the mean over the groups that contributed, with the weights of their gradients."""
+        """Return the mean over the groups that contributed, weighted by their tokens unless ``weighting`` is "equal"."""
         outcome = self._outcome
         if outcome is not None and not outcome.contributors:
             return math.nan  # The step was skipped, and ``own`` has been made finite.
@@ -466,7 +479,7 @@ class GradientSteps:
         # A user's ``train_step`` may divide by another number than the valid tokens.
         if self._losses.values and not self._port.overrides_step:
             return self._losses.values[MEAN_LOSS]
-        return outcome.scalars["loss_sum"] / outcome.total_weight
+        return outcome.scalars["loss_sum"] / outcome.scalars.get("loss_weight", outcome.total_weight)
 
     def may_save(self) -> bool:
         """See ``StepMode``."""
