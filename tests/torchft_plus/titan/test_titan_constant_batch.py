@@ -118,6 +118,42 @@ def test_one_group_matches_the_stock_trainer_bit_for_bit(runs: Runs) -> None:
     assert not runs.result("stock")["plugin"]
 
 
+@pytest.mark.long
+def test_groups_that_wait_for_one_that_returns_end_as_without_its_death(runs: Runs) -> None:
+    wait = "--fault_tolerance.batch=wait"
+    train(runs, "calm", 5, wait, groups=2)
+    runs.close()
+    runs.start_lighthouse(expected=2)
+    survivor = runs.start("survivor", 5, wait, groups=2)
+    victim = runs.start("victim", 5, wait, groups=2, REPLICA_ID="replica_1", TITAN_DIE_IN_STEP="3")
+    assert victim.wait(300) == -9, runs.tails()
+    back = runs.start("back", 5, wait, groups=2, REPLICA_ID="replica_1")
+    assert [survivor.wait(300), back.wait(60)] == [0, 0], runs.tails()
+    assert runs.result("survivor") == runs.result("back") == runs.result("calm")
+
+
+@pytest.mark.long
+@pytest.mark.torchtitan("0.2", "0.3")
+def test_a_group_of_two_ranks_whose_labels_are_all_masked_takes_its_steps(runs: Runs) -> None:
+    runs.start_lighthouse(expected=1)
+    flags = ("--fault_tolerance.batch=elastic", "--training.global_batch_size=4")
+    group = {"WORLD_SIZE": "2", "MASTER_PORT": str(free_port()), "TITAN_MASKED": "1"}
+    ranks = [runs.start(f"rank{rank}", 2, *flags, groups=2, RANK=str(rank), **group) for rank in range(2)]
+    assert [one.wait(300) for one in ranks] == [0, 0], runs.tails()
+    assert [one["contributed"] for one in runs.events("replica_0", "commit")] == [True, True]
+
+
+@pytest.mark.long
+@pytest.mark.torchtitan("0.2", "0.3")
+@pytest.mark.parametrize(("factor", "status"), [("1", 0), ("2", 2)])
+def test_a_train_step_with_its_own_divisor_stops_a_constant_batch(
+    runs: Runs, factor: str, status: int
+) -> None:
+    runs.start_lighthouse(expected=1)
+    assert runs.start("own", 2, *CONSTANT, TITAN_DIVISOR=factor).wait(300) == status, runs.tails()
+    assert ("has changed the divisor" in runs.log("own")) == bool(status)
+
+
 @pytest.mark.variants(ci=1)
 @pytest.mark.e2e
 @pytest.mark.torchtitan("0.4", "0.5")

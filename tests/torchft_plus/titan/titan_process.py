@@ -7,6 +7,8 @@ torchtitan 0.4, ``TITAN_EMA=1`` adds an EMA, and llama3's debug model is narrow.
 ``TITAN_MARK_STEP=25`` creates a ``.mark`` file beside the result in the 25th step. ``TITAN_DIE_AFTER`` is a JSON list of
 files that ``TITAN_DIE_IN_STEP`` waits for.
 ``TITAN_DEFER=1`` or ``0`` sets ``fsdp_defer_gradient_reduction``, and prints each of FSDP2's collectives.
+Before torchtitan 0.4, ``TITAN_MASKED=1`` masks all labels, and ``TITAN_DIVISOR=2`` gives the trainer a ``train_step`` that
+multiplies the divisor of the loss.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ import torch
 
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.training.step_meter import StepMeter
+from torchft_plus.core.process.patching import replaced
 from torchft_plus.core.reduce.local_tensors import local_part
 from torchft_plus.titan import cpu, versions
 from torchft_plus.titan.__main__ import main
@@ -142,6 +145,31 @@ def slow_data(read_s: float) -> None:
             yield sample
 
     data.__iter__ = changed
+
+
+def mask_labels() -> None:
+    stock = stock_trainer().batch_generator
+
+    def masked(self: Any, batches: Any) -> Any:
+        return ((inputs, torch.full_like(labels, -100)) for inputs, labels in stock(self, batches))
+
+    stock_trainer().batch_generator = masked
+
+
+def scale_divisor(factor: int) -> None:
+    """Put a user's class between the plugin's and the stock trainer."""
+
+    class Scaling(stock_trainer()):
+        def train_step(self, batches: Any) -> None:
+            def scaled(global_valid_tokens: Any, **named: Any) -> torch.Tensor:
+                return compute(global_valid_tokens=factor * global_valid_tokens, **named)
+
+            compute = self.forward_backward_step
+            with replaced(self, forward_backward_step=scaled):
+                super().train_step(batches)
+
+    ours = importlib.import_module(f"torchft_plus.titan.v0{VERSION[1]}.trainer").FaultTolerantTrainer
+    ours.__bases__ = (ours.__bases__[0], Scaling)
 
 
 def print_openings() -> None:
@@ -273,6 +301,10 @@ if __name__ == "__main__":
             add_ema()
         if defers := os.environ.get("TITAN_DEFER"):
             print_fsdp_collectives(defers == "1")
+    if "TITAN_MASKED" in os.environ:
+        mask_labels()
+    if factor := os.environ.get("TITAN_DIVISOR"):
+        scale_divisor(int(factor))
     if file := os.environ.get("TITAN_WATCH"):
         importlib.import_module("step_watcher").watch(stock_trainer(), Path(file))
     if read_s := os.environ.get("TITAN_READ_S"):

@@ -51,6 +51,8 @@ class FaultTolerantMixin(_Stock):
         self._compiles = config.compile.enable
         self._micro_batches = 0
         """The calls of ``forward_backward_step`` in the running attempt. The vote follows the last one."""
+        self._no_tokens: torch.Tensor | None = None
+        """The divisor of all micro-batches in the running attempt, if its labels are all masked."""
         with (
             setting_up(),
             building_shared_loggers("torchtitan.components.metrics", self.plugin, session.shared_loggers),
@@ -84,15 +86,21 @@ class FaultTolerantMixin(_Stock):
     def stock_train_step(self, batches: Iterator[Any]) -> None:
         """Run the ``train_step`` of the underlying trainer class."""
         self._micro_batches = 0
+        self._no_tokens = None
         super().train_step(batches)
 
     def forward_backward_step(self, **arguments: Any) -> torch.Tensor:
         """Run one micro-batch. After the last one, finish the step with the other groups."""
+        divisor = arguments.get("global_valid_tokens")
+        if not isinstance(divisor, torch.Tensor) and divisor == 0:
+            # 0.2 passes a number if the group has several data-parallel ranks, and the session can only raise a tensor.
+            if self._no_tokens is None:
+                self._no_tokens = torch.zeros((), device=self.device)
+            divisor = self._no_tokens
+            arguments["global_valid_tokens"] = divisor
         if self.ft_session.port.overrides_step:
-            self.ft_session.trainer_passes(_batches_in(arguments))
-        loss = self.ft_session.forward_backward(
-            lambda: self.compute_micro_batch(**arguments), arguments.get("global_valid_tokens")
-        )
+            self.ft_session.trainer_passes(_batches_in(arguments), divisor)
+        loss = self.ft_session.forward_backward(lambda: self.compute_micro_batch(**arguments), divisor)
         self._micro_batches += 1
         if self._micro_batches == self.gradient_accumulation_steps:
             self.ft_session.compute_and_vote()

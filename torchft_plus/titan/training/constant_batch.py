@@ -236,7 +236,7 @@ class ConstantSteps(GradientSteps):
         if main_count(divisor) != float(self._counter.count([placeholders])[0, 0]):
             self._report_unfollowed(
                 "the trainer's train_step has changed the divisor of the loss",
-                "divides by the batches' loss_token_counts. Set those in the loader",
+                "divides by the batches' valid tokens. Set their labels or loss_token_counts in the loader",
             )
 
     # --- the real micro-batches are computed --------------------------------------------------------------------------

@@ -608,12 +608,12 @@ class Session:
                 self._mode.computed(loss, divisor)
             return torch.nan_to_num(loss, nan=0.0, posinf=0.0, neginf=0.0)
 
-    def trainer_passes(self, batches: Sequence[Batch], divisor: float | torch.Tensor | None = None) -> None:
+    def trainer_passes(self, batches: Sequence[Batch], divisor: float | torch.Tensor | None) -> None:
         """Call before ``forward_backward`` with what a user's ``train_step`` wants computed, which it may have changed.
 
         Args:
             batches: Those of this call.
-            divisor: See ``forward_backward``. Only a version that sums it exactly like ``TokenCounter`` passes it.
+            divisor: See ``forward_backward``.
         """
         if self.context.joined is not None:
             self._mode.trainer_passes(batches, divisor)
