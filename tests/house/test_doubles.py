@@ -66,6 +66,8 @@ FOR_THE_TEST = {
     "Seat.carrying",
     "Seat.wait_until",
     "Seat.move_data",
+    "Gradients.reset",
+    "Gradients.spoil",
     "Server.acquire",
     "Replica.snapshot",
     "Replica.first_byte",

@@ -268,7 +268,7 @@ GUESSES = (
     ),
     Entry(
         "The loaded modules show what to import in advance for later starts, and which files make up the program."
-        " A file that is written while the first group starts is an output.",
+        " A settings file that is written while the first group starts is an output, as is a source that is cached at once.",
         if_wrong="Ranks start cold or import in another order, or a changed file goes unnoticed.",
         files="core/process/imported.py core/process/loaded_program.py",
         marks="walk",

@@ -482,7 +482,7 @@ SCOPED_PATCHES = (
             Names("os:_Environ", has="__getitem__ __setitem__ __iter__"),
         ),
         checked_by=(Feature.LOADERS,),
-        marks="_install() _uninstall() _of_default_group() attribute() frames",
+        marks="_install() _uninstall() _of_default_group() attribute() _replace_attributes() frames",
     ),
     Entry(
         "In the same blocks, Accelerate has the virtual rank, and prepares the loader for it.",
