@@ -164,6 +164,7 @@ class Process:
         self.id = messages.Process(name, f"{name}-{life}")
         self.core = SimpleNamespace(head=Head(), quorum=None, catching_up=False, leaving=False, ended=False)
         self.core.check_may_come = False
+        self.core.halt = None  # No difference of this model stops a run.
         self.weights: Head | None = None
         """The state that it holds, once it has loaded one. While it catches up, ``core.head`` is ahead of that."""
         self.started = False
@@ -188,6 +189,7 @@ class Process:
             group_world_size=1,
             busy_timeout_ms=BUSY_TIMEOUT_MS,
             digest_every=None,
+            accepted=frozenset,
             process=self,
         )
         runtime = SimpleNamespace(
