@@ -138,3 +138,13 @@ def pytest_unconfigure(config):
         atexit.register(_exit_without_teardown)
     else:
         gc.unfreeze()  # Otherwise triton's bindings report their frozen objects as leaks.
+
+
+@pytest.fixture(autouse=True)
+def no_earlier_outputs():
+    """A rank remembers for life which files of its program are outputs, and a worker plays many ranks."""
+    if same_program := sys.modules.get("torchft_plus.core.manager.start.same_program"):
+        same_program._outputs.clear()
+    if loaded_program := sys.modules.get("torchft_plus.core.process.loaded_program"):
+        loaded_program._written.clear()
+        loaded_program._rewrites.clear()

@@ -41,7 +41,7 @@ class OwnShares:
             return ""
         return (
             f"{self._unread(groups)}, so samples are skipped, or repeated in the next epoch. A constant batch,"
-            " which is the default of TorchTitan and of prepare, reads all data with any number of groups"
+            " as in TorchTitan, loader.steps() and ConstantBatch, reads all data with any number of groups"
         )
 
     def reservations(self) -> list[Reservation]:

@@ -63,7 +63,7 @@ LASTING_PATCHES = (
             ),
         ),
         checked_by=(Feature.LOADERS,),
-        marks="_begin_in_spawned() frames",
+        marks="frames",
     ),
     Entry(
         "`Thread.start` is wrapped, to notice a loader that reads on a thread of its own.",
