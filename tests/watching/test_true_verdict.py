@@ -337,12 +337,12 @@ def test_a_rank_that_starts_before_the_launcher_logs_its_spawn_keeps_its_timelin
 @pytest.mark.parametrize(
     ("action", "alone", "expected"),
     [
-        ("applied", True, ["gradient spikes of b were applied, which most other groups did not have"]),
+        ("applied", True, []),
         ("applied", False, []),
         ("dropped", True, ["batches were dropped for gradient spikes"]),
     ],
 )
-def test_a_spike_that_an_undisturbed_run_may_not_have_had_is_a_reservation(action, alone, expected):
+def test_a_spike_is_listed_and_is_a_reservation_only_if_its_batch_is_dropped(action, alone, expected):
     spike = event("b", 31, "spike", step=30, action=action, alone=alone, text="gradient spike in step 30")
     summary = summary_of(start(), steps(1, 30), [spike], finish())
     assert summary.reservations == expected
