@@ -259,9 +259,9 @@ def test_an_open_page_shows_the_verdict_or_else_that_its_server_has_gone(
         if has_ended:
             history.add(event("launcher", 73, "over", finished=True, exit_code=0, reservations=["it rained"]))
     page.locator("body[data-live=no]").wait_for()
-    assert (
-        page.locator("#verdict").inner_text() == "Exit status 0: the run finished, but it rained." * has_ended
-    )
+    so_far = "THE MODEL OR ITS SAVES MAY BE AFFECTED: steps lacked a part of the global batch [short_steps]."
+    verdict = "Exit status 0: the run finished, but it rained." if has_ended else so_far
+    assert page.locator("#verdict").inner_text() == verdict
     assert ("does not answer" in page.locator("#status").inner_text()) != has_ended and not wrong
 
 
