@@ -47,7 +47,7 @@ class HaltOracle:
             )
 
     def left(self, rank: RankView, left: Left) -> None:
-        """Check that a rank of a halted group is told to save the group's last commit."""
+        """Check that after a halt each rank saves the last committed step and exits with status 2."""
         head = self.halted.get(rank.group.process)
         if head is None or rank.group.gave_up:
             return
