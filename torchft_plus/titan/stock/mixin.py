@@ -129,6 +129,14 @@ class FaultTolerantMixin(_Stock):
         super().load_state_dict(state_dict)
         self.ft_session.load_state_dict(state_dict)
 
+    def stock_state_dict(self) -> dict[str, Any]:
+        """Run the ``state_dict`` of the underlying trainer class."""
+        return super().state_dict()
+
+    def stock_load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Run the ``load_state_dict`` of the underlying trainer class."""
+        super().load_state_dict(state_dict)
+
     def close(self) -> None:
         """Leave the run gracefully, then close torchtitan's own components."""
         self.ft_session.close()

@@ -209,6 +209,14 @@ class FaultTolerantEngine(TrainingEngine):
         super().load_state_dict(state_dict)
         self.ft_session.load_state_dict(state_dict)
 
+    def stock_state_dict(self) -> dict[str, Any]:
+        """Run the ``state_dict`` of the underlying engine class."""
+        return super().state_dict()
+
+    def stock_load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Run the ``load_state_dict`` of the underlying engine class."""
+        super().load_state_dict(state_dict)
+
     @property
     def _ft_port(self) -> Port:
         return cast(Port, self.ft_session.port)
