@@ -55,7 +55,7 @@ def describe(names: Iterable[Names]) -> str:
         if is_needed(one):
             for mismatch in lookup.mismatches(one):
                 found.setdefault(versions.package_of(one.owner), []).append(mismatch)
-    return " ".join(_message(package, list(dict.fromkeys(texts))) for package, texts in found.items())
+    return " ".join(mismatch_message(package, list(dict.fromkeys(texts))) for package, texts in found.items())
 
 
 def is_needed(names: Names) -> bool:
@@ -67,7 +67,8 @@ def is_needed(names: Names) -> bool:
     return bool(numbers) and names.since <= numbers and (not names.before or numbers < names.before)
 
 
-def _message(package: str, mismatches: list[str]) -> str:
+def mismatch_message(package: str, mismatches: list[str]) -> str:
+    """Return the message for these ways in which the installed ``package`` differs from what we expect."""
     more = f"; and {len(mismatches) - _SHOWN} more" if len(mismatches) > _SHOWN else ""
     return (
         f"{package} {versions.installed(package) or '(unknown version)'} differs from what torchft-plus expects:"

@@ -135,7 +135,10 @@ def _convert(tables: Tables) -> Trainer.Config:
     length = training.take("seq_len", 2048)
     rows = training.take("local_batch_size", 8)
     global_rows = training.take("global_batch_size", -1)
-    parallelism, micro_rows = _parallelism(_table(tables, "parallelism"), rows)
+    layout = _table(tables, "parallelism")
+    # These are set afterwards, by their names in 0.4, because later versions keep them elsewhere.
+    moved = {"parallelism.fsdp_reshard_after_forward": layout.take("fsdp_reshard_after_forward")}
+    parallelism, micro_rows = _parallelism(layout, rows)
     model = _model(tables, length, parallelism)
     if debug.take("moe_force_load_balance"):
         for _, router, parent, key in list(model.traverse(TokenChoiceTopKRouter.Config)):
@@ -148,8 +151,7 @@ def _convert(tables: Tables) -> Trainer.Config:
     saves = checkpoint.take("enable")
     seeds = checkpoint.take("create_seed_checkpoint", False)
     metrics = _table(tables, "metrics")
-    # These are set afterwards, by their names in 0.4, because later versions keep them elsewhere.
-    moved = {f"profiler.{key}": value for key, value in tables.get("profiling", {}).items()}
+    moved |= {f"profiler.{key}": value for key, value in tables.get("profiling", {}).items()}
     for key in ("dtype", "mixed_precision_param", "mixed_precision_reduce", "enable_cpu_offload"):
         moved[f"training.{key}"] = training.take(key)
     for key in ("enable_tensorboard", "enable_wandb"):

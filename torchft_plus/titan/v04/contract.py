@@ -6,19 +6,21 @@ Importing this module does not import torchtitan.
 from __future__ import annotations
 
 import ast
+import dataclasses
 import importlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any, get_args, get_type_hints
 
 from torchft_plus.core.config import ConfigError
-from torchft_plus.core.internals.check import Feature, describe, require
+from torchft_plus.core.internals.check import Feature, describe, mismatch_message, require
 from torchft_plus.core.internals.entry import Names
 from torchft_plus.core.internals.versions import requirement
 from torchft_plus.core.process.settings_error import SettingsError
 
 
 def verify(version: str, prepare: Callable[[], object]) -> None:
-    """Compare the installed torchtitan with the table of internals, and with the adapter's imports.
+    """Compare the installed torchtitan with the table of internals, and with the adapter's imports and config keys.
 
     Args:
         version: The installed version, for the message.
@@ -40,6 +42,30 @@ def verify(version: str, prepare: Callable[[], object]) -> None:
         raise ConfigError(str(error)) from error
     if problem := describe(_imported_names()):
         raise ConfigError(problem)
+    if keys := _missing_keys():
+        raise ConfigError(mismatch_message("torchtitan", [f"its config has no key {key}" for key in keys]))
+
+
+def _missing_keys() -> list[str]:
+    """Return the config keys that the adapter uses and torchtitan lacks. The adapter's imports must have been checked."""
+    from torchtitan.trainer import Trainer
+
+    from torchft_plus.titan.v04.installed import TITAN
+
+    keys = map(TITAN.key_for, TITAN.used_keys)
+    return [key for key in keys if not _has_key(Trainer.Config, key)]
+
+
+def _has_key(kind: Any, key: str) -> bool:
+    """Return whether the dataclass ``kind`` has the dotted ``key``. For a union, one of its members must have it."""
+    if not dataclasses.is_dataclass(kind):
+        return any(_has_key(member, key) for member in get_args(kind))
+    name, _, rest = key.partition(".")
+    kinds = {field.name: field.type for field in dataclasses.fields(kind)}
+    if name not in kinds or not rest:
+        return name in kinds
+    is_postponed = isinstance(kinds[name], str)
+    return _has_key(get_type_hints(kind)[name] if is_postponed else kinds[name], rest)
 
 
 def _imported_names() -> Iterator[Names]:

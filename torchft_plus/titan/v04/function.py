@@ -8,6 +8,7 @@ import importlib.util
 import inspect
 import pprint
 from collections.abc import Callable, Iterator, Mapping
+from types import SimpleNamespace
 from typing import Any
 
 from torchtitan.trainer import Trainer
@@ -26,8 +27,10 @@ from torchft_plus.titan.v04.refusals import FURTHER_GRAPHS, NO_GRAPHS
 
 _STOCK_RECIPES = ("torchtitan_recipes.models", "torchtitan_recipes.tests.models")
 _LENGTH = TITAN.key_for("training.max_context_length")
-_BUILT_INTO_MODEL = ("enable_sequence_parallel", "expert_parallel_degree")
-"""The fields of ``parallelism`` that torchtitan reads when it creates a model's config."""
+_BACKEND = "comm.backend"
+_TIMEOUTS = ("init_timeout_seconds", "train_timeout_seconds")
+_BUILT_INTO_MODEL = ("parallelism.enable_sequence_parallel", "parallelism.expert_parallel_degree")
+"""The keys of ``parallelism`` that torchtitan reads when it creates a model's config."""
 _OLDER_EXTRAS = " or ".join(f'".[{extra}]"' for extra in TITAN.older_extras)
 _OLDER_RECIPE = (
     f". If the recipe was written for an older torchtitan, port it to {TITAN.version}, or install that version in a clone of"
@@ -138,9 +141,9 @@ def _build(function: str, recipe: Callable[..., Any], values: dict[str, Any]) ->
     parallelism = with_dotted_values({"parallelism": made.parallelism}, given)["parallelism"]
     if "parallelism" in parameters:
         made = called(**arguments, parallelism=parallelism)
-    for name in _BUILT_INTO_MODEL:
-        if getattr(parallelism, name) != getattr(made.parallelism, name):
-            raise _fixed(function, f"parallelism.{name}", "parallelism")
+    for key in _BUILT_INTO_MODEL:
+        if TITAN.value_of(SimpleNamespace(parallelism=parallelism), key) != TITAN.value_of(made, key):
+            raise _fixed(function, TITAN.key_for(key), "parallelism")
     return made
 
 
@@ -179,9 +182,11 @@ def _for_group(config: TitanConfig, *, in_sequences: bool) -> TitanConfig:
     """Validate ``config.made``, and set this group's folders and share of the batch in it."""
     made = config.made
     training = config.made.training
-    if config.fault_tolerance.enable and made.comm.backend != "default":
+    backend = TITAN.value_of(made, _BACKEND)
+    if config.fault_tolerance.enable and backend != "default":
         raise ConfigError(
-            f"comm.backend is {made.comm.backend!r}, which simulates the ranks: remove it, or disable fault tolerance."
+            f"{TITAN.key_for(_BACKEND)} is {backend!r}, which simulates the ranks: remove it, or disable fault"
+            " tolerance."
         )
     tables = _tables(made)
     # A batch that was given in sequences is divided, and reported, in sequences.
@@ -191,9 +196,9 @@ def _for_group(config: TitanConfig, *, in_sequences: bool) -> TitanConfig:
     training.num_tokens_per_train_step = config.tables["training"]["global_batch_size"] * unit
     made.dump_folder = config.tables["job"]["dump_folder"]
     for key, value in config.tables["comm"].items():
-        setattr(made.comm, key, value)
+        TITAN.set_value(made, f"comm.{key}", value)
     if made.checkpointer is not None:
-        made.checkpointer.folder = config.tables["checkpoint"]["folder"]
+        TITAN.set_value(made, "checkpointer.folder", config.tables["checkpoint"]["folder"])
     return dataclasses.replace(config, tables=_tables(made), batch_in_tokens=True)
 
 
@@ -201,7 +206,8 @@ def _tables(made: Any) -> Tables:
     """Return the values that run file validation reads, under their 0.2.2 names, with batch sizes in tokens."""
     training = made.training
     parallelism = made.parallelism
-    micro_batches = parallelism.num_pp_microbatches if parallelism.pipeline_parallel_degree > 1 else 1
+    is_pipelined = parallelism.pipeline_parallel_degree > 1
+    micro_batches = TITAN.value_of(made, "parallelism.num_pp_microbatches") if is_pipelined else 1
     path = old_names.local_dataset_path(made.dataloader)
     return {
         "job": {"dump_folder": made.dump_folder},
@@ -218,8 +224,10 @@ def _tables(made: Any) -> Tables:
         "parallelism": {
             field.name: getattr(parallelism, field.name) for field in dataclasses.fields(parallelism)
         },
-        "comm": {key: getattr(made.comm, key) for key in ("init_timeout_seconds", "train_timeout_seconds")},
-        "checkpoint": {"enable": True, "folder": made.checkpointer.folder} if made.checkpointer else {},
+        "comm": {key: TITAN.value_of(made, f"comm.{key}") for key in _TIMEOUTS},
+        "checkpoint": {"enable": True, "folder": TITAN.value_of(made, "checkpointer.folder")}
+        if made.checkpointer
+        else {},
         "validation": {"enable": True, "steps": getattr(made.validator, "steps", 1)}
         if made.validator
         else {},

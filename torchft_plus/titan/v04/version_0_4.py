@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
+from functools import reduce
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -14,6 +15,23 @@ from torchft_plus.titan.stock.loggers import building_shared_loggers
 if TYPE_CHECKING:
     from torchft_plus.titan.training.session import Session
     from torchft_plus.titan.v04.port import Port
+
+_USED_KEYS = {
+    "": "activation_remat create_seed_checkpoint dataloader dump_folder hf_assets_path loss metrics profiler tokenizer"
+    " validator",
+    "checkpointer.": "folder",
+    "comm.": "backend init_timeout_seconds train_timeout_seconds",
+    "debug.": "enable_structured_logging print_config save_config_file",
+    "garbage_collector.": "debug gc_freq",
+    "model.": "local_compile_regions",
+    "optim.": "enable_cuda_graph lr_scheduler max_norm optimizer.optimizers",
+    "override.": "imports",
+    "parallelism.": "context_parallel_degree context_parallel_load_balancer data_parallel_replicate_degree"
+    " data_parallel_shard_degree enable_sequence_parallel expert_parallel_degree fsdp_defer_gradient_reduction"
+    " num_pp_microbatches pipeline_parallel_degree tensor_parallel_degree",
+    "training.": "cuda_graph_per_microbatch_group disable_cuda_graphs enable_cpu_offload max_context_length"
+    " num_tokens_per_microbatch_per_dp_rank num_tokens_per_train_step preprocess_microbatch_groups_lazily steps",
+}
 
 
 class Titan04:
@@ -28,6 +46,10 @@ class Titan04:
     """The extras of torchft-plus that install an older torchtitan with recipes."""
     moved_keys: ClassVar[Mapping[str, str]] = {}
     """Maps a dotted config key of 0.4 to this version's, if they differ."""
+    used_keys: ClassVar[tuple[str, ...]] = tuple(
+        table + name for table, names in _USED_KEYS.items() for name in names.split()
+    )
+    """The dotted keys that the adapter reads or sets even if the run file does not name them. ``contract`` checks them."""
 
     # --- config keys -------------------------------------------------------------------------------------------------
 
@@ -41,8 +63,8 @@ class Titan04:
 
     def set_value(self, made: Any, key: str, value: object) -> None:
         """Set a dotted key of 0.4 in ``made``, without validation."""
-        parent, _, field = self.key_for(key).rpartition(".")
-        setattr(attrgetter(parent)(made), field, value)
+        *tables, field = self.key_for(key).split(".")
+        setattr(reduce(getattr, tables, made), field, value)
 
     def translate(self, made: Any, values: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
         """Translate ``values``, which may have dotted keys of 0.4, so that one run file works on every version.
