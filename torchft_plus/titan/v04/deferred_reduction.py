@@ -16,10 +16,12 @@ _SWITCHES_OF_DEFERRAL = ("set_is_last_backward", "set_reshard_after_backward", "
 
 
 @contextmanager
-def reduction_left_to_next(engine: Any) -> Generator[None]:
-    """Within the block, ``engine.forward_backward`` skips what it does only for a step's last micro-batch."""
+def reduction_left_to_next(engine: Any, is_deferred: bool) -> Generator[None]:
+    """Within the block, ``engine.forward_backward`` skips what it does only for a step's last micro-batch.
+
+    ``is_deferred`` is the value of ``parallelism.fsdp_defer_gradient_reduction``.
+    """
     dims = engine.parallelism_context
-    is_deferred = engine.config.parallelism.fsdp_defer_gradient_reduction
     with ExitStack() as stack:
         if dims.dp_replicate_enabled:
             for part in engine.model_parts:

@@ -28,6 +28,7 @@ from torchft_plus.titan.training.session import Session
 from torchft_plus.titan.v04.batch_losses import BatchLosses
 from torchft_plus.titan.v04.deferred_reduction import reduction_left_to_next
 from torchft_plus.titan.v04.loader_state import LoaderState, from_stock
+from torchft_plus.titan.v04.version_0_4 import Titan04
 
 
 class Port(StockPort):
@@ -36,9 +37,10 @@ class Port(StockPort):
     Args:
         session: The session that will use this port.
         trainer: The ``FaultTolerantTrainer``, completely built.
+        titan: The installed version, through which the config's keys are read.
     """
 
-    def __init__(self, session: Session, trainer: Any) -> None:
+    def __init__(self, session: Session, trainer: Any, titan: Titan04) -> None:
         engine = trainer.engine
         training = trainer.config.training
         super().__init__(
@@ -52,6 +54,7 @@ class Port(StockPort):
             checkpointer=getattr(engine, "checkpointer", None),
         )
         self._session = session
+        self._titan = titan
         self._processor = trainer.metrics_processor
         modules = (module for part in self.model_parts for module in part.modules())
         self._aux_losses: list[Any] = [module for module in modules if isinstance(module, AuxLoss)]
@@ -67,10 +70,11 @@ class Port(StockPort):
         self.pipeline_batches = trainer.num_pp_microbatches
         self.micro_batch_tokens = self.tokens_of(None) * self.pipeline_batches
         self.token_copies = self.layout.tp * self.layout.pp
-        self.defers_reduction = trainer.config.parallelism.fsdp_defer_gradient_reduction
+        self.defers_reduction = titan.value_of(trainer.config, "parallelism.fsdp_defer_gradient_reduction")
         # A user's model may draw random numbers for its inputs, so it gets them under each micro-batch's seed.
         is_known = self.is_stock and are_stock(self.model_parts)
-        self._preprocesses_ahead = is_known and not training.preprocess_microbatch_groups_lazily
+        is_lazy = titan.value_of(trainer.config, "training.preprocess_microbatch_groups_lazily")
+        self._preprocesses_ahead = is_known and not is_lazy
         self._preprocessed: dict[int, Any] = {}
         """The model's inputs for the micro-batches that ``accumulate`` has yet to compute, by their ``id``."""
         self._sharded_parameters = [parameter for part in self.model_parts for parameter in part.parameters()]
@@ -180,7 +184,7 @@ class Port(StockPort):
         # A checked backward must leave gradients, or the next one would be checked too.
         defers = more_follow and replayer is None
         with (
-            reduction_left_to_next(self._engine) if defers else nullcontext(),
+            reduction_left_to_next(self._engine, self.defers_reduction) if defers else nullcontext(),
             nullcontext()
             if inputs is None
             else replaced(self._engine, _preprocess_microbatch_groups=lambda *_, **__: inputs),
@@ -267,7 +271,7 @@ class Port(StockPort):
         clipper.clip_grad_norm_ = clip_to_finite_norm
 
     def lower_timeouts(self) -> None:
-        seconds = self._trainer.config.comm.train_timeout_seconds
+        seconds = self._titan.value_of(self._trainer.config, "comm.train_timeout_seconds")
         dist_utils.set_pg_timeouts(timedelta(seconds=seconds), self._engine.parallelism_context)
 
     # --- the EMA -----------------------------------------------------------------------------------------------------

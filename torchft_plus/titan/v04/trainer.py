@@ -149,7 +149,7 @@ class FaultTolerantEngine(TrainingEngine):
         TITAN.refuse_features(config)
         TITAN.configure_loggers(config, self.ft_session)
         is_pipelined = self.parallelism_context.pp_enabled
-        pipeline_batches = config.parallelism.num_pp_microbatches if is_pipelined else 1
+        pipeline_batches = TITAN.value_of(config, "parallelism.num_pp_microbatches") if is_pipelined else 1
         config.dataloader = _for_virtual_group(config.dataloader, self.ft_session, pipeline_batches)
 
     def initialize(self, **named: Any) -> None:

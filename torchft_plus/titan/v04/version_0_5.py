@@ -48,8 +48,8 @@ _PROFILERS = (
 class Port05(Port):
     """See ``Port``. 0.5 takes the FLOPs and the loss's own metrics from the result of ``forward_backward``."""
 
-    def __init__(self, session: Session, trainer: Any) -> None:
-        super().__init__(session, trainer)
+    def __init__(self, session: Session, trainer: Any, titan: Titan04) -> None:
+        super().__init__(session, trainer, titan)
         self._combine = importlib.import_module("torchtitan.components.loss").combine_loss_metrics
         self._loss_metrics: list[dict[str, torch.Tensor]] = []
         """Those of each batch of the last backward."""
@@ -125,6 +125,13 @@ class Titan05(Titan04):
         "optim.enable_cuda_graph": "optim.enable_accelerator_graph",
         "model.local_compile_regions": "model.local_compile.regions",
     }
+    used_keys = (
+        *Titan04.used_keys,
+        "metrics.loggers",
+        "profiler.memory_snapshot",
+        "profiler.trace",
+        "vision_processor",
+    )
 
     def translate(self, made: Any, values: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
         """Convert 0.4's keys. It has a switch for each logger and profiler, where 0.5 has a config object or none."""
@@ -172,7 +179,7 @@ class Titan05(Titan04):
         return metadata.window_size
 
     def make_port(self, session: Session, trainer: Any) -> Port:
-        return Port05(session, trainer)
+        return Port05(session, trainer, self)
 
     def patch_loggers(self, session: Session) -> AbstractContextManager[object]:
         """Nothing needs a patch, because ``configure_loggers`` can choose the loggers."""
