@@ -256,10 +256,13 @@ class ConstantBatchRunner[B]:
         self._loss_share = 1 / job.settings.group_world_size if per_rank else 1.0
         self.counted: list[B] = []
         """The micro-batches of the running step whose gradients count."""
+        self._accumulation = 1
+        self._kept_open: set[int] = set()
+        """The virtual groups that the front end reads in the running step, whether or not it computes them."""
 
     # --- before the step is computed ---
 
-    def begin_step(self, plan: StepPlan, virtual_groups: int) -> set[int]:
+    def begin_step(self, plan: StepPlan, virtual_groups: int, kept_open: Collection[int] = ()) -> set[int]:
         """Return the virtual groups whose data must stay open for ``plan``. The caller may close that of all others.
 
         This is optional. Without it, each micro-batch of a step has a virtual group of its own.
@@ -267,10 +270,12 @@ class ConstantBatchRunner[B]:
         Args:
             plan: the result of ``Manager.start_step``.
             virtual_groups: the number of parts that the data is split into. It divides the number of micro-batches.
+            kept_open: further virtual groups that the caller expects to ``peek`` at.
         """
         setup = self._setup
         setup.splits = self._policy.shards // virtual_groups
-        read = setup.by_virtual_group([*plan.shards, *_compared(setup)])
+        self._kept_open = set()
+        read = {*setup.by_virtual_group([*plan.shards, *_compared(setup)]), *kept_open}
         self._feed.keep_only(read)
         return {*read, *self.opening}
 
@@ -280,12 +285,16 @@ class ConstantBatchRunner[B]:
         setup = self._setup
         return {*setup.by_virtual_group([*setup.calls.coming, *_compared(setup)]), *self._feed.opener.running}
 
-    def peek(self, plan: StepPlan) -> B:
-        """Return the first micro-batch of the first virtual group in ``plan``. The step asks the reader for it again."""
-        virtual_group = plan.shards[0] // self._setup.splits
+    def virtual_groups_in(self, plan: StepPlan) -> list[int]:
+        """Return the virtual groups of which ``plan`` gives this group some micro-batches."""
+        return list(self._setup.by_virtual_group(plan.shards))
+
+    def peek(self, virtual_group: int, micro_batches: int) -> list[B]:
+        """Return the first micro-batches that the running step takes from ``virtual_group``. It asks the reader again."""
+        self._kept_open.add(virtual_group)
         self._feed.begin_step()
         self._feed.await_opener(virtual_group)
-        return self._read(virtual_group)[0]
+        return self._feed.read(virtual_group, micro_batches)
 
     def open_in_step[T](self, read: Callable[[], T]) -> T:
         """See ``BatchFeed.open_in_step``."""
@@ -294,16 +303,24 @@ class ConstantBatchRunner[B]:
     # --- the step ---
 
     def compute_and_vote(
-        self, plan: StepPlan, scalars: Callable[[Mapping[str, int]], Mapping[str, float]]
+        self,
+        plan: StepPlan,
+        scalars: Callable[[Mapping[str, int]], Mapping[str, float]],
+        accumulation: int = 1,
     ) -> StepOutcome:
-        """Run the forward and the backward of each micro-batch, including top-ups, and vote. See ``ConstantBatch.run``."""
+        """Run the forward and the backward of each micro-batch, including top-ups, and vote. See ``ConstantBatch.run``.
+
+        The step takes ``accumulation`` micro-batches from each virtual group. That number may change from step to step,
+        because an index of the policy stands for any number of them (``StepSetup.splits``).
+        """
         self.counted = []
+        self._accumulation = accumulation
         self._feed.begin_step()
         step = _ConstantStep(
             self._setup,
             self._feed,
             self._sums,
-            self._policy.shards,
+            _StepShape(self._policy.shards // self._setup.splits, accumulation, self._kept_open),
             scalars,
             self._before_wait,
             self._start_over,
@@ -323,7 +340,7 @@ class ConstantBatchRunner[B]:
         self._on_start_over()
 
     def _read(self, virtual_group: int) -> list[B]:
-        return self._feed.read(virtual_group, self._setup.splits)
+        return self._feed.read(virtual_group, self._accumulation)
 
     def _compute(self, step: _ConstantStep[B], batch: B) -> None:
         """Weigh one micro-batch, run its forward and backward, and record its loss."""
@@ -340,6 +357,15 @@ class ConstantBatchRunner[B]:
             self.counted.append(batch)
 
 
+@dataclass(frozen=True, slots=True)
+class _StepShape:
+    virtual_groups: int
+    accumulation: int
+    """The number of micro-batches that the step takes from each of them."""
+    kept_open: Collection[int]
+    """The virtual groups that the front end has read."""
+
+
 class _ConstantStep[B](StepRunner):
     """One step of a ``ConstantBatchRunner``. It counts the tokens of a round's micro-batches at once, in one collective."""
 
@@ -348,7 +374,7 @@ class _ConstantStep[B](StepRunner):
         setup: StepSetup,
         feed: BatchFeed[B],
         sums: ModelSums,
-        micro_batches: int,
+        shape: _StepShape,
         scalars: Callable[[Mapping[str, int]], Mapping[str, float]],
         before_wait: Callable[[], None],
         on_start_over: Callable[[], None],
@@ -358,7 +384,7 @@ class _ConstantStep[B](StepRunner):
         self._before_wait = before_wait
         self._feed = feed
         self._model_sums = sums
-        self._virtual_groups = micro_batches // setup.splits
+        self._shape = shape
         self._scalars = scalars
         self._uncounted: list[B] | None = None
         """The micro-batches of the running round, until they are counted. None while each is counted by itself."""
@@ -374,7 +400,7 @@ class _ConstantStep[B](StepRunner):
         """
         setup = self._setup
         coming = setup.calls.coming
-        used = setup.by_virtual_group([*in_use, *_compared(setup)]).keys()
+        used = {*setup.by_virtual_group([*in_use, *_compared(setup)]), *self._shape.kept_open}
         ready = used | self._feed.open_ahead(sorted(setup.by_virtual_group(coming).keys() - used))
         return [index for index in coming if index // setup.splits in ready]
 
@@ -391,7 +417,7 @@ class _ConstantStep[B](StepRunner):
     def _accumulations(self, work: Mapping[int, Collection[int]]) -> list[tuple[int, Collection[int]]]:
         """Read all micro-batches of the round, so that ``weigh_ahead`` can count them together."""
         if self._setup.calls.exact is not None:
-            # Each micro-batch is computed as if it were this group's only one.
+            # Each index is computed as if it were this group's only one.
             return [
                 (virtual_group, (offset,))
                 for virtual_group, offsets in work.items()
@@ -401,8 +427,10 @@ class _ConstantStep[B](StepRunner):
         for virtual_group, offsets in work.items():
             if virtual_group not in self._read_batches:
                 self._read_batches[virtual_group] = self._setup.read(virtual_group)
-            self._uncounted += [self._read_batches[virtual_group][offset] for offset in sorted(offsets)]
-        return super()._accumulations(work)
+            batches = self._read_batches[virtual_group]
+            self._uncounted += [batches[place] for place in self._setup.places(len(batches), offsets)]
+        # Only an accumulation that has batches can be the last, whose backward sends the gradients.
+        return [one for one in super()._accumulations(work) if min(one[1]) < self._shape.accumulation]
 
     def seed_batch(self, *purpose: str) -> None:
         """Seed by the position in the data, since a constant batch has no epochs."""
@@ -449,7 +477,7 @@ class _ConstantStep[B](StepRunner):
     def _batch_queued(self, share_done: float) -> None:
         """Read a part of the next step's micro-batches. The device's queue is too short to read all after the last backward."""
         if self.counts:
-            self._feed.read_ahead(self.accumulation.virtual_group, self._setup.splits, share_done)
+            self._feed.read_ahead(self.accumulation.virtual_group, self._shape.accumulation, share_done)
         if self._is_last:
             self._before_wait()
 
@@ -462,7 +490,7 @@ class _ConstantStep[B](StepRunner):
 
     def _end_of(self, virtual_group: int) -> int:
         """Return the position of ``virtual_group`` after this step."""
-        return self._feed.position(virtual_group, self._setup.splits)
+        return self._feed.position(virtual_group, self._shape.accumulation)
 
     def _fill(self) -> Iterator[Any]:
         """Yield nothing, because no script's loop needs a batch."""
@@ -486,7 +514,7 @@ class _ConstantStep[B](StepRunner):
         ends = self._ends
         if setup.calls.exact is not None and ends:
             # A step that is skipped must advance all virtual groups, also those of a group that has died in it.
-            ends = {str(group): self._end_of(group) for group in range(self._virtual_groups)}
+            ends = {str(group): self._end_of(group) for group in range(self._shape.virtual_groups)}
         return setup.manager.finish_step({**self._scalars(dict(self._ends)), **losses}, ends)
 
 

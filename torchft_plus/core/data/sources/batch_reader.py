@@ -96,8 +96,8 @@ class BatchFeed[B]:
         )
         self._starts: Mapping[str, int] = {}
         """The committed positions when the running step began."""
-        self._read_from: dict[int, int] = {}
-        """Where the last accumulation of each virtual group began. It is the same on all ranks of the group."""
+        self._last_read: dict[int, tuple[int, int]] = {}
+        """Where the last accumulation of each virtual group began and ended. It is the same on all ranks of the group."""
         self._forwards = 0
         self._draws_on_host = False
         """A forward was seen to use a generator from which a loader that opens in the background may draw too."""
@@ -114,9 +114,7 @@ class BatchFeed[B]:
 
     def keep_only(self, virtual_groups: Collection[int]) -> None:
         """Treat the data of all other virtual groups as closed, so that the other groups wait for their next ``read``."""
-        self._read_from = {
-            group: start for group, start in self._read_from.items() if group in virtual_groups
-        }
+        self._last_read = {group: span for group, span in self._last_read.items() if group in virtual_groups}
 
     def open_ahead(self, virtual_groups: Collection[int]) -> list[int]:
         """Open the data of ``virtual_groups`` in the background, and return those that are ready."""
@@ -147,10 +145,9 @@ class BatchFeed[B]:
     def read(self, virtual_group: int, micro_batches: int) -> list[B]:
         """Return the micro-batches that the running step takes from ``virtual_group``. Call ``await_opener`` first."""
         start = self.position(virtual_group)
-        last_start = self._read_from.get(virtual_group)
-        self._read_from[virtual_group] = start
         # The last read was of this step, or of the step before it.
-        is_open = last_start in (start, start - micro_batches * self._stride)
+        is_open = start in self._last_read.get(virtual_group, ())
+        self._last_read[virtual_group] = (start, self.position(virtual_group, micro_batches))
         if is_open or not self._reader.opens_ahead:
             return self._load(virtual_group, start, micro_batches)
         with self._others_waiting():

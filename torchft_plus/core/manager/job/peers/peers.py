@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 
 from lighthouse.core.barrier_service import BarrierAction
@@ -82,10 +82,12 @@ class Peers:
         parts: int,
         compute: Callable[[int], R],
         must_hurry: Callable[[], bool] = lambda: False,
+        at_hand: Mapping[int, R] | None = None,
     ) -> list[R]:
         """Return ``compute`` of each part, some of them from other groups that make this call. Call on all ranks.
 
         This group computes the parts of any group that fails or is too slow. It waits for none once it ``must_hurry``.
+        A group that has some results ``at_hand`` gets no other part unless one is late.
         """
         key = self._barriers.key_of(f"{name} {self._settings.version}")
         shared = Parts(
@@ -93,6 +95,8 @@ class Peers:
             lambda results: self._barriers.report_work(Work(key, parts, results)),
             self._part_s.get(name),
         )
+        for part, result in (at_hand or {}).items():
+            shared.computed(part, result, 0.0)
 
         def next_part() -> int | None:
             # A wait must not count as work, or a hung group would be granted several times that wait (rule M31).

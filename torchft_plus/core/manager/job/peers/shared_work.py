@@ -1,4 +1,4 @@
-"""Shares a computation among the groups between two steps. Each group can finish it alone."""
+"""Shares a computation among the groups, outside the step protocol. Each group can finish it alone."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from lighthouse.core.shared_work import Result
 
 OTHER_PARTS_S = 5.0
 """The wait for the other groups' parts of an evaluation, beyond three times the duration of one's own."""
-_SHORTEST_POLL_S = 0.02
+_SHORTEST_POLL_S = 0.002
 _LONGEST_POLL_S = 0.25
 """The pause between two questions."""
 
