@@ -27,6 +27,7 @@ from torchft_plus.titan.stock.loggers import building_shared_loggers
 from torchft_plus.titan.stock.port import StockPort
 from torchft_plus.titan.stock.sources import with_shared_sources
 from torchft_plus.titan.stock.weights import are_stock, drawing_zeros
+from torchft_plus.titan.training.accumulation import ATTRIBUTE
 from torchft_plus.titan.training.data import Batch, CommittedBatches, VirtualGroup
 from torchft_plus.titan.training.port import Events, Loader
 from torchft_plus.titan.training.reader import VirtualGroupReader
@@ -50,9 +51,9 @@ class FaultTolerantMixin(_Stock):
         self._trains = not config.checkpoint.create_seed_checkpoint
         self._compiles = config.compile.enable
         self._micro_batches = 0
-        """The calls of ``forward_backward_step`` in the running attempt. The vote follows the last one."""
+        """The calls of ``forward_backward_step`` in the running step. The vote follows the last one."""
         self._no_tokens: torch.Tensor | None = None
-        """The divisor of all micro-batches in the running attempt, if its labels are all masked."""
+        """The divisor of all micro-batches in the running step, if its labels are all masked."""
         with (
             setting_up(),
             building_shared_loggers("torchtitan.components.metrics", self.plugin, session.shared_loggers),
@@ -61,6 +62,11 @@ class FaultTolerantMixin(_Stock):
         session.built(_Port(self))
 
     # --- the stock trainer's methods ----------------------------------------------------------------------------------
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        super().__setattr__(
+            name, self.ft_session.accumulation.assigned(value) if name == ATTRIBUTE else value
+        )
 
     def init_distributed(self) -> Any:
         """Create the process groups, and let the session check whether peers hold the state."""
@@ -80,7 +86,7 @@ class FaultTolerantMixin(_Stock):
         return self.ft_session.build_own_loader(partial(with_shared_sources, build), **named)
 
     def train_step(self, data_iterator: Iterator[Any]) -> None:
-        """Let the session run one attempt at a step. It provides the batches, so ``data_iterator`` is ignored."""
+        """Let the session take a step. It provides the batches, so ``data_iterator`` is ignored."""
         self.ft_session.train_step()
 
     def stock_train_step(self, batches: Iterator[Any]) -> None:
@@ -98,13 +104,12 @@ class FaultTolerantMixin(_Stock):
                 self._no_tokens = torch.zeros((), device=self.device)
             divisor = self._no_tokens
             arguments["global_valid_tokens"] = divisor
+        step = self.ft_session.trainer_step
         if self.ft_session.port.overrides_step:
-            self.ft_session.trainer_passes(_batches_in(arguments), divisor)
-        loss = self.ft_session.forward_backward(lambda: self.compute_micro_batch(**arguments), divisor)
+            step.passes(_batches_in(arguments), divisor)
         self._micro_batches += 1
-        if self._micro_batches == self.gradient_accumulation_steps:
-            self.ft_session.compute_and_vote()
-        return loss
+        is_last = self._micro_batches == self.gradient_accumulation_steps
+        return step.forward_backward(lambda: self.compute_micro_batch(**arguments), divisor, is_last)
 
     def compute_micro_batch(self, **arguments: Any) -> torch.Tensor:
         """Run the ``forward_backward_step`` of the underlying trainer class."""
@@ -235,6 +240,7 @@ class _Port(StockPort):
         self.exhausted = DataloaderExhaustedError
         self.has_global_batch = training.global_batch_size > 0
         self.defers_reduction = False
+        self.moves_each_batch = True
         self.normalizes_loss = trainer.pipeline_normalizes_loss or not dims.pp_enabled
         self.pipeline_batches = getattr(trainer, "num_pipeline_parallel_microbatches", 1)
         labels = torch.empty(training.local_batch_size, training.seq_len, device="meta")
@@ -283,6 +289,9 @@ class _Port(StockPort):
         self._trainer.step = step
         # The inputs are copied, because torchtitan puts device tensors into them.
         self._trainer.stock_train_step((dict(inputs), labels) for inputs, labels in batches)
+
+    def drop_attempt(self) -> None:
+        self._trainer.optimizers.zero_grad()
 
     def accumulate(
         self, batches: Sequence[Any], counts: torch.Tensor, valid_tokens: float, more_follow: bool

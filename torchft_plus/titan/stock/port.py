@@ -97,7 +97,9 @@ class StockPort(TrainerPort):
 
     @accumulation_steps.setter
     def accumulation_steps(self, steps: int) -> None:
-        self._trainer.gradient_accumulation_steps = steps
+        vars(self._trainer)["gradient_accumulation_steps"] = (
+            steps  # An assignment would count as the trainer's.
+        )
 
     def has_replaced_loader(self) -> bool:
         return self._trainer.dataloader is not self.loader

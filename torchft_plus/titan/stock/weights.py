@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
 from collections.abc import Callable, Generator, Iterable
 from contextlib import ExitStack, contextmanager
@@ -33,6 +34,14 @@ def is_overridden(part: object, method: str) -> bool:
     """Return whether one of the classes of ``part`` that are a user's defines ``method``."""
     owners = (kind for kind in type(part).__mro__ if method in vars(kind))
     return any(owner.__module__.partition(".")[0] not in _STOCK for owner in owners)
+
+
+def is_wrapped(part: object, method: str) -> bool:
+    """Return whether ``method`` is overridden, and each override mentions ``super()`` and the method's name."""
+    owners = (kind for kind in type(part).__mro__ if method in vars(kind))
+    own = [vars(kind)[method] for kind in owners if kind.__module__.partition(".")[0] not in _STOCK]
+    codes = [getattr(inspect.unwrap(function), "__code__", None) for function in own]
+    return bool(own) and all(code is not None and {"super", method} <= set(code.co_names) for code in codes)
 
 
 @contextmanager

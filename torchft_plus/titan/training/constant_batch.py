@@ -1,8 +1,8 @@
 """torchtitan's steps with a constant global batch.
 
-The stock ``train_step`` reads all its batches before it computes, but here they are only known during the step. It
-therefore gets a placeholder batch, and the real micro-batches are computed when the trainer reports the end
-of its backward.
+The stock ``train_step`` reads all its batches before it computes, but here they are only known during the step. The
+batches that it gets (``StepBatches``) therefore only tell the size of the step, and the micro-batches that the quorum assigns
+are computed when the trainer reports the end of its backward.
 
 The data is split among virtual groups as in the stock job. Each gives a step as many consecutive micro-batches as that job
 accumulates. The quorum assigns single micro-batches, so several groups may read the data of one virtual group.
@@ -16,13 +16,12 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import closing, nullcontext
-from itertools import islice, repeat
+from contextlib import AbstractContextManager, closing, nullcontext
+from itertools import islice
 
 import torch
 import torch.distributed as dist
 
-from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.data.checks.batch_digest import Contents, contents_of
 from torchft_plus.core.data.checks.reservations import DataReservations
 from torchft_plus.core.data.checks.terms import JobTerms
@@ -34,14 +33,15 @@ from torchft_plus.core.data.sources.batch_reader import BatchReader
 from torchft_plus.core.data.sources.held import held
 from torchft_plus.core.manager.job.run_record import VIRTUAL_GROUPS
 from torchft_plus.core.manager.job.services import job_of
-from torchft_plus.core.manager.training.outcome import ManagerError, StepPlan
+from torchft_plus.core.manager.training.outcome import ManagerError, StepOutcome, StepPlan
 from torchft_plus.core.manager.training.readers import ReaderState
 from torchft_plus.titan.setup_errors import setting_up
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import Batch, Place, VirtualGroup
 from torchft_plus.titan.training.reader import VirtualGroupReader
 from torchft_plus.titan.training.split import virtual_groups_of_new_run
-from torchft_plus.titan.training.step_mode import GradientSteps, main_count
+from torchft_plus.titan.training.step_batches import StepBatches
+from torchft_plus.titan.training.step_mode import Divisor, GradientSteps, main_count
 
 logger = logging.getLogger(__name__)
 
@@ -56,12 +56,11 @@ class ConstantSteps(GradientSteps):
         super().__init__(context, reader)
         port = context.port
         if port.has_global_batch:
-            self._full_micro_batches = port.accumulation_steps
+            self._full_micro_batches = context.accumulation.configured
             groups = context.plugin.batch_groups
         else:
             self._full_micro_batches = self._options.virtual_groups or self.virtual_groups
             groups = self._full_micro_batches
-        port.accumulation_steps = 1  # The stock step only gets placeholders, and the runner accumulates.
         # A checkpoint or the other groups may still replace this number: see ``follow_checkpoint`` and ``_start_step``.
         self.virtual_groups = virtual_groups_of_new_run(self._options, self._full_micro_batches, groups)
         self._readers = VirtualGroupReaders(context, lambda: self.virtual_groups, reader)
@@ -70,16 +69,18 @@ class ConstantSteps(GradientSteps):
         self._plan: StepPlan
         """The plan of the running attempt, set by ``_start_step``."""
         self._counts: dict[int, torch.Tensor] = {}
-        """The token counts of the micro-batches that are computed next, by their ``id``."""
+        """The token counts for the micro-batches that are computed next, by their ``id``: the job's, or else their own."""
         self._unprocessed: list[list[Batch]] = []
         """Those micro-batches, until the first of them is computed. Only then is their divisor known."""
-        self._placeholder: Batch | None = None
-        """A copy of one real batch, which the stock step gets in every step. None until the first is needed."""
-        self._placeholder_contents: Contents | None = None
-        """What the placeholder held when it was copied."""
+        self._placeholder: tuple[Batch, Contents] | None = None
+        """A copy of one real batch, with what it held. None until the first is needed."""
+        self._batches = StepBatches(self._real_batch, self._get_placeholder, are_real=False)
+        """Those of the running step."""
+        self._read: list[Batch] = []
+        """The real batches that were read for them."""
+        self._folded = 1
+        """The number of micro-batches for which each of them stands."""
         self._has_checked_divisor = False
-        self._reported: set[str] = set()
-        """What the trainer does that has no effect."""
         self._changes_are_noted = False
         """Whether the running step has recorded what the trainer has done to its dataloader."""
         self._audited: dict[VirtualGroup, list[Batch]] = {}
@@ -96,12 +97,21 @@ class ConstantSteps(GradientSteps):
         """Adopt a checkpoint's number of virtual groups, unless the configuration sets one."""
         divides_step = virtual_groups != 0 and self._full_micro_batches % virtual_groups == 0
         if divides_step and not self._options.virtual_groups:
-            self.virtual_groups = virtual_groups
+            self._split_among(virtual_groups)
+
+    def _split_among(self, virtual_groups: int) -> None:
+        if virtual_groups != self.virtual_groups and not self._context.accumulation.is_chosen:
+            self._port.accumulation_steps = self._full_micro_batches // virtual_groups
+        self.virtual_groups = virtual_groups
+
+    @property
+    def _groups_of_full_step(self) -> int:
+        return self.virtual_groups
 
     @property
     def batches_per_virtual_group(self) -> int:
         """See ``StepMode``."""
-        return self._full_micro_batches // self.virtual_groups * self._context.batches_per_step
+        return self._full_micro_batches // self.virtual_groups * self._port.pipeline_batches
 
     def _join_data(self) -> None:
         """Register the readers, declare the settings that all groups must agree on, and build the runner."""
@@ -125,7 +135,7 @@ class ConstantSteps(GradientSteps):
     def _warn_of_ineffective_settings(self) -> None:
         context = self._context
         if self._port.loader is not context.loaders.own:
-            self._report_unfollowed(
+            self._report_no_effect(
                 "the trainer has replaced its dataloader",
                 "reads the one that the config builds. Build the whole loader in config.dataloader",
             )
@@ -147,13 +157,13 @@ class ConstantSteps(GradientSteps):
             count=self._count_tokens,
             forward_backward=self._forward_backward,
             audit_batches=lambda: [self._audit_batch()],
-            stride=context.batches_per_step,
+            stride=self._port.pipeline_batches,
             model_seed_rank=seeds.index(script_seed()),
             before_wait=self._count_next_tokens,
             on_start_over=lambda: self._losses.begin(self._context.step),
         )
 
-    # --- a step begins, and the trainer gets placeholders -------------------------------------------------------------
+    # --- a step begins, and the trainer takes its batches -------------------------------------------------------------
 
     def _start_step(self) -> StepPlan:
         """Start the Manager's step, and keep the readers of the virtual groups that it assigns to this group."""
@@ -161,47 +171,77 @@ class ConstantSteps(GradientSteps):
         self._changes_are_noted = False
         self._plan = manager.start_step()
         # A joiner receives the run's number with the state, and it may differ from the expected one.
-        self.virtual_groups = job_of(manager).record.get(VIRTUAL_GROUPS) or self.virtual_groups
-        needed = self._runner.begin_step(self._plan, self.virtual_groups)
+        self._split_among(job_of(manager).record.get(VIRTUAL_GROUPS) or self.virtual_groups)
+        shown = [self._home] if self._batches.are_real else []
+        needed = self._runner.begin_step(self._plan, self.virtual_groups, shown)
         self._readers.step_begins(needed)
         # A member of the quorum that does not train yet is about to take over micro-batches.
         self._readers.handover_expected = manager.quorum_size() > manager.num_participants()
         return self._plan
 
-    def placeholders(self) -> Iterator[Batch]:
-        """Yield the placeholder. It is read only when the trainer first asks, since it may change its loader before."""
-        if self._port.accumulation_steps != 1:
-            self._port.accumulation_steps = 1
-            self._report_other_size()
-        if self._placeholder is None:
-            # A resumed run has read its data before, so an error may pass, and a restart is worth trying.
-            is_new_run = self._context.step == 1
-            with setting_up(self._port.exhausted, ManagerError) if is_new_run else nullcontext():
-                self._find_placeholder()
-        elif self._plan.shards and not self._port.is_stock:
-            # Nothing was read ahead. The stock job reads at this point too, while the device applies the last update.
-            self._note_changes()
-            self._runner.peek(self._plan)
-        for _ in range(self._context.batches_per_step):
-            yield self._placeholder
-        self._report_other_size()
-        yield from repeat(self._placeholder)
+    @property
+    def computes(self) -> bool:
+        """Return False, because the quorum chooses the micro-batches."""
+        return False
 
-    def _report_other_size(self) -> None:
-        self._report_unfollowed(
-            "the trainer reads more batches than its config asks for",
-            "has a fixed size. Set the size in the config",
-        )
+    @property
+    def _home(self) -> int:
+        """The virtual group whose batches a user's code gets."""
+        return self._context.virtual_group.index % self.virtual_groups
 
-    def _find_placeholder(self) -> None:
+    @property
+    def _accumulation(self) -> int:
+        """The number of micro-batches that the running step takes from each virtual group: as many as the trainer has taken."""
+        taken = len(self._batches.taken) // self._port.pipeline_batches
+        return taken * self._folded if taken else self._port.accumulation_steps
+
+    def batches(self) -> Iterator[Batch]:
+        """See ``StepMode``. They are read only when the trainer asks, since it may change its loader before."""
+        port = self._port
+        self._read = []
+        if port.is_stock and port.moves_each_batch and self._folded == 1:
+            self._folded = (
+                port.accumulation_steps
+            )  # Each further placeholder would cost copies to the device.
+            port.accumulation_steps = 1
+        are_real = port.overrides_step or port.wraps_backward
+        self._batches = StepBatches(self._real_batch, self._get_placeholder, are_real)
+        return self._batches
+
+    def _real_batch(self, index: int) -> Batch:
+        if index >= len(self._read):
+            port = self._port
+            micro_batches = max(port.accumulation_steps, index // port.pipeline_batches + 1)
+            with self._reading():
+                self._read = [one for batches in self._peek(self._home, micro_batches) for one in batches]
+        return self._read[index]
+
+    def _get_placeholder(self) -> tuple[Batch, Contents]:
         """Copy a batch that the running step needs anyway, if it needs any."""
-        if self._plan.shards:
-            self._note_changes()
-            self._keep_placeholder(self._runner.peek(self._plan)[0])
-        else:
-            self._runner.open_in_step(self.read_placeholder)
-            if job_of(self._context.manager).settings.exact_sums:
-                self._readers.retire_own()  # Its first batch was read without the seed that exact sums give it.
+        planned = self._runner.virtual_groups_in(self._plan)
+        micro_batches = self._port.accumulation_steps * self._folded
+        if self._placeholder is None:
+            with self._reading():
+                if planned:
+                    self._keep_placeholder(self._peek(planned[0], micro_batches)[0][0])
+                else:
+                    self._runner.open_in_step(self.read_placeholder)
+                    if job_of(self._context.manager).settings.exact_sums:
+                        self._readers.retire_own()  # Its first batch was read without the seed of exact sums.
+        elif planned and not (self._port.is_stock or self._batches.taken):
+            # Nothing was read ahead. The stock job reads at this point too, while the device applies the last update.
+            self._peek(planned[0], micro_batches)
+        assert self._placeholder is not None
+        return self._placeholder
+
+    def _reading(self) -> AbstractContextManager[object]:
+        """A resumed run has read its data before, so an error may pass, and a restart is worth trying."""
+        is_new_run = self._context.step == 1
+        return setting_up(self._port.exhausted, ManagerError) if is_new_run else nullcontext()
+
+    def _peek(self, virtual_group: int, micro_batches: int) -> list[list[Batch]]:
+        self._note_changes()
+        return self._runner.peek(virtual_group, micro_batches)
 
     def read_placeholder(self) -> None:
         """Copy the first batch of the trainer's own dataloader. This is for a group whose first steps have no work."""
@@ -211,8 +251,8 @@ class ConstantSteps(GradientSteps):
             self._keep_placeholder(batches.prefetch(1)[0])
 
     def _keep_placeholder(self, batch: Batch) -> None:
-        self._placeholder = held(batch)
-        self._placeholder_contents = contents_of(self._placeholder)
+        copy = held(batch)
+        self._placeholder = (copy, contents_of(copy))
 
     def _note_changes(self) -> None:
         """Record what the trainer has done to its dataloader, at most once in an attempt."""
@@ -220,40 +260,82 @@ class ConstantSteps(GradientSteps):
             self._changes_are_noted = True
             self._readers.note_changes()
 
-    def trainer_passes(self, batches: Sequence[Batch], divisor: float | torch.Tensor | None) -> None:
-        """Report a ``train_step`` that has changed its placeholders or their divisor, because that has no effect."""
-        is_whole = len(batches) == self._context.batches_per_step
-        if not is_whole or any(contents_of(batch) != self._placeholder_contents for batch in batches):
-            self._report_unfollowed(
-                "the trainer's train_step has changed its batches",
-                "only gives it placeholders. Change them in microbatch_generator or in the loader",
+    def trainer_passes(self, batches: Sequence[Batch], divisor: Divisor) -> None:
+        """Report a trainer that has changed its batches or their divisor, because no other group could do the same."""
+        taken = self._batches
+        if not taken.are_next(batches):
+            self._report_no_effect(
+                "the trainer's step has changed its batches",
+                "reads them from the loader. Change them in microbatch_generator or in the loader",
             )
             return
-        if divisor is None or self._has_checked_divisor:
+        is_first = not taken.passed
+        taken.passed += len(batches)
+        # Counting waits for the device. With placeholders, torchtitan's own code has computed the divisor.
+        if divisor is None or not is_first or (self._has_checked_divisor and not taken.are_real):
             return
         self._has_checked_divisor = True
-        placeholders = [self._placeholder] * self._context.batches_per_step
-        if main_count(divisor) != float(self._counter.count([placeholders])[0, 0]):
-            self._report_unfollowed(
-                "the trainer's train_step has changed the divisor of the loss",
+        if main_count(divisor) != float(self._counter.count([taken.taken])[0, 0]):
+            self._report_no_effect(
+                "the trainer's step has changed the divisor of the loss",
                 "divides by the batches' valid tokens. Set their labels or loss_token_counts in the loader",
             )
+
+    def engine_passes(self, batches: Sequence[Batch], has_same_counts: bool) -> None:
+        """Report an engine that does not pass on what it has got."""
+        self._batches.passed = 0
+        if not (has_same_counts and self._batches.are_next(batches)):
+            self._report_no_effect(
+                "the engine's forward_backward has changed its batches or their token counts",
+                "reads them from the loader. Change them in microbatch_generator or in the loader",
+            )
+            return
+        self._batches.passed = len(batches)
+
+    def job_counts(self, own: Callable[[], torch.Tensor]) -> torch.Tensor | None:
+        """See ``StepMode``. ``own`` may be the placeholders', so the batches are counted again."""
+        return self._exchange_counts()
+
+    def _exchange_counts(self) -> torch.Tensor | None:
+        if not self._job_counts.are_due:
+            return None
+        accumulation = self._accumulation
+
+        def at_hand() -> dict[int, torch.Tensor]:
+            shown = [self._home] if self._batches.are_real else []
+            groups = sorted({*self._runner.virtual_groups_in(self._plan), *shown})
+            steps = [[one for some in self._peek(group, accumulation) for one in some] for group in groups]
+            return dict(zip(groups, self._counter.count(steps), strict=True)) if steps else {}
+
+        batches = accumulation * self._port.pipeline_batches
+        return self._job_counts.of_step(self.virtual_groups, batches, at_hand, is_alone=self._catching_up)
 
     # --- the real micro-batches are computed --------------------------------------------------------------------------
 
     def compute_and_vote(self) -> None:
         """Run the forward and the backward of this group's micro-batches, vote, and record the outcome."""
-        self._refuse_second_vote()
+        taken = self._batches
+        if taken.passed not in (0, len(taken.taken)):
+            self._report_no_effect(
+                "the trainer's step has left out some of its batches",
+                "computes all. Leave them out in microbatch_generator or in the loader",
+            )
         self._note_changes()
-        outcome = self._runner.compute_and_vote(self._plan, lambda _: self._scalars(self._counted_batches()))
+        if self._plan.shards:  # A group without work needs the counts only for a top-up or a comparison.
+            self._exchange_counts()
+        outcome = self._runner.compute_and_vote(
+            self._plan, lambda _: self._scalars(self._counted_batches()), self._accumulation
+        )
         if outcome.contributed:
             self._readers.reservations.contributed()
         self._record_outcome(outcome)
 
     def _count_tokens(self, micro_batches: Sequence[list[Batch]]) -> float:
-        """Return the group's valid tokens in ``micro_batches``, and keep each one's counts for ``_forward_backward``."""
+        """Return the group's valid tokens in ``micro_batches``, and keep the ratios of the counts for ``_forward_backward``."""
         counts = self._counter.count(micro_batches, list(map(self._readers.place_of, micro_batches)))
-        self._counts = dict(zip(map(id, micro_batches), counts, strict=True))
+        whole = self._exchange_counts()
+        ratios = counts if whole is None else whole.expand_as(counts)
+        self._counts = dict(zip(map(id, micro_batches), ratios, strict=True))
         self._unprocessed = list(micro_batches)
         valid_tokens = counts[:, 0]
         return float(valid_tokens.sum())
@@ -299,16 +381,28 @@ class ConstantSteps(GradientSteps):
             reader = VirtualGroupReader(context, context.loaders.further(virtual_group), virtual_group)
             with closing(reader):
                 reader.batches.seek(0)
-                return reader.batches.prefetch(context.batches_per_step)
+                return reader.batches.prefetch(self._port.pipeline_batches)
 
     # --- after the vote -----------------------------------------------------------------------------------------------
 
     def mean_loss(self, own: float) -> float:
-        """Return the mean over all tokens of the step, or NaN if it was skipped. ``own`` is only the placeholder's zero."""
+        """Return the mean over all tokens of the step, or NaN if it was skipped."""
         outcome = self._outcome
-        if outcome is None or not outcome.applied:
-            return math.nan
+        return math.nan if outcome is None or not outcome.applied else self._mean_of(outcome)
+
+    def _mean_of(self, outcome: StepOutcome) -> float:
         return outcome.scalars["loss_sum"] / outcome.total_weight
+
+    @property
+    def _is_in_one_part(self) -> bool:
+        return self.virtual_groups * self._accumulation == 1
+
+    def end(self) -> None:
+        """See ``StepMode``."""
+        super().end()
+        if self._folded > 1:
+            self._port.accumulation_steps = self._folded
+            self._folded = 1
 
     def close(self) -> None:
         """See ``StepMode``."""
@@ -321,15 +415,12 @@ class ConstantSteps(GradientSteps):
             logger.warning("%s", text)
             self._context.warn(text)
 
-    def _report_unfollowed(self, cause: str, effect: str) -> None:
+    def _report_no_effect(self, cause: str, effect: str) -> None:
         """Report once that the trainer does something which a constant batch does not follow."""
-        if cause in self._reported:
-            return
-        self._reported.add(cause)
-        self._context.report(
-            Reservation(Code.TRAINER_NOT_FOLLOWED, f"{cause}, which a constant batch does not follow"),
-            f'{cause}, but a constant batch {effect}, or set fault_tolerance.batch to "wait", which gives the stock'
-            ' job\'s model, or to "elastic"',
+        self._report_unfollowed(
+            cause,
+            f'but a constant batch {effect}, or set fault_tolerance.batch to "wait", which gives the stock job\'s model,'
+            ' or to "elastic"',
         )
 
 
@@ -425,13 +516,13 @@ class VirtualGroupReaders(BatchReader[list[Batch]]):
     def read_ahead(self, virtual_group: int, micro_batches: int) -> None:
         """See ``BatchReader``."""
         batches = self._used[virtual_group].batches
-        ahead = batches.read_ahead(micro_batches * self._context.batches_per_step)
+        ahead = batches.read_ahead(micro_batches * self._context.port.pipeline_batches)
         self._ahead |= self._by_place(virtual_group, batches.position, micro_batches, iter(ahead))
 
     def _by_place(
         self, virtual_group: int, position: int, micro_batches: int, batches: Iterator[Batch]
     ) -> dict[Place, list[Batch]]:
-        size = self._context.batches_per_step
+        size = self._context.port.pipeline_batches
         positions = range(position, position + micro_batches * size, size)
         return {(virtual_group, start): list(islice(batches, size)) for start in positions}
 

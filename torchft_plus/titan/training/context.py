@@ -18,6 +18,7 @@ from torchft_plus.core.manager.protocol.control_blocks import LOSS_SUM, LOSS_WEI
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.metrics.shared_logger import SharedLogger
 from torchft_plus.titan.setup_errors import setting_up
+from torchft_plus.titan.training.accumulation import Accumulation
 from torchft_plus.titan.training.data import Batch, VirtualGroup
 from torchft_plus.titan.training.loaders import VirtualGroupLoaders
 from torchft_plus.titan.training.port import TrainerPort
@@ -34,6 +35,7 @@ class Context:
     virtual_group: VirtualGroup
     loaders: VirtualGroupLoaders
     shared_loggers: Sequence[SharedLogger]
+    accumulation: Accumulation
     batch: BatchMode = "constant"
     """The configuration's, unless ``reason_to_wait`` has found one."""
     has_other_loader: bool = False
@@ -54,13 +56,18 @@ class Context:
         return self.joined
 
     @property
+    def is_windowed(self) -> bool:
+        """Whether groups train independently between syncs (DiLoCo or LocalSGD)."""
+        return self.plugin.fault_tolerance.windows.semi_sync_method is not None
+
+    @property
     def all_positions(self) -> dict[str, int]:
         """The Manager's committed positions themselves, of which ``Manager.positions`` makes a copy."""
         return job_of(self.manager).step.data.positions
 
     @property
     def batches_per_step(self) -> int:
-        """The number of batches that one rank reads per step."""
+        """The number of batches that one rank reads from a virtual group per step."""
         return self.port.accumulation_steps * self.port.pipeline_batches
 
     @property

@@ -18,6 +18,7 @@ from torchft_plus.core.manager.training.outcome import StepOutcome
 from torchft_plus.titan.metrics.combining import MAX_LOSS, MEAN_LOSS, extreme_of, is_extreme
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import Batch
+from torchft_plus.titan.training.port import OF_RESULT
 
 _PREFIX = "titan "
 
@@ -31,34 +32,40 @@ class _Computed:
 
 
 class JobLosses(StepObserver):
-    """Gives the maximum loss of a rank, the auxiliary losses and the loss's own metrics, for the steps that are logged."""
+    """Gives the maximum loss of a rank, the auxiliary losses and the loss's own metrics.
+
+    It does so for the steps that are logged, and for all steps if a user's trainer or engine may read the metrics.
+    """
 
     def __init__(self, context: Context) -> None:
         self._context = context
         self._port = context.port
-        self._is_logged = False
+        self._is_wanted = False
         self._computed: list[_Computed] = []
         self._tokens: defaultdict[int, float] = defaultdict(float)
         """This rank's valid tokens, by virtual group."""
         self.values: dict[str, float] = {}
-        """The whole job's metrics in the last step. Empty unless that was applied and is logged."""
+        """The whole job's metrics in the last step. Empty unless that was applied and is wanted."""
+        self.of_result: dict[str, float] = {}
+        """Those that the loss has returned. They are among ``values`` only if the stock trainer logs them."""
 
     def begin(self, step: int) -> None:
         """Forget the last attempt's losses. Call before each attempt at a step."""
-        self._is_logged = self._port.is_logged(step)
+        self._is_wanted = self._port.is_logged(step) or self._port.shows_loss_metrics
         self._computed.clear()
         self._tokens.clear()
         self.values = {}
+        self.of_result = {}
 
     def add_loss(self, virtual_group: int | None, loss: torch.Tensor, divisor: float | torch.Tensor) -> None:
-        """Record a loss and its metrics, if the step is logged. Call after each backward.
+        """Record a loss and its metrics, if they are wanted. Call after each backward.
 
         Args:
             virtual_group: Whose data was computed, or None if it does not count in the step.
             loss: This rank's summed loss, divided by ``divisor``.
             divisor: A number of tokens. Of several objectives, the first counts.
         """
-        if not self._is_logged:
+        if not self._is_wanted:
             return
         metrics = self._port.take_loss_metrics()
         if virtual_group is None:
@@ -69,8 +76,8 @@ class JobLosses(StepObserver):
         self._computed.append(_Computed(virtual_group, HostCopy(divisor), HostCopy(loss.sum()), copies))
 
     def add_batches(self, virtual_group: int, batches: Sequence[Batch]) -> None:
-        """Record batches that count in the step, if it is logged."""
-        if self._is_logged:
+        """Record batches that count in the step, if its metrics are wanted."""
+        if self._is_wanted:
             self._tokens[virtual_group] += sum(float(self._port.token_counts_of(one)[0]) for one in batches)
 
     def notes(self) -> Mapping[str, float]:
@@ -98,8 +105,13 @@ class JobLosses(StepObserver):
 
     def step_committed(self, outcome: StepOutcome, notes: Mapping[str, float]) -> None:
         """See ``StepObserver``."""
-        if self._is_logged:
-            self.values = _metrics_of(notes, self._port.layout.cp)
+        if not self._is_wanted:
+            return
+        for name, value in _metrics_of(notes, self._port.layout.cp).items():
+            kept = self.of_result if name.startswith(OF_RESULT) else self.values
+            kept[name.removeprefix(OF_RESULT)] = value
+        if self._port.logs_loss_metrics:
+            self.values |= self.of_result
 
 
 def _metrics_of(notes: Mapping[str, float], context_degree: int) -> dict[str, float]:

@@ -17,6 +17,8 @@ from torchft_plus.titan.training.data import Batch
 
 Loader = Iterable[Batch]
 """One of torchtitan's dataloaders."""
+OF_RESULT = "result:"
+"""See ``TrainerPort.take_loss_metrics``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +39,11 @@ class Layout:
     def loss_share(self) -> float:
         """The weight of this rank's loss in its group's. Tensor-parallel ranks hold the same loss."""
         return 1 / self.tp if self.has_loss else 0.0
+
+    @property
+    def loss_ranks(self) -> int:
+        """The size of the mesh over which torchtitan sums the loss."""
+        return self.dp_replicate * self.dp_shard * self.cp
 
 
 class Optimizers(Protocol):
@@ -61,10 +68,22 @@ class TrainerPort(Protocol):
     """Whether a user's class has its own ``train_step``."""
     overrides_backward: bool
     """Whether a user's class has its own method for all forwards and backwards of a step."""
+    wraps_backward: bool = False
+    """Whether that method calls torchtitan's, so that it can be given the whole job's values."""
     normalizes_loss: bool
     """Whether the loss is divided by the valid tokens of the step."""
     has_batch_loss: bool
     """Whether ``loss_difference`` may find something."""
+    counts_repair_loss: bool = False
+    """Whether all that it may find is repaired by the token counts of the whole job."""
+    may_skip_update: bool = False
+    """Whether a user's code stands between the backward and the optimizers, and so may skip a step that is not finite."""
+    shows_loss_metrics: bool = False
+    """Whether a user's code gets the metrics that the loss returns."""
+    logs_loss_metrics: bool = False
+    """Whether the stock trainer logs the metrics that the loss returns."""
+    moves_each_batch: bool = False
+    """Whether the stock ``train_step`` copies each of its batches to the device."""
 
     # --- counters, which the session overwrites with the committed values ---------------------------------------------
 
@@ -105,7 +124,7 @@ class TrainerPort(Protocol):
 
     @property
     def accumulation_steps(self) -> int:
-        """The number of micro-batches per step."""
+        """The number of micro-batches that a step takes from one virtual group. The trainer may change it."""
         ...
 
     @accumulation_steps.setter
@@ -159,6 +178,10 @@ class TrainerPort(Protocol):
         """Run the trainer's own ``train_step`` as step number ``step``. It must not modify the batches."""
         ...
 
+    def drop_attempt(self) -> None:
+        """Undo what the backwards of a refused attempt have left, so that they can run again."""
+        ...
+
     def preprocess(
         self, micro_batches: Sequence[Sequence[Batch]], counts: Sequence[torch.Tensor], valid_tokens: float
     ) -> None:
@@ -170,8 +193,8 @@ class TrainerPort(Protocol):
     ) -> torch.Tensor:
         """Add the gradient of one micro-batch's summed loss divided by ``valid_tokens``, and return that quotient.
 
-        ``counts`` is the micro-batch's row of ``TokenCounter.count``. With ``more_follow``, a reduction within the group
-        may be left to a later call.
+        ``counts`` has the ratios of the step's token counts, as in a row of ``TokenCounter.count``. With ``more_follow``, a
+        reduction within the group may be left to a later call.
         """
         ...
 
@@ -194,7 +217,8 @@ class TrainerPort(Protocol):
     def take_loss_metrics(self) -> Mapping[str, torch.Tensor]:
         """Return the metrics of the last backward, besides the loss. Call after each backward of a step, or after none.
 
-        A mean is divided like the loss, and is this rank's term of a sum over all ranks.
+        A mean is divided like the loss, and is this rank's term of a sum over all ranks. The names of those that
+        the loss has returned begin with ``OF_RESULT``.
         """
         ...
 

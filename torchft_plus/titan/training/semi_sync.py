@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -43,6 +43,9 @@ class Windows:
 
     catching_up = False
     """A group that lacks the state waits for it between two steps."""
+    has_caught_up = False
+    computes = True
+    shows_nonfinite = False
 
     def __init__(
         self, context: Context, reader: VirtualGroupReader, checkpoints: CommittedCheckpoints
@@ -180,11 +183,18 @@ class Windows:
     def _completed_steps(self) -> int:
         return self._context.manager.current_step() * self.steps_per_commit + self.loop.inner_steps
 
-    def placeholders(self) -> None:
-        """Return None, because every inner step is computed."""
+    def batches(self) -> Iterator[Batch]:
+        """See ``StepMode``."""
+        return self._reader.batches.step()
 
     def trainer_passes(self, batches: Sequence[Batch], divisor: float | torch.Tensor | None) -> None:
         """Do nothing, because the trainer computes its own batches."""
+
+    def engine_passes(self, batches: Sequence[Batch], has_same_counts: bool) -> None:
+        """Do nothing, because the engine computes its own batches."""
+
+    def job_counts(self, own: Callable[[], torch.Tensor]) -> None:
+        """Return None, because an inner step is this group's own."""
 
     def weigh(self, divisor: float | torch.Tensor | None) -> None:
         """Do nothing, because a window is weighted at its end."""
@@ -194,6 +204,14 @@ class Windows:
 
     def compute_and_vote(self) -> None:
         """Do nothing, because inner gradients are not reduced across groups."""
+
+    def job_loss(self) -> float:
+        """Not called, because an inner step is not shared."""
+        raise NotImplementedError
+
+    def loss_metrics(self) -> Mapping[str, float]:
+        """Return nothing, because the trainer keeps this group's own."""
+        return {}
 
     def step_optimizers(self, step: Callable[[], object]) -> None:
         """See ``StepMode``."""

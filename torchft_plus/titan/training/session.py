@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -37,6 +37,7 @@ from torchft_plus.core.manager.stepper import Stepper
 from torchft_plus.core.manager.training.outcome import Ended, Left
 from torchft_plus.core.process import standby
 from torchft_plus.core.process.own_saves import run_name
+from torchft_plus.core.process.patching import replaced
 from torchft_plus.core.process.scaling import declare_own_share
 from torchft_plus.core.state.joiner.preparation import prepare_download
 from torchft_plus.titan import program
@@ -45,12 +46,13 @@ from torchft_plus.titan.manager_setup import connect, loading_together, peers_ho
 from torchft_plus.titan.metrics.shared_logger import SharedLogger
 from torchft_plus.titan.setup_errors import setting_up
 from torchft_plus.titan.training import sources
+from torchft_plus.titan.training.accumulation import Accumulation
 from torchft_plus.titan.training.batch_choice import reason_to_wait
 from torchft_plus.titan.training.checkpoint import KEY, READERS, RESTART_DATA, CommittedCheckpoints, SavedHead
 from torchft_plus.titan.training.checkpoint_origin import data_ranks_of, entry_in
 from torchft_plus.titan.training.constant_batch import ConstantSteps
 from torchft_plus.titan.training.context import Context
-from torchft_plus.titan.training.data import Batch, GroupPlace, VirtualGroup
+from torchft_plus.titan.training.data import GroupPlace, VirtualGroup
 from torchft_plus.titan.training.disk import Disk, by_leader
 from torchft_plus.titan.training.loaders import VirtualGroupLoaders
 from torchft_plus.titan.training.other_layout import DataLayout, RankEntry, SavedRanks
@@ -60,7 +62,7 @@ from torchft_plus.titan.training.reader import VirtualGroupReader
 from torchft_plus.titan.training.semi_sync import Windows
 from torchft_plus.titan.training.split import UNNORMALIZED_PIPELINE, expected_split
 from torchft_plus.titan.training.step_mode import GradientSteps, StepMode
-from torchft_plus.titan.training.stock_copies import StockCopies
+from torchft_plus.titan.training.trainer_step import TrainerStep
 from torchft_plus.titan.training.validation import Validations
 
 logger = logging.getLogger(__name__)
@@ -73,8 +75,8 @@ class Session:
 
     1. While the trainer is built: ``groups_formed``, ``build_own_loader`` and ``built``.
     2. Before the first step: ``load_checkpoint`` if checkpoints are enabled, and ``join``.
-    3. For each attempt at a step: ``train_step``. Within it the trainer reaches ``forward_backward`` one or more times,
-       then ``compute_and_vote``, ``step_optimizers``, ``step_schedulers`` and ``values_to_log``.
+    3. For each step: ``train_step``. Within it the trainer reaches ``trainer_step.forward_backward`` one or more times,
+       then ``step_optimizers``, ``step_schedulers`` and ``values_to_log``.
     4. Between steps: ``save_checkpoint``, ``may_validate`` and ``validating``.
     5. At the end: ``training_ended`` and ``close``.
 
@@ -94,6 +96,8 @@ class Session:
         """The profilers that the trainer is running."""
         self.relies_on_peers = False
         """Whether other groups hold the state, so that this one reads no checkpoint. Decided once, in ``groups_formed``."""
+        self.accumulation = Accumulation(plugin)
+        """The adapter passes each assignment to ``gradient_accumulation_steps`` through it."""
         self._connect = connect_manager or (lambda: connect(plugin))
 
         # Set while the trainer is built, and constant afterwards.
@@ -123,9 +127,6 @@ class Session:
         """Why it cannot do that, or an empty string."""
 
         # Changed during training.
-        self._placeholders: Iterator[Batch] | None = None
-        """What the stock step gets in place of real batches, or None if it computes. Set at the start of each attempt."""
-        self._copies = StockCopies()
         self._timeouts_lowered = False
         """Set for good by the first step that counts after this process has run a forward."""
         self._has_finished = False
@@ -152,6 +153,7 @@ class Session:
             may_warm_up: False if the trainer's step may need the Manager. Only a waiting standby warms up then.
         """
         self._trains = trains
+        self.accumulation.is_building = True
         self._place = GroupPlace(dist.get_rank(), dist.get_world_size(), pipeline_degree)
         standby.wait_before_building()
         self.relies_on_peers = standby.was_one() or (
@@ -204,15 +206,19 @@ class Session:
     def built(self, port: TrainerPort) -> None:
         """Take control of the finished trainer. A waiting standby, or a joiner that must compile, warms up first."""
         self.port = port
+        self.accumulation.is_building = False
         configured = next((one for one in self._loaders if one.own is port.loader), None)
         batch = self._choose_batch(port, can_copy_loader=configured is not None)
         loaders = configured or self._loaders_for_replaced(port, batch)
-        context = Context(self.plugin, port, self.virtual_group, loaders, self.shared_loggers, batch)
+        context = Context(
+            self.plugin, port, self.virtual_group, loaders, self.shared_loggers, self.accumulation, batch
+        )
         self.context = context
         self.reader = VirtualGroupReader(context, port.loader, loaders.virtual_group)
         self._checkpoints = CommittedCheckpoints(port.checkpoints, _DataOnly(self))
         self._disk = Disk(context, self._checkpoints, lambda: settings_of(self.plugin))
         self._mode = self._build_mode()
+        self.trainer_step = TrainerStep(context, self._mode, self.profilers)
         # Between two syncs the groups have different models, so they cannot share a validation.
         self.validations = Validations(context, lambda: 1 if self.windowed else self._mode.virtual_groups)
         with setting_up():
@@ -224,12 +230,10 @@ class Session:
         port.intercept(self)
 
     def _choose_batch(self, port: TrainerPort, can_copy_loader: bool) -> BatchMode:
-        """Return the batch mode. If "wait" replaces a constant batch, leave the trainer this group's share of a step."""
-        reason = reason_to_wait(self.plugin, port, can_copy_loader)
+        """Return the batch mode. "wait" may replace a constant batch, with one virtual group for each group."""
+        reason = reason_to_wait(self.plugin, port, self.accumulation.configured, can_copy_loader)
         if not reason:
             return self.plugin.fault_tolerance.batch_mode
-        if port.has_global_batch:
-            port.accumulation_steps //= self.plugin.group_size
         if self.plugin.group_size > 1:
             self._batch_note = (
                 f'fault_tolerance.batch is "wait", so all groups wait while one is down, because {reason}'
@@ -270,7 +274,7 @@ class Session:
         """
         self.reader.batches.seek(0)
         (batch,) = self.reader.batches.prefetch(1)
-        with self.context.computing():
+        with self.context.computing(), replaced(self.accumulation, is_chosen=False):
             self.port.warm_up(batch)
         if self.windowed:
             for optimizer in self.port.optimizers:
@@ -523,11 +527,11 @@ class Session:
 
     @property
     def counts(self) -> bool:
-        """Whether the last attempt may be logged, checkpointed and validated."""
+        """Whether the last step may be logged, checkpointed and validated."""
         return self._mode.counts
 
     def train_step(self) -> None:
-        """Run one attempt at a step. A refused step changes nothing, and its batches are used again.
+        """Take a step. A refused attempt changes nothing, and its batches are used again.
 
         The data position follows the commits, including those of a previous incarnation.
         """
@@ -537,17 +541,9 @@ class Session:
                 "the trainer started a step before it joined the run: call checkpointer.load (with torchtitan 0.4,"
                 " engine.load_checkpoint) before the first step, even if checkpoints are disabled."
             )
-        context.losses.clear()
         is_out_of_data = False
         try:
-            try:
-                context.step = self._mode.start()
-                self._align_profilers()
-                self._placeholders = self._mode.placeholders()
-                self.port.run_step(context.step, self._batches_for_trainer())
-            finally:
-                self._copies.end()
-                self._mode.end()
+            self.trainer_step.run()
         except self.port.exhausted:
             is_out_of_data = True
         except Left as left:
@@ -566,67 +562,6 @@ class Session:
         is_last_step = self.port.completed_steps >= self.port.total_steps
         if is_last_step and self._mode.may_save():
             self._mode.metrics.last_step_committed()
-
-    def _batches_for_trainer(self) -> Iterator[Batch]:
-        batches = self._placeholders or self.reader.batches.step()
-        # An inner step has no vote, so its copies are all that keeps the host near the device.
-        if self.port.device.type == "cuda" and self.port.is_stock and not self.windowed:
-            return self._copies.after(batches, self.context.batches_per_step)
-        return batches
-
-    def _align_profilers(self) -> None:
-        """Tell the profilers which step begins, or interrupt them if this group does not compute it."""
-        for profiler in self.profilers:
-            if self._mode.catching_up:
-                profiler.interrupt()
-            else:
-                profiler.step_begins(self.step)
-
-    def forward_backward(
-        self, compute: Callable[[], torch.Tensor], divisor: float | torch.Tensor | None
-    ) -> torch.Tensor:
-        """Call ``compute``, which runs forwards and backwards, unless the trainer was given placeholder batches.
-
-        Args:
-            compute: Returns this rank's summed loss, divided by ``divisor``.
-            divisor: The valid tokens of the group's step. None if a user's trainer does not pass them.
-
-        Returns:
-            The loss, made finite. The protocol excludes a group whose step is not finite, whereas torchtitan would
-            exit the process.
-        """
-        if self._placeholders is not None:
-            self._copies.end()
-            return torch.zeros((), dtype=torch.float32, device=self.port.device)
-        with self._copies.paused():
-            if self.context.joined is not None and not self.context.losses:
-                self._mode.weigh(divisor)
-            with self.context.computing():
-                loss = compute()
-            self.context.losses.append(loss.detach().clone())
-            if divisor is not None:
-                self._mode.computed(loss, divisor)
-            return torch.nan_to_num(loss, nan=0.0, posinf=0.0, neginf=0.0)
-
-    def trainer_passes(self, batches: Sequence[Batch], divisor: float | torch.Tensor | None) -> None:
-        """Call before ``forward_backward`` with what a user's ``train_step`` wants computed, which it may have changed.
-
-        Args:
-            batches: Those of this call.
-            divisor: See ``forward_backward``.
-        """
-        if self.context.joined is not None:
-            self._mode.trainer_passes(batches, divisor)
-
-    def compute_and_vote(self) -> None:
-        """Compute what the stock step has not, average the gradients with the other groups, and vote on the step.
-
-        Call after the trainer's last backward and before gradients are clipped. With a constant batch the trainer has
-        only had placeholders, so all real forward and backward passes run in here.
-        """
-        self._copies.end()
-        if self.context.joined is not None:  # A warm-up involves no other group.
-            self._mode.compute_and_vote()
 
     def step_optimizers(self, step: Callable[[], object]) -> None:
         """Call the optimizers' ``step`` if the step was applied, or record it for replay on a joiner."""

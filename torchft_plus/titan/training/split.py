@@ -16,10 +16,14 @@ UNNORMALIZED_PIPELINE = (
     ' normalize them: use a newer torchtitan, or set fault_tolerance.batch to "wait" or "elastic".'
 )
 WHOLE_BATCH_REMEDY = (
-    "so the model differs from the stock job's even without a failure. Choose a loss that each micro-batch determines,"
-    " such as MicrobatchWiseLoadBalanceLoss on unmasked text, or train with one group"
+    "so the model differs from the stock job's even without a failure. Use the default batch and a loss that needs"
+    " only the step's token counts, such as MicrobatchWiseLoadBalanceLoss, or train with one group"
 )
 """What follows ``TrainerPort.loss_difference`` in a message."""
+LATE_COUNTS_REMEDY = (
+    "because the groups exchange token counts only if the first step of a launch needs them. Launch the run again, and"
+    " it continues with the stock job's loss"
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Protocol, cast
 
 import torch
 import torch.distributed as dist
-from torch.distributed.checkpoint.stateful import Stateful
 from torch.distributed.tensor import DTensor
 
 from lighthouse.common.messages import Head
@@ -29,21 +28,25 @@ from torchft_plus.titan.metrics.combining import MEAN_LOSS
 from torchft_plus.titan.training.context import Context, sum_of
 from torchft_plus.titan.training.data import Batch
 from torchft_plus.titan.training.experts import ExpertBalance
+from torchft_plus.titan.training.job_counts import JobCounts
 from torchft_plus.titan.training.job_losses import JobLosses
 from torchft_plus.titan.training.metrics import FaultToleranceMetrics
 from torchft_plus.titan.training.optimizers import container_may_be_collective
 from torchft_plus.titan.training.reader import VirtualGroupReader
 from torchft_plus.titan.training.same_data import SameData
 from torchft_plus.titan.training.smaller_batches import TokenBudget, scaled_rates
-from torchft_plus.titan.training.split import WHOLE_BATCH_REMEDY
+from torchft_plus.titan.training.split import LATE_COUNTS_REMEDY, WHOLE_BATCH_REMEDY
 from torchft_plus.titan.training.token_counts import TokenCounter
+from torchft_plus.titan.training.training_state import TrainingState
 
-_NO_TOKENS = 1e-6
+Divisor = float | torch.Tensor | None
+"""The valid tokens of a group's step: a tensor has one count for each objective. None if a trainer does not pass them."""
+NO_TOKENS = 1e-6
 """The weight of a group whose labels are all masked. With 0 it would count as absent, and read the same batches again."""
 
 
 class StepMode(Protocol):
-    """Coordinates a trainer's steps. ``Session`` calls these methods in this order, on the training thread."""
+    """Coordinates a trainer's steps. ``Session`` and ``TrainerStep`` call these methods in this order, on the training thread."""
 
     steps_per_commit: int
     """The number of torchtitan steps per committed protocol step."""
@@ -69,7 +72,7 @@ class StepMode(Protocol):
         ...
 
     def start(self) -> int:
-        """Start a torchtitan step: set the data position, and return the step's number."""
+        """Start an attempt at a torchtitan step: set the data position, and return the step's number."""
         ...
 
     @property
@@ -77,16 +80,34 @@ class StepMode(Protocol):
         """Whether this step skips the forward and the backward."""
         ...
 
-    def placeholders(self) -> Iterator[Batch] | None:
-        """Return placeholder batches for torchtitan's ``train_step``, or None if it should get real ones."""
+    @property
+    def has_caught_up(self) -> bool:
+        """Whether the start of this attempt has replaced the state."""
         ...
 
-    def trainer_passes(self, batches: Sequence[Batch], divisor: float | torch.Tensor | None) -> None:
-        """See ``Session.trainer_passes``."""
+    @property
+    def computes(self) -> bool:
+        """See ``TrainerStep.computes``."""
         ...
 
-    def weigh(self, divisor: float | torch.Tensor | None) -> None:
-        """Set this group's weight, before the first forward of real batches. See ``Session.forward_backward``."""
+    def batches(self) -> Iterator[Batch]:
+        """Return the batches for a call of torchtitan's ``train_step``. They also serve its further attempts."""
+        ...
+
+    def trainer_passes(self, batches: Sequence[Batch], divisor: Divisor) -> None:
+        """See ``TrainerStep.passes``."""
+        ...
+
+    def engine_passes(self, batches: Sequence[Batch], has_same_counts: bool) -> None:
+        """See ``TrainerStep.engine_passes``."""
+        ...
+
+    def job_counts(self, own: Callable[[], torch.Tensor]) -> torch.Tensor | None:
+        """See ``TrainerStep.job_counts``."""
+        ...
+
+    def weigh(self, divisor: Divisor) -> None:
+        """Set this group's weight, before the first forward of real batches. See ``TrainerStep.forward_backward``."""
         ...
 
     def computed(self, loss: torch.Tensor, divisor: float | torch.Tensor) -> None:
@@ -94,7 +115,20 @@ class StepMode(Protocol):
         ...
 
     def compute_and_vote(self) -> None:
-        """Finish the step's gradients with the other groups. See ``Session.compute_and_vote``."""
+        """Compute what the trainer has not, average the gradients with the other groups, and vote on the attempt."""
+        ...
+
+    @property
+    def shows_nonfinite(self) -> bool:
+        """Whether the step was committed with gradients that are not finite, for the user's code to skip."""
+        ...
+
+    def job_loss(self) -> float:
+        """Return the mean loss of the committed step, which is equal in all groups. That of a skipped step is 0."""
+        ...
+
+    def loss_metrics(self) -> Mapping[str, float]:
+        """See ``TrainerStep.loss_metrics``."""
         ...
 
     def step_optimizers(self, step: Callable[[], object]) -> None:
@@ -155,13 +189,15 @@ class GradientSteps:
         """The result of the running attempt's vote. ``start`` clears it, so None means that the vote is still to come."""
         self._catching_up = False
         """Whether this group lacks the state of the last commit. Follows each step's plan, and each committed outcome."""
+        self.has_caught_up = False
         self._head = Head()
         """The last commit that this process has seen or has caught up to. Loading a checkpoint does not set it."""
-        self._state = TrainingState(context.port.schedulers)
+        self._state = TrainingState(context)
         self._experts = ExpertBalance(context.port.model_parts)
         self.metrics = FaultToleranceMetrics(context)
         self._losses = JobLosses(context)
         self._counter = TokenCounter(context.port)
+        self._job_counts = JobCounts(context, self._counter, self._state)
         self._reducers: list[GradientReducer] = []
         """Has one from ``join`` on."""
         self.virtual_groups: int = context.virtual_group.size
@@ -177,7 +213,9 @@ class GradientSteps:
         is_equal = context.plugin.fault_tolerance.weighting == "equal"
         self._weighs_tokens = not is_equal and context.virtual_group.size > 1
         self._passed: list[Batch] = []
-        """The batches that a user's ``train_step`` has had computed in the running attempt. It may have changed them."""
+        """The batches that a user's ``train_step`` has had computed in the running step. It may have changed them."""
+        self._unfollowed: set[str] = set()
+        """What ``_report_unfollowed`` has reported."""
         self._was_short = False
         """Whether a short step has been reported. Only the first one is."""
         self._loss_differs = False
@@ -205,18 +243,25 @@ class GradientSteps:
         reducer = gradient_reducer(parameters, port.gradients_change_late(), manager.wire_options())
         manager.attach(reducer)
         self._reducers = [reducer]
-        job_of(manager).step.calls.halt_if_nonfinite()  # torchtitan stops before such an update.
+        if not port.may_skip_update:
+            job_of(manager).step.calls.halt_if_nonfinite()  # torchtitan stops before such an update.
         # Only in a group without any other parallelism is a parameter that is no DTensor known to be the same on all ranks.
         only_replicates = 1 < port.layout.dp_replicate == dist.get_world_size()
         manager.ranks.declare(compared_layout(parameters, only_replicates))
         self._experts.join(manager, port.optimizers)
         manager.state.steps_are_collective = container_may_be_collective(port.optimizers)
         job_of(manager).parts.add(self._losses)
+        job_of(manager).parts.add(self._job_counts)
         self._join_data()
         if self._options.budget == "tokens":
-            step_tokens = self._full_micro_batches * port.accumulation_steps * port.micro_batch_tokens
+            step_tokens = self._groups_of_full_step * port.accumulation_steps * port.micro_batch_tokens
             self._budget = TokenBudget(port.total_steps, step_tokens)
             self._add_tokens(0, port.completed_steps)  # A resumed run has used a part of the budget.
+
+    @property
+    def _groups_of_full_step(self) -> int:
+        """The number of virtual groups in a step that is not short."""
+        return self._full_micro_batches
 
     def _register_state(self) -> list[tuple[str, torch.nn.Parameter]]:
         """Register the models, optimizers and schedule. Return the trained parameters, prepared for the reducer."""
@@ -250,9 +295,9 @@ class GradientSteps:
         """See ``StepMode``."""
         manager = self._context.manager
         self._outcome = None
-        self._passed = []
         plan = self._start_step()
         self._catching_up = plan.catching_up
+        self.has_caught_up = plan.caught_up
         if plan.caught_up:
             self._head = manager.last_commit()
         self.metrics.started(plan.catching_up, time.monotonic())
@@ -272,15 +317,44 @@ class GradientSteps:
         """See ``StepMode``."""
         return self._catching_up
 
-    def placeholders(self) -> Iterator[Batch] | None:
+    @property
+    def computes(self) -> bool:
         """See ``StepMode``."""
-        return self._reader.batches.placeholders() if self._catching_up else None
+        return not self._catching_up
 
-    def trainer_passes(self, batches: Sequence[Batch], divisor: float | torch.Tensor | None) -> None:
+    def batches(self) -> Iterator[Batch]:
+        """See ``StepMode``. A group that is catching up is no part of an elastic step, so it gets placeholders."""
+        self._passed = []
+        return self._reader.batches.placeholders() if self._catching_up else self._reader.batches.step()
+
+    def trainer_passes(self, batches: Sequence[Batch], divisor: Divisor) -> None:
         """See ``StepMode``."""
         self._passed += batches
 
-    def weigh(self, divisor: float | torch.Tensor | None) -> None:
+    def engine_passes(self, batches: Sequence[Batch], has_same_counts: bool) -> None:
+        """Report an engine that has replaced the job's token counts, because its own may be the job's or the group's."""
+        self._passed = list(batches)
+        if self._job_counts.are_due and not has_same_counts:
+            self._report_unfollowed(
+                "the engine's forward_backward has changed the token counts",
+                "so the groups' gradients cannot be weighted. Change them in the trainer's train_step or in the loader",
+            )
+
+    def _report_unfollowed(self, cause: str, advice: str) -> None:
+        """Report once that the trainer does something which the groups cannot follow."""
+        if cause not in self._unfollowed:
+            self._unfollowed.add(cause)
+            self._context.report(Reservation(Code.TRAINER_NOT_FOLLOWED, cause), f"{cause}, {advice}")
+
+    def job_counts(self, own: Callable[[], torch.Tensor]) -> torch.Tensor | None:
+        """See ``StepMode``."""
+        if not self._job_counts.are_due:
+            return None
+        index = self._context.virtual_group.index
+        batches = len(self._reader.batches.given)
+        return self._job_counts.of_step(self.virtual_groups, batches, lambda: {index: own()})
+
+    def weigh(self, divisor: Divisor) -> None:
         """Weight this group by the number that divides its loss, so that the mean is the stock job's."""
         if not self._weighs_tokens:
             return
@@ -293,7 +367,7 @@ class GradientSteps:
         if not tokens and isinstance(divisor, torch.Tensor):
             # The stock job never divides by zero here, because other ranks have tokens.
             divisor.clamp_(min=1)
-        self._weight = tokens or _NO_TOKENS
+        self._weight = tokens or NO_TOKENS
         if self._port.normalizes_loss:  # Otherwise the gradient is a sum over the tokens.
             self._context.manager.set_weight(self._weight)
 
@@ -317,7 +391,6 @@ class GradientSteps:
 
     def compute_and_vote(self) -> None:
         """Vote, and record the outcome. The trainer has already computed this group's batches."""
-        self._refuse_second_vote()
         outcome = self._vote()
         if outcome.applied and not self._port.normalizes_loss:
             self._scale_to_sum()
@@ -329,13 +402,6 @@ class GradientSteps:
         for parameter in parameters:
             if parameter.grad is not None:
                 local_part(parameter.grad).mul_(self._full_micro_batches)
-
-    def _refuse_second_vote(self) -> None:
-        if self._outcome is not None:
-            raise ConfigError(
-                "the trainer finished its backward twice in one step: its train_step must pass all micro-batches to one"
-                " call of engine.forward_backward."
-            )
 
     def _vote(self) -> StepOutcome:
         """Average the gradients with the other groups, and vote."""
@@ -378,13 +444,26 @@ class GradientSteps:
 
     def _report_other_loss(self, batches: Sequence[Batch]) -> None:
         """Report the first step whose loss needs the whole batch, before its vote. Any rank may see that."""
-        if self._loss_differs or self._full_micro_batches == 1:
+        if self._loss_differs or self._is_in_one_part:
             return
-        differences = filter(None, map(self._port.loss_difference, batches))
-        if difference := next(differences, ""):
-            self._loss_differs = True
-            reservation = Reservation(Code.LOSS_NEEDS_WHOLE_BATCH, difference)
-            self._context.report(reservation, f"{difference}, {WHOLE_BATCH_REMEDY}")
+        difference = next(filter(None, map(self._port.loss_difference, batches)), "")
+        if not difference:
+            return
+        counts = self._job_counts
+        counts.were_needed = True
+        # The counts of an absent group are read from its loader, without the changes that its ``train_step`` makes.
+        may_be_changed = self._context.batch != "constant" and self._port.overrides_step
+        is_repairable = counts.are_possible and self._port.counts_repair_loss and not may_be_changed
+        if is_repairable and counts.are_due:
+            return
+        self._loss_differs = True
+        remedy = LATE_COUNTS_REMEDY if is_repairable else WHOLE_BATCH_REMEDY
+        self._context.report(Reservation(Code.LOSS_NEEDS_WHOLE_BATCH, difference), f"{difference}, {remedy}")
+
+    @property
+    def _is_in_one_part(self) -> bool:
+        """Whether one call computes the whole step."""
+        return self._full_micro_batches == 1
 
     def _record_outcome(self, outcome: StepOutcome) -> None:
         """Update the head, the token count and the metrics after a vote."""
@@ -430,6 +509,22 @@ class GradientSteps:
 
     # --- after the vote -----------------------------------------------------------------------------------------------
 
+    @property
+    def shows_nonfinite(self) -> bool:
+        """See ``StepMode``."""
+        is_applied = self._outcome is not None and self._outcome.applied
+        return is_applied and not job_of(self._context.manager).step.calls.average_is_finite
+
+    def job_loss(self) -> float:
+        """See ``StepMode``."""
+        assert self._outcome is not None
+        loss = self._mean_of(self._outcome) if self._outcome.applied else 0.0
+        return loss if math.isfinite(loss) or self.shows_nonfinite else 0.0
+
+    def loss_metrics(self) -> Mapping[str, float]:
+        """See ``StepMode``."""
+        return self._losses.of_result
+
     def step_optimizers(self, step: Callable[[], object]) -> None:
         """Apply the averaged gradients if the step was committed. A group that is catching up records them instead."""
         if self._outcome is None:
@@ -474,11 +569,15 @@ class GradientSteps:
             return math.nan  # The step was skipped, and ``own`` has been made finite.
         if outcome is None or "loss" not in outcome.scalars:
             return own
+        # A user's ``train_step`` may divide by another number than the valid tokens.
+        if self._weighs_tokens and self._losses.values and not self._port.overrides_step:
+            return self._losses.values[MEAN_LOSS]
+        return self._mean_of(outcome)
+
+    def _mean_of(self, outcome: StepOutcome) -> float:
+        """Return the mean loss in the scalars of an applied step."""
         if not self._weighs_tokens:
             return outcome.scalars["loss"] / outcome.contributors
-        # A user's ``train_step`` may divide by another number than the valid tokens.
-        if self._losses.values and not self._port.overrides_step:
-            return self._losses.values[MEAN_LOSS]
         return outcome.scalars["loss_sum"] / outcome.scalars.get("loss_weight", outcome.total_weight)
 
     def may_save(self) -> bool:
@@ -498,30 +597,6 @@ class GradientSteps:
 
     def close(self) -> None:
         """Do nothing, because the trainer closes its own dataloader."""
-
-
-class TrainingState:
-    """The token count and the learning rate schedule, which advance only with committed steps.
-
-    A joiner receives them at the head where it joins, before its first step, and advances them itself from then on.
-
-    Args:
-        schedulers: torchtitan's container of learning rate schedulers.
-    """
-
-    def __init__(self, schedulers: Stateful) -> None:
-        self._schedulers = schedulers
-        self.tokens = 0
-        """The tokens that all groups committed, divided by the ranks per group. This is torchtitan's ``ntokens_seen``."""
-
-    def get(self) -> dict[str, Any]:
-        """Return the values for the state registry."""
-        return {"tokens": self.tokens, "schedulers": self._schedulers.state_dict()}
-
-    def set(self, values: dict[str, Any]) -> None:
-        """Load a donor's values."""
-        self.tokens = int(values["tokens"])
-        self._schedulers.load_state_dict(values["schedulers"])
 
 
 def main_count(divisor: float | torch.Tensor) -> float:

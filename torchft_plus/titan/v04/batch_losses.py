@@ -1,6 +1,7 @@
 """Finds the losses of torchtitan 0.4 in which one micro-batch's gradient depends on the others of its step.
 
-Groups compute their micro-batches independently, so such a loss differs from the stock job's.
+Groups compute their micro-batches independently, so such a loss differs from the stock job's. If it depends only on
+the others' token counts, ``JobCounts`` repairs that.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ class BatchLosses:
         elif getattr(dataloader, "num_mtp_layers", 0):
             self.in_every_step = _MULTI_TOKEN
         self.may_differ = bool(self.in_every_step or self._auxiliary)
+        self.needs_only_counts = self.may_differ and not cumulative
 
     def difference(self, batch: Any) -> str:
         """Return how the loss of a step with ``batch`` differs from the stock job's, or an empty string."""

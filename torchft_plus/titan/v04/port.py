@@ -20,10 +20,11 @@ from torchft_plus.core.device.copies import to_device
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.process.patching import replaced
 from torchft_plus.core.reduce.local_tensors import local_part
+from torchft_plus.titan.metrics.combining import is_extreme
 from torchft_plus.titan.stock.port import StockPort
-from torchft_plus.titan.stock.weights import are_stock, is_overridden
+from torchft_plus.titan.stock.weights import are_stock, is_overridden, is_wrapped
 from torchft_plus.titan.training.data import Batch
-from torchft_plus.titan.training.port import Events, Loader
+from torchft_plus.titan.training.port import OF_RESULT, Events, Loader
 from torchft_plus.titan.training.session import Session
 from torchft_plus.titan.v04.batch_losses import BatchLosses
 from torchft_plus.titan.v04.deferred_reduction import reduction_left_to_next
@@ -63,6 +64,16 @@ class Port(StockPort):
         self._batch_losses = BatchLosses(engine.model_config, trainer.config.dataloader)
         self.has_batch_loss = self._batch_losses.may_differ
         self.overrides_backward = is_overridden(engine, "forward_backward")
+        self.wraps_backward = is_wrapped(engine, "forward_backward")
+        self.backward: Callable[..., Any]
+        """The ``forward_backward`` that computes the running step: torchtitan's, or a user's that replaces it."""
+        self.counts_repair_loss = self._batch_losses.needs_only_counts
+        self.may_skip_update = is_overridden(engine, "optim_step") or not are_stock([engine.optim])
+        self.shows_loss_metrics = self.overrides_step or self.overrides_backward
+        self._loss_metrics: list[dict[str, torch.Tensor]] = []
+        """Those that the loss has returned for each batch of the last backward."""
+        self._finite_norm: torch.Tensor | None = None
+        """What torchtitan was given in place of ``grad_norm``."""
         self.grad_norm: torch.Tensor | None = None
         """The last gradient norm, before it was made finite."""
         self.exhausted = DataloaderExhaustedError
@@ -135,10 +146,20 @@ class Port(StockPort):
         # The log divides by the steps since this one, and a DiLoCo window may be repeated.
         if self._processor.step_last_log is not None:
             self._processor.step_last_log = min(self._processor.step_last_log, step - 1)
-        for loss in self._aux_losses:  # Only an optimizer step clears them, and a refused step has none.
+        self.forget_backwards()
+        self._trainer.stock_train_step(batches)
+
+    def drop_attempt(self) -> None:
+        self.forget_backwards()
+        self._optim.zero_grad()
+
+    def forget_backwards(self) -> None:
+        """Clear what earlier backwards have counted."""
+        for (
+            loss
+        ) in self._aux_losses:  # Only an optimizer step clears them, and a refused or skipped step has none.
             loss._reset_accumulators()
         self._taken_aux = {}
-        self._trainer.stock_train_step(batches)
 
     def preprocess(
         self, micro_batches: Sequence[Sequence[Batch]], counts: Sequence[torch.Tensor], valid_tokens: float
@@ -188,12 +209,10 @@ class Port(StockPort):
             nullcontext()
             if inputs is None
             else replaced(self._engine, _preprocess_microbatch_groups=lambda *_, **__: inputs),
-            # These two have run with the placeholder, and are due once in a step.
+            # These two are due once in a step, and have run.
             replaced(self._optim, zero_grad=lambda **_: None),
             replaced(self._engine.garbage_collector, run=lambda step: False),
             replaced(self._engine, sdc_replayer=replayer),
-            # optim_step exits unless this attribute is finite, so it must keep the placeholder's zero.
-            replaced(self._engine, loss=self._engine.loss),
         ):
             return self.compute(
                 microbatch_groups=[list(batches)],
@@ -202,12 +221,14 @@ class Port(StockPort):
             ).loss
 
     def compute(self, *, microbatch_groups: list[list[Any]], **named: Any) -> Any:
-        """Run the ``forward_backward`` of the underlying engine class."""
+        """Call ``backward``, and keep what is logged of it."""
         batches = sum(map(len, microbatch_groups))
         self._processor.ntokens_since_last_log += (
             batches * self._training.num_tokens_per_microbatch_per_dp_rank
         )
-        return self._engine.stock_forward_backward(microbatch_groups=microbatch_groups, **named)
+        result = self.backward(microbatch_groups=microbatch_groups, **named)
+        self._loss_metrics = [metrics for group in result.loss_metrics for metrics in group]
+        return result
 
     def _replayer_for_next_backward(self) -> Any:
         """Return the SDC replayer, unless there are gradients: it can check only a backward that starts without any."""
@@ -217,6 +238,26 @@ class Port(StockPort):
         return replayer
 
     def take_loss_metrics(self) -> Mapping[str, torch.Tensor]:
+        is_wanted = self.shows_loss_metrics or self.logs_loss_metrics
+        return self._take_aux_losses() | (self._metrics_of_result() if is_wanted else {})
+
+    def _metrics_of_result(self) -> dict[str, torch.Tensor]:
+        """Combine the numbers that the loss has returned. torchtitan expects a mean to be divided like the loss."""
+        terms: dict[str, list[torch.Tensor]] = {}
+        for metrics in self._loss_metrics:
+            for name, value in metrics.items():
+                if value.numel() == 1:
+                    terms.setdefault(OF_RESULT + name, []).append(local_part(value).reshape(()))
+        combined: dict[str, torch.Tensor] = {}
+        for name, values in terms.items():
+            stacked = torch.stack(values)
+            if is_extreme(name):
+                combined[name] = stacked.max() if name.endswith("/max") else stacked.min()
+            else:
+                combined[name] = stacked.sum() * self.layout.loss_share
+        return combined
+
+    def _take_aux_losses(self) -> dict[str, torch.Tensor]:
         """Return what the last backward has added to each auxiliary loss.
 
         torchtitan sums an auxiliary loss over its mesh and the pipeline's stages, and averages it over the layers.
@@ -233,9 +274,13 @@ class Port(StockPort):
         self._taken_aux = totals
         return {name: total - before.get(name, 0.0) for name, total in totals.items()}
 
-    def results_for(self, placeholder: Any) -> dict[str, Any]:
-        """Return the fields of ``ForwardBackwardResult`` besides the loss, for a step that was given placeholders."""
-        return {"loss_metrics": []}
+    def uncomputed_result(self, batch: Any) -> dict[str, Any]:
+        """Return the fields of a result besides the loss and its metrics, if the trainer's call has not computed ``batch``."""
+        return {}
+
+    def real_norm(self, norm: torch.Tensor) -> torch.Tensor:
+        """Return the gradient norm that ``optim_step`` would have returned if it had not been made finite."""
+        return self.grad_norm if self.grad_norm is not None and norm is self._finite_norm else norm
 
     def loss_difference(self, batch: Batch) -> str:
         return self._batch_losses.difference(batch)
@@ -264,9 +309,12 @@ class Port(StockPort):
             # sync excludes a window with NaNs. Only a NaN that would reach the shared weights must stop the process.
             norm = clip(*arguments, **named)
             self.grad_norm = norm
+            if self._session.trainer_step.shows_nonfinite:
+                return norm
             outcome = self._session.manager.last_outcome
             reaches_weights = not self._session.windowed and outcome is not None and outcome.applied
-            return norm.nan_to_num(nan=math.nan if reaches_weights else 0.0)
+            self._finite_norm = norm.nan_to_num(nan=math.nan if reaches_weights else 0.0)
+            return self._finite_norm
 
         clipper.clip_grad_norm_ = clip_to_finite_norm
 

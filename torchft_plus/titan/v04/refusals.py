@@ -22,7 +22,10 @@ def refuse_batch_losses(plugin: TitanConfig, made: Any) -> None:
     # An override may still replace the loss, and windows have no global batch.
     if made.override.imports or made.create_seed_checkpoint or table.windows.semi_sync_method:
         return
-    difference = BatchLosses(made.model, made.dataloader).in_every_step
+    losses = BatchLosses(made.model, made.dataloader)
+    if losses.needs_only_counts and table.batch_mode != "elastic":
+        return
+    difference = losses.in_every_step
     if difference and is_computed_in_parts(plugin) and Code.LOSS_NEEDS_WHOLE_BATCH not in table.accepted():
         raise ConfigError(policy.refusal(Code.LOSS_NEEDS_WHOLE_BATCH, f"{difference}, {WHOLE_BATCH_REMEDY}"))
 

@@ -30,8 +30,11 @@ from torchft_plus.titan.conversion import torchtitan_validation
 from torchft_plus.titan.fields import with_members
 from torchft_plus.titan.setup_errors import setting_up
 from torchft_plus.titan.stock import outputs
-from torchft_plus.titan.stock.weights import are_stock, drawing_zeros
+from torchft_plus.titan.stock.weights import are_stock, drawing_zeros, is_wrapped
+from torchft_plus.titan.training.accumulation import ATTRIBUTE
 from torchft_plus.titan.training.session import Session
+from torchft_plus.titan.training.step_batches import StepBatches
+from torchft_plus.titan.v04.backward import Backward
 from torchft_plus.titan.v04.config import trainer_config
 from torchft_plus.titan.v04.hooks import refuse_qk_clip, refuse_unknown_hooks
 from torchft_plus.titan.v04.installed import TITAN
@@ -55,7 +58,9 @@ def settings(config: TitanConfig) -> Any:
         TITAN.refuse_features(made)
         refuse_qk_clip(config, _configs_in(made.model))
         refuse_batch_losses(config, made)
-        trainer = type(made._owner.__name__, (FaultTolerantTrainer, made._owner), {"plugin": config})
+        trainer = type(
+            made._owner.__name__, _around(made._owner, FaultTolerantTrainer, _StockStep), {"plugin": config}
+        )
         return with_members(made, _owner=trainer)
 
 
@@ -76,7 +81,7 @@ class FaultTolerantTrainer(Trainer):
         session = Session(self.plugin)
         self.ft_session = session
         # The stock constructor builds the engine from this attribute, so the class carries the session to it.
-        bases = (FaultTolerantEngine, self.engine_cls)
+        bases = _around(self.engine_cls, FaultTolerantEngine, _StockBackward)
         members = {"ft_session": session, "ft_trainer": self}
         self.engine_cls = cast(Any, type(self.engine_cls.__name__, bases, members))
         write_cursors_as_json()
@@ -89,9 +94,16 @@ class FaultTolerantTrainer(Trainer):
             )
         refuse_qk_clip(self.plugin, (module for part in self.engine.model_parts for module in part.modules()))
         refuse_unknown_hooks(self.plugin, self.engine.optim.optimizers)
-        session.built(TITAN.make_port(session, self))
+        port = TITAN.make_port(session, self)
+        self.engine.ft_backward = Backward(session, port, self.engine)
+        session.built(port)
         config.profiler = outputs.with_job_profiler(config.profiler, session)
         outputs.copy_saved_config(self.plugin, config.dump_folder, config.debug.save_config_file)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        super().__setattr__(
+            name, self.ft_session.accumulation.assigned(value) if name == ATTRIBUTE else value
+        )
 
     @property
     def manager(self) -> Manager:
@@ -108,7 +120,7 @@ class FaultTolerantTrainer(Trainer):
                 raise
 
     def train_step(self, data_iterator: Iterator[Any]) -> None:
-        """Let the session run one attempt at a step. It provides the batches, so ``data_iterator`` is ignored."""
+        """Let the session take a step. It provides the batches, so ``data_iterator`` is ignored."""
         self.ft_session.train_step()
 
     def stock_train_step(self, batches: Iterator[Any]) -> None:
@@ -133,6 +145,7 @@ class FaultTolerantEngine(TrainingEngine):
 
     ft_session: Session
     ft_trainer: Trainer
+    ft_backward: Backward
 
     def __init__(self, config: Any, *arguments: Any, **named: Any) -> None:
         # Logged auxiliary losses are divided by these counts, which an earlier incarnation in this process has left.
@@ -166,39 +179,12 @@ class FaultTolerantEngine(TrainingEngine):
         return loaded
 
     def forward_backward(self, **named: Any) -> ForwardBackwardResult:
-        """Run all micro-batches, or none for placeholders, and then finish the step with the other groups."""
-        results: list[ForwardBackwardResult] = []  # Stays empty if the session does not call ``compute``.
-
-        def compute() -> torch.Tensor:
-            result = self._ft_port.compute(**named)
-            results.append(result)
-            return result.loss
-
-        divisor = named.get("global_loss_token_counts")
-        if not are_stock([self.ft_trainer]):
-            batches = [batch for group in named["microbatch_groups"] for batch in group]
-            self.ft_session.trainer_passes(batches, divisor)
-        # optim_step asserts that this attribute is finite.
-        self.loss = self.ft_session.forward_backward(compute, divisor)
-        if results:
-            self.ft_session.compute_and_vote()
-            return results[0]._replace(loss=self.loss)
-
-        # The batches are placeholders, so the stock method has not run. It would have done these two.
-        self.garbage_collector.run(self.num_completed_steps + 1)
-        self.optim.zero_grad()
-        self.ft_session.compute_and_vote()
-        placeholder = named["microbatch_groups"][0][0]
-        return ForwardBackwardResult(self.loss, **self._ft_port.results_for(placeholder))
-
-    def stock_forward_backward(self, **named: Any) -> ForwardBackwardResult:
-        """Run the ``forward_backward`` of the underlying engine class."""
-        return super().forward_backward(**named)
+        """Run the step's forwards and backwards, and finish its gradients with the other groups."""
+        return self.ft_backward.around_engine(super().forward_backward, named)
 
     def optim_step(self) -> torch.Tensor:
         """Update the weights, and return the gradient norm even if it is not finite."""
-        norm = super().optim_step()
-        return norm if self._ft_port.grad_norm is None else self._ft_port.grad_norm
+        return self._ft_port.real_norm(super().optim_step())
 
     def state_dict(self) -> dict[str, Any]:
         """Return torchtitan's ``train_state`` with the session's entries."""
@@ -220,6 +206,31 @@ class FaultTolerantEngine(TrainingEngine):
     @property
     def _ft_port(self) -> Port:
         return cast(Port, self.ft_session.port)
+
+
+class _StockStep(Trainer):
+    """Follows a user's trainer class among the trainer's bases, and so sees what that passes to torchtitan's."""
+
+    def train_step(self, data_iterator: Iterator[Any]) -> None:
+        """Use placeholders if no code of the user's gets the batches."""
+        if isinstance(data_iterator, StepBatches) and not is_wrapped(self.engine, "forward_backward"):
+            data_iterator.hide()
+        super().train_step(data_iterator)
+
+
+class _StockBackward(TrainingEngine):
+    """Follows a user's engine class among the engine's bases."""
+
+    ft_backward: Backward
+
+    def forward_backward(self, **named: Any) -> ForwardBackwardResult:
+        """Finish the gradients with the other groups here, so that the user's method goes on with the whole job's."""
+        return self.ft_backward.within_engine(super().forward_backward, named)
+
+
+def _around(kind: type, before: type, after: type) -> tuple[type, ...]:
+    """Return the bases that put ``kind`` between two subclasses of torchtitan's class, unless it is that class."""
+    return (before, after) if issubclass(after, kind) else (before, kind, after)
 
 
 def _configs_in(model: Any) -> list[object]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import importlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, ClassVar
 
@@ -17,7 +17,6 @@ import torch
 from torchft_plus.core.config import ConfigError
 from torchft_plus.core.process.patching import replaced
 from torchft_plus.titan.fields import typed_value
-from torchft_plus.titan.metrics.combining import is_extreme
 from torchft_plus.titan.stock.loggers import curve_builders
 from torchft_plus.titan.stock.port import committed_log
 from torchft_plus.titan.training.data import Batch
@@ -50,16 +49,14 @@ class Port05(Port):
 
     def __init__(self, session: Session, trainer: Any, titan: Titan04) -> None:
         super().__init__(session, trainer, titan)
-        self._combine = importlib.import_module("torchtitan.components.loss").combine_loss_metrics
-        self._loss_metrics: list[dict[str, torch.Tensor]] = []
-        """Those of each batch of the last backward."""
+        self.logs_loss_metrics = True
         self._flops = 0
         self._others_tokens = 0
 
-    def run_step(self, step: int, batches: Iterator[Batch]) -> None:
+    def forget_backwards(self) -> None:
         self._flops = 0
         self._others_tokens = 0
-        super().run_step(step, batches)
+        super().forget_backwards()
 
     def preprocess(
         self, micro_batches: Sequence[Sequence[Batch]], counts: Sequence[torch.Tensor], valid_tokens: float
@@ -72,27 +69,19 @@ class Port05(Port):
     def compute(self, **named: Any) -> Any:
         result = super().compute(**named)
         self._flops += result.num_flops
-        self._loss_metrics = [metrics for group in result.loss_metrics for metrics in group]
         return result
-
-    def take_loss_metrics(self) -> Mapping[str, torch.Tensor]:
-        own = {
-            name: value if is_extreme(name) else value * self.layout.loss_share
-            for name, value in self._combine(self._loss_metrics).items()
-        }
-        return {**super().take_loss_metrics(), **own}
 
     def count_throughput(self, tokens: int) -> None:
         super().count_throughput(tokens)
         self._others_tokens += tokens
 
-    def results_for(self, placeholder: Any) -> dict[str, Any]:
-        """Return the step's FLOPs, and no metrics of the loss: the session adds those when the step is logged."""
+    def uncomputed_result(self, batch: Any) -> dict[str, Any]:
+        """Return the step's FLOPs."""
         flops = self._flops
         if self._others_tokens:
             batches = self._others_tokens / self._training.num_tokens_per_microbatch_per_dp_rank
-            flops += round(batches * self._engine.flops_estimator(placeholder.as_input_dict()))
-        return {"loss_metrics": [], "num_flops": flops}
+            flops += round(batches * self._engine.flops_estimator(batch.as_input_dict()))
+        return {"num_flops": flops}
 
     def _intercept_log(self, events: Events) -> None:
         """Log only committed steps, and do so at once.

@@ -96,6 +96,11 @@ class StepCalls(ShardStep):
         self._loop.core.on_nonfinite = pb.Nonfinite.HALT
 
     @property
+    def average_is_finite(self) -> bool:
+        """Whether the gradients of the last commit are finite."""
+        return self._loop.core.average_is_finite
+
+    @property
     def exact(self) -> ExactStep | None:
         """The sums to which each micro-batch's result is added, or None without ``exact_sums``."""
         return self._loop.exact
