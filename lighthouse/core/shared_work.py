@@ -59,9 +59,8 @@ class SharedWork:
             now_ms: the Lighthouse's clock.
         """
         self.results = {**results, **self.results}
-        for (
-            part
-        ) in results:  # A group may bring results that it has anyway, in place of a part that is dealt.
+        # A group may bring results that it has anyway, in place of a part that is dealt.
+        for part in results:
             self._owners.setdefault(part, group)
         missing = [part for part in range(self._parts) if part not in self.results]
         own = [part for part in missing if self._owners.get(part) == group]

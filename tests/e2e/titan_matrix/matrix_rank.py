@@ -31,6 +31,7 @@ from torchft_plus.titan import versions
 from torchft_plus.titan.__main__ import main
 from torchft_plus.titan.adapters import load_adapter
 from torchft_plus.titan.training.session import Session
+from torchft_plus.titan.training.trainer_step import TrainerStep
 
 load_adapter(versions.check_installed())
 v04: Any = importlib.import_module("matrix_v04")  # Importing torchtitan needs the adapter's patches.
@@ -78,11 +79,10 @@ class Plot:
             return loss * torch.nan
         return loss
 
-    def vote(self, ours: Any, session: Any) -> None:
+    def vote(self, ours: Any, step: Any) -> None:
         """Record each commit of gradients, with the counts that the balancing of experts reads."""
-        ours(session)
-        if session.context.joined is None:  # A warm-up step.
-            return
+        ours(step)
+        session = step._port._session
         outcome = session.manager.last_outcome
         if outcome is self.outcome or not outcome.applied or session.manager.windowed:
             return
@@ -170,7 +170,7 @@ def train(arguments: list[str]) -> int:
 
     shrink(os.environ["MATRIX_MODEL"], int(os.environ["MATRIX_LAYERS"]))
     plot = Plot()
-    wrap(Session, "compute_and_vote", plot.vote)
+    wrap(TrainerStep, "_commit", plot.vote)
     wrap(Session, "train_step", plot.step)
     wrap(GradientReducer, "_gradients", plot.pack)
     wrap(GradientReducer, "post", plot.post)

@@ -28,6 +28,7 @@ from torchtitan_recipes.tests.models.deepseek_v3 import deepseek_v3_debugmodel
 from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 
 from torchft_plus.titan.training.session import Session
+from torchft_plus.titan.training.trainer_step import TrainerStep
 
 # Neither the two seconds for which rank 0 sleeps at the end nor inductor's C++ compiler is under test.
 torchtitan.trainer.time = SimpleNamespace(perf_counter=time.perf_counter, sleep=lambda seconds: None)
@@ -91,6 +92,10 @@ def watch(plot, wrap):
         if session.counts and session.manager.is_participating():
             write(step=session.step, batches=list(computed), **hashes(session.port._engine))
 
+    def start_again(ours, trainer_step):
+        computed.clear()
+        ours(trainer_step)
+
     def close(ours, session):
         if session.context.joined and not session.plugin.is_constant:
             loader = session.build_loader(session.virtual_group)
@@ -101,6 +106,7 @@ def watch(plot, wrap):
 
     wrap(TrainingEngine, "forward_backward", backward)
     wrap(Session, "train_step", step)
+    wrap(TrainerStep, "_start_again", start_again)
     wrap(Session, "close", close)
     wrap(
         SDCReplayer,

@@ -95,7 +95,7 @@ class State:
 
 @dataclass
 class Attempt:
-    """One call of ``train_step``."""
+    """One attempt at a step. A call of ``train_step`` has several if some are refused."""
 
     before: State
     after: State | None = None
@@ -121,6 +121,9 @@ class Group:
         self._train_step, trainer.train_step = trainer.train_step, self._attempt
         self._backward = self.engine._non_pp_forward_backward_microbatch
         self.engine._non_pp_forward_backward_microbatch = self._micro_batch
+        if hasattr(trainer, "ft_session"):
+            step = trainer.ft_session.trainer_step
+            self._start_again, step._start_again = step._start_again, self._next_attempt
 
     @property
     def manager(self):
@@ -182,9 +185,17 @@ class Group:
             self.trainer.close()
 
     def _attempt(self, batches):
-        attempt = Attempt(self.state)
-        self.attempts.append(attempt)
+        self.attempts.append(Attempt(self.state))
         self._train_step(batches)
+        self._end_attempt()
+
+    def _next_attempt(self):
+        self._end_attempt()
+        self.attempts.append(Attempt(self.state))
+        self._start_again()
+
+    def _end_attempt(self):
+        attempt = self.attempts[-1]
         attempt.after = self.state
         attempt.outcome = self.manager.last_outcome if hasattr(self.trainer, "ft_session") else None
         self.after_attempt()

@@ -113,7 +113,7 @@ def test_gradients_that_are_not_normalized_are_summed_like_those_of_the_stock_jo
 
     class Summing(TrainingEngine):
         def forward_backward(self, **named):
-            result = super().forward_backward(**named)
+            result = TrainingEngine.forward_backward(self, **named)
             for parameter in self.model_parts[0].parameters():
                 parameter.grad.mul_(float(named["global_loss_token_counts"]))
             return result
@@ -138,8 +138,8 @@ def masking_step(trainer, batches):
     stock_class().train_step(trainer, (keeping(batch, 1 + int(batch.labels[0]) % 7) for batch in batches))
 
 
-def growing_step(trainer, batches):
-    trainer.gradient_accumulation_steps += 1
+def dropping_step(trainer, batches):
+    next(batches)
     stock_class().train_step(trainer, batches)
 
 
@@ -168,12 +168,12 @@ def replacing_init(trainer, config):
     ("members", "flags", "cause"),
     [
         ({"train_step": masking_step}, "", "has changed its batches"),
-        ({"train_step": growing_step}, "", "reads more batches"),
+        ({"train_step": dropping_step}, "", "has changed its batches"),
         ({"train_step": halving_step}, "", "has changed the divisor"),
         ({"train": replacing_train}, "", "replaced its dataloader after"),
         ({"__init__": replacing_init}, CONSTANT, "has replaced its dataloader"),
     ],
-    ids=["batches", "size", "divisor", "late loader", "loader"],
+    ids=["batches", "fewer", "divisor", "late loader", "loader"],
 )
 def test_a_trainer_that_a_constant_batch_cannot_follow_is_stopped_before_its_first_step(
     job, members, flags, cause

@@ -210,7 +210,7 @@ def test_a_trainer_that_breaks_the_order_of_a_step_is_refused(job):
         group.engine.optim.optimizers.step()
     group.trainer.train_step(None)
     with pytest.raises(ConfigError, match="twice"):
-        session.compute_and_vote()
+        session.trainer_step.forward_backward(None, None)
 
 
 @pytest.mark.parametrize(("step", "kind"), [(1, SetupError), (2, ZeroDivisionError)])

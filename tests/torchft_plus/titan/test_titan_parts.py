@@ -27,6 +27,7 @@ from torchft_plus.titan.stock import loggers
 from torchft_plus.titan.stock.validator import DividedValidator
 from torchft_plus.titan.stock.weights import are_stock, drawing_zeros
 from torchft_plus.titan.training import save_process, session, sources
+from torchft_plus.titan.training.accumulation import Accumulation
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import CommittedBatches, VirtualGroup
 from torchft_plus.titan.training.experts import ExpertBalance
@@ -57,7 +58,7 @@ def context(monkeypatch):
     manager = MagicMock(
         positions={}, quorum_id=lambda: 1, current_step=lambda: 4, is_writer_group=lambda: True
     )
-    return Context(plugin, port, VirtualGroup(0, 2), None, [Mock()], joined=manager)
+    return Context(plugin, port, VirtualGroup(0, 2), None, [Mock()], Accumulation(plugin), joined=manager)
 
 
 @pytest.fixture

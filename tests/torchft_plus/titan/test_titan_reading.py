@@ -184,13 +184,13 @@ def test_a_placeholder_that_was_read_without_work_is_trained_on_only_if_it_needs
     built.clear()
     group = job.build(2, CONSTANT, micro_batches(2), f"--fault_tolerance.exact_sums={exact_sums}")
     mode = group.trainer.ft_session._mode
-    find_placeholder = mode._find_placeholder
+    find_placeholder = mode._get_placeholder
 
     def find_like_a_spare():
         with replaced(mode, _plan=SimpleNamespace(shards=())):
-            find_placeholder()
+            return find_placeholder()
 
-    mode._find_placeholder = find_like_a_spare
+    mode._get_placeholder = find_like_a_spare
     assert group.train().batches == stock.batches
     assert places(built) == [(0, 1)] * loaders
 

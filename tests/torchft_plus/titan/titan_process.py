@@ -8,7 +8,7 @@ torchtitan 0.4, ``TITAN_EMA=1`` adds an EMA, and llama3's debug model is narrow.
 files that ``TITAN_DIE_IN_STEP`` waits for.
 ``TITAN_DEFER=1`` or ``0`` sets ``fsdp_defer_gradient_reduction``, and prints each of FSDP2's collectives.
 Before torchtitan 0.4, ``TITAN_MASKED=1`` masks all labels, and ``TITAN_DIVISOR=2`` gives the trainer a ``train_step`` that
-multiplies the divisor of the loss.
+multiplies the divisor of the loss. ``TITAN_RECORD=parts``: see ``step_recorder``.
 """
 
 from __future__ import annotations
@@ -305,6 +305,9 @@ if __name__ == "__main__":
         mask_labels()
     if factor := os.environ.get("TITAN_DIVISOR"):
         scale_divisor(int(factor))
+    if parts := os.environ.get("TITAN_RECORD"):
+        record = Path(os.environ["TITAN_RESULT"]).with_suffix(".steps")
+        importlib.import_module("step_recorder").install(stock_trainer(), VERSION, record, parts.split())
     if file := os.environ.get("TITAN_WATCH"):
         importlib.import_module("step_watcher").watch(stock_trainer(), Path(file))
     if read_s := os.environ.get("TITAN_READ_S"):

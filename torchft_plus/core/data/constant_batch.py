@@ -401,7 +401,7 @@ class _ConstantStep[B](StepRunner):
         setup = self._setup
         coming = setup.calls.coming
         used = {*setup.by_virtual_group([*in_use, *_compared(setup)]), *self._shape.kept_open}
-        ready = used | self._feed.open_ahead(sorted(setup.by_virtual_group(coming).keys() - used))
+        ready = used.union(self._feed.open_ahead(sorted(setup.by_virtual_group(coming).keys() - used)))
         return [index for index in coming if index // setup.splits in ready]
 
     def _start_over(self) -> None:

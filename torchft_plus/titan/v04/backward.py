@@ -13,8 +13,8 @@ from typing import Any
 import torch
 from torchtitan.training_engine import ForwardBackwardResult
 
-from torchft_plus.core.device.copies import to_device
 from torchft_plus.core.config import ConfigError
+from torchft_plus.core.device.copies import to_device
 from torchft_plus.titan.metrics.combining import is_extreme
 from torchft_plus.titan.stock.weights import are_stock
 from torchft_plus.titan.training.session import Session
