@@ -132,7 +132,7 @@ FAMILIES = {
     "qwen3:qwen3_moe_debug": "BatchWiseLoadBalanceLoss",
     "gpt_oss:gpt_oss_debugmodel": "BatchWiseLoadBalanceLoss",
     "deepseek_v3:deepseek_v3_debugmodel": "",
-    "deepseek_v3:deepseek_v3_debugmodel_mtp": "multi-token",
+    "deepseek_v3:deepseek_v3_debugmodel_mtp": "",
     "deepseek_v4:deepseek_v4_debugmodel": "",
     "muse_glimmer:muse_glimmer_debugmodel": "",
 }

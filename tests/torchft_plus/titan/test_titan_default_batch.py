@@ -282,7 +282,8 @@ def test_a_batch_whose_loss_needs_the_others_is_not_trained_unless_that_is_accep
     [
         ("gpt_oss:gpt_oss_debugmodel", {}, True),
         ("gpt_oss:gpt_oss_debugmodel", {"batch": "elastic"}, True),
-        ("deepseek_v3:deepseek_v3_debugmodel_mtp", {}, True),
+        ("deepseek_v3:deepseek_v3_debugmodel_mtp", {}, False),
+        ("deepseek_v3:deepseek_v3_debugmodel_mtp", {"batch": "elastic"}, True),
         ("deepseek_v3:deepseek_v3_debugmodel", {}, False),
         ("gpt_oss:gpt_oss_debugmodel", {"accept_differences": [WHOLE_BATCH]}, False),
         ("gpt_oss:gpt_oss_debugmodel", {"virtual_groups": 1}, False),
