@@ -91,3 +91,11 @@ def test_a_group_that_must_hurry_waits_for_no_other():
     assert (
         Parts(2, lambda _: Answer(BarrierAction.WAIT), longest_s=3600).next_part(must_hurry=lambda: True) == 0
     )
+
+
+def test_a_group_that_brings_a_result_gets_another_part_only_when_that_is_late():
+    groups = Groups()
+    assert groups.ask("a", {1: 2.0}) == Answer(BarrierAction.WAIT, results={1: 2.0})
+    assert groups.ask("b", {0: 1.0}).part is None
+    groups.now_ms = LATE_GROUP_MS
+    assert groups.ask("a", {1: 2.0}).part == 2

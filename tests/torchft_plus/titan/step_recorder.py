@@ -134,7 +134,9 @@ def install_new(stock, version, train_step, built, note, parts):
         def train_step(self, batches):
             train_step(self, batches, super().train_step)
 
-    def with_metrics(loss, pred, labels, global_loss_token_counts, stock=ChunkedLossWrapper.__call__, **named):
+    def with_metrics(
+        loss, pred, labels, global_loss_token_counts, stock=ChunkedLossWrapper.__call__, **named
+    ):
         value, metrics = stock(loss, pred, labels, global_loss_token_counts, **named)
         mean = labels.clamp(min=0).sum() / global_loss_token_counts
         return value, metrics | {"label/mean": mean.float(), "label/max": labels.max().float()}

@@ -13,6 +13,7 @@ from in_process import (
     WAIT,
     accepting,
     micro_batches,
+    refuse,
     saved_steps,
     saving,
     stopped,
@@ -213,10 +214,11 @@ def halving_engine():
     [
         (lambda: {"__init__": replacing_init}, ""),
         (halving_engine, ""),
+        (halving_engine, CONSTANT),
         (lambda: {"train_step": masking_step}, WAIT),
         (lambda: {"train_step": halving_step}, WAIT),
     ],
-    ids=["loader", "engine", "batches", "divisor"],
+    ids=["loader", "engine", "engine, constant", "batches", "divisor"],
 )
 def test_groups_that_wait_for_each_other_follow_the_trainer(job, two_ranks, members, flags):
     two_ranks[1] = 5
@@ -225,6 +227,63 @@ def test_groups_that_wait_for_each_other_follow_the_trainer(job, two_ranks, memb
         groups = two_groups(job, 2, flags, micro_batches(4))
     assert_as_stock(train_together(groups), stock)
     assert any("all groups wait" in one["text"] for one in groups[0].events("warning")) == (not flags)
+
+
+def engine_with(forward_backward):
+    from torchtitan.training_engine import TrainingEngine
+
+    class Own(TrainingEngine):
+        def forward_backward(self, **named):
+            return forward_backward(self, super().forward_backward, named)
+
+    return subclass(engine_cls=Own)
+
+
+def doubling_counts(engine, stock, named):
+    return stock(**named | {"global_loss_token_counts": 2 * named["global_loss_token_counts"]})
+
+
+def reversing(engine, stock, named):
+    return stock(**named | {"microbatch_groups": named["microbatch_groups"][::-1]})
+
+
+@pytest.mark.policy("trainer_not_followed")
+@pytest.mark.variants(ci=1)
+@pytest.mark.parametrize("change", [doubling_counts, reversing])
+def test_an_engine_that_changes_what_it_gets_stops_a_constant_batch(job, change):
+    with engine_with(change):
+        group = job.build(2, CONSTANT, micro_batches(4), groups=2)
+    assert "forward_backward has changed" in stopped(group) and group.manager.current_step() == 0
+
+
+@pytest.mark.slow
+def test_an_engine_that_changes_the_token_counts_stops_groups_that_wait(job):
+    with engine_with(doubling_counts):
+        groups = train_together(two_groups(job, 2, micro_batches(2)))
+    assert all("has changed the token counts" in group.events("gave_up")[0]["reason"] for group in groups)
+
+
+@pytest.mark.parametrize(("calls", "message"), [(2, "twice"), (0, "without calling")])
+def test_an_engine_must_call_the_stock_method_once(job, calls, message):
+    with engine_with(lambda _, stock, named: [stock(**named) for _ in range(calls)]):
+        group = job.build(2, CONSTANT, groups=2)
+    with pytest.raises(ConfigError, match=message):
+        group.train()
+
+
+@pytest.mark.parametrize("mode", [CONSTANT, ELASTIC], ids=["constant", "elastic"])
+def test_a_users_code_runs_once_in_a_step_that_takes_several_attempts(job, mode):
+    calls = []
+
+    def train_step(trainer, batches):
+        calls.append("before")
+        stock_class().train_step(trainer, batches)
+        calls.append(float(trainer.engine.loss))
+
+    with subclass(train_step=train_step):
+        group = job.train(2, mode, micro_batches(2), groups=2, faults={1: refuse, 2: refuse})
+    assert [one.outcome.refused for one in group.attempts] == [True, True, False, False]
+    assert calls[::2] == ["before"] * 2 and calls[1::2] == pytest.approx(group.curve("loss"))
 
 
 def test_a_single_group_follows_any_train_step(job):
@@ -260,6 +319,53 @@ def test_a_loader_that_the_trainer_splits_only_within_its_group_is_refused(job):
 
 
 # --- losses ------------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def family(monkeypatch):
+    monkeypatch.setenv("FAMILY_FOLDER", "assets")
+
+    def flags(name):
+        monkeypatch.setenv("FAMILY", f"deepseek_v3:{name}")
+        return "--module family_recipes --config recipe --dump_folder=dump"
+
+    return flags
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["", WAIT], ids=["default", "wait"])
+def test_an_auxiliary_loss_on_masked_labels_is_the_stock_jobs(job, two_ranks, family, mode):
+    def strengthen(made):
+        for _, config, _, _ in made.model.traverse(AuxLoss.Config, recurse=True):
+            config.coeff = 1.0
+
+    from torchtitan.models.common.aux_loss import AuxLoss
+
+    two_ranks[1] = 3
+    recipe = family("deepseek_v3_debugmodel")
+    stock = job.train(3, recipe, STOCK, change=strengthen)
+    groups = [
+        job.build(3, recipe, mode, TOGETHER, groups=2, replica=index, joins=index, change=strengthen)
+        for index in range(2)
+    ]
+    for group in train_together(groups):
+        assert (group.weights - stock.weights).abs().mean() < 1e-7 and not group.reservations()
+        assert group.curve("norm") == pytest.approx(stock.curve("norm"), rel=1e-5)
+
+
+def test_counts_are_exchanged_only_if_the_first_step_needs_them_and_a_later_need_ends_the_launch(job):
+    def build():
+        group = job.build(4, saving(100), micro_batches(2), groups=2)
+        session = group.trainer.ft_session
+        session.port.counts_repair_loss = True
+        session.port.loss_difference = lambda batch: "the loss differs" * (session.step >= 3)
+        counts = session._mode._job_counts
+        group.after_attempt = lambda: counted.append(counts._known[0])
+        return group
+
+    counted = []
+    assert "Launch the run again" in stopped(build()) and saved_steps() == [2]
+    assert not build().train().reservations() and counted == [1, 1, 3, 4]
 
 
 @pytest.mark.policy("loss_needs_whole_batch")

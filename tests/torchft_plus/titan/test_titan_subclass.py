@@ -51,7 +51,10 @@ def assert_as_stock(runs, index, expected):
         assert row.keys() == wanted.keys()
         for name, values in wanted.items():
             is_rounded = isinstance(values, list) and isinstance(values[0], float)
-            assert row[name] == (pytest.approx(values, rel=1e-4) if is_rounded else values), (row["step"], name)
+            assert row[name] == (pytest.approx(values, rel=1e-4) if is_rounded else values), (
+                row["step"],
+                name,
+            )
     ours, theirs = (torch.load(runs.folder / f"{name}.pt") for name in (f"ours{index}", "stock0"))
     assert torch.cat([(ours[name] - theirs[name]).abs().flatten() for name in ours]).mean() < 1e-7
     assert not [event for event in runs.events(f"replica_{index}", "warning") if event.get("reservation")]
@@ -87,12 +90,14 @@ def test_the_records_are_the_stock_jobs_before_during_and_after_a_failure(runs, 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "flags", [[], ["--fault_tolerance.exact_sums=true"]], ids=["default", "exact sums"]
-)
+@pytest.mark.parametrize("flags", [[], ["--fault_tolerance.exact_sums=true"]], ids=["default", "exact sums"])
 def test_a_batch_that_changes_is_resumed_with_another_number_of_groups(runs, flags):
     expected = stock_job(runs, "batches")
-    saving = ("--checkpoint.enable", f"--checkpoint.folder={runs.folder / 'saves'}", "--checkpoint.interval=4")
+    saving = (
+        "--checkpoint.enable",
+        f"--checkpoint.folder={runs.folder / 'saves'}",
+        "--checkpoint.interval=4",
+    )
     runs.start_lighthouse(expected=2)
     first = [start_group(runs, index, "batches", *saving, *flags, TITAN_DIE_IN_STEP="6") for index in (0, 1)]
     assert [one.wait(300) for one in first] == [-9, -9], runs.tails()

@@ -72,6 +72,8 @@ class Port(StockPort):
         self.shows_loss_metrics = self.overrides_step or self.overrides_backward
         self._loss_metrics: list[dict[str, torch.Tensor]] = []
         """Those that the loss has returned for each batch of the last backward."""
+        self._computed_tokens = 0
+        """What the running attempt has added to the throughput."""
         self._finite_norm: torch.Tensor | None = None
         """What torchtitan was given in place of ``grad_norm``."""
         self.grad_norm: torch.Tensor | None = None
@@ -150,11 +152,13 @@ class Port(StockPort):
         self._trainer.stock_train_step(batches)
 
     def drop_attempt(self) -> None:
+        self._processor.ntokens_since_last_log -= self._computed_tokens
         self.forget_backwards()
         self._optim.zero_grad()
 
     def forget_backwards(self) -> None:
         """Clear what earlier backwards have counted."""
+        self._computed_tokens = 0
         for (
             loss
         ) in self._aux_losses:  # Only an optimizer step clears them, and a refused or skipped step has none.
@@ -223,9 +227,9 @@ class Port(StockPort):
     def compute(self, *, microbatch_groups: list[list[Any]], **named: Any) -> Any:
         """Call ``backward``, and keep what is logged of it."""
         batches = sum(map(len, microbatch_groups))
-        self._processor.ntokens_since_last_log += (
-            batches * self._training.num_tokens_per_microbatch_per_dp_rank
-        )
+        tokens = batches * self._training.num_tokens_per_microbatch_per_dp_rank
+        self._processor.ntokens_since_last_log += tokens
+        self._computed_tokens += tokens
         result = self.backward(microbatch_groups=microbatch_groups, **named)
         self._loss_metrics = [metrics for group in result.loss_metrics for metrics in group]
         return result
