@@ -26,9 +26,9 @@ from torchft_plus.core.state.joiner.collective import CheckedContainer
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.titan.manager_setup import gradient_reducer
 from torchft_plus.titan.metrics.combining import MEAN_LOSS
+from torchft_plus.titan.training.batch_statistics import BatchStatistics
 from torchft_plus.titan.training.context import Context, sum_of
 from torchft_plus.titan.training.data import Batch
-from torchft_plus.titan.training.experts import ExpertBalance
 from torchft_plus.titan.training.job_losses import JobLosses
 from torchft_plus.titan.training.metrics import FaultToleranceMetrics
 from torchft_plus.titan.training.optimizers import container_may_be_collective
@@ -158,7 +158,7 @@ class GradientSteps:
         self._head = Head()
         """The last commit that this process has seen or has caught up to. Loading a checkpoint does not set it."""
         self._state = TrainingState(context.port.schedulers)
-        self._experts = ExpertBalance(context.port.model_parts)
+        self._statistics = BatchStatistics(self._port.model_parts, self._port.device, self._port.layout.tp)
         self.metrics = FaultToleranceMetrics(context)
         self._losses = JobLosses(context)
         self._counter = TokenCounter(context.port)
@@ -209,7 +209,7 @@ class GradientSteps:
         # Only in a group without any other parallelism is a parameter that is no DTensor known to be the same on all ranks.
         only_replicates = 1 < port.layout.dp_replicate == dist.get_world_size()
         manager.ranks.declare(compared_layout(parameters, only_replicates))
-        self._experts.join(manager, port.optimizers)
+        self._statistics.join(manager, port.optimizers)
         manager.state.steps_are_collective = container_may_be_collective(port.optimizers)
         job_of(manager).parts.add(self._losses)
         self._join_data()
@@ -439,7 +439,7 @@ class GradientSteps:
                 " engine.forward_backward once)."
             )
         if self._outcome.applied:
-            self._experts.find_moves()
+            self._statistics.update_begins()
             optimizers = list(self._port.optimizers)
             present = self._outcome.micro_batches or self._outcome.contributors
             fraction = present / self._full_micro_batches
@@ -455,6 +455,7 @@ class GradientSteps:
 
     def end(self) -> None:
         """See ``StepMode``."""
+        self._statistics.step_ended()
         self._port.completed_steps = self._context.manager.current_step()
         self._port.tokens = self._state.tokens
 

@@ -33,7 +33,7 @@ from torchft_plus.titan.stock import outputs
 from torchft_plus.titan.stock.weights import are_stock, drawing_zeros
 from torchft_plus.titan.training.session import Session
 from torchft_plus.titan.v04.config import trainer_config
-from torchft_plus.titan.v04.hooks import refuse_qk_clip, refuse_unknown_hooks
+from torchft_plus.titan.v04.hooks import refuse_unknown_hooks
 from torchft_plus.titan.v04.installed import TITAN
 from torchft_plus.titan.v04.loader_state import LoaderState, to_stock, write_cursors_as_json
 from torchft_plus.titan.v04.port import Port
@@ -53,7 +53,6 @@ def settings(config: TitanConfig) -> Any:
             return made
         refuse_cuda_graphs(config, made)
         TITAN.refuse_features(made)
-        refuse_qk_clip(config, _configs_in(made.model))
         refuse_batch_losses(config, made)
         trainer = type(made._owner.__name__, (FaultTolerantTrainer, made._owner), {"plugin": config})
         return with_members(made, _owner=trainer)
@@ -87,7 +86,6 @@ class FaultTolerantTrainer(Trainer):
                 f"{type(self).__name__} builds its engine directly: set the class attribute engine_cls, and build the"
                 " engine by calling self.engine_cls."
             )
-        refuse_qk_clip(self.plugin, (module for part in self.engine.model_parts for module in part.modules()))
         refuse_unknown_hooks(self.plugin, self.engine.optim.optimizers)
         session.built(TITAN.make_port(session, self))
         config.profiler = outputs.with_job_profiler(config.profiler, session)
