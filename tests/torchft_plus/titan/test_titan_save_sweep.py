@@ -249,7 +249,7 @@ def disk_of(writer, port):
         manager=writer,
         joined=writer,
         warn=job_of(writer).events.warn,
-        port=SimpleNamespace(checkpoints=port, device="cpu"),
+        port=SimpleNamespace(checkpoints=port, device="cpu", model_parts=(), optimizers=()),
         plugin=SimpleNamespace(
             replica_name="replica_0",
             checkpoint_table="checkpoint",

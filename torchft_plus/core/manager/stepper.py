@@ -17,7 +17,7 @@ from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 import torch
 
@@ -42,6 +42,7 @@ from torchft_plus.core.manager.training.step_meter import Pace
 from torchft_plus.core.process import imported
 from torchft_plus.core.reduce.local_tensors import local_part
 from torchft_plus.core.reduce.reducer import GradientReducer, examine_ahead
+from torchft_plus.core.state.joiner.collective import CheckedContainer
 from torchft_plus.core.state.joiner.fetch import FetchReport
 from torchft_plus.core.state.model.registry import attributes_of
 from torchft_plus.pb import peer_pb2 as pb
@@ -407,6 +408,25 @@ class Stepper:
         if not self._status.windowed:
             movement.after_step()
         return result
+
+    def record_or_change(self, change: Callable[[], object]) -> None:
+        """Make a further change to the state of the last commit, or record it if this group is catching up.
+
+        All groups make this call at the same point between a commit and the next step. In a replay, ``change`` may
+        communicate only if the optimizers' own steps may.
+        """
+        if self._status.windowed:
+            change()
+            return
+        healing = self._runtime.healing
+        movement = self._job.state.movement
+        healing.add_obstacles(movement.before_step())
+        if self._loop.core.catching_up:
+            healing.record([], averaged=self._status.is_unapplied)  # The step may have no update to follow.
+            healing.record([], cast("torch.optim.Optimizer", CheckedContainer(change)))
+        else:
+            change()
+        movement.after_step()
 
     def _would_apply_nonfinite(self, optimizers: list[torch.optim.Optimizer]) -> bool:
         """Return whether any rank would update with gradients that are not finite. The script may have cleaned them."""

@@ -159,6 +159,14 @@ class StockCheckpoints:
         else:
             self._checkpointer.states[name] = state
 
+    def states_to_save(self, last_step: bool) -> dict[str, Stateful]:
+        only_model = last_step and getattr(self._checkpointer, "last_save_model_only", False)
+        return {
+            name: state
+            for name, state in self._checkpointer.states.items()
+            if isinstance(state, Stateful) and (name == "model" or not only_model)
+        }
+
     def keep_train_state(self) -> AbstractContextManager[None]:
         states = self._checkpointer.states
         kept = {name: copy.deepcopy(states[name].state_dict()) for name in states.keys() & {"train_state"}}

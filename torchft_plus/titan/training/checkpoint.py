@@ -55,6 +55,8 @@ class SavedHead:
     """Number of virtual groups that the virtual ranks formed, or 0 if the checkpoint does not say."""
     run_values: RunValues = field(default_factory=dict[str, int])
     """See ``RankRecord.values``."""
+    stateless: Sequence[str] = ()
+    """The trainable parameters for which no optimizer held state. The save may have created some, which a load removes."""
 
     @property
     def has_data_state(self) -> bool:
@@ -109,6 +111,8 @@ class SavedHead:
             value["run"] = self.run
         if self.virtual_groups:
             value["virtual_groups"] = self.virtual_groups
+        if self.stateless:
+            value["stateless"] = list(self.stateless)
         return json.dumps(value)
 
     @classmethod
@@ -141,9 +145,11 @@ class CommittedCheckpoints:
         self._has_train_state = False
         """Whether the running save has read ``train_state``. A save of only the weights does not."""
         self.expects_head = True
-        """Whether the trainer's ``state_dict`` includes ``KEY``. False only within a load whose checkpoint lacks it."""
+        """Whether the trainer's ``state_dict`` includes ``KEY``. False within a load whose checkpoint lacks it."""
         self.expects_readers = True
         """The same for the ranks' ``READERS`` entries."""
+        self.stateless: Sequence[str] = ()
+        """What the next save stores as ``SavedHead.stateless``."""
         self.outer: OuterState | None = None
         """The additional state that a DiLoCo or LocalSGD run saves."""
 

@@ -38,13 +38,15 @@ from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.manager.training.outcome import StepOutcome
 from torchft_plus.core.process import exit_report
 from torchft_plus.core.process.own_saves import run_name
+from torchft_plus.core.process.patching import replaced
 from torchft_plus.core.process.verify_orders import is_verifying, remote_refusal
 from torchft_plus.titan.training import save_process
-from torchft_plus.titan.training.checkpoint import CommittedCheckpoints
+from torchft_plus.titan.training.checkpoint import CommittedCheckpoints, SavedHead
 from torchft_plus.titan.training.checkpoint_origin import head_in, other_version_advice, saved_head_in
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.folder_keeper import FolderKeeper, StepWrite
 from torchft_plus.titan.training.port import CheckpointPort
+from torchft_plus.titan.training.save_effects import OPTIMIZER, SaveEffects
 from torchft_plus.titan.training.step_folder import ASIDE, StepFolder, Steps
 
 logger = logging.getLogger(__name__)
@@ -70,6 +72,7 @@ class Disk(StepObserver):
         self._context = context
         self._checkpoints = checkpoints
         self._settings = settings
+        self._effects = SaveEffects(context)
         self._made_keeper: FolderKeeper | None = None
         """Made by the first call of ``_keeper`` that needs one, so never on other ranks than 0."""
         self._loaded_commit: int | None = None
@@ -223,8 +226,14 @@ class Disk(StepObserver):
         """
         path = os.path.join(port.folder, ASIDE, f"step-{step}") if is_aside else port.path_of(step)
         self.source = path
+        stateless: list[str] = []
+        if OPTIMIZER not in excluded:
+            stateless = by_leader(partial(_stateless_in, path), self._context.port.device)
         try:
-            with port.reading(ASIDE) if is_aside else contextlib.nullcontext():
+            with (
+                port.reading(ASIDE) if is_aside else contextlib.nullcontext(),
+                self._effects.loading(port, stateless),
+            ):
                 self._checkpoints.load(step, excluded)
         except FormatError as error:
             raise ConfigError(f"training cannot resume from {path}: {error}.") from error
@@ -273,6 +282,13 @@ class Disk(StepObserver):
 
     # --- saving ------------------------------------------------------------------------------------------------------
 
+    def read_if_due(self, step: int, last_step: bool) -> None:
+        """Give this group the side effects of the stock job's save. Call before ``save``, also while it catches up."""
+        port = self._context.port.checkpoints
+        if port is not None and port.is_due(step, last_step):
+            with replaced(self._checkpoints, expects_head=False):  # The stock job has none of our entries.
+                self._effects.read(port, step, last_step)
+
     def save(self, step: int, last_step: bool, every_group: bool = False) -> bool:
         """Save if a checkpoint is due, and return whether this group has written it.
 
@@ -294,7 +310,8 @@ class Disk(StepObserver):
         as_requested = None
         if may_take_over:
             # If the writer dies, this group writes within the next step, when the trainer's counters have moved on.
-            with contextlib.suppress(Exception):  # The writer reports a state that cannot be saved.
+            # The writer reports a state that cannot be saved.
+            with contextlib.suppress(Exception), self._effects.undone(port, step):
                 as_requested = port.keep_train_state()
         step_write = StepWrite(self._keeper(), port, step, last_step, job.saves.files.pruned)
         save = job.saves.run(
@@ -337,16 +354,18 @@ class Disk(StepObserver):
         is_taken_over = save.restore_point is not None
         if is_taken_over and any(group.exchange(as_requested is None)):
             raise OSError("its writer is gone, and the other groups could not copy the trainer's state")
+        self._checkpoints.stateless = self._effects.stateless()
         self._begin_on_all_ranks(step_write)
 
         if save.restore_point is not None and as_requested is not None:
             # A save that was made due is taken over after that block has ended.
             due = contextlib.nullcontext() if port.is_due(step, last_step) else port.made_due()
-            with due, as_requested, save.restore_point.objects_restored():
+            with due, as_requested, save.restore_point.objects_restored(), self._effects.undone(port, step):
                 self._checkpoints.save(step, last_step)
                 port.wait_for_staging()  # The objects hold the requested state only within this block.
         else:
-            save.resumable = self._checkpoints.save(step, last_step)
+            with self._effects.undone(port, step):
+                save.resumable = self._checkpoints.save(step, last_step)
 
         path = port.path_of(step, last_step)
         if "://" in path:
@@ -526,12 +545,21 @@ def by_leader(decide: Callable[[], Any], device: torch.device) -> Any:
     return json.loads(bytes(data.tolist()))
 
 
-def _is_of_this_run(path: str) -> bool:
+def _readable_head_in(path: str) -> SavedHead | None:
     try:
-        saved = saved_head_in(path)
-    except (CheckpointException, FormatError, ValueError):
-        return False  # Loading it reports the cause.
+        return saved_head_in(path)
+    except (CheckpointException, FormatError, ValueError, OSError):
+        return None  # Loading it reports the cause.
+
+
+def _is_of_this_run(path: str) -> bool:
+    saved = _readable_head_in(path)
     return saved is not None and bool(saved.run) and saved.run == run_name()
+
+
+def _stateless_in(path: str) -> list[str]:
+    saved = _readable_head_in(path)
+    return [] if saved is None else list(saved.stateless)
 
 
 def _is_mismatch(error: CheckpointException) -> bool:
