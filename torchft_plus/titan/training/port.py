@@ -290,6 +290,10 @@ class CheckpointPort(Protocol):
         """Add a top-level entry to the checkpoints, or remove it with None."""
         ...
 
+    def states_to_save(self, last_step: bool) -> Mapping[str, Stateful]:
+        """Return the objects whose ``state_dict`` a save calls, by the names of their entries."""
+        ...
+
     def keep_train_state(self) -> AbstractContextManager[None]:
         """Read the trainer's own entry now, and return a block in which a save writes it as it was."""
         ...

@@ -699,6 +699,8 @@ class Session:
     def save_checkpoint(self, step: int, last_step: bool) -> bool:
         """Write a checkpoint if one is due and this group is the writer."""
         if self.context.joined is not None:
+            if self.counts:
+                self._disk.read_if_due(step, last_step)
             return self._mode.may_save() and self._disk.save(step, last_step)
         if not self._trains:
             return self._disk.save_seed(step, last_step)
@@ -725,6 +727,7 @@ class Session:
             run=run_name() if has_exclusions else "",
             virtual_groups=self._mode.virtual_groups,
             run_values=progress.run_values,
+            stateless=self._checkpoints.stateless,
         )
         # The parts of the progress that are equal on all ranks go into one entry, and the others into the rank's own.
         state = {KEY: saved.to_text()}
