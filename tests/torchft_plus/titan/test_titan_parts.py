@@ -27,9 +27,9 @@ from torchft_plus.titan.stock import loggers
 from torchft_plus.titan.stock.validator import DividedValidator
 from torchft_plus.titan.stock.weights import are_stock, drawing_zeros
 from torchft_plus.titan.training import save_process, session, sources
+from torchft_plus.titan.training.batch_statistics import BatchStatistics
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import CommittedBatches, VirtualGroup
-from torchft_plus.titan.training.experts import ExpertBalance
 from torchft_plus.titan.training.metrics import FaultToleranceMetrics
 from torchft_plus.titan.training.optimizers import container_may_be_collective
 from torchft_plus.titan.training.port import Layout
@@ -227,9 +227,9 @@ def test_the_experts_bias_moves_only_in_the_optimizers_step():
         layer.expert_bias += layer.tokens_per_expert
 
     optimizer.register_step_pre_hook(moe_load_balancing)
-    balance, manager = ExpertBalance([layer]), Mock()
+    balance, manager = BatchStatistics([layer], torch.device("cpu"), 1), Mock()
     balance.join(manager, optimizer)
-    balance.find_moves()
+    balance.update_begins()
     manager.attach.assert_called_once_with(balance)
     assert layer.expert_bias.tolist() == balance.kept_buffers()[0].tolist() == [10, 20]
     balance.inputs_changed()

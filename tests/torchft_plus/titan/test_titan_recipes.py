@@ -1,5 +1,6 @@
 """Run files and recipes as the config of torchtitan 0.4 and 0.5, the contract check, and attention on CPUs."""
 
+import ast
 import dataclasses
 import importlib
 import re
@@ -322,7 +323,7 @@ def test_an_unknown_version_that_fits_gets_a_warning(unknown_version, capsys):
     assert "torchtitan 0.6.0 is newer than 0.5" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("change", ["method", "parameter", "import", "field"])
+@pytest.mark.parametrize("change", ["method", "parameter", "import", "field", "key"])
 def test_an_unknown_version_that_differs_is_refused_by_name(change, unknown_version, monkeypatch, capsys):
     engine, optim = stock("training_engine.TrainingEngine"), stock("components.optim.Optim").Config
     if change == "method":
@@ -331,6 +332,10 @@ def test_an_unknown_version_that_differs_is_refused_by_name(change, unknown_vers
         monkeypatch.setattr(engine, "forward_backward", lambda self, batches: None)
     elif change == "import":
         monkeypatch.delattr("torchtitan.components.loss.ChunkedLossWrapper")
+    elif change == "key":
+        parallelism = stock("config.parallelism.ParallelismConfig")
+        monkeypatch.delitem(parallelism.__dataclass_fields__, "fsdp_defer_gradient_reduction")
+        monkeypatch.delattr(parallelism, "fsdp_defer_gradient_reduction")
     else:
         monkeypatch.setitem(optim.__annotations__, "lookahead", int)
     named = {
@@ -338,6 +343,7 @@ def test_an_unknown_version_that_differs_is_refused_by_name(change, unknown_vers
         "parameter": "forward_backward has no parameter global_loss_token_counts",
         "import": "torchtitan.components.loss.ChunkedLossWrapper is missing",
         "field": "Optim.Config has the new field lookahead",
+        "key": "its config has no key parallelism.fsdp_defer_gradient_reduction. Upgrade torchft-plus",
     }[change]
     for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "MASTER_ADDR", "MASTER_PORT"):
         monkeypatch.setenv(name, "1")
@@ -347,6 +353,51 @@ def test_an_unknown_version_that_differs_is_refused_by_name(change, unknown_vers
     ):
         assert start() == 2
         assert named in capsys.readouterr().err
+
+
+def test_the_contract_looks_for_a_moved_key_where_the_versions_class_says(
+    unknown_version, monkeypatch, capsys
+):
+    titan = importlib.import_module("torchft_plus.titan.v04.installed").TITAN
+    key = "parallelism.fsdp_defer_gradient_reduction"
+    monkeypatch.setattr(titan, "moved_keys", {**titan.moved_keys, key: "parallelism.storage.defer"})
+    assert main(["check", "my_run.toml"]) == 2
+    assert "its config has no key parallelism.storage.defer" in capsys.readouterr().err
+
+    storage = dataclasses.make_dataclass("Storage", [("defer", bool, False)])
+    parallelism = stock("config.parallelism.ParallelismConfig")
+    later = dataclasses.make_dataclass(
+        "Later", [("storage", storage, dataclasses.field(default_factory=storage))]
+    )
+    monkeypatch.setitem(parallelism.__dataclass_fields__, "storage", *dataclasses.fields(later))
+    monkeypatch.delitem(parallelism.__dataclass_fields__, "fsdp_defer_gradient_reduction")
+    assert load_adapter(VERSION)
+
+
+def test_the_contract_has_every_key_that_the_adapter_uses():
+    """A key is used as a chain of attributes of the config or one of its tables, or through the version's class."""
+    titan = importlib.import_module("torchft_plus.titan.v04.installed").TITAN
+    tables = "|".join(field.name for field in dataclasses.fields(stock("trainer.Trainer").Config))
+    patterns = (
+        rf"(?<![\w.])(?:made|settings|config|[\w.]*(?:trainer|engine)\.config)\.((?:{tables})\b[\w.]*)",
+        r"(?<![\w.])(?:self\._)?((?:training|parallelism)\.\w+)",
+    )
+    used = set()
+    package = Path(entry.__file__).parent / "v04"
+    for file in package.glob("*.py"):
+        if file.name == "version_0_5.py" and VERSION < (0, 5):
+            continue
+        tree = ast.parse(file.read_text())
+        called = {node.func for node in ast.walk(tree) if isinstance(node, ast.Call)}
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Attribute) and node not in called:
+                used |= {found[1] for one in patterns if (found := re.fullmatch(one, ast.unparse(node)))}
+            elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith((".value_of", ".set_value")):
+                used |= {key.value for key in node.args[1:2] if isinstance(key, ast.Constant)}
+    assert {"training.steps", "parallelism.fsdp_defer_gradient_reduction"} <= used
+    # The dataloader's class is the recipe's choice, so its fields are looked up when they are needed.
+    unchecked = {key for key in used if not any(f"{one}.".startswith(f"{key}.") for one in titan.used_keys)}
+    assert {key for key in unchecked if not key.startswith("dataloader.")} == set()
 
 
 # --- attention ---------------------------------------------------------------------------------------------------------

@@ -19,7 +19,7 @@ from torchft_plus.core.config import ConfigError
 from torchft_plus.core.data.streams.checked_reader import CheckedReader
 from torchft_plus.core.data.streams.reader_state import from_json, to_json
 from torchft_plus.titan import assets, versions
-from torchft_plus.titan.adapters import complete, load_adapter
+from torchft_plus.titan.adapters import load_adapter
 from torchft_plus.titan.config import read
 
 pytestmark = [
@@ -163,18 +163,6 @@ def test_a_warm_up_computes_two_of_a_steps_micro_batches(job, monkeypatch):
         group = job.build(1, ELASTIC, micro_batches(5))
     assert computed.call_count == 2
     assert len(group.train().batches) == 5
-
-
-def test_qk_clipping_is_refused_unless_groups_may_differ(tmp_path):
-    attention = find("torchtitan.models.kimi_k2_7.qk_clip:QKClipFlexInnerAttention").Config()
-    refuse = find("torchft_plus.titan.v04.hooks:refuse_qk_clip")
-    refuse(plugin(tmp_path, "", *DILOCO), [attention])
-    run = 'run = "torchtitan_recipes.tests.models.llama3:llama3_debugmodel"'
-    config = complete(plugin(tmp_path, run), versions.check_installed())
-    load_adapter(versions.check_installed()).settings(config)
-    config.made.model.layers[0].attention.inner_attention = attention
-    with pytest.raises(ConfigError, match="register_qk_clip_hook"):
-        load_adapter(versions.check_installed()).settings(config)
 
 
 def test_an_unknown_hook_of_torchtitan_is_refused_by_name_and_a_users_is_not(tmp_path):

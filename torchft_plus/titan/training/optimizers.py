@@ -14,7 +14,7 @@ _LOCAL = (
     "torchtitan.train",
     "torchft_plus.",
 )
-"""Prefixes of the modules whose steps and hooks run no collectives, once ``ExpertBalance`` has joined."""
+"""Prefixes of the modules whose steps and hooks run no collectives, once ``BatchStatistics`` has joined."""
 
 
 def container_may_be_collective(container: Optimizers) -> bool:

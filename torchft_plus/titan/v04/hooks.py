@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Any
 
 from torchft_plus.core.config import ConfigError
@@ -15,21 +14,7 @@ SAFE_HOOKS = (
     "register_moe_quantile_balancing_hook",
     "register_qk_clip_hook",
 )
-"""The functions whose hooks change the shared state only by inputs that all groups have in common.
-
-The QK clip hook does nothing unless the model has the attention that ``refuse_qk_clip`` refuses.
-"""
-_REMEDY = 'or set fault_tolerance.semi_sync_method = "diloco", with which groups may differ between syncs.'
-
-
-def refuse_qk_clip(plugin: TitanConfig, parts: Iterable[object]) -> None:
-    """Raise ConfigError if one of ``parts``, the modules of a model or their configs, is an attention with QK clipping."""
-    kinds = (kind for part in set(map(type, parts)) for kind in part.__mro__)
-    if _must_stay_equal(plugin) and any(kind.__qualname__.startswith("QKClip") for kind in kinds):
-        raise ConfigError(
-            "this model uses QK clipping (register_qk_clip_hook), which rescales weights by the attention logits of each"
-            f" group's own batch, so the groups would diverge: use an attention without it, {_REMEDY}"
-        )
+"""The functions whose hooks change the shared state only by inputs that all groups have in common. See ``BatchStatistics``."""
 
 
 def refuse_unknown_hooks(plugin: TitanConfig, container: Any) -> None:
@@ -37,21 +22,19 @@ def refuse_unknown_hooks(plugin: TitanConfig, container: Any) -> None:
 
     A user's own hooks are accepted. They are replayed like the optimizer's step.
     """
-    if _must_stay_equal(plugin):
-        for optimizer in (container, *container):
-            for hook in (
-                *optimizer._optimizer_step_pre_hooks.values(),
-                *optimizer._optimizer_step_post_hooks.values(),
-            ):
-                hook = getattr(hook, "func", hook)
-                module = getattr(hook, "__module__", "")
-                name = getattr(hook, "__qualname__", type(hook).__name__)
-                if module.startswith("torchtitan.") and name.partition(".")[0] not in SAFE_HOOKS:
-                    raise ConfigError(
-                        f"torchtitan added the optimizer hook {module}.{name.partition('.<')[0]}, which is not known to keep"
-                        f" the groups equal: turn off the feature that adds it, {_REMEDY}"
-                    )
-
-
-def _must_stay_equal(plugin: TitanConfig) -> bool:
-    return plugin.group_size > 1 and plugin.fault_tolerance.windows.semi_sync_method is None
+    if plugin.group_size == 1 or plugin.fault_tolerance.windows.semi_sync_method is not None:
+        return
+    for optimizer in (container, *container):
+        for hook in (
+            *optimizer._optimizer_step_pre_hooks.values(),
+            *optimizer._optimizer_step_post_hooks.values(),
+        ):
+            hook = getattr(hook, "func", hook)
+            module = getattr(hook, "__module__", "")
+            name = getattr(hook, "__qualname__", type(hook).__name__)
+            if module.startswith("torchtitan.") and name.partition(".")[0] not in SAFE_HOOKS:
+                raise ConfigError(
+                    f"torchtitan added the optimizer hook {module}.{name.partition('.<')[0]}, which is not known to keep"
+                    " the groups equal: turn off the feature that adds it, or set fault_tolerance.semi_sync_method ="
+                    ' "diloco", with which groups may differ between syncs.'
+                )
