@@ -1,10 +1,12 @@
-"""Refuses the optimizer hooks of torchtitan 0.4 that would make replica groups diverge."""
+"""Lets torchtitan 0.4 add its optimizer hooks in a replica group, and refuses those that would make groups diverge."""
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager
 from typing import Any
 
 from torchft_plus.core.config import ConfigError
+from torchft_plus.core.process.patching import replaced
 from torchft_plus.titan.config import TitanConfig
 
 SAFE_HOOKS = (
@@ -15,6 +17,19 @@ SAFE_HOOKS = (
     "register_qk_clip_hook",
 )
 """The functions whose hooks change the shared state only by inputs that all groups have in common. See ``BatchStatistics``."""
+
+
+def with_loss_mesh(dims: Any) -> AbstractContextManager[None]:
+    """Return a context in which the ``ParallelismContext`` has a loss mesh even if that consists of one rank.
+
+    QK clipping asks for that mesh. The stock job has one, but its data-parallel ranks may all be in different groups.
+    """
+    get_mesh = dims.get_mesh
+
+    def get_mesh_of_group(axes: str | list[str]) -> Any:
+        return dims.get_optional_mesh(axes, include_singleton_axes=True) if axes == "loss" else get_mesh(axes)
+
+    return replaced(dims, get_mesh=get_mesh_of_group)
 
 
 def refuse_unknown_hooks(plugin: TitanConfig, container: Any) -> None:
