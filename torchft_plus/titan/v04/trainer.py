@@ -33,7 +33,7 @@ from torchft_plus.titan.stock import outputs
 from torchft_plus.titan.stock.weights import are_stock, drawing_zeros
 from torchft_plus.titan.training.session import Session
 from torchft_plus.titan.v04.config import trainer_config
-from torchft_plus.titan.v04.hooks import refuse_unknown_hooks
+from torchft_plus.titan.v04.hooks import refuse_unknown_hooks, with_loss_mesh
 from torchft_plus.titan.v04.installed import TITAN
 from torchft_plus.titan.v04.loader_state import LoaderState, to_stock, write_cursors_as_json
 from torchft_plus.titan.v04.port import Port
@@ -154,7 +154,7 @@ class FaultTolerantEngine(TrainingEngine):
         """Build the model and the optimizers. A joiner skips the random initialization."""
         parts = (self, self.ft_trainer, *_configs_in(self.model_config))
         skips_drawing = self.ft_session.needs_no_weights and are_stock(parts)
-        with drawing_zeros() if skips_drawing else nullcontext():
+        with with_loss_mesh(self.parallelism_context), drawing_zeros() if skips_drawing else nullcontext():
             super().initialize(**named)
 
     def load_checkpoint(self) -> bool:
