@@ -1,4 +1,4 @@
-"""The fault-tolerant trainer for torchtitan 0.4 and later. It overrides public methods only.
+"""The fault-tolerant trainer for torchtitan 0.4 and later.
 
 ``settings`` puts ``FaultTolerantTrainer`` in front of the recipe's trainer class, and ``train`` runs torchtitan's own entry
 point with it. That trainer and its engine report their events to a ``Session``.
@@ -156,6 +156,11 @@ class FaultTolerantEngine(TrainingEngine):
         skips_drawing = self.ft_session.needs_no_weights and are_stock(parts)
         with with_loss_mesh(self.parallelism_context), drawing_zeros() if skips_drawing else nullcontext():
             super().initialize(**named)
+
+    def _initialize_checkpointer(self, **named: Any) -> None:
+        # A returning group receives these also if checkpoints are disabled, and torchtitan then drops them.
+        self.ft_extra_states = named.get("extra_states") or {}
+        super()._initialize_checkpointer(**named)
 
     def load_checkpoint(self) -> bool:
         """Load a checkpoint if there is one, and join the run."""
