@@ -127,6 +127,8 @@ class OuterLoop:
         self._before_leaving = before_leaving
         self._clock = clock
         self._pace = WindowPace()
+        self.shortens_joined_window = True
+        """Whether a group that has joined within a window ends it with the others. If not, they wait for all its steps."""
         self._opened = False
         # Set once this group has left after a sync. No window is open then, and none will begin.
         self._left: Left | None = None
@@ -294,7 +296,7 @@ class OuterLoop:
             return False
         timed = self._timed
         if timed is None:
-            if not self._joined:
+            if not (self._joined and self.shortens_joined_window):
                 return False
             # Groups that start a run together lag only by their download of the initial state, so they are waited for.
             grace_ms = 0 if self._manager.current_step() else self._manager.timeout_ms() // 4

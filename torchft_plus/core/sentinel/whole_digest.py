@@ -1,7 +1,7 @@
 """Digests of one rank's whole shared state, by which a group is verified after a replay (rule M15).
 
-Only this check also compares the modules' changed attributes, because a joiner may have skipped a hook. Groups may
-differ in them, so no other digest includes them.
+Only this check also compares the modules' changed attributes, because a joiner may have skipped a hook, and the state
+that a trainer saves, because it may follow the weights. Groups may differ in both, so no other digest includes them.
 """
 
 from __future__ import annotations
@@ -109,6 +109,9 @@ class WholeDigest:
             attributes = attributes_of(self._registry).compared()
             if attributes:
                 self._digests[ATTRIBUTES] = [_of_text(attributes)]
+            for name, source in sorted(self._registry.sources.items()):
+                if text := source.compared_after_replay():
+                    self._digests[name] = [_of_text(text)]
         self._digests[LAYOUT] = [layout.digest]
 
     def _digest(self, unit: tuple[Part, ...]) -> None:

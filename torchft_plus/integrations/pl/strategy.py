@@ -17,7 +17,6 @@ from torchft_plus.core.config.batch import BatchMode
 from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.manager.job.exits.exits import evaluations_of
 from torchft_plus.core.reduce.local_tensors import local_part
-from torchft_plus.core.state.lost_state import LostState
 from torchft_plus.core.state.model.registry import attributes_of
 from torchft_plus.integrations.common import one_turn_code
 from torchft_plus.integrations.common.framework_steps import FrameworkLoader
@@ -25,6 +24,7 @@ from torchft_plus.integrations.common.job import INTERRUPTED, Job, TrainerHooks
 from torchft_plus.integrations.common.public_sizes import SIZES
 from torchft_plus.integrations.common.support import check_version, refuse
 from torchft_plus.integrations.pl import interruption
+from torchft_plus.integrations.pl.checkpoint_hooks import CheckpointHooks
 from torchft_plus.integrations.pl.checkpoints import Checkpointing, refuse_unsafe_path
 from torchft_plus.integrations.pl.file_names import FileNames, leave_names_to_strategy
 from torchft_plus.integrations.pl.loaders import VirtualLoaders
@@ -394,7 +394,7 @@ class FaultTolerant(Checkpointing):
         super().on_exception(exception)
 
     def _send_checkpointed_state(self) -> None:
-        """Send the state of callbacks and the data module to a restarted group, as a checkpoint would restore it."""
+        """Send a restarted group what a checkpoint would restore of the callbacks, the data module and the module."""
         trainer = self._trainer
         apart = self._deciders() + self._callbacks("Timer")
         owners = [callback for callback in trainer.callbacks if callback not in apart]
@@ -405,23 +405,14 @@ class FaultTolerant(Checkpointing):
                     lambda stateful: stateful.state_dict(),
                     lambda stateful, state: stateful.load_state_dict(state),
                 )
-        hooked = [
-            candidate
-            for candidate in (*owners, self.lightning_module)
-            if self._package.is_overridden("on_load_checkpoint", candidate)
-        ]
+        hooked = any(
+            self._package.is_overridden("on_load_checkpoint", candidate)
+            for candidate in (*trainer.callbacks, self.lightning_module)
+        )
         if hooked and self._job.autosave is not None:
             self._job.autosave.write_no_states("they would lack what on_load_checkpoint restores")
         if hooked:
-            remedy = "If it changes in training, keep it in a callback's state_dict, or register it"
-            self._job.services.resuming.lost_on_return.append(
-                LostState("what on_load_checkpoint restores", remedy)
-            )
-        if hooked and self.manager.data_rank() == 0:
-            self._job.storage.warn(
-                f"what on_load_checkpoint of {', '.join(type(part).__name__ for part in hooked)} restores does not reach a "
-                "restarted group: if it changes in training, keep it in a callback's state_dict, or register it"
-            )
+            CheckpointHooks(trainer).register(self._job.services)
 
     # --- the step ---
 

@@ -16,6 +16,7 @@ from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.metrics.combining import MAX_LOSS, MEAN_LOSS
 from torchft_plus.titan.stock.checkpoints import StockCheckpoints
 from torchft_plus.titan.stock.event_logger import add_event_logger
+from torchft_plus.titan.stock.user_state import UserState
 from torchft_plus.titan.stock.validator import DividedValidator
 from torchft_plus.titan.stock.weights import are_stock, is_overridden
 from torchft_plus.titan.training.data import Batch
@@ -182,6 +183,12 @@ class StockPort(TrainerPort):
         for owner in owners:
             if hasattr(owner, "register_shared_state"):  # A user's subclass may have its own state.
                 owner.register_shared_state(manager.state)
+        UserState(self, self._trainer, self._engine, self._optim, self._checkpoint_entries).register(manager)
+
+    def _checkpoint_entries(self) -> Mapping[str, Any]:
+        if self._checkpointer is None:
+            return getattr(self._engine, "ft_extra_states", {})
+        return self._checkpointer.states
 
     def release_graphs(self) -> None:
         """Free the graphs that an interrupted pipeline holds, because the garbage collector cannot traverse them."""

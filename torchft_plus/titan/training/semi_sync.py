@@ -12,6 +12,7 @@ import torch.distributed as dist
 from lighthouse.common.messages import Head
 from torchft_plus.core.config.windows import WindowOptions
 from torchft_plus.core.manager.job.exits.exits import Exits
+from torchft_plus.core.manager.job.resuming.saved_state import SavedState
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.training.outcome import StepOutcome, was_successor
 from torchft_plus.core.reduce.codec import codec
@@ -58,6 +59,8 @@ class Windows:
         self._fragments: list[Fragment] = []
         self._outer: OuterState | None = None
         self._loop: OuterLoop | None = None
+        self._saved: SavedState | None = None
+        """From the first step on, the state of the user's own objects, if the trainer may have any."""
         self._tokens = 0
         """torchtitan's ``ntokens_seen`` as of the last sync."""
         self._own_tokens = 0
@@ -149,12 +152,19 @@ class Windows:
         self.loop.exit_if_left()
         if not self._has_entered:
             self._enter()
+        if self._saved is not None and self.loop.inner_steps == 0:
+            # The window was opened within the last step, whose code has gone on since.
+            self._saved.source.release()
+            self._saved.source.keep()
         job_of(self._context.manager).parts.get(Exits).between_inner_steps(self.loop.rest_s)
         return self._completed_steps() + 1
 
     def _enter(self) -> None:
         """Join the run, before the first step."""
         began = time.monotonic()
+        self._saved = job_of(self._context.manager).parts.find(SavedState)
+        if self._saved is not None and self._saved.source.has_parts:
+            self.loop.shortens_joined_window = False  # The user's code must run in each step after the base.
         self.loop.open()
         if self.loop.joined:
             self.metrics.started(True, began)

@@ -20,6 +20,8 @@ class BoundarySource(StateDictSource):
     only once it has been seen to change within a step.
     """
 
+    change = ""
+
     def __init__(self, name: str, save: Callable[[], object], load: Callable[[Any], object]) -> None:
         super().__init__(name, save, load, changes_in_forward=False, shared=False, local=tuple)
         self._kept: Captured | None = None

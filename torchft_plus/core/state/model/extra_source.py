@@ -11,6 +11,7 @@ from torchft_plus.core.state.errors import StateError, UnsupportedStateError
 from torchft_plus.core.state.model.classes import packages_of
 from torchft_plus.core.state.model.digest import plain
 from torchft_plus.core.state.model.module_hooks import ExtraState
+from torchft_plus.core.state.model.movement import EXTRA_STATE_CHANGES
 from torchft_plus.core.state.model.sources import Captured, StateDictSource
 from torchft_plus.core.state.model.values import DecodeTensor, Json, decode
 
@@ -27,6 +28,9 @@ class ExtraStateSource(StateDictSource):
         wanted: Returns whether the entry with the given key belongs to this source.
         shared: Whether the state must be identical on all replicas.
     """
+
+    is_read_by_fetch = False
+    change = EXTRA_STATE_CHANGES
 
     def __init__(
         self, name: str, holders: Mapping[str, ExtraState], wanted: Callable[[str], bool], *, shared: bool

@@ -30,6 +30,7 @@ CONTENT_BYTES = 256 << 10
 _BATCH_BYTES = 8 << 20
 """Number of those bytes that one kernel reads on an accelerator."""
 EXTRA_STATE_CHANGES = "as extra state"
+LARGE_TENSORS = "as a part of a checkpoint's state"
 _PLAIN = (torch.Tensor, torch.nn.Parameter)
 _version_of = attrgetter("_version")
 
@@ -65,6 +66,8 @@ class Copied(Protocol):
     """State without version counters, which is compared with a copy instead."""
 
     name: str
+    change: str
+    """What ``Movement.outside`` says of it once it has changed."""
 
     def step_begins(self) -> None:
         """Keep a copy."""
@@ -130,7 +133,7 @@ class Movement:
         Returns:
             The entries that this call added to ``outside``.
         """
-        found = {source.name: EXTRA_STATE_CHANGES for source in self.copied if source.has_changed()}
+        found = {source.name: source.change for source in self.copied if source.has_changed()}
         if self._start is not None:
             now = self._mark()
             self._boundary_mark = now
@@ -360,6 +363,11 @@ def _describe(moves: Sequence[tuple[str, str]]) -> str:
         return (
             f"{name!r}, the extra state of a module, changes between steps, where the replay of recorded steps does not "
             "see it: keep it in a buffer, or compute it from manager.current_step()"
+        )
+    if where == LARGE_TENSORS:
+        return (
+            f"{name!r} has a sharded or large tensor, which the replay of recorded steps would not update: if only a hook"
+            " of the optimizer changes it, also register it with register_tensors and advanced_by_optimizer=True"
         )
     others = f" (and {len(moves) - 1} others)" if len(moves) > 1 else ""
     return (

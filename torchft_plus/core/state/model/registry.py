@@ -37,6 +37,7 @@ from torchft_plus.core.state.model.movement import (
     is_deep_check_step,
 )
 from torchft_plus.core.state.model.probing import following, is_saved_directly
+from torchft_plus.core.state.model.saved_source import SavedSource
 from torchft_plus.core.state.model.snapshot import Snapshot, manifest_order
 from torchft_plus.core.state.model.sources import (
     CapturedTensor,
@@ -350,7 +351,9 @@ class StateRegistry:
         self._checks = 0
         self._sources.update((source.name, source) for source in sources)
         self.movement.copied += [
-            source for source in sources if isinstance(source, ExtraStateSource | BoundarySource)
+            source
+            for source in sources
+            if isinstance(source, ExtraStateSource | BoundarySource | SavedSource)
         ]
 
     def _check_name(self, name: str) -> None:
@@ -489,11 +492,10 @@ class StateRegistry:
             if (tensor.shape, tensor.dtype) == (now.shape, now.dtype)
         )
 
-    def _snapshot_without_extra_state(self) -> Snapshot:
-        """Return the state that a fetch may write to, without extra state, which is safe to read only between steps."""
-        sources = self._sources.items()
+    def _snapshot_for_fetch(self) -> Snapshot:
+        """Return the state that a fetch may write to, without that which is safe to read only between steps."""
         return self._snapshot(
-            {name: source for name, source in sources if not isinstance(source, ExtraStateSource)}
+            {name: source for name, source in self._sources.items() if source.is_read_by_fetch}
         )
 
     @staticmethod
@@ -552,7 +554,7 @@ class StateRegistry:
         mismatch = describe_mismatch(self.signature(), manifest.signature)
         if mismatch is not None:
             raise StateError(mismatch)
-        snapshot = self._snapshot_without_extra_state()
+        snapshot = self._snapshot_for_fetch()
         own = dict(snapshot.entries)
         self._check_growth(manifest, sum(entry.local.nbytes for entry in own.values()))
         reusable = _reusable(snapshot, manifest)
@@ -660,7 +662,7 @@ class StateRegistry:
         """
         tensors = plan.complete_tensors()
         specs = {spec.name: spec for spec in plan.manifest.tensors}
-        own = dict(self._snapshot_without_extra_state().entries)
+        own = dict(self._snapshot_for_fetch().entries)
         # The newly allocated tensors that ``arrange`` has yet to give the donor's layout.
         unarranged = specs.keys() & self._allocated
         self._update_own_tensors(own, specs, tensors, unarranged)

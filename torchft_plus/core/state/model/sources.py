@@ -111,6 +111,8 @@ class StateSource(ABC):
     """If True, the donor's tree determines which tensors exist. Otherwise the bytes go into the joiner's own tensors."""
     is_optional = False
     """If True, a donor or a checkpoint may lack its tree."""
+    is_read_by_fetch = True
+    """False if only the training thread may capture it. A fetch then receives its tensors into new memory."""
 
     def __init__(self, name: str, *, shared: bool = True) -> None:
         self.name = name
@@ -124,6 +126,10 @@ class StateSource(ABC):
     def capture_boundary(self) -> Captured:
         """Return what a joiner is sent, which must be the state at the last step boundary."""
         return self.capture()
+
+    def compared_after_replay(self) -> str:
+        """Return a text for state that is not shared, but that a joiner must have reproduced if its replay is to count."""
+        return ""
 
     def signature(self) -> dict[str, str]:
         """Return the fields that replicas must have in common, by name."""
