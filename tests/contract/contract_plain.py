@@ -15,6 +15,7 @@ def train(probe):
     for _ in loader.epochs(recipe.EPOCHS):
         for step in loader.steps():
             for batch in step:
+                probe.point("batch")
                 model(*batch)["loss"].backward()
             optimizer.step()
             after_step(probe, manager)

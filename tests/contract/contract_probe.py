@@ -40,6 +40,7 @@ class Fault:
             each file in the output folder, "operation" is each change to that folder, and "prune" each that removes
             a part of the first checkpoint. "evaluation" needs the option ``best``. Trainer also has "script" before it
             is built, "train" and "trained" before and after ``train``, and with ``best`` "load" before it loads the optimizer.
+            The plain loop also has "batch" within each micro-batch.
         step: the number of committed steps, or None for any.
         index: how often the process has reached that point before, in that step. None for any.
         group: the index of the group, or None for any.

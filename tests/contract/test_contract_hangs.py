@@ -7,7 +7,9 @@ import pytest
 from contract_probe import Fault
 from contract_recipe import SAVE_EVERY
 
+# On a busy machine, balancing could leave the group without a forward to hang in.
 KEYS = """
+fault_tolerance.balance = false
 fault_tolerance.early_eviction = "always"
 fault_tolerance.timeout_ms = 36_000
 fault_tolerance.busy_timeout_ms = 36_000

@@ -13,6 +13,12 @@ RECOMPUTING = ("plain", "titan", "trainer", "lightning")
 long = pytest.mark.long
 
 
+@pytest.fixture(autouse=True)
+def even_shares(monkeypatch):
+    """On a busy machine, balancing could leave a group without a micro-batch in the step of its spike."""
+    monkeypatch.setenv("TORCHFT_PLUS_BALANCE", "false")
+
+
 def faulty_host(job):
     return Fault("spike", "step", AFTER, group=1, rank=job.ranks - 1)
 
