@@ -44,7 +44,7 @@ PRIVATE_NAMES = (
         "The hooks of optimizers decide how steps are replayed, and a scheduler is set to the run's step.",
         if_wrong="A recovery would fail.",
         files="core/manager/start/fixed_settings.py core/state/joiner/collective.py titan/stock/port.py"
-        " titan/training/experts.py titan/training/optimizers.py titan/v04/hooks.py titan/v04/port.py",
+        " titan/training/batch_statistics.py titan/training/optimizers.py titan/v04/hooks.py titan/v04/port.py",
         names=(
             Names("torch.optim.optimizer", has="_global_optimizer_pre_hooks _global_optimizer_post_hooks"),
             Names(
@@ -69,7 +69,7 @@ PRIVATE_NAMES = (
         " integrations/hf/snapshot.py integrations/pl/steps.py"
         " core/reduce/staging.py core/reduce/within_group.py scripting/watch/value_flow.py core/state/model/copies.py"
         " core/state/model/module_hooks.py core/state/model/segments.py core/state/model/staging.py"
-        " titan/training/experts.py core/reduce/finite.py",
+        " titan/training/batch_statistics.py core/reduce/finite.py",
         names=(
             Names("torch", has="_foreach_copy_ _foreach_add_ _foreach_mul_ _foreach_norm _foreach_zero_"),
             Names("torch._utils", has="_flatten_dense_tensors _unflatten_dense_tensors"),
@@ -599,8 +599,8 @@ INTERFACES = (
         checked_by=(Feature.ACCELERATE,),
     ),
     Entry(
-        "The adapter calls, overrides or reads these. Its imports are checked too. A new field of `Optim.Config`"
-        " may add state that changes in each step.",
+        "The adapter calls, overrides or reads these. Its imports and config keys are checked too. A new field of"
+        " `Optim.Config` may add state that changes in each step.",
         if_wrong="The job would fail later, or a restarted group would lack that state.",
         files="titan/v04/config.py titan/v04/port.py titan/v04/trainer.py titan/v04/version_0_4.py"
         " titan/v04/version_0_5.py",
@@ -660,16 +660,6 @@ INTERFACES = (
                 since=(0, 4),
             ),
             Names(
-                "torchtitan.trainer:Trainer.Config",
-                uses="model hf_assets_path dump_folder dataloader validator override checkpointer comm",
-                since=(0, 4),
-            ),
-            Names(
-                "torchtitan.config:TrainingConfig",
-                uses="steps num_tokens_per_microbatch_per_dp_rank num_tokens_per_train_step",
-                since=(0, 4),
-            ),
-            Names(
                 "torchtitan.components.data.types:TrainingMicrobatch",
                 uses="loss_token_counts routing_token_counts",
                 since=(0, 4),
@@ -687,17 +677,10 @@ INTERFACES = (
                 before=(0, 5),
             ),
             Names(
-                "torchtitan.config:TrainingConfig",
-                uses="max_context_length disable_cuda_graphs",
-                since=(0, 4),
-                before=(0, 5),
-            ),
-            Names(
                 "torchtitan.observability.metrics:MetricsProcessor",
                 has="log_async(step,extra_metrics)",
                 since=(0, 5),
             ),
-            Names("torchtitan.config:TrainingConfig", uses="disable_accelerator_graphs", since=(0, 5)),
             Names("torchtitan.components.loss", has="combine_loss_metrics", since=(0, 5)),
             Names("torchtitan.training_engine", has="ForwardBackwardResult(num_flops)", since=(0, 5)),
             Names("torchtitan.training_engine:TrainingEngine", uses="flops_estimator", since=(0, 5)),

@@ -230,7 +230,22 @@ LASTING_PATCHES = (
             Names("torch.profiler:profile", has="__init__"),
             Names("torchtitan.models.moe.utils", has="generate_permute_indices", before=(0, 3)),
         ),
-        marks="Library forward use_plain_attention() _use_plain_attention()",
+        marks="Library forward use_plain_attention() _use_plain_attention() build_attention_metadata _owner"
+        " _process_aux",
+    ),
+    Entry(
+        "An attention with QK clipping keeps a running maximum in a buffer, instead of a list of each forward's.",
+        if_wrong="Groups that use QK clipping would diverge, which the digests detect.",
+        files="titan/training/batch_statistics.py",
+        names=(
+            Names(
+                "torchtitan.models.kimi_k2_7.qk_clip:QKClipFlexInnerAttention",
+                uses="max_attention_logits_H",
+                since=(0, 4),
+            ),
+        ),
+        checked_by=(Feature.TITAN,),
+        falls_back=True,
     ),
     Entry(
         "TorchTitan gets a stub if triton is missing, `set_timeout` on an older torch, and FlashAttention 2 if a"
@@ -564,6 +579,19 @@ SCOPED_PATCHES = (
         ),
         checked_by=(Feature.LOSS,),
         marks="__class__ _raw_saved_other",
+    ),
+    Entry(
+        "While TorchTitan builds its model and its optimizers, a group without data parallelism has a loss mesh too.",
+        if_wrong="Such a group would fail at its start if its model has QK clipping.",
+        files="titan/v04/hooks.py",
+        names=(
+            Names(
+                "torchtitan.distributed.parallelism_context:ParallelismContext",
+                has="get_mesh get_optional_mesh(include_singleton_axes)",
+                since=(0, 4),
+            ),
+        ),
+        checked_by=(Feature.TITAN,),
     ),
     Entry(
         "During a warm-up, a further micro-batch, a save or a load, the trainer's own objects skip"
