@@ -27,7 +27,6 @@ def build_small(build, sizes, **named):
 
 def recipe():
     family, function = os.environ["FAMILY"].split(":")
-    folder = os.environ["FAMILY_FOLDER"]
     flavors = importlib.import_module(f"torchtitan.models.{family}.flavors")
     stock = getattr(importlib.import_module(f"torchtitan_recipes.tests.models.{family}"), function)
     sizes = dict(SMALL)
@@ -39,7 +38,16 @@ def recipe():
         if name.startswith("_build_") and name.endswith("_layers") and "mtp" not in name
     }
     with mock.patch.dict(vars(flavors), builders):
-        config = stock(TOKENS)
+        return _for_this_test(stock(TOKENS))
+
+
+def kimi():
+    """torchtitan's own recipes for this family need torchvision."""
+    return _for_this_test(importlib.import_module("tiny_kimi").tiny_kimi(TOKENS))
+
+
+def _for_this_test(config):
+    folder = os.environ["FAMILY_FOLDER"]
     source = data.IndexedJsonlSource.Config(patterns=(f"{folder}/text/data.json",))
     dataset = data.SingleDatasetConfig(source=source, processor=TextProcessor.Config())
     config.dataloader.dataset = data.ConcatThenSplitPackingConfig(dataset=dataset)
