@@ -132,4 +132,15 @@ ROWS = [
         function="matrix_v04:quantiles",
         lock_step=True,
     ),
+    Row(
+        "kimi",
+        "QK clipping, DistMuon, constant batch, audits, full activation checkpointing",
+        CONSTANT,
+        ranks=2,
+        model="kimi_k2_7",
+        function="matrix_v04:kimi",
+        batch="constant",
+        shows=("Optimizer DistMuon", "Applied full"),
+        lock_step=True,
+    ),
 ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import importlib
 import itertools
 import json
 import time
@@ -18,6 +19,7 @@ from torchtitan.components.data import (
 )
 from torchtitan.components.data.text_datasets import TextProcessor
 from torchtitan.components.optim import DistMuon
+from torchtitan.distributed.activation_remat import FullActivationRematConfig
 from torchtitan.distributed.flex_shard import BucketConfig, ComputeLayout, Owned
 from torchtitan.models.common import moe
 from torchtitan.models.common.activation import Sigmoid
@@ -138,4 +140,10 @@ def quantiles(seq_len):
         }
         layer.router = moe.QuantileBalancedTopKRouter.Config(score_func=Sigmoid.Config(), num_bins=32, **kept)
     DeepSeekV3Model._register_optimizer_hooks = staticmethod(moe.register_moe_quantile_balancing_hook)
+    return config
+
+
+def kimi(seq_len):
+    config = importlib.import_module("tiny_kimi").tiny_kimi(seq_len)
+    config.activation_remat = FullActivationRematConfig()
     return config
