@@ -29,6 +29,7 @@ from torchft_plus.migrations.pickles import SAFE_GLOBALS
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.scripting.autosave.autosave import make_autosave
 from torchft_plus.scripting.autosave.before_fault import SaveBeforeFault
+from torchft_plus.scripting.checkpoints.created_state import CreatedState
 from torchft_plus.scripting.checkpoints.script_checkpoints import ScriptCheckpoints
 from torchft_plus.scripting.torchft_api.alone import with_own_lighthouse
 from torchft_plus.scripting.torchft_api.futures import future_timeout
@@ -191,6 +192,7 @@ class Manager(NativeManager):
         job.parts.add(
             chosen,
             self._checkpoints,
+            CreatedState(job),
             self.script_state,
             self.training_loop,
             self._outside,

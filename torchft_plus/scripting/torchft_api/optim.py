@@ -9,6 +9,7 @@ import torch
 
 from torchft_plus.core.manager.training.outcome import ManagerError, UnsupportedLoopError
 from torchft_plus.core.reduce.backward import current_task, untraced
+from torchft_plus.scripting.checkpoints.created_state import is_creating_state
 from torchft_plus.scripting.torchft_api.manager import Manager
 from torchft_plus.scripting.watch.loop_checks import IN_BACKWARD
 
@@ -68,6 +69,9 @@ class Optimizer(torch.optim.Optimizer):
     @untraced
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Request a step, and clear the gradients. Within a step of ``loader.steps()``, which does both, do nothing."""
+        if is_creating_state():
+            self.optim.zero_grad(set_to_none)
+            return
         if self.manager.in_step and self.manager.training_loop.has_accumulations:
             return
         self.manager.training_loop.zero_grad_begins(self.optim)
@@ -87,6 +91,8 @@ class Optimizer(torch.optim.Optimizer):
             ManagerError: ``step`` was called twice for one vote or within a backward, or a parameter's gradient was not
                 averaged.
         """
+        if is_creating_state():  # As in torch's get_state_dict. No vote belongs to that step.
+            return self.optim.step()
         if current_task() != -1 and self.manager.in_step and self.manager.attached:
             raise UnsupportedLoopError(f"optimizer.step() is called {IN_BACKWARD}")
         loss = None

@@ -24,6 +24,7 @@ from torchft_plus.core.state.joiner.fetch import FetchReport
 from torchft_plus.core.state.joiner.fsdp import reshard_all
 from torchft_plus.core.state.model.probing import is_saved_directly
 from torchft_plus.core.state.model.registry import attributes_of, register_for_script
+from torchft_plus.core.state.model.side_effects import only_reading
 from torchft_plus.scripting.watch.schedulers import register_schedulers
 from torchft_plus.scripting.watch.stock_titan import require_checkpointer
 from torchft_plus.scripting.watch.tensor_inventory import Declarations
@@ -153,12 +154,13 @@ class ScriptState(StepObserver):
             # Between two syncs the model and the inner optimizers are each group's own.
             state.register_state_dict(
                 key,
-                save,
+                only_reading(save, self.optimizers.values, lambda: attributes_of(state).modules.roots),
                 load,
                 changes_in_forward=self._manager.windowed,
                 shared=not self._manager.windowed,
                 local=self._local_buffers,
             )
+            state.sources[key].callables = (save, load)
         if self._manager.windowed:
             return
         self._register_models()

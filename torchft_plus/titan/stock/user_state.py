@@ -20,6 +20,7 @@ from torchft_plus.core.state.errors import UnsupportedStateError
 from torchft_plus.core.state.model.classes import packages_of
 from torchft_plus.core.state.model.composite import local_of
 from torchft_plus.core.state.model.saved_source import Part, SavedSource
+from torchft_plus.core.state.model.side_effects import Reading
 from torchft_plus.titan.stock.weights import are_stock, is_overridden
 from torchft_plus.titan.training.checkpoint import OUTER
 from torchft_plus.titan.training.port import TrainerPort
@@ -54,6 +55,7 @@ class UserState:
         self._session = trainer.ft_session
         self._engine = engine
         self._entries = entries
+        self._reading = Reading(lambda: port.model_parts)
         containers = {"the optimizers": optim.optimizers, "the EMA": getattr(optim, "ema", None)}
         if self._session.windowed:  # Otherwise the whole schedule is sent.
             containers["the schedulers"] = optim.lr_schedulers
@@ -113,7 +115,7 @@ class UserState:
         if not isinstance(owner, Stateful):
             return owner
         with self._only_users_entries(), self._at_last_commit():
-            return owner.state_dict()
+            return self._reading(owner.state_dict)
 
     def _load(self, owner: Any, state: Any) -> None:
         """Load as torch's checkpoints do: into the object's own state, which its ``load_state_dict`` then gets."""

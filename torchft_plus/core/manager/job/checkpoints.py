@@ -25,6 +25,8 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from torch.optim import Optimizer
+
 from lighthouse.common.messages import Head
 from lighthouse.core.barrier_service import BarrierAction
 from lighthouse.core.save_comparison import Agreement
@@ -49,6 +51,7 @@ from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.manager.training.outcome import ManagerError
 from torchft_plus.core.process.settings_error import SettingsError
 from torchft_plus.core.state.errors import ModifiedInStepError, StateError
+from torchft_plus.core.state.model.side_effects import no_new_state
 
 logger = logging.getLogger(__name__)
 
@@ -236,6 +239,8 @@ class Checkpoints:
         """The save whose block is running."""
         self.any_written = False
         """Whether this process has completed a save."""
+        self.undone_optimizers: list[Optimizer] = []
+        """Those in which a write has created state, which was removed again. A front end may let all groups create it."""
 
     @contextlib.contextmanager
     def saving(self, request: Request) -> Generator[RunningSave]:
@@ -384,7 +389,8 @@ class Checkpoints:
             outer = self._running
             self._running = request
             try:
-                yield save
+                with self._leaving_optimizers_alone():
+                    yield save
                 if request.last:
                     self._end_background_write(save)
             except BaseException as error:  # torch's CheckpointException is no Exception.
@@ -402,6 +408,16 @@ class Checkpoints:
             self._in_background.append(call)
             self._backlog.add(save.background)
             save.background.add_done_callback(lambda ended: self._report_background_write(call, ended, save))
+
+    @contextlib.contextmanager
+    def _leaving_optimizers_alone(self) -> Generator[None]:
+        """Undo the creation of state in the block. Before the first step, the groups still take theirs from one another."""
+        grown: list[Optimizer] = []
+        try:
+            with no_new_state(self._writer.optimizers() if self._status.started else ()) as grown:
+                yield
+        finally:
+            self.undone_optimizers += grown
 
     def _begin_attempt(self, call: _Call, restore_point: RestorePoint | None) -> RunningSave:
         """Forget the result of any earlier attempt, announce this one, and return what the front end's code gets."""

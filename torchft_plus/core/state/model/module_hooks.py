@@ -14,6 +14,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 
 from torchft_plus.core.state.model.composite import leaves, version_of
+from torchft_plus.core.state.model.side_effects import Reading
 
 EXTRA_STATE = "_extra_state"
 _STOCK = ("torch.", "torchtitan.", "torchft_plus.")
@@ -40,10 +41,11 @@ class ExtraState:
 
     def __init__(self, module: nn.Module) -> None:
         self.module = module
+        self._reading = Reading(lambda: [module])
 
     def get(self) -> dict[str, Any]:
         """Return the entries by their keys in the module's state dict."""
-        return {EXTRA_STATE: self.module.get_extra_state()}
+        return {EXTRA_STATE: self._reading(self.module.get_extra_state)}
 
     def signature(self) -> object:
         """Return a value that stays equal as long as the entries do, or None if only the entries can show that."""
@@ -69,6 +71,9 @@ class HookedState(ExtraState):
 
     def _split(self) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return the module's whole state dict, and the extra entries in it."""
+        return self._reading(self._read_and_split)
+
+    def _read_and_split(self) -> tuple[dict[str, Any], dict[str, Any]]:
         with _Derived(self._tensors) as derived:
             whole = self.module.state_dict()
         return whole, {key: value for key, value in whole.items() if not derived.has(value)}

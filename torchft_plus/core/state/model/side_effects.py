@@ -10,21 +10,25 @@ Version counters are restored too, so that neither autograd nor ``Movement`` see
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable
+from collections.abc import Callable, Container, Generator, Iterable
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, cast
 
 import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
+from torch.utils._pytree import tree_map_only
 
-from torchft_plus.core.state.model.composite import leaves
+from torchft_plus.core.state.model.composite import leaves, version_of
 from torchft_plus.core.state.model.digest import plain
 
 COPIED_BYTES = 64 << 20
 """The most memory for copies of buffers. The largest are left out, which usually are constant tables or frozen weights."""
+WATCHED_READS = 16
+"""The calls of a user's ``state_dict`` in which it must show that it writes to buffers."""
 
 
 # --- optimizers ---
@@ -90,6 +94,10 @@ class _Copy:
     key: str
     buffer: torch.Tensor | None
     values: list[torch.Tensor]
+    version: int
+
+    def was_written(self) -> bool:
+        return self.table.get(self.key) is not self.buffer or _version(self.buffer) != self.version
 
     def differs(self) -> bool:
         if self.table.get(self.key) is not self.buffer:
@@ -123,9 +131,8 @@ class BufferCopies:
             room_bytes -= _size_bytes(buffer)
             if room_bytes < 0:
                 break
-            self._copies.append(
-                _Copy(table, key, buffer, [leaf.detach().clone() for leaf in _leaves(buffer)])
-            )
+            values = [leaf.detach().clone() for leaf in _leaves(buffer)]
+            self._copies.append(_Copy(table, key, buffer, values, _version(buffer)))
 
     @property
     def buffers(self) -> list[torch.Tensor]:
@@ -140,6 +147,10 @@ class BufferCopies:
     def differ(self) -> bool:
         """Return whether a buffer has been changed or replaced since. Waits for the device."""
         return any(copy.differs() for copy in self._copies)
+
+    def were_written(self) -> bool:
+        """Return whether a buffer has been replaced or written to, other than through ``.data``."""
+        return any(copy.was_written() for copy in self._copies)
 
     @torch.no_grad()
     def put_back(self) -> None:
@@ -166,8 +177,63 @@ def buffers_unchanged(
             copies.put_back()
 
 
+class Reading:
+    """Calls a user's ``state_dict`` at times when the stock job does not, and undoes its writes to buffers.
+
+    Such calls may come in every step. So they wait for no device, and after ``WATCHED_READS`` the buffers are copied only if
+    one of the calls has written to them.
+
+    Args:
+        modules: Returns the modules whose buffers the code may reach.
+    """
+
+    def __init__(self, modules: Callable[[], Iterable[nn.Module]]) -> None:
+        self._modules = modules
+        self._reads = 0
+        self._writes = False
+
+    def __call__[T](self, read: Callable[[], T]) -> T:
+        """Return the result of ``read``. If that has written to a buffer, the result has copies of any buffers in it."""
+        self._reads += 1
+        if self._reads > WATCHED_READS and not self._writes:
+            return read()
+        copies = BufferCopies(self._modules())
+        with _keeping_versions(copies.buffers):
+            result = read()
+            if not copies.were_written():
+                return result
+            self._writes = True
+            places = {leaf.data_ptr() for buffer in copies.buffers for leaf in leaves(buffer)}
+            result = tree_map_only(torch.Tensor, partial(_copy_if_among, places), result)
+            copies.put_back()
+        return result
+
+
+def only_reading(
+    save: Callable[[], object],
+    optimizers: Callable[[], Iterable[Optimizer]],
+    modules: Callable[[], Iterable[nn.Module]],
+) -> Callable[[], object]:
+    """Wrap a user's ``save`` function, so that it leaves the state of the optimizers and the modules' buffers as they were."""
+    reading = Reading(modules)
+
+    def read() -> object:
+        with no_new_state(optimizers()):
+            return reading(save)
+
+    return read
+
+
+def _copy_if_among(places: Container[int], tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.detach().clone() if any(leaf.data_ptr() in places for leaf in leaves(tensor)) else tensor
+
+
 def _leaves(buffer: torch.Tensor | None) -> list[torch.Tensor]:
     return [] if buffer is None else leaves(buffer)
+
+
+def _version(buffer: torch.Tensor | None) -> int:
+    return 0 if buffer is None else version_of(buffer)
 
 
 def _size_bytes(buffer: torch.Tensor | None) -> int:

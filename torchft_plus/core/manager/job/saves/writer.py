@@ -43,6 +43,7 @@ class Writer:
         self.role = role
         self.weights = Weights(status.attached)
         self.progress = manager.progress
+        self.optimizers = state.optimizers
         self.step_on_disk = 0
         """The step of the last checkpoint that this process has written, and from which training can resume."""
 
