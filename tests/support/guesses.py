@@ -287,6 +287,18 @@ GUESSES = (
         marks="autograd walk",
     ),
     Entry(
+        "A frame of torch's `_init_optim_state` shows that an optimizer's step only creates its state.",
+        if_wrong="`get_state_dict` on a wrapped optimizer without state fails. Pass it `optimizer.optim`.",
+        files="scripting/checkpoints/created_state.py",
+        marks="frames _init_optim_state",
+    ),
+    Entry(
+        "A user's `state_dict` that writes to no buffer in its first 16 calls, other than through `.data`, never does.",
+        if_wrong="**Our own calls of it then change the model.** Digests detect that if the groups differ.",
+        files="core/state/model/side_effects.py",
+        marks="WATCHED_READS",
+    ),
+    Entry(
         "Frames give the stacks of a hang, and the line or the object that a message names.",
         if_wrong="The message names the wrong place.",
         files="scripting/loaders/copies/unread.py core/process/own_stacks.py scripting/watch/loop_checks.py",

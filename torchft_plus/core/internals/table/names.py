@@ -55,6 +55,18 @@ PRIVATE_NAMES = (
         checked_by=(Feature.MANAGER,),
     ),
     Entry(
+        "What a `state_dict` does to an optimizer or to a module's buffers is undone, without disturbing autograd.",
+        if_wrong="The first step or save would fail.",
+        files="core/state/model/side_effects.py",
+        names=(
+            Names("torch.autograd", has="_unsafe_preserve_version_counter"),
+            Names("torch.nn.modules.module:Module", uses="_buffers _non_persistent_buffers_set"),
+            Names("torch.optim.optimizer:Optimizer", uses="_optimizer_step_post_hooks"),
+            Names("torch.utils._pytree", has="tree_map_only"),
+        ),
+        checked_by=(Feature.MANAGER,),
+    ),
+    Entry(
         "A scheduler is told that the optimizer has stepped.",
         if_wrong="torch may warn needlessly about the order of the two steps.",
         files="scripting/windows/rate_schedule.py core/state/joiner/catch_up.py",
