@@ -1,4 +1,4 @@
-"""The fault-tolerant trainer for torchtitan 0.4 and later. It overrides public methods only.
+"""The fault-tolerant trainer for torchtitan 0.4 and later.
 
 ``settings`` puts ``FaultTolerantTrainer`` in front of the recipe's trainer class, and ``train`` runs torchtitan's own entry
 point with it. That trainer and its engine report their events to a ``Session``.
@@ -36,7 +36,7 @@ from torchft_plus.titan.training.session import Session
 from torchft_plus.titan.training.step_batches import StepBatches
 from torchft_plus.titan.v04.backward import Backward
 from torchft_plus.titan.v04.config import trainer_config
-from torchft_plus.titan.v04.hooks import refuse_qk_clip, refuse_unknown_hooks
+from torchft_plus.titan.v04.hooks import refuse_unknown_hooks, with_loss_mesh
 from torchft_plus.titan.v04.installed import TITAN
 from torchft_plus.titan.v04.loader_state import LoaderState, to_stock, write_cursors_as_json
 from torchft_plus.titan.v04.port import Port
@@ -56,7 +56,6 @@ def settings(config: TitanConfig) -> Any:
             return made
         refuse_cuda_graphs(config, made)
         TITAN.refuse_features(made)
-        refuse_qk_clip(config, _configs_in(made.model))
         refuse_batch_losses(config, made)
         trainer = type(
             made._owner.__name__, _around(made._owner, FaultTolerantTrainer, _StockStep), {"plugin": config}
@@ -92,7 +91,6 @@ class FaultTolerantTrainer(Trainer):
                 f"{type(self).__name__} builds its engine directly: set the class attribute engine_cls, and build the"
                 " engine by calling self.engine_cls."
             )
-        refuse_qk_clip(self.plugin, (module for part in self.engine.model_parts for module in part.modules()))
         refuse_unknown_hooks(self.plugin, self.engine.optim.optimizers)
         port = TITAN.make_port(session, self)
         self.engine.ft_backward = Backward(session, port, self.engine)
@@ -169,8 +167,13 @@ class FaultTolerantEngine(TrainingEngine):
         """Build the model and the optimizers. A joiner skips the random initialization."""
         parts = (self, self.ft_trainer, *_configs_in(self.model_config))
         skips_drawing = self.ft_session.needs_no_weights and are_stock(parts)
-        with drawing_zeros() if skips_drawing else nullcontext():
+        with with_loss_mesh(self.parallelism_context), drawing_zeros() if skips_drawing else nullcontext():
             super().initialize(**named)
+
+    def _initialize_checkpointer(self, **named: Any) -> None:
+        # A returning group receives these also if checkpoints are disabled, and torchtitan then drops them.
+        self.ft_extra_states = named.get("extra_states") or {}
+        super()._initialize_checkpointer(**named)
 
     def load_checkpoint(self) -> bool:
         """Load a checkpoint if there is one, and join the run."""
@@ -194,14 +197,6 @@ class FaultTolerantEngine(TrainingEngine):
         """Load torchtitan's ``train_state`` and the session's entries."""
         super().load_state_dict(state_dict)
         self.ft_session.load_state_dict(state_dict)
-
-    def stock_state_dict(self) -> dict[str, Any]:
-        """Run the ``state_dict`` of the underlying engine class."""
-        return super().state_dict()
-
-    def stock_load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Run the ``load_state_dict`` of the underlying engine class."""
-        super().load_state_dict(state_dict)
 
     @property
     def _ft_port(self) -> Port:
