@@ -271,6 +271,15 @@ def test_an_engine_must_call_the_stock_method_once(job, calls, message):
         group.train()
 
 
+def test_an_engine_may_not_add_to_the_gradients_that_the_groups_have_averaged(job):
+    def adding(engine, stock, named):
+        stock(**named)
+        engine.model_parts[0].norm.weight.sum().backward()
+
+    with engine_with(adding), pytest.raises(ConfigError, match="add that term to the loss"):
+        job.train(1, CONSTANT, groups=2)
+
+
 @pytest.mark.parametrize("mode", [CONSTANT, ELASTIC], ids=["constant", "elastic"])
 def test_a_users_code_runs_once_in_a_step_that_takes_several_attempts(job, mode):
     calls = []
@@ -284,6 +293,49 @@ def test_a_users_code_runs_once_in_a_step_that_takes_several_attempts(job, mode)
         group = job.train(2, mode, micro_batches(2), groups=2, faults={1: refuse, 2: refuse})
     assert [one.outcome.refused for one in group.attempts] == [True, True, False, False]
     assert calls[::2] == ["before"] * 2 and calls[1::2] == pytest.approx(group.curve("loss"))
+
+
+@pytest.mark.parametrize("mode", [CONSTANT, ELASTIC], ids=["constant", "elastic"])
+def test_batches_that_are_skipped_after_the_backward_stop_the_run(job, mode):
+    def train_step(trainer, batches):
+        stock_class().train_step(trainer, batches)
+        next(batches)
+
+    with subclass(train_step=train_step):
+        assert "after its backward" in stopped(job.build(3, mode, saving(100), groups=2))
+    assert saved_steps() == [1]
+
+
+@pytest.mark.parametrize(
+    ("flags", "groups", "factor", "batches"),
+    [(micro_batches(4), 2, 2, 8), ("--fault_tolerance.active_groups=2", 4, 0, 4)],
+    ids=["doubled in the constructor", "spares"],
+)
+def test_a_step_has_the_stock_jobs_number_of_batches(job, flags, groups, factor, batches):
+    def build(trainer, config):
+        stock_class().__init__(trainer, config)
+        if factor:
+            trainer.gradient_accumulation_steps *= factor
+
+    with subclass(__init__=build):
+        assert len(set(job.train(1, flags, groups=groups).batches)) == batches
+
+
+def test_a_ramp_from_the_constructors_value_needs_the_checkpoints_virtual_groups(job):
+    class Ramp(stock_class()):
+        def __init__(self, config):
+            super().__init__(config)
+            self.base = self.gradient_accumulation_steps
+
+        def train_step(self, batches):
+            self.gradient_accumulation_steps = self.base * (1 + self.engine.num_completed_steps)
+            super().train_step(batches)
+
+    flags = (micro_batches(4), saving(1))
+    with replaced(stock_class().Config, _owner=Ramp):
+        job.train(1, *flags, groups=4)
+        assert "virtual_groups = 4" in stopped(job.build(2, *flags, groups=2))
+        assert len(job.train(2, *flags, "--fault_tolerance.virtual_groups=4", groups=2).batches) == 8
 
 
 def test_a_single_group_follows_any_train_step(job):
@@ -321,36 +373,23 @@ def test_a_loader_that_the_trainer_splits_only_within_its_group_is_refused(job):
 # --- losses ------------------------------------------------------------------------------------------------------------
 
 
-@pytest.fixture
-def family(monkeypatch):
-    monkeypatch.setenv("FAMILY_FOLDER", "assets")
-
-    def flags(name):
-        monkeypatch.setenv("FAMILY", f"deepseek_v3:{name}")
-        return "--module family_recipes --config recipe --dump_folder=dump"
-
-    return flags
-
-
 @pytest.mark.long
-@pytest.mark.parametrize("mode", ["", WAIT], ids=["default", "wait"])
-def test_an_auxiliary_loss_on_masked_labels_is_the_stock_jobs(job, two_ranks, family, mode):
+def test_an_auxiliary_loss_on_masked_labels_is_the_stock_jobs(job, two_ranks, monkeypatch):
+    """Exact sums weight each micro-batch by itself, and half of them have no label."""
+    from torchtitan.models.common.aux_loss import AuxLoss
+
     def strengthen(made):
         for _, config, _, _ in made.model.traverse(AuxLoss.Config, recurse=True):
             config.coeff = 1.0
 
-    from torchtitan.models.common.aux_loss import AuxLoss
-
-    two_ranks[1] = 3
-    recipe = family("deepseek_v3_debugmodel")
-    stock = job.train(3, recipe, STOCK, change=strengthen)
-    groups = [
-        job.build(3, recipe, mode, TOGETHER, groups=2, replica=index, joins=index, change=strengthen)
-        for index in range(2)
-    ]
-    for group in train_together(groups):
-        assert (group.weights - stock.weights).abs().mean() < 1e-7 and not group.reservations()
-        assert group.curve("norm") == pytest.approx(stock.curve("norm"), rel=1e-5)
+    two_ranks[1] = 0
+    monkeypatch.setenv("FAMILY_FOLDER", "assets")
+    monkeypatch.setenv("FAMILY", "deepseek_v3:deepseek_v3_debugmodel")
+    recipe = "--module family_recipes --config recipe --dump_folder=dump"
+    stock = job.train(2, recipe, STOCK, change=strengthen)
+    group = job.train(2, recipe, "--fault_tolerance.exact_sums=true", groups=2, change=strengthen)
+    assert (group.weights - stock.weights).abs().mean() < 1e-7 and not group.reservations()
+    assert group.curve("norm") == pytest.approx(stock.curve("norm"), rel=1e-5)
 
 
 def test_counts_are_exchanged_only_if_the_first_step_needs_them_and_a_later_need_ends_the_launch(job):

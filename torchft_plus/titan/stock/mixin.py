@@ -109,7 +109,14 @@ class FaultTolerantMixin(_Stock):
             step.passes(_batches_in(arguments), divisor)
         self._micro_batches += 1
         is_last = self._micro_batches == self.gradient_accumulation_steps
-        return step.forward_backward(lambda: self.compute_micro_batch(**arguments), divisor, is_last)
+
+        def compute() -> torch.Tensor:
+            # A refused attempt is repeated, and a user's method may have taken entries out of its inputs.
+            inputs = arguments["input_dict"]
+            copied = list(map(dict, inputs)) if isinstance(inputs, list) else dict(inputs)
+            return self.compute_micro_batch(**arguments | {"input_dict": copied})
+
+        return step.forward_backward(compute, divisor, is_last)
 
     def compute_micro_batch(self, **arguments: Any) -> torch.Tensor:
         """Run the ``forward_backward_step`` of the underlying trainer class."""

@@ -37,11 +37,12 @@ def is_overridden(part: object, method: str) -> bool:
 
 
 def is_wrapped(part: object, method: str) -> bool:
-    """Return whether ``method`` is overridden, and each override mentions ``super()`` and the method's name."""
+    """Return whether ``method`` is overridden, and each override calls ``super()`` for it and runs no ``backward``, by its names."""
     owners = (kind for kind in type(part).__mro__ if method in vars(kind))
     own = [vars(kind)[method] for kind in owners if kind.__module__.partition(".")[0] not in _STOCK]
     codes = [getattr(inspect.unwrap(function), "__code__", None) for function in own]
-    return bool(own) and all(code is not None and {"super", method} <= set(code.co_names) for code in codes)
+    names = [set(getattr(code, "co_names", ())) for code in codes]
+    return bool(names) and all({"super", method} <= some and "backward" not in some for some in names)
 
 
 @contextmanager

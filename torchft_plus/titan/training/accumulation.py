@@ -22,10 +22,12 @@ class Accumulation:
         """What torchtitan has computed from the config. With a constant batch, that is for all virtual groups together."""
         self.is_chosen = False
         """Whether the trainer has assigned a number of its own, which then holds for any number of virtual groups."""
+        self.was_read_early = False
+        """Whether a user's constructor has read the number, before a checkpoint or another group could correct it."""
 
     def assigned(self, steps: int) -> int:
         """Return the value that the attribute gets when ``steps`` is assigned to it."""
-        if self.is_building and self.configured in (0, steps):
+        if self.is_building and not self.configured:
             self.configured = steps
             return self._share_of(steps)
         self.is_chosen = self.configured > 0

@@ -38,6 +38,7 @@ from torchft_plus.core.manager.training.readers import ReaderState
 from torchft_plus.titan.setup_errors import setting_up
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import Batch, Place, VirtualGroup
+from torchft_plus.titan.training.job_counts import share_of
 from torchft_plus.titan.training.reader import VirtualGroupReader
 from torchft_plus.titan.training.split import virtual_groups_of_new_run
 from torchft_plus.titan.training.step_batches import StepBatches
@@ -63,6 +64,8 @@ class ConstantSteps(GradientSteps):
             groups = self._full_micro_batches
         # A checkpoint or the other groups may still replace this number: see ``follow_checkpoint`` and ``_start_step``.
         self.virtual_groups = virtual_groups_of_new_run(self._options, self._full_micro_batches, groups)
+        self._expected_groups = self.virtual_groups
+        self._split_among(self.virtual_groups)
         self._readers = VirtualGroupReaders(context, lambda: self.virtual_groups, reader)
         self._runner: ConstantBatchRunner[list[Batch]]
         """Built by ``_join_data``."""
@@ -78,6 +81,7 @@ class ConstantSteps(GradientSteps):
         """Those of the running step."""
         self._read: list[Batch] = []
         """The real batches that were read for them."""
+        self._taken_before_vote = 0
         self._folded = 1
         """The number of micro-batches for which each of them stands."""
         self._has_checked_divisor = False
@@ -100,7 +104,7 @@ class ConstantSteps(GradientSteps):
             self._split_among(virtual_groups)
 
     def _split_among(self, virtual_groups: int) -> None:
-        if virtual_groups != self.virtual_groups and not self._context.accumulation.is_chosen:
+        if not self._context.accumulation.is_chosen:
             self._port.accumulation_steps = self._full_micro_batches // virtual_groups
         self.virtual_groups = virtual_groups
 
@@ -171,7 +175,8 @@ class ConstantSteps(GradientSteps):
         self._changes_are_noted = False
         self._plan = manager.start_step()
         # A joiner receives the run's number with the state, and it may differ from the expected one.
-        self._split_among(job_of(manager).record.get(VIRTUAL_GROUPS) or self.virtual_groups)
+        if (of_run := job_of(manager).record.get(VIRTUAL_GROUPS)) and of_run != self.virtual_groups:
+            self._split_among(of_run)
         shown = [self._home] if self._batches.are_real else []
         needed = self._runner.begin_step(self._plan, self.virtual_groups, shown)
         self._readers.step_begins(needed)
@@ -212,6 +217,9 @@ class ConstantSteps(GradientSteps):
         if index >= len(self._read):
             port = self._port
             micro_batches = max(port.accumulation_steps, index // port.pipeline_batches + 1)
+            self._has_checked_divisor = (
+                False  # Code that reads the batches may compute any divisor from them.
+            )
             with self._reading():
                 self._read = [one for batches in self._peek(self._home, micro_batches) for one in batches]
         return self._read[index]
@@ -263,19 +271,19 @@ class ConstantSteps(GradientSteps):
     def trainer_passes(self, batches: Sequence[Batch], divisor: Divisor) -> None:
         """Report a trainer that has changed its batches or their divisor, because no other group could do the same."""
         taken = self._batches
+        is_as_counted = True
+        # Counting is a collective, so it comes before anything in which the ranks may differ.
+        if divisor is not None and taken.taken and not self._has_checked_divisor:
+            self._has_checked_divisor = True
+            is_as_counted = main_count(divisor) == float(self._counter.count([taken.taken])[0, 0])
         if not taken.are_next(batches):
             self._report_no_effect(
                 "the trainer's step has changed its batches",
                 "reads them from the loader. Change them in microbatch_generator or in the loader",
             )
             return
-        is_first = not taken.passed
         taken.passed += len(batches)
-        # Counting waits for the device. With placeholders, torchtitan's own code has computed the divisor.
-        if divisor is None or not is_first or (self._has_checked_divisor and not taken.are_real):
-            return
-        self._has_checked_divisor = True
-        if main_count(divisor) != float(self._counter.count([taken.taken])[0, 0]):
+        if not is_as_counted:
             self._report_no_effect(
                 "the trainer's step has changed the divisor of the loss",
                 "divides by the batches' valid tokens. Set their labels or loss_token_counts in the loader",
@@ -320,6 +328,17 @@ class ConstantSteps(GradientSteps):
                 "the trainer's step has left out some of its batches",
                 "computes all. Leave them out in microbatch_generator or in the loader",
             )
+        accumulation = self._context.accumulation
+        if (
+            accumulation.is_chosen
+            and accumulation.was_read_early
+            and self.virtual_groups != self._expected_groups
+        ):
+            self._report_unfollowed(
+                "the trainer's constructor has read gradient_accumulation_steps for another number of groups",
+                f"and the trainer changes it. Set fault_tolerance.virtual_groups = {self.virtual_groups}, as in the checkpoint",
+            )
+        self._taken_before_vote = len(taken.taken)
         self._note_changes()
         if self._plan.shards:  # A group without work needs the counts only for a top-up or a comparison.
             self._exchange_counts()
@@ -337,6 +356,8 @@ class ConstantSteps(GradientSteps):
         ratios = counts if whole is None else whole.expand_as(counts)
         self._counts = dict(zip(map(id, micro_batches), ratios, strict=True))
         self._unprocessed = list(micro_batches)
+        if whole is not None and self._port.counts_repair_loss:
+            return float(whole[0]) * share_of(counts, whole)
         valid_tokens = counts[:, 0]
         return float(valid_tokens.sum())
 
@@ -397,12 +418,16 @@ class ConstantSteps(GradientSteps):
     def _is_in_one_part(self) -> bool:
         return self.virtual_groups * self._accumulation == 1
 
+    @property
+    def _has_taken_late(self) -> bool:
+        return len(self._batches.taken) > self._taken_before_vote
+
     def end(self) -> None:
         """See ``StepMode``."""
-        super().end()
         if self._folded > 1:
             self._port.accumulation_steps = self._folded
             self._folded = 1
+        super().end()
 
     def close(self) -> None:
         """See ``StepMode``."""

@@ -101,3 +101,11 @@ class JobCounts(StepObserver):
         """See ``StepObserver``."""
         if self._context.port.counts_repair_loss:
             self._state.needs_counts = bool(self._state.needs_counts or _NOTE in notes)
+
+
+def share_of(own: torch.Tensor, whole: torch.Tensor) -> float:
+    """Return the weight of some batches in a step whose losses need all its counts. The weights add up to 1.
+
+    Batches without a label must have weight too, because their routed tokens count in an auxiliary loss.
+    """
+    return float(own.sum()) / max(1.0, float(whole.sum()))

@@ -239,6 +239,7 @@ class GradientSteps:
         port = self._port
         manager = self._context.manager
         self._state.tokens = port.tokens
+        self._state.keep_accumulation()
         parameters = self._register_state()
         reducer = gradient_reducer(parameters, port.gradients_change_late(), manager.wire_options())
         manager.attach(reducer)
@@ -359,7 +360,7 @@ class GradientSteps:
         if not self._weighs_tokens:
             return
         batches = self._reader.batches
-        if divisor is None or self._counts_ahead:
+        if divisor is None or (self._counts_ahead and not self._job_counts.are_due):
             place = (self._context.virtual_group.index, batches.committed)
             tokens = float(self._counter.count([batches.given], [place])[0, 0])
         else:
@@ -553,6 +554,17 @@ class GradientSteps:
         self._statistics.step_ended()
         self._port.completed_steps = self._context.manager.current_step()
         self._port.tokens = self._state.tokens
+        self._state.keep_accumulation()
+        if self.counts and self._has_taken_late:
+            self._report_unfollowed(
+                "the trainer's step has taken batches after its backward",
+                "when the position in the data was committed. Skip them in microbatch_generator or in the loader",
+            )
+
+    @property
+    def _has_taken_late(self) -> bool:
+        """Whether the trainer has taken batches since the commit."""
+        return not self._catching_up and bool(self._reader.batches.given)
 
     @property
     def counts(self) -> bool:

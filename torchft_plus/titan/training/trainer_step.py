@@ -79,6 +79,7 @@ class TrainerStep:
         context = self._context
         context.losses.clear()
         self._has_voted = False
+        self._computed.clear()  # A warm-up has left its own.
         for profiler in self._profilers:
             if self._mode.catching_up:
                 profiler.interrupt()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cache
 from typing import Any
 
 import torch
@@ -17,6 +18,7 @@ from torchft_plus.core.config import ConfigError
 from torchft_plus.core.device.copies import to_device
 from torchft_plus.titan.metrics.combining import is_extreme
 from torchft_plus.titan.stock.weights import are_stock
+from torchft_plus.titan.training.job_counts import share_of
 from torchft_plus.titan.training.session import Session
 from torchft_plus.titan.training.step_mode import NO_TOKENS
 from torchft_plus.titan.training.trainer_step import TrainerStep
@@ -34,8 +36,9 @@ class _Call:
     named: dict[str, Any]
     """Its arguments."""
     share: float = 1.0
-    """This group's part of the valid tokens in them. Its gradient must be a mean over its own tokens."""
-    has_reached_stock: bool = False
+    """This group's part of the token counts in them. Its gradient is a mean over that part, and has that weight."""
+    is_finished: bool = False
+    """Whether torchtitan's method has returned to the user's."""
 
 
 class Backward:
@@ -47,6 +50,9 @@ class Backward:
         self._engine = engine
         self._call: _Call | None = None
         """Set while the user's override runs, if the vote is to be taken within it."""
+        for parameter in torch.nn.ModuleList(port.model_parts).parameters() if port.wraps_backward else ():
+            if parameter.requires_grad:
+                parameter.register_post_accumulate_grad_hook(self._refuse_late_gradient)
 
     @property
     def _step(self) -> TrainerStep:
@@ -66,7 +72,7 @@ class Backward:
             result = run(**call.named)
         finally:
             self._call = None
-        if not call.has_reached_stock:
+        if not call.is_finished:
             raise ConfigError(
                 f"{type(self._engine).__name__}.forward_backward has returned without calling super().forward_backward,"
                 " in which the groups finish the step: call that once in every step, or never."
@@ -77,20 +83,31 @@ class Backward:
         """Answer the call that reaches torchtitan's method, which is ``run``."""
         if (call := self._call) is None:
             return run(**named)
-        call.has_reached_stock = True
         self._step.engine_passes(_batches_in(named), _have_same_counts(named, call.named))
-        return self._finish(run, named, call.share)
+        result = self._finish(run, named, call.share)
+        call.is_finished = True
+        return result
+
+    def _refuse_late_gradient(self, _: torch.Tensor) -> None:
+        if self._call is not None and self._call.is_finished:
+            raise ConfigError(
+                f"{type(self._engine).__name__}.forward_backward runs a backward after super().forward_backward, in which"
+                " the groups have averaged their gradients: add that term to the loss."
+            )
 
     def _with_job_counts(self, named: dict[str, Any]) -> _Call:
         if not all(key in named for key in _COUNTS):
             return _Call(named)
         own = [torch.as_tensor(named[key]) for key in _COUNTS]
-        whole = self._step.job_counts(lambda: torch.cat([one.reshape(-1).cpu() for one in own]))
+        own_row = cache(lambda: torch.cat([one.reshape(-1).cpu() for one in own]))
+        whole = self._step.job_counts(own_row)
         if whole is None or not whole[0]:
             return _Call(named)
         parts = to_device(whole, self._port.device).tensor_split([own[0].numel()])
         counts = {key: part.reshape(one.shape) for key, part, one in zip(_COUNTS, parts, own, strict=True)}
-        return _Call(named | counts, (float(own[0].reshape(-1)[0]) or NO_TOKENS) / float(whole[0]))
+        row = own_row()
+        share = share_of(row, whole) if self._port.counts_repair_loss else float(row[0]) / float(whole[0])
+        return _Call(named | counts, share or NO_TOKENS / float(whole[0]))
 
     def _finish(self, run: _Method, named: dict[str, Any], share: float) -> ForwardBackwardResult:
         """Compute the step with ``run`` unless the session does that, and return the result for the trainer."""

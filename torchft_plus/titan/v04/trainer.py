@@ -206,6 +206,17 @@ class FaultTolerantEngine(TrainingEngine):
 class _StockStep(Trainer):
     """Follows a user's trainer class among the trainer's bases, and so sees what that passes to torchtitan's."""
 
+    ft_session: Session
+
+    def __init__(self, config: Any) -> None:
+        super().__init__(config)
+        self.ft_session.accumulation.was_read_early = False  # That was torchtitan's constructor.
+
+    def __getattribute__(self, name: str) -> Any:
+        if name == ATTRIBUTE and self.ft_session.accumulation.is_building:
+            self.ft_session.accumulation.was_read_early = True
+        return super().__getattribute__(name)
+
     def train_step(self, data_iterator: Iterator[Any]) -> None:
         """Use placeholders if no code of the user's gets the batches."""
         if isinstance(data_iterator, StepBatches) and not is_wrapped(self.engine, "forward_backward"):
