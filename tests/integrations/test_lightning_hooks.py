@@ -1,10 +1,13 @@
-"""Lightning in one process: what a checkpoint has of the hooks' changes, and the loss that a commit has."""
+"""What a checkpoint and a returning group have of the changes that Lightning's hooks make, and the loss of a commit."""
 
 import json
+import logging
+import threading
 
 import lightning
 import pytest
 import torch
+from forked_groups import run
 from lightning.pytorch.callbacks import ModelCheckpoint
 from support.ports import free_port
 from torch import nn
@@ -12,6 +15,7 @@ from torch.utils.data import DataLoader
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager
+from torchft_plus.core.state.errors import UnsupportedStateError
 from torchft_plus.integrations.lightning import FaultTolerantStrategy
 
 
@@ -107,3 +111,82 @@ def test_a_commit_has_the_mean_loss_of_the_accumulated_batches(tmp_path, monkeyp
             torch.distributed.destroy_process_group()
     events = map(json.loads, (tmp_path / "replica_0.0.jsonl").read_text().splitlines())
     assert [event["loss"] for event in events if event["kind"] == "commit"] == pytest.approx(means)
+
+
+class Saving(Staged):
+    def __init__(self, encoder, extra):
+        super().__init__()
+        self.save_hyperparameters("encoder", logger=False)
+        self.extra, self.saves, self.loaded = extra, 0, None
+
+    def on_save_checkpoint(self, checkpoint):
+        self.saves += 1
+        del checkpoint["state_dict"]["first.bias"]
+        checkpoint["state_dict"]["extra"] = self.extra
+        checkpoint["encoder"] = self.hparams.encoder
+
+    def on_load_checkpoint(self, checkpoint):
+        self.loaded = checkpoint
+
+
+@pytest.fixture
+def fit(monkeypatch):
+    """``fit(module)`` takes 20 steps as a job's only group, and returns its registered state."""
+    place = {"RANK": 0, "LOCAL_RANK": 0, "WORLD_SIZE": 1, "MASTER_ADDR": "127.0.0.1", "NUM_REPLICA_GROUPS": 1}
+    for variable, value in (place | {"MASTER_PORT": free_port()}).items():
+        monkeypatch.setenv(variable, str(value))
+
+    def fit(module):
+        with LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as lighthouse:
+            manager = Manager(
+                lighthouse_addr=lighthouse.address(), replica_id="replica_0", handle_sigterm=False
+            )
+            strategy = FaultTolerantStrategy(manager)
+            trainer = lightning.Trainer(accelerator="cpu", strategy=strategy, max_epochs=1, barebones=True)
+            try:
+                trainer.fit(module, DataLoader(torch.ones(20, 1)))
+            finally:
+                manager.shutdown()
+                torch.distributed.destroy_process_group()
+        return manager.state
+
+    return fit
+
+
+def test_the_checkpoint_hooks_do_not_run_in_each_step_and_see_a_whole_checkpoint(fit):
+    """The hyperparameter cannot be sent, and need not be."""
+    module = Saving(logging.Formatter(), {"stage": 2})
+    source = fit(module).sources["checkpoint hooks"]
+    assert module.saves == 2 and module.loaded is None
+    sent = source.read()
+    source.apply_tree(json.loads(json.dumps(sent.tree)), lambda name: sent.entries[name].tensor)
+    loaded = module.loaded
+    assert not source.lost and not sent.entries
+    assert list(loaded["state_dict"]) == ["first.weight", "extra"] and loaded["state_dict"]["extra"] == {
+        "stage": 2
+    }
+    assert (loaded["global_step"], loaded["encoder"]) == (20, module.hparams.encoder) and loaded[
+        "optimizer_states"
+    ]
+
+
+@pytest.mark.policy("state_not_restored")
+def test_an_entry_that_cannot_be_sent_is_refused_before_the_first_step(fit):
+    module = Saving(None, threading.Lock())
+    with pytest.raises(UnsupportedStateError, match=r"what on_save_checkpoint saves: .*/extra is a _thread"):
+        fit(module)
+    assert not module.seen
+
+
+@pytest.mark.long
+@pytest.mark.e2e
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("batch", ["constant", "wait", "manual"])
+def test_a_killed_group_returns_with_what_the_checkpoint_hooks_restore(tmp_path, batch):
+    run(tmp_path, "hooks_worker.py", batch)
+    stayed, returned = (json.loads((tmp_path / f"replica_{group}.json").read_text()) for group in (0, 1))
+    assert (tmp_path / "back").exists()
+    assert (returned["average"], returned["begun"]) == (stayed["average"], stayed["begun"])
+    assert stayed["begun"] == 40
+    if batch == "constant":
+        assert stayed["saves"] <= 4

@@ -125,12 +125,12 @@ class UserState:
             own = None
         state = _copied_into(own, state)
         if isinstance(owner, Stateful):
-            with self._only_users_entries():
+            with self._only_users_entries(), self._at_last_commit():
                 owner.load_state_dict(state)
 
     @contextmanager
     def _at_last_commit(self) -> Generator[None]:
-        """Show the step that a checkpoint would. Before 0.4 the trainer has counted a step when it begins."""
+        """Show the step that a checkpoint would, and keep the running one. Before 0.4 a step is counted as it begins."""
         attempted = self._port.completed_steps
         if not self._session.windowed:
             self._port.completed_steps = self._session.manager.current_step()

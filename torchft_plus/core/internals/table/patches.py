@@ -627,6 +627,39 @@ SCOPED_PATCHES = (
         marks="step run gradient_accumulation_steps",
     ),
     Entry(
+        "While a trainer's own state is read or loaded for a returning group, the data loader and the stock containers"
+        " have none. The engine notes its extra states, which TorchTitan drops if checkpoints are disabled.",
+        if_wrong="A returning group would lack such state, or load another group's position in the data.",
+        files="titan/stock/user_state.py titan/v04/trainer.py",
+        names=(
+            Names(
+                "torchtitan.training_engine:TrainingEngine",
+                has="state_dict load_state_dict _initialize_checkpointer(extra_states)",
+                since=(0, 4),
+            ),
+        ),
+        checked_by=(Feature.TITAN,),
+    ),
+    Entry(
+        "For a returning group, Lightning's checkpoint hooks run on a checkpoint that stays in memory and gathers no tensor.",
+        if_wrong="A returning group would lack what `on_load_checkpoint` restores, and stay out.",
+        files="integrations/pl/checkpoint_hooks.py",
+        names=(
+            Names("lightning.pytorch.trainer.trainer:Trainer", uses="_checkpoint_connector"),
+            Names(
+                "lightning.pytorch.trainer.connectors.checkpoint_connector:_CheckpointConnector",
+                has="dump_checkpoint",
+                uses="lightning_module_state_dict optimizer_state on_save_checkpoint",
+            ),
+            Names(
+                "lightning.pytorch.trainer.call",
+                has="_call_callbacks_on_save_checkpoint _call_callbacks_on_load_checkpoint"
+                " _call_lightning_module_hook",
+            ),
+        ),
+        checked_by=(Feature.LIGHTNING,),
+    ),
+    Entry(
         "For all but the last of a group's micro-batches, FSDP2's switches and the pipeline's schedule get the values"
         " that the stock engine gives them before the last of a step.",
         if_wrong="Gradients would be reduced within the group after each micro-batch, which is slower.",

@@ -102,7 +102,7 @@ class SavedSource(StateDictSource):
 
     @property
     def is_kept(self) -> bool:
-        """Whether ``keep`` was called since the last ``release`` or load."""
+        """Whether ``keep`` was called since the last ``release``."""
         return self._kept is not None
 
     # --- reading ---
@@ -219,7 +219,6 @@ class SavedSource(StateDictSource):
             registered = self._find_registered(name)
             return tensor(name) if registered is None else registered
 
-        self._kept = None
         self._load_states(decode(tree, self.name, own_or_sent, self.scope))
 
     def _load_states(self, saved: dict[str, dict[str, Any]]) -> None:

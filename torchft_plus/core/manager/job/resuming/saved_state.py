@@ -43,9 +43,12 @@ class SavedState(StepObserver):
     def between_steps(self) -> None:
         self.source.keep()
 
-    def caught_up(self, report: FetchReport, replayed_steps: int) -> None:
-        self.source.release()  # A replay runs the optimizers' hooks, which may have changed the state.
+    def loaded_at_first_step(self) -> None:
+        self.source.release()
         self.between_steps()
+
+    def caught_up(self, report: FetchReport, replayed_steps: int) -> None:
+        self.loaded_at_first_step()
         # Before the run's first step, this group has built the same objects as its donor.
         if report.head.step or replayed_steps:
             remedy = "Let it save and load only tensors and plain values, from the first step on"
