@@ -35,10 +35,10 @@ def runs(tmp_path):
     started.close()
 
 
-def ours(runs, name, steps, *arguments):
+def ours(runs, name, steps, *arguments, **more):
     runs.close()
     runs.start_lighthouse(expected=1)
-    process = runs.start(name, steps, *arguments, TITAN_SAVE="1")
+    process = runs.start(name, steps, *arguments, TITAN_SAVE="1", **more)
     assert process.wait(900) == 0, runs.tails()
 
 
@@ -111,6 +111,16 @@ def test_the_stock_job_continues_a_stream_from_an_export_and_we_from_its_states(
     ours(runs, "back", 12, *saving(runs, "back", 100), *start)
     assert "batches, from position" not in runs.log("back")
     assert distance(runs, "back", "whole") < 1e-7 and not reservations(runs)
+
+
+@pytest.mark.torchtitan("0.2", "0.3")
+def test_a_run_resumes_from_a_checkpoint_in_which_a_parameter_has_had_no_gradient(runs):
+    """torchtitan 0.2 saves no moments for it, and its own load would ask for them."""
+    ours(runs, "whole", 5, *saving(runs, "saves", 3), TITAN_LATE_GRADIENT="4")
+    shutil.rmtree(runs.folder / "saves/step-5")
+    ours(runs, "resumed", 5, *saving(runs, "saves", 3), TITAN_LATE_GRADIENT="4")
+    assert "Training starts at step 4" in runs.log("resumed")
+    assert distance(runs, "resumed", "whole") == 0
 
 
 @pytest.mark.variants(long=1)

@@ -6,6 +6,7 @@ begins the 25th step. ``TITAN_READ_S=0.5``: each batch takes that long. ``TITAN_
 torchtitan 0.4, ``TITAN_EMA=1`` adds an EMA, and llama3's debug model is narrow.
 ``TITAN_MARK_STEP=25`` creates a ``.mark`` file beside the result in the 25th step. ``TITAN_DIE_AFTER`` is a JSON list of
 files that ``TITAN_DIE_IN_STEP`` waits for.
+``TITAN_LATE_GRADIENT=4``: one parameter has no gradient before that step.
 ``TITAN_DEFER=1`` or ``0`` sets ``fsdp_defer_gradient_reduction``, and prints each of FSDP2's collectives.
 Before torchtitan 0.4, ``TITAN_MASKED=1`` masks all labels, and ``TITAN_DIVISOR=2`` gives the trainer a ``train_step`` that
 multiplies the divisor of the loss.
@@ -102,6 +103,17 @@ def add_dropout() -> None:
             return compute()
 
     wrap_micro_batch(with_dropout)
+
+
+def skip_last_norm(until: int) -> None:
+    """The model's last norm gets its first gradient in the step ``until``."""
+
+    def without_norm(engine: Any, step: int, compute: Callable[[], torch.Tensor]) -> torch.Tensor:
+        norm = engine.model_parts[0].norm
+        with norm.register_forward_hook(lambda module, inputs, output: inputs[0] if step < until else output):
+            return compute()
+
+    wrap_micro_batch(without_norm)
 
 
 def mark_step(marked: int, path: Path) -> None:
@@ -319,6 +331,8 @@ if __name__ == "__main__":
         )
     if "TITAN_DROPOUT" in os.environ:
         add_dropout()
+    if step := os.environ.get("TITAN_LATE_GRADIENT"):
+        skip_last_norm(int(step))
     if step := os.environ.get("TITAN_MARK_STEP"):
         mark_step(int(step), Path(os.environ["TITAN_RESULT"]).with_suffix(".mark"))
     if step := os.environ.get("TITAN_SLOW_FROM"):

@@ -88,31 +88,28 @@ class SaveEffects:
         return sorted(set[str]().union(*job_of(self._context.manager).group.exchange(own)))
 
     @contextlib.contextmanager
-    def loading(self, port: CheckpointPort, stateless: Collection[str]) -> Generator[None]:
-        """Wrap the load of a checkpoint, after which the parameters that were ``stateless`` at its save are so again."""
-        if not stateless:
-            yield
-            return
-        # torchtitan 0.2 saves nothing for them, but asks for every entry that it creates in an optimizer without any.
-        _read([port.states_to_save(False).get(OPTIMIZER)])
-        self._remove_state(set(stateless))
+    def loading(self, stateless: Collection[str]) -> Generator[None]:
+        """Wrap the load of a checkpoint, so that the parameters that were ``stateless`` at its save get no state.
+
+        They are frozen meanwhile. torchtitan would otherwise load what only that save has created, and 0.2, which saves
+        nothing for them, would fail.
+        """
+        names = set(stateless)
+        frozen = [one for one, name in self._names.items() if name in names and one.requires_grad]
+        for parameter in frozen:
+            parameter.requires_grad_(False)
+            for optimizer in self._port.optimizers:
+                optimizer.state.pop(parameter, None)  # The load of a damaged checkpoint may have created it.
         try:
             yield
-        except BaseException:
-            self._remove_state(set(self._names.values()))  # An older checkpoint may have other entries.
-            raise
-        self._remove_state(set(stateless))
-
-    def _remove_state(self, names: Collection[str]) -> None:
-        parameters = [parameter for parameter, name in self._names.items() if name in names]
-        for optimizer in self._port.optimizers:
-            for parameter in parameters:
-                optimizer.state.pop(parameter, None)
+        finally:
+            for parameter in frozen:
+                parameter.requires_grad_(True)
 
 
 @torch.no_grad()
 def _read(states: Iterable[Stateful | None]) -> None:
     for state in states:
         if state is not None:
-            with contextlib.suppress(Exception):  # The save or the load that follows reports it.
+            with contextlib.suppress(Exception):  # The writer reports it.
                 state.state_dict()
