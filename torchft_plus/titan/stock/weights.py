@@ -37,7 +37,7 @@ def is_overridden(part: object, method: str) -> bool:
 
 
 def is_wrapped(part: object, method: str) -> bool:
-    """Return whether ``method`` is overridden, and each override calls ``super()`` for it and runs no ``backward``, by its names."""
+    """Return whether ``method`` is overridden, and each override names ``super`` and the method, but not ``backward``."""
     owners = (kind for kind in type(part).__mro__ if method in vars(kind))
     own = [vars(kind)[method] for kind in owners if kind.__module__.partition(".")[0] not in _STOCK]
     codes = [getattr(inspect.unwrap(function), "__code__", None) for function in own]
