@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import importlib
 import json
 from contextlib import closing
@@ -112,14 +113,16 @@ def assert_clipped_alike(ours: dict[str, torch.Tensor], stock: dict[str, torch.T
 
 @pytest.mark.titan
 @pytest.mark.torchtitan("0.4", "0.5")
-def test_qk_clipping_follows_the_stock_job_through_audits_a_refused_step_and_a_skipped_update(
-    job, monkeypatch
-):
+def test_qk_clipping_follows_the_stock_job_through_audits_validation_a_refusal_and_a_skip(job, monkeypatch):
     from in_process import CONSTANT, STOCK, refuse
 
     def state_of(group) -> dict[str, torch.Tensor]:
         state = group.engine.model_parts[0].state_dict()
         return {name: getattr(value, "to_local", value.detach)() for name, value in state.items()}
+
+    def add_validation(made) -> None:
+        validator = importlib.import_module("torchtitan.components.validator").Validator
+        made.validator = validator.Config(freq=2, steps=1, dataloader=copy.deepcopy(made.dataloader))
 
     monkeypatch.setenv("FAMILY_FOLDER", "assets")
     monkeypatch.setenv("KIMI_SKIPPED_STEP", "3")
@@ -136,7 +139,8 @@ def test_qk_clipping_follows_the_stock_job_through_audits_a_refused_step_and_a_s
     stock.train()
     clipped = [after < 0.999 * before for before, after in pairwise(sizes)]
     assert clipped == [True, False, True, True]
-    group = job.train(5, recipe, CONSTANT, "--fault_tolerance.audit_every=1", faults={2: refuse})
+    audits = "--fault_tolerance.audit_every=1"
+    group = job.train(5, recipe, CONSTANT, audits, change=add_validation, faults={2: refuse})
     assert len(group.batches) > len(stock.batches) + 4 and not group.reservations()
     assert_clipped_alike(state_of(group), state_of(stock))
 
