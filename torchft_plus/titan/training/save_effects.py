@@ -41,7 +41,7 @@ class SaveEffects:
     def __init__(self, context: Context) -> None:
         self._context = context
         self._port = context.port
-        self._names = {
+        self._names: dict[torch.Tensor, str] = {
             parameter: plain_name(name)
             for part in context.port.model_parts
             for name, parameter in part.named_parameters()
