@@ -11,7 +11,7 @@ _TITAN_IN_CI = {
     "titan-fsdp2-rccl-kill": "ranks=2 parallel=fsdp2 precision=bf16 accumulate=2 device=cuda rocm=True fault=kill",
     "titan-fsdp2-rccl-dead-link": "groups=3 ranks=2 parallel=fsdp2 device=cuda rocm=True masked=True nan=True fault=dead_link",
     "titan-tensor-rccl-kill": "ranks=2 parallel=tensor device=cuda rocm=True validates=True fault=kill",
-    "titan-pipeline-kill": "ranks=2 parallel=pipeline masked=True hook=attribute validates=True fault=kill",
+    "titan-pipeline-kill": "ranks=2 parallel=pipeline masked=True hook=attribute validates=True idle_parameters=True fault=kill",
     "titan-context-kill": "ranks=2 parallel=context validates=True carries_state=True fault=kill",
     "titan-diloco-stops-and-total-loss": "ranks=2 parallel=fsdp2 windows=diloco",
     "titan-elastic-kill": "batch=elastic masked=True fault=kill",
@@ -41,7 +41,7 @@ _TITAN_IN_LONG = {
     "titan-streaming-diloco": "windows=streaming",
     "titan-kill-in-the-last-validation": "validates=True near_the_end=True fault=kill",
     "titan-stock-checkpoint-kill": "accumulate=2 audits=True from_stock_checkpoint=True fault=kill",
-    "titan-stop-in-hang": "accumulate=2 audits=True fault=stop_in_hang",
+    "titan-stop-in-hang": "accumulate=2 audits=True idle_parameters=True fault=stop_in_hang",
     "titan-elastic-total-loss": "data=stream lora=True batch=elastic masked=True other_files=True fault=total_loss",
 }
 _OTHERS_IN_LONG = {

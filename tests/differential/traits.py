@@ -103,6 +103,8 @@ class Case:
     """Some labels do not count, so the ranks have unequal numbers of tokens. TorchTitan and Trainer divide by their sum."""
     nan: bool = _trait(False, False, True, of_stock_job=False)
     """One backward of one rank of group 1 gives NaN, early in the run, although its batch is good."""
+    idle_parameters: bool = _trait(False, True)
+    """One trainable layer never gets a gradient, and another gets its first after a checkpoint has been written."""
     windows: str = _trait("none", "diloco", "streaming", "local_sgd")
     """The job is stopped twice and then loses all groups, and ``jobs/outer_loop.py`` is its oracle. No seed draws this."""
     from_stock_checkpoint: bool = _trait(False, True, of_stock_job=False)
@@ -283,6 +285,7 @@ _NEEDS = [
         {"fault": "kill", "condition": "none", "batch": "constant", "hidden_state": False},
     ),
     ({"carries_state": True, "groups": 3}, {"validates": False, "clears_output": False}),
+    ({"idle_parameters": True}, {"front_end": "titan", "lora": False}),
     ({"rocm": True}, {"device": "cuda", "front_end": ("plain", "titan")}),
     ({"audits": True}, {"front_end": "titan", "batch": "constant", "hidden_state": False}),
     # The other disturbances would take a validation's batch for a step's.

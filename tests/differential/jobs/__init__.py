@@ -12,6 +12,8 @@ BEST_STEP = 18
 HOOK_STEP = 2
 CURRICULUM_STEP = 3
 NAN_STEP = 3
+LATE_STEP = 9
+"""With ``idle_parameters``, the first step in which one layer has a gradient."""
 IGNORED = -100
 """The label of a masked token."""
 WINDOW = 5

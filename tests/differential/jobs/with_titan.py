@@ -44,7 +44,16 @@ from torchtitan.models.common.linear import Linear
 from torchtitan.models.deepseek_v3 import flavors as deepseek
 from torchtitan.training_engine import TrainingEngine
 
-from differential.jobs import HOOK_STEP, IGNORED, SAVE_EVERY, STEPS, VALIDATE_EVERY, VALIDATED, tally
+from differential.jobs import (
+    HOOK_STEP,
+    IGNORED,
+    LATE_STEP,
+    SAVE_EVERY,
+    STEPS,
+    VALIDATE_EVERY,
+    VALIDATED,
+    tally,
+)
 
 _TOKENS = 16
 _PIPELINES = {
@@ -104,6 +113,11 @@ def make_experts(width, parallelism):
     return narrow_rest(model)
 
 
+def idle_layers(case):
+    """Return the names of the layers that get no gradient, or none at first."""
+    return ("never", "late") if case.idle_parameters else ()
+
+
 def set_parallelism(case, parallelism):
     """Each kind spans the ranks of one group. The stock job has a replica for each group."""
     if case.parallel in ("fsdp2", "expert"):
@@ -113,7 +127,8 @@ def set_parallelism(case, parallelism):
     if case.parallel in ("tensor", "expert", "context"):
         setattr(parallelism, f"{case.parallel}_parallel_degree", case.ranks)
     if case.parallel in _PIPELINES:
-        schedule, stages = _PIPELINES[case.parallel]
+        schedule, (first, *later) = _PIPELINES[case.parallel]
+        stages = [[*first, *idle_layers(case)], *later]
         parallelism.pipeline_parallel_degree = parallelism.num_pp_microbatches = case.ranks
         parallelism.pipeline_parallel_schedule = schedule
         parallelism.pipeline_parallel_module_fqns_per_model_part = stages
@@ -219,21 +234,23 @@ class AddToLoss(torch.autograd.Function):
         return gradient, gradient.new_ones((), dtype=torch.float32)
 
 
-def add_tally():
+def add_tally(case):
     """A micro-batch is one sample, whose number is the hash of the rank's tokens. A pipeline counts in its first stage."""
     build = Decoder.__init__
     compute = TrainingEngine._forward_backward_body
 
     def building(model, config):
         build(model, config)
-        model.tally = Linear.Config(
-            in_features=tally.COLUMNS,
-            out_features=STEPS,
-            param_init={"weight": torch.nn.init.zeros_},
-            sharding_config=ShardingConfig(
-                state_shardings={"weight": dense_param_placement(tp=spmd_types.R)}
-            ),
-        ).build()
+        for name in ("tally", *idle_layers(case)):
+            layer = Linear.Config(
+                in_features=tally.COLUMNS,
+                out_features=STEPS,
+                param_init={"weight": torch.nn.init.zeros_ if name == "tally" else torch.nn.init.ones_},
+                sharding_config=ShardingConfig(
+                    state_shardings={"weight": dense_param_placement(tp=spmd_types.R)}
+                ),
+            )
+            setattr(model, name, layer.build())
 
     def counting(engine, microbatch_groups, token_counts, **named):
         def add_term(model, arguments, output):
@@ -241,6 +258,8 @@ def add_tally():
                 return output
             sample = hash(tuple(arguments[0].tolist()))
             term = tally.term(model.tally, engine.num_completed_steps, [sample], like=output)
+            if case.idle_parameters and engine.num_completed_steps + 1 >= LATE_STEP:
+                term = term + tally.term(model.late, engine.num_completed_steps, [sample], like=output)
             return AddToLoss.apply(output, term * _TOKENS / token_counts.sum())
 
         with engine.model_parts[0].register_forward_hook(add_term, prepend=True):
@@ -253,7 +272,7 @@ def add_tally():
 def train(job):
     job.report_start()
     add_hooks(job)
-    add_tally()
+    add_tally(job.case)
     # Rank 0 would sleep for two seconds at the end.
     torchtitan.trainer.time = SimpleNamespace(perf_counter=time.perf_counter, sleep=lambda seconds: None)
     sys.modules[__name__].recipe = functools.partial(make_config, job)
