@@ -36,7 +36,7 @@ def with_nadam(made):
         class Config(BaseOptimizer.Config):
             pass
 
-        def __init__(self, config, *, params):
+        def __init__(self, config, *, params, **_):
             super().__init__(params, lr=0.01, eps=1e-3)
 
     made.optim.optimizer.optimizers = [NAdam.Config(pattern=".*")]
