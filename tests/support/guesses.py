@@ -166,12 +166,12 @@ GUESSES = (
         marks="walk",
     ),
     Entry(
-        "Names show whether a TorchTitan engine has its own backward, which optimizer hooks are safe, and where a"
-        " model lists its sizes.",
-        if_wrong="The reduction starts later, or the job is refused. A hook that is wrongly taken for safe makes the"
-        " groups diverge, which the digests detect.",
-        files="titan/v03/config.py titan/v04/hooks.py titan/v04/port.py",
-        marks="walk SAFE_HOOKS",
+        "Names show whether a TorchTitan engine has its own backward and whether that calls the stock one, which"
+        " optimizer hooks are safe, and where a model lists its sizes.",
+        if_wrong="The reduction starts later, the engine sees one group's values, or the job is refused. A hook that is"
+        " wrongly taken for safe makes the groups diverge, which the digests detect.",
+        files="titan/stock/weights.py titan/v03/config.py titan/v04/hooks.py titan/v04/port.py",
+        marks="walk bytecode SAFE_HOOKS",
     ),
     Entry(
         "The names of a checkpoint's tensors show which version of TorchTitan has written it.",

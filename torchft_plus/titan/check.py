@@ -12,16 +12,14 @@ from pathlib import Path
 from typing import Any
 
 from lighthouse.common import strict_paths
-from torchft_plus.core.communicators import backends
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.overrides import override_value, parse_overrides
 from torchft_plus.core.config.spellings import respell
 from torchft_plus.core.config.urls import protocol_problem
-from torchft_plus.core.device.environment import torch_is_for_rocm
 from torchft_plus.core.process.patching import replaced
-from torchft_plus.core.process.settings_error import SettingsError
 from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import complete, load_adapter
+from torchft_plus.titan.backend import backend_for
 from torchft_plus.titan.config import TitanConfig, read, share_batch
 from torchft_plus.titan.training.split import UNNORMALIZED_PIPELINE, may_wait
 
@@ -185,20 +183,6 @@ def check_layout(config: TitanConfig, version: tuple[int, int], ranks: int | Non
             f"{'validator' if config.function else 'validation'}.steps is -1 (the whole dataset), which this torchtitan"
             " cannot validate with several data-parallel ranks in a group: set a positive number of steps."
         )
-
-
-def backend_for(config: TitanConfig, device_type: str) -> str:
-    """Return the backend between groups that compute on this type of device. Raises ConfigError."""
-    try:
-        return backends.choose(
-            config.fault_tolerance.process_group,
-            ["cpu" if config.offloads else device_type],
-            is_rocm=torch_is_for_rocm(),
-            setting="fault_tolerance.process_group",
-            fix="remove it",
-        )
-    except SettingsError as error:
-        raise ConfigError(str(error)) from error
 
 
 def check_checkpoint_folder(config: TitanConfig, version: tuple[int, int], elsewhere: bool = False) -> None:

@@ -11,7 +11,7 @@ import torch
 from torchft_plus.core.communicators.backends import backend, prepare
 from torchft_plus.core.config import ConfigError
 from torchft_plus.core.device.environment import has_gpu_driver
-from torchft_plus.titan.check import backend_for
+from torchft_plus.titan.backend import backend_for
 from torchft_plus.titan.config import TitanConfig
 
 if TYPE_CHECKING:

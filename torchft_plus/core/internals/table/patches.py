@@ -598,7 +598,7 @@ SCOPED_PATCHES = (
         " what must happen only once, or get other settings.",
         if_wrong="Gradients would be cleared within a step, or a checkpoint would be skipped or pruned.",
         files="titan/stock/checkpoints.py titan/stock/mixin.py titan/stock/port.py titan/v04/port.py"
-        " titan/v04/version_0_5.py",
+        " titan/v04/version_0_5.py titan/training/disk.py titan/training/session.py",
         names=(
             Names("torchtitan.components.optim:Optim", has="zero_grad", since=(0, 4)),
             Names(
@@ -624,7 +624,18 @@ SCOPED_PATCHES = (
             Names("torchtitan.trainer:Trainer", has="forward_backward_step", since=(0, 3), before=(0, 4)),
         ),
         checked_by=(Feature.TITAN,),
-        marks="step run gradient_accumulation_steps",
+        marks="step run gradient_accumulation_steps expects_head is_chosen",
+    ),
+    Entry(
+        "TorchTitan's engine gets the whole job's loss. In a step that is not finite, and that a user's code may skip,"
+        " torchtitan's assertion is turned off, because the Manager withholds the update.",
+        if_wrong="Such a step would end all groups without a save.",
+        files="titan/training/trainer_step.py titan/v04/backward.py",
+        names=(
+            Names("torch", has="_assert_async"),
+            Names("torchtitan.training_engine:TrainingEngine", uses="loss", since=(0, 4)),
+        ),
+        checked_by=(Feature.TITAN,),
     ),
     Entry(
         "While a trainer's own state is read or loaded for a returning group, the data loader and the stock containers"
