@@ -29,7 +29,9 @@ from torchft_plus.titan.training.session import Session
 from torchft_plus.titan.v04.batch_losses import BatchLosses
 from torchft_plus.titan.v04.deferred_reduction import reduction_left_to_next
 from torchft_plus.titan.v04.loader_state import LoaderState, from_stock
-from torchft_plus.titan.v04.version_0_4 import Titan04
+
+ValueOf = Callable[[Any, str], Any]
+"""``value_of`` of the installed version's class."""
 
 
 class Port(StockPort):
@@ -38,10 +40,10 @@ class Port(StockPort):
     Args:
         session: The session that will use this port.
         trainer: The ``FaultTolerantTrainer``, completely built.
-        titan: The installed version, through which the config's keys are read.
+        value_of: Reads the config's keys.
     """
 
-    def __init__(self, session: Session, trainer: Any, titan: Titan04) -> None:
+    def __init__(self, session: Session, trainer: Any, value_of: ValueOf) -> None:
         engine = trainer.engine
         training = trainer.config.training
         super().__init__(
@@ -55,7 +57,7 @@ class Port(StockPort):
             checkpointer=getattr(engine, "checkpointer", None),
         )
         self._session = session
-        self._titan = titan
+        self._value_of = value_of
         self._processor = trainer.metrics_processor
         modules = (module for part in self.model_parts for module in part.modules())
         self._aux_losses: list[Any] = [module for module in modules if isinstance(module, AuxLoss)]
@@ -83,10 +85,10 @@ class Port(StockPort):
         self.pipeline_batches = trainer.num_pp_microbatches
         self.micro_batch_tokens = self.tokens_of(None) * self.pipeline_batches
         self.token_copies = self.layout.tp * self.layout.pp
-        self.defers_reduction = titan.value_of(trainer.config, "parallelism.fsdp_defer_gradient_reduction")
+        self.defers_reduction = value_of(trainer.config, "parallelism.fsdp_defer_gradient_reduction")
         # A user's model may draw random numbers for its inputs, so it gets them under each micro-batch's seed.
         is_known = self.is_stock and are_stock(self.model_parts)
-        is_lazy = titan.value_of(trainer.config, "training.preprocess_microbatch_groups_lazily")
+        is_lazy = value_of(trainer.config, "training.preprocess_microbatch_groups_lazily")
         self._preprocesses_ahead = is_known and not is_lazy
         self._preprocessed: dict[int, Any] = {}
         """The model's inputs for the micro-batches that ``accumulate`` has yet to compute, by their ``id``."""
@@ -323,7 +325,7 @@ class Port(StockPort):
         clipper.clip_grad_norm_ = clip_to_finite_norm
 
     def lower_timeouts(self) -> None:
-        seconds = self._titan.value_of(self._trainer.config, "comm.train_timeout_seconds")
+        seconds = self._value_of(self._trainer.config, "comm.train_timeout_seconds")
         dist_utils.set_pg_timeouts(timedelta(seconds=seconds), self._engine.parallelism_context)
 
     # --- the EMA -----------------------------------------------------------------------------------------------------

@@ -112,7 +112,7 @@ class Titan04:
         # A stock job on CPUs uses this class for its attention, and need not import the Manager.
         from torchft_plus.titan.v04.port import Port
 
-        return Port(session, trainer, self)
+        return Port(session, trainer, self.value_of)
 
     def patch_loggers(self, session: Session) -> AbstractContextManager[object]:
         """Return the context in which the trainer is built, so that it gets the loggers that all groups share."""

@@ -22,7 +22,7 @@ from torchft_plus.titan.stock.port import committed_log
 from torchft_plus.titan.training.data import Batch
 from torchft_plus.titan.training.port import Events
 from torchft_plus.titan.training.session import Session
-from torchft_plus.titan.v04.port import Port
+from torchft_plus.titan.v04.port import Port, ValueOf
 from torchft_plus.titan.v04.version_0_4 import Titan04
 
 _LOGGERS = {"metrics.enable_wandb": "WandBLogger", "metrics.enable_tensorboard": "TensorBoardLogger"}
@@ -47,8 +47,8 @@ _PROFILERS = (
 class Port05(Port):
     """See ``Port``. 0.5 takes the FLOPs and the loss's own metrics from the result of ``forward_backward``."""
 
-    def __init__(self, session: Session, trainer: Any, titan: Titan04) -> None:
-        super().__init__(session, trainer, titan)
+    def __init__(self, session: Session, trainer: Any, value_of: ValueOf) -> None:
+        super().__init__(session, trainer, value_of)
         self.logs_loss_metrics = True
         self._flops = 0
         self._others_tokens = 0
@@ -168,7 +168,7 @@ class Titan05(Titan04):
         return metadata.window_size
 
     def make_port(self, session: Session, trainer: Any) -> Port:
-        return Port05(session, trainer, self)
+        return Port05(session, trainer, self.value_of)
 
     def patch_loggers(self, session: Session) -> AbstractContextManager[object]:
         """Nothing needs a patch, because ``configure_loggers`` can choose the loggers."""
