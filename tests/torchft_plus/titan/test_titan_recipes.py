@@ -392,7 +392,7 @@ def test_the_contract_has_every_key_that_the_adapter_uses():
         for node in ast.walk(tree):
             if isinstance(node, ast.Attribute) and node not in called:
                 used |= {found[1] for one in patterns if (found := re.fullmatch(one, ast.unparse(node)))}
-            elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith((".value_of", ".set_value")):
+            elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith(("value_of", ".set_value")):
                 used |= {key.value for key in node.args[1:2] if isinstance(key, ast.Constant)}
     assert {"training.steps", "parallelism.fsdp_defer_gradient_reduction"} <= used
     # The dataloader's class is the recipe's choice, so its fields are looked up when they are needed.

@@ -41,7 +41,7 @@ def is_wrapped(part: object, method: str) -> bool:
     owners = (kind for kind in type(part).__mro__ if method in vars(kind))
     own = [vars(kind)[method] for kind in owners if kind.__module__.partition(".")[0] not in _STOCK]
     codes = [getattr(inspect.unwrap(function), "__code__", None) for function in own]
-    names = [set(getattr(code, "co_names", ())) for code in codes]
+    names = [set[str](getattr(code, "co_names", ())) for code in codes]
     return bool(names) and all({"super", method} <= some and "backward" not in some for some in names)
 
 

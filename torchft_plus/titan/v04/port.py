@@ -319,8 +319,9 @@ class Port(StockPort):
                 return norm
             outcome = self._session.manager.last_outcome
             reaches_weights = not self._session.windowed and outcome is not None and outcome.applied
-            self._finite_norm = norm.nan_to_num(nan=math.nan if reaches_weights else 0.0)
-            return self._finite_norm
+            finite = norm.nan_to_num(nan=math.nan if reaches_weights else 0.0)
+            self._finite_norm = finite
+            return finite
 
         clipper.clip_grad_norm_ = clip_to_finite_norm
 
