@@ -13,10 +13,14 @@ from support.ports import free_port
 from torch import nn
 from torch.utils.data import DataLoader
 
+from lighthouse.common.messages import Head
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager
-from torchft_plus.core.state.errors import UnsupportedStateError
+from torchft_plus.core.manager.job.saves.restore_point import RestorePoint
+from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.core.state.errors import NotKeptError, UnsupportedStateError
 from torchft_plus.integrations.lightning import FaultTolerantStrategy
+from torchft_plus.scripting.checkpoints.folder_writer import FolderWriter
 
 
 class Staged(lightning.LightningModule):
@@ -168,6 +172,42 @@ def test_the_checkpoint_hooks_do_not_run_in_each_step_and_see_a_whole_checkpoint
     assert (loaded["global_step"], loaded["encoder"]) == (20, module.hparams.encoder) and loaded[
         "optimizer_states"
     ]
+
+
+def test_a_save_that_is_taken_over_calls_no_checkpoint_hook(fit):
+    module = Saving(None, {"stage": 2})
+    with RestorePoint(fit(module), Head(), {}, ()).objects_restored():
+        assert module.saves == 2 and module.loaded is None
+
+
+def test_a_stop_within_a_step_saves_the_state_without_the_hooks_entries(fit):
+    class Stopped(Saving):
+        def on_before_backward(self, loss):
+            if self.global_step == 5:
+                writer = FolderWriter(job_of(self.trainer.strategy.manager), "stop")
+                self.snapshot = writer.snapshot(within_step=True)
+
+    fit(module := Stopped(None, {"stage": 2}))
+    assert module.snapshot.entries and "checkpoint hooks" not in module.snapshot.trees
+
+
+def test_a_request_that_reaches_one_rank_between_two_steps_calls_no_checkpoint_hook(fit):
+    module = Saving(None, {"stage": 2})
+    state = fit(module)
+    with pytest.raises(NotKeptError):
+        state.snapshot_of_boundary()
+    assert module.saves == 2
+
+
+def test_a_hook_that_renames_the_weights_does_not_send_them_again(fit):
+    class Renaming(Saving):
+        def on_save_checkpoint(self, checkpoint):
+            checkpoint["state_dict"] = {f"new.{key}": one for key, one in checkpoint["state_dict"].items()}
+
+    source = fit(module := Renaming(None, None)).sources["checkpoint hooks"]
+    sent = source.read()
+    source.apply_tree(sent.tree, sent.entries.__getitem__)
+    assert not sent.entries and module.loaded["state_dict"]["new.first.weight"] is module.first.weight
 
 
 @pytest.mark.policy("state_not_restored")

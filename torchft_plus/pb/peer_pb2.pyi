@@ -1066,7 +1066,7 @@ class CheckCommand(_message.Message):
     def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., max_digests: _Optional[int] = ..., with_names: bool = ...) -> None: ...
 
 class CommitCommand(_message.Message):
-    __slots__ = ("head", "skip", "total_weight", "contributors", "contributed", "scalars", "positions", "leaving", "retries", "replaced", "digest_slices", "reader_states", "micro_batches", "shards", "joiners", "trial", "coming", "speeds", "audits_canary", "history", "proof", "nonfinite")
+    __slots__ = ("head", "skip", "total_weight", "contributors", "contributed", "scalars", "positions", "leaving", "retries", "replaced", "digest_slices", "reader_states", "micro_batches", "shards", "joiners", "trial", "coming", "speeds", "audits_canary", "history", "proof", "nonfinite", "state_may_be_fetched")
     class ScalarsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -1103,6 +1103,7 @@ class CommitCommand(_message.Message):
     HISTORY_FIELD_NUMBER: _ClassVar[int]
     PROOF_FIELD_NUMBER: _ClassVar[int]
     NONFINITE_FIELD_NUMBER: _ClassVar[int]
+    STATE_MAY_BE_FETCHED_FIELD_NUMBER: _ClassVar[int]
     head: PeerHead
     skip: bool
     total_weight: float
@@ -1125,7 +1126,8 @@ class CommitCommand(_message.Message):
     history: NormHistory
     proof: ProofOrder
     nonfinite: bool
-    def __init__(self, head: _Optional[_Union[PeerHead, _Mapping]] = ..., skip: bool = ..., total_weight: _Optional[float] = ..., contributors: _Optional[int] = ..., contributed: bool = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., leaving: bool = ..., retries: _Optional[int] = ..., replaced: bool = ..., digest_slices: _Optional[int] = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., micro_batches: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., joiners: bool = ..., trial: bool = ..., coming: _Optional[_Iterable[int]] = ..., speeds: _Optional[_Iterable[_Union[GroupSpeed, _Mapping]]] = ..., audits_canary: bool = ..., history: _Optional[_Union[NormHistory, _Mapping]] = ..., proof: _Optional[_Union[ProofOrder, _Mapping]] = ..., nonfinite: bool = ...) -> None: ...
+    state_may_be_fetched: bool
+    def __init__(self, head: _Optional[_Union[PeerHead, _Mapping]] = ..., skip: bool = ..., total_weight: _Optional[float] = ..., contributors: _Optional[int] = ..., contributed: bool = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., leaving: bool = ..., retries: _Optional[int] = ..., replaced: bool = ..., digest_slices: _Optional[int] = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., micro_batches: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., joiners: bool = ..., trial: bool = ..., coming: _Optional[_Iterable[int]] = ..., speeds: _Optional[_Iterable[_Union[GroupSpeed, _Mapping]]] = ..., audits_canary: bool = ..., history: _Optional[_Union[NormHistory, _Mapping]] = ..., proof: _Optional[_Union[ProofOrder, _Mapping]] = ..., nonfinite: bool = ..., state_may_be_fetched: bool = ...) -> None: ...
 
 class ProofOrder(_message.Message):
     __slots__ = ("shard", "repeats")

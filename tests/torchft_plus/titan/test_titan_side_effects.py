@@ -149,6 +149,28 @@ def test_a_run_that_resumes_from_a_stop_has_no_state_that_only_this_save_has_cre
     assert_same_model([resumed], stock)
 
 
+def test_an_ema_that_is_not_loaded_starts_from_all_loaded_weights(job):
+    from torchtitan.components.optim import EMA
+
+    def with_ema(made):
+        made.optim.ema = EMA.Config(decays=[0.9])
+
+    def build(*flags):
+        group = job.build(6, BATCH, saving(9), *flags, change=with_ema)
+        return with_idle_norms(group, late=9)
+
+    first = build("--fault_tolerance.checkpoint_on_sigterm=true")
+    (layer,) = first.engine.model_parts[0].layers.values()
+    with torch.no_grad():
+        layer.ffn_norm.weight.fill_(2)
+    first.train({1: sigterm})
+    resumed = build("--checkpointer.exclude_from_loading=ema").train()
+    (layer,) = resumed.engine.model_parts[0].layers.values()
+    (average,) = resumed.engine.optim.ema.optimizers[0].state[layer.ffn_norm.weight]["ema_params"].values()
+    assert len(resumed.attempts) < 6
+    assert float(layer.ffn_norm.weight.detach().mean()) == 2 and float(average.mean()) == pytest.approx(2)
+
+
 @pytest.mark.slow
 def test_a_group_that_catches_up_replays_the_save(job, monkeypatch):
     steps, saved = 20, 7

@@ -19,5 +19,9 @@ class ModifiedInStepError(StateError):
     """A tensor was modified during the step, so its value at the step boundary is no longer available."""
 
 
+class NotKeptError(StateError):
+    """State that is kept only for an expected joiner was requested at another step. The joiner asks again."""
+
+
 class DigestError(StateError):
     """A snapshot was received completely, but its bytes are not those that the donors have described."""

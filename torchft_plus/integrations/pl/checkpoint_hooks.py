@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Mapping
 from contextlib import ExitStack
 from typing import Any, cast
 
 from torchft_plus.core.manager.job.resuming.saved_state import SavedState
 from torchft_plus.core.manager.job.services import JobServices
-from torchft_plus.core.manager.training.outcome import StepOutcome, StepPlan
+from torchft_plus.core.manager.training.outcome import StepOutcome
 from torchft_plus.core.process.patching import replaced
-from torchft_plus.core.state.errors import ModifiedInStepError
+from torchft_plus.core.state.errors import NotKeptError
 from torchft_plus.core.state.model.classes import packages_of
 from torchft_plus.core.state.model.saved_source import Part, SavedSource
-from torchft_plus.core.state.model.sources import Captured
+from torchft_plus.core.state.model.sources import Captured, StateSource
 from torchft_plus.integrations.pl.package import package_of
 
 _COUNTERS = ("epoch", "global_step")
@@ -39,7 +40,7 @@ class CheckpointHooks:
             UnsupportedStateError: See ``SavedState.register``.
         """
         is_manual = not self._trainer.lightning_module.automatic_optimization
-        source = _HookSource(Part(self.save, self.load), is_copied=is_manual)
+        source = _HookSource(Part(self.save, self.load), job.state.sources, is_copied=is_manual)
         source.scope.packages = frozenset[str]().union(*(packages_of(type(one)) for one in self._owners))
         _KeptOnDemand(job, source).register()
 
@@ -93,42 +94,43 @@ class _HookSource(SavedSource):
 
     Args:
         part: Saves and loads the hooks' entries.
+        registered: See ``SavedSource``.
         is_copied: Whether the entries belong to the copy that manual optimization goes back to after a failure.
     """
 
-    def __init__(self, part: Part, is_copied: bool) -> None:
+    is_kept_for_joiners = True
+
+    def __init__(self, part: Part, registered: Mapping[str, StateSource], is_copied: bool) -> None:
         parts = {"what on_save_checkpoint saves": part}
-        super().__init__("checkpoint hooks", lambda: parts, {}, follows_replay=False)
+        super().__init__("checkpoint hooks", lambda: parts, registered, follows_replay=False)
         self._is_copied = is_copied
-        self.is_within_step = False
-        """Whether the script's code may have run since the last step boundary."""
 
     def capture(self) -> Captured:
         return self.read() if self._is_copied or self.scope.registering else Captured()
 
     def capture_boundary(self) -> Captured:
-        if not self.is_within_step:
-            self.keep()
-        elif not self.is_kept:
-            raise ModifiedInStepError("on_save_checkpoint is called only between two steps")
+        if not self.is_kept:
+            raise NotKeptError(
+                "on_save_checkpoint was not called before this step, as no joiner was expected"
+            )
         return super().capture_boundary()
 
 
 class _KeptOnDemand(SavedState):
-    """Leaves ``keep`` to a joiner's request, which the Lighthouse announces before the step whose boundary it needs."""
+    """Calls ``keep`` only if a joiner is expected.
 
-    def __init__(self, job: JobServices, source: _HookSource) -> None:
-        super().__init__(job, source)
-        self._hooks = source
+    A hook may run a collective, so all ranks of a group must decide alike. A joiner's request reaches them at different times.
+    """
+
+    def first_start(self) -> None:
+        self.source.keep()  # Only now is the model registered, to whose tensors the entries may refer.
 
     def between_steps(self) -> None:
-        self._hooks.is_within_step = False
+        status = self._job.status
         # These steps wait for a joiner that arrives within them, so no later boundary would come.
-        if self._job.step.calls.policy.wait or self._job.status.last_outcome is None:
+        waits = self._job.step.calls.policy.wait or status.last_outcome is None
+        if status.started and (waits or status.state_may_be_fetched):
             self.source.keep()
-
-    def step_begins(self, plan: StepPlan, at_boundary: bool) -> None:
-        self._hooks.is_within_step = True
 
     def step_finished(self, outcome: StepOutcome) -> None:
         self.source.release()  # Lightning repeats a refused step from the state that it has left.

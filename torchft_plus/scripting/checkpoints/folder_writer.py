@@ -88,7 +88,7 @@ class FolderWriter:
 
         def look_back() -> None:
             try:
-                found.append(state.snapshot_of_boundary())
+                found.append(state.snapshot_of_boundary(for_save=True))
             except ModifiedInStepError as error:
                 raise OSError(str(error)) from error
 

@@ -79,7 +79,13 @@ class UserState:
         if not objects and self._port.is_stock:
             return
         follows_replay = not self._session.windowed
-        source = SavedSource(NAME, self._parts, manager.state.sources, follows_replay=follows_replay)
+        source = SavedSource(
+            NAME,
+            self._parts,
+            manager.state.sources,
+            follows_replay=follows_replay,
+            copies_to_host=self._session.windowed,
+        )
         source.scope.packages = frozenset[str]().union(*(packages_of(type(one)) for one in objects.values()))
         observer = _UndoneOnLeaving if follows_replay else SavedState
         try:

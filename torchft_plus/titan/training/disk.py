@@ -232,7 +232,7 @@ class Disk(StepObserver):
         try:
             with (
                 port.reading(ASIDE) if is_aside else contextlib.nullcontext(),
-                self._effects.loading(stateless),
+                self._effects.loading(port, stateless, excluded),
             ):
                 self._checkpoints.load(step, excluded)
         except FormatError as error:

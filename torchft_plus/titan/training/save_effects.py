@@ -29,6 +29,7 @@ from torchft_plus.titan.training.port import CheckpointPort
 
 OPTIMIZER = "optimizer"
 """The name of the optimizers' entry in torchtitan's checkpoints."""
+_EMA = "ema"
 
 
 class SaveEffects:
@@ -88,7 +89,9 @@ class SaveEffects:
         return sorted(set[str]().union(*job_of(self._context.manager).group.exchange(own)))
 
     @contextlib.contextmanager
-    def loading(self, stateless: Collection[str]) -> Generator[None]:
+    def loading(
+        self, port: CheckpointPort, stateless: Collection[str], excluded: Collection[str]
+    ) -> Generator[None]:
         """Wrap the load of a checkpoint, so that the parameters that were ``stateless`` at its save get no state.
 
         They are frozen meanwhile. torchtitan would otherwise load what only that save has created, and 0.2, which saves
@@ -105,6 +108,10 @@ class SaveEffects:
         finally:
             for parameter in frozen:
                 parameter.requires_grad_(True)
+        # torchtitan has started an ``excluded`` EMA from the loaded weights, but has passed over the frozen ones.
+        if frozen and _EMA in excluded and (ema := port.states_to_save(False).get(_EMA)) is not None:
+            with torch.no_grad():
+                ema.load_state_dict({})
 
 
 @torch.no_grad()

@@ -56,6 +56,11 @@ class RankStatus:
         return self._runtime.loop.core.catching_up
 
     @property
+    def state_may_be_fetched(self) -> bool:
+        """Whether a joiner is expected to ask for the state of ``head``. All ranks of a group get the same answer."""
+        return self._runtime.loop.core.state_may_be_fetched
+
+    @property
     def has_ended(self) -> bool:
         """Whether this group takes no further step, because it has left or the run has ended."""
         return self._runtime.loop.core.ended

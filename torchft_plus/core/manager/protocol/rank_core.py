@@ -122,6 +122,8 @@ class RankCore:
         """A joiner has recorded the step of the head, so this rank may be asked for digests of the head's state."""
         self.check_comes = False
         """This rank will certainly be asked for those digests (rule M17)."""
+        self.state_may_be_fetched = False
+        """The last commit has announced that a joiner may ask for the head's state. Unlike a pin, all ranks have that."""
         self.join_epoch = 0
         """The number of the last join command. Reports quote it, so that the leader can ignore outdated ones."""
         self.digest_slices = 0
@@ -261,6 +263,7 @@ class RankCore:
             self.unverified = False
             self.check_may_come = commit.joiners
             self.check_comes = commit.trial
+            self.state_may_be_fetched = commit.state_may_be_fetched
             self.phase = RankPhase.BETWEEN_STEPS
         elif body == "configure":
             self._on_configure(command.configure)

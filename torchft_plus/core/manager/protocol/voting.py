@@ -550,6 +550,7 @@ class Voting:
             digest_slices=summary.digest_slices if self._replica.returned_at is None else 0,
             trial=summary.trial and not summary.skip,
             joiners=bool(summary.bases),
+            state_may_be_fetched=summary.change_wanted or bool(summary.refetching),
             speeds=summary.speeds,
             history=norms.history if norms else None,
             nonfinite=not (summary.is_sum_finite or summary.skip),

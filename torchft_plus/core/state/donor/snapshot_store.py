@@ -15,7 +15,7 @@ from torchft_plus.core.device.threads import become_helper
 from torchft_plus.core.process import deadlines
 from torchft_plus.core.state.donor.prefaulted import LEAST_BYTES, DataLayout, PrefaultedMemory
 from torchft_plus.core.state.donor.served_snapshot import Pin, ServedSnapshot
-from torchft_plus.core.state.errors import ModifiedInStepError, StateError
+from torchft_plus.core.state.errors import ModifiedInStepError, NotKeptError, StateError
 from torchft_plus.core.state.model.gc_pause import gc_paused
 from torchft_plus.core.state.model.manifest import head_name
 from torchft_plus.core.state.model.registry import StateRegistry
@@ -262,6 +262,10 @@ class SnapshotStore:
             served = ServedSnapshot(
                 head, snapshot, self._registry.signature(), self.changed, self._take_prefaulted(), moves
             )
+        except NotKeptError as error:
+            self._pins.pop(head, None)
+            self._record_dropped(head, str(error))
+            return
         except ModifiedInStepError as error:
             logger.warning("version %s cannot be served: %s", head_name(head), error)
             self._begin_early_capture(())

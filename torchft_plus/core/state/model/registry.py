@@ -431,18 +431,26 @@ class StateRegistry:
         """
         return replace(self._snapshot(self._sources), attributes=self._attributes.capture())
 
-    def snapshot_of_boundary(self) -> Snapshot:
+    def snapshot_of_boundary(self, *, for_save: bool = False) -> Snapshot:
         """Return a snapshot of the state as it was when the current step began.
 
         Buffers always come from the copies kept for rollback, because BatchNorm updates them without advancing
         their version counter. Tensors that were ever seen modified within a step are marked to be copied
         immediately.
 
+        Args:
+            for_save: Leave out the sources that are kept only for joiners.
+
         Raises:
             ModifiedInStepError: A tensor has changed since the boundary, and there is no copy of its earlier value.
             StateError: See ``snapshot``.
         """
-        snapshot = self._snapshot(self._sources, of_boundary=True)
+        sources = {
+            name: source
+            for name, source in self._sources.items()
+            if not (for_save and source.is_kept_for_joiners)
+        }
+        snapshot = self._snapshot(sources, of_boundary=True)
         snapshot = replace(snapshot, attributes=self._attributes.capture(of_boundary=True))
         moved = self.movement.moved_within_step()
         kept = {(tensor.data_ptr(), tensor.shape): (tensor, copy) for tensor, copy in self.kept_at_boundary()}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -11,6 +11,7 @@ from torch.distributed.tensor import DTensor
 
 from torchft_plus.core.state.errors import ModifiedInStepError, StateError
 from torchft_plus.core.state.model.composite import local_of, parts_of, version_of
+from torchft_plus.core.state.model.copies import written
 from torchft_plus.core.state.model.movement import LARGE_TENSORS
 from torchft_plus.core.state.model.sources import (
     Captured,
@@ -32,7 +33,7 @@ from torchft_plus.core.state.model.values import (
 )
 
 _SMALL_BYTES = 1 << 20
-"""The size up to which tensors are cheap to copy on the host, or to send among plain values."""
+"""The size up to which tensors are cheap to copy, or to send among plain values."""
 
 
 class Part(NamedTuple):
@@ -55,6 +56,7 @@ class SavedSource(StateDictSource):
         follows_replay: Whether a joiner runs the user's code for each step that it records. It then gets a small state
             among the plain values, and the check after its replay shows whether stale weights have changed the result.
             Otherwise, and with large tensors, it takes no step before it has the whole state.
+        copies_to_host: Whether the copies of large tensors are kept in host memory. That is too slow for every step.
     """
 
     is_optional = True
@@ -68,6 +70,7 @@ class SavedSource(StateDictSource):
         registered: Mapping[str, StateSource],
         *,
         follows_replay: bool,
+        copies_to_host: bool = False,
     ) -> None:
         super().__init__(
             name, self._states, self._load_states, changes_in_forward=False, shared=False, local=tuple
@@ -76,16 +79,18 @@ class SavedSource(StateDictSource):
         self._parts = parts
         self._registered = registered
         self._follows_replay = follows_replay
-        self._names_by_memory = {
-            _memory_of(entry.tensor): tensor_name
-            for source in registered.values()
-            if isinstance(source, ModuleSource | TensorsSource)
-            for tensor_name, entry in source.capture().entries.items()
-        }
+        self._copies_to_host = copies_to_host
+        self._names_by_memory: dict[tuple[object, ...], str] = {}
+        self._indexed: set[str] = set()
+        """The sources whose tensors are in ``_names_by_memory``. Some are registered after this one."""
         self._kept: Captured | None = None
         """The state from ``keep`` until ``release``."""
         self._versions: dict[str, int] = {}
         """The versions of the kept tensors that are no copies."""
+        self._on_host: dict[str, torch.Tensor] = {}
+        """The earlier contents of some of those."""
+        self._written: tuple[torch.Event, ...] = ()
+        """Complete once the devices have written ``_on_host``."""
         self._moving: set[str] = set()
         """The tensors that were seen to change before a step's commit. ``keep`` copies them."""
         self._is_large = False
@@ -121,6 +126,7 @@ class SavedSource(StateDictSource):
 
     def read(self) -> Captured:
         """Return the current state. This runs the user's code."""
+        self._index_new_sources()
         saved = self._states()
         captured = Captured()
         states: dict[str, Json] = {}
@@ -137,6 +143,13 @@ class SavedSource(StateDictSource):
         captured.tree = {"states": states, "lost": saved["lost"] | self.unsendable}
         self._is_large = self._is_large or not _are_small(captured.entries)
         return captured
+
+    def _index_new_sources(self) -> None:
+        for name, source in self._registered.items():
+            if name not in self._indexed and isinstance(source, ModuleSource | TensorsSource):
+                self._indexed.add(name)
+                entries = source.capture().entries
+                self._names_by_memory |= {_memory_of(entry.tensor): key for key, entry in entries.items()}
 
     def _add(self, captured: Captured, names: dict[int, str], path: str, tensor: torch.Tensor) -> Json:
         """Refer to a tensor, and add it unless it is sent anyway."""
@@ -155,12 +168,26 @@ class SavedSource(StateDictSource):
         return None if source is None else source.find(name)
 
     def capture(self) -> Captured:
-        return self._kept or self.read()
+        return self._kept_or_current(self._find_moved() & self._on_host.keys())
+
+    def _kept_or_current(self, from_host: Collection[str]) -> Captured:
+        """Return the kept state, with the tensors ``from_host`` on their devices again, or else the current one."""
+        if (kept := self._kept) is None:
+            return self.read()
+        if not from_host:
+            return kept
+        captured = Captured(dict(kept.entries), tree=kept.tree)
+        for event in self._written:
+            event.wait()
+        for name in from_host:
+            captured.copy_tensor(name)
+            captured.entries[name].local.copy_(self._on_host[name], non_blocking=True)
+        return captured
 
     def capture_boundary(self) -> Captured:
-        if moved := self._find_moved():
+        if moved := self._find_moved() - self._on_host.keys():
             raise ModifiedInStepError(f"tensor {min(moved)!r} was changed within the step for the first time")
-        captured = self._kept or self.read()
+        captured = self._kept_or_current(self._on_host.keys())
         if self._is_among_values:
             return Captured(values=_inlined(captured.tree, captured.entries))
         return captured
@@ -170,6 +197,8 @@ class SavedSource(StateDictSource):
         return self._follows_replay and not self._is_large
 
     def compared_after_replay(self) -> str:
+        if not self._follows_replay:
+            return ""
         captured = self.capture()
         return canonical(_inlined(captured.tree, captured.entries)) if self._is_among_values else ""
 
@@ -182,11 +211,14 @@ class SavedSource(StateDictSource):
         kept = self.read()
         versions: dict[str, int] = {}
         for name, entry in list(kept.entries.items()):
-            is_cheap = entry.local.is_cpu and entry.local.nbytes <= _SMALL_BYTES
-            if is_cheap or name in self._moving:
+            is_moving = name in self._moving
+            if entry.local.nbytes <= _SMALL_BYTES or (is_moving and not self._copies_to_host):
                 kept.copy_tensor(name)
-            else:
-                versions[name] = _version_of(entry)
+                continue
+            versions[name] = _version_of(entry)
+            if is_moving:
+                self._on_host[name] = entry.local.to("cpu", non_blocking=True, copy=True)
+        self._written = written(kept.entries[name].local for name in self._on_host)
         self._versions = versions
         self._kept = kept
 
@@ -194,10 +226,12 @@ class SavedSource(StateDictSource):
         """Forget the kept state, because the run has moved on from it."""
         self._find_moved()
         self._kept = None
+        self._on_host = {}
 
     def restore(self) -> None:
         """Load the kept state, if there is one."""
-        if (kept := self._kept) is not None:
+        if self.is_kept:
+            kept = self._kept_or_current(self._on_host.keys())
             self.apply_tree(kept.tree, lambda name: kept.entries[name].tensor)
 
     def _find_moved(self) -> set[str]:

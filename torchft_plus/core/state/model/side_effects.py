@@ -99,13 +99,13 @@ class _Copy:
     def was_written(self) -> bool:
         return self.table.get(self.key) is not self.buffer or _version(self.buffer) != self.version
 
-    def differs(self) -> bool:
-        if self.table.get(self.key) is not self.buffer:
-            return True
-        return not all(
-            leaf.shape == value.shape and torch.equal(plain(leaf.detach()), plain(value))
-            for leaf, value in zip(_leaves(self.buffer), self.values, strict=True)
-        )
+    def differences(self) -> list[torch.Tensor]:
+        """Return flags of which one is true if the buffer differs. They stay on its device, so this does not wait."""
+        pairs = list(zip(_leaves(self.buffer), self.values, strict=True))
+        is_replaced = self.table.get(self.key) is not self.buffer
+        if is_replaced or any(_layout(leaf) != _layout(value) for leaf, value in pairs):
+            return [torch.tensor(True, device="cpu")]
+        return [plain(leaf.detach()).ne(plain(value)).any() for leaf, value in pairs]
 
 
 class BufferCopies:
@@ -146,7 +146,19 @@ class BufferCopies:
 
     def differ(self) -> bool:
         """Return whether a buffer has been changed or replaced since. Waits for the device."""
-        return any(copy.differs() for copy in self._copies)
+        return bool(self._differing())
+
+    def _differing(self) -> list[_Copy]:
+        """Return the copies whose buffers differ, after one wait for each device."""
+        by_device: dict[torch.device, list[tuple[int, torch.Tensor]]] = {}
+        for index, copy in enumerate(self._copies):
+            for flag in copy.differences():
+                by_device.setdefault(flag.device, []).append((index, flag))
+        found: set[int] = set()
+        for flags in by_device.values():
+            on_host = torch.stack([flag for _, flag in flags]).cpu()
+            found.update(index for (index, _), differs in zip(flags, on_host, strict=True) if differs)
+        return [self._copies[index] for index in sorted(found)]
 
     def were_written(self) -> bool:
         """Return whether a buffer has been replaced or written to, other than through ``.data``."""
@@ -155,7 +167,7 @@ class BufferCopies:
     @torch.no_grad()
     def put_back(self) -> None:
         """Give the modules the same buffers with the same values again."""
-        for copy in filter(_Copy.differs, self._copies):
+        for copy in self._differing():
             copy.table[copy.key] = copy.buffer
             for leaf, value in zip(_leaves(copy.buffer), copy.values, strict=True):
                 if leaf.shape == value.shape:
@@ -230,6 +242,10 @@ def _copy_if_among(places: Container[int], tensor: torch.Tensor) -> torch.Tensor
 
 def _leaves(buffer: torch.Tensor | None) -> list[torch.Tensor]:
     return [] if buffer is None else leaves(buffer)
+
+
+def _layout(leaf: torch.Tensor) -> tuple[object, ...]:
+    return leaf.shape, leaf.dtype, leaf.device
 
 
 def _version(buffer: torch.Tensor | None) -> int:

@@ -111,6 +111,8 @@ class StateSource(ABC):
     """If True, the donor's tree determines which tensors exist. Otherwise the bytes go into the joiner's own tensors."""
     is_optional = False
     """If True, a donor or a checkpoint may lack its tree."""
+    is_kept_for_joiners = False
+    """If True, it has the state of a step's boundary only if a joiner was expected. A save within a step leaves it out."""
     is_read_by_fetch = True
     """False if only the training thread may capture it. A fetch then receives its tensors into new memory."""
 
@@ -726,6 +728,10 @@ class StateDictSource(StateSource):
         self._changes_in_forward = changes_in_forward
 
     def capture(self) -> Captured:
+        return self.read()
+
+    def read(self) -> Captured:
+        """Return the current state, where a subclass's ``capture`` may return a copy of the step's boundary."""
         captured = Captured()
         local = {leaf.data_ptr() for tensor in self._local() for leaf in leaves(tensor)}
 

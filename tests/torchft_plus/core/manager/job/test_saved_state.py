@@ -23,9 +23,9 @@ from torchft_plus.core.state.model.registry import StateRegistry, register_sourc
 from torchft_plus.core.state.model.saved_source import Part, SavedSource
 
 
-def source_of(state, registry, follows_replay=True):
+def source_of(state, registry, follows_replay=True, **named):
     parts = {"the state": Part(state.copy, state.update)}
-    return SavedSource("saved", lambda: parts, registry.sources, follows_replay=follows_replay)
+    return SavedSource("saved", lambda: parts, registry.sources, follows_replay=follows_replay, **named)
 
 
 def registered(state, registry=None):
@@ -70,6 +70,43 @@ def test_a_large_tensor_is_copied_once_it_has_changed_within_a_step_and_prevents
     large += 1
     (entry,) = donor.capture_boundary().entries.values()
     assert entry.local.unique().tolist() == [1]
+
+
+def test_a_small_tensor_is_copied_on_any_device(monkeypatch):
+    state = {"small": torch.zeros(2)}
+    source = registered(state)
+    with monkeypatch.context() as on_device:
+        on_device.setattr(torch.Tensor, "is_cpu", False)
+        source.keep()
+    state["small"] += 1
+    source.restore()
+    assert state["small"].tolist() == [0, 0]
+
+
+def test_a_copy_in_host_memory_gives_a_joiner_and_a_save_the_state_of_the_windows_start():
+    large = torch.zeros(1 << 19)
+    donor = source_of({"large": large}, StateRegistry(), follows_replay=False, copies_to_host=True)
+    for _ in range(2):
+        donor.release()
+        donor.keep()
+        (unchanged,) = donor.capture().entries.values()
+        early = donor.capture_boundary()
+        large += 1
+    assert unchanged.tensor is large
+    for captured in (early, donor.capture_boundary(), donor.capture()):
+        (entry,) = captured.entries.values()
+        assert entry.tensor.unique().tolist() == entry.local.unique().tolist() == [1]
+
+
+def test_a_save_that_is_taken_over_copies_no_registered_tensor():
+    registry, average = StateRegistry(), torch.zeros(1 << 19)
+    registry.register_tensors("own", lambda: {"average": average}, advanced_by_optimizer=True)
+    registered(state := {"average": average, "count": 1}, registry)
+    point = RestorePoint(registry, Head(), {}, ())
+    state["count"] = 2
+    with point.objects_restored():
+        assert state["count"] == 1
+    assert state["count"] == 2 and state["average"] is average
 
 
 def test_a_tensor_that_is_also_registered_is_not_sent_again():

@@ -87,6 +87,15 @@ def test_two_bases_are_kept_or_else_the_oldest(
     assert plan_fetches(blocks) == (tuple(map(Head, kept)), anew)
 
 
+def test_a_commit_tells_all_ranks_that_its_state_may_be_fetched() -> None:
+    a = Driver()
+    assert not a.step().of["commit"].state_may_be_fetched
+    assert a.step(FAILED).of["commit"].state_may_be_fetched
+    assert not a.step().of["commit"].state_may_be_fetched
+    a.stop(now=False)
+    assert a.step().of["commit"].state_may_be_fetched
+
+
 def test_a_donor_keeps_a_base_while_it_is_fetched() -> None:
     a = Driver()
     assert a.stop(now=False).pins == [(4, True, 0)]

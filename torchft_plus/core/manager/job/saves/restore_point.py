@@ -96,8 +96,10 @@ class RestorePoint:
 
     def _restore_tree(self, stack: ExitStack, source: StateDictSource) -> None:
         """Load an object's earlier state if that differs, and let ``stack`` load the current one again."""
-        now = StateDictSource.capture(source)  # A subclass may return its copy of the step's boundary.
         tree = self.snapshot.trees.get(source.name)
+        if tree is None and source.is_optional:
+            return
+        now = source.read()
         if now.tree == tree and all(
             _place(entry.local) == _place(self._entries[name].local) for name, entry in now.entries.items()
         ):
