@@ -168,6 +168,9 @@ def install_old(stock, version, train_step, built, note, parts):
         return ((inputs, masked(labels)) for inputs, labels in run(trainer, loader))
 
     def clip(*given, run=utils.clip_grad_norm_, **named):
+        if version == (0, 2):  # Its DDP averages the gradients, which its FSDP and all later versions sum.
+            for parameter in given[0]:
+                parameter.grad.mul_(dist.get_world_size())
         norm = run(*given, **named)
         note("norm", float(norm))
         return norm
@@ -182,4 +185,7 @@ def install_old(stock, version, train_step, built, note, parts):
         stock.train_step = recording_step
         return
     ours = importlib.import_module(f"torchft_plus.titan.v0{version[1]}.trainer").FaultTolerantTrainer
-    ours.__bases__ = (ours.__bases__[0], type("Recording", (stock,), {"train_step": recording_step}))
+    ours.__bases__ = (
+        ours.__bases__[0],
+        type("Recording", (stock,), {"__module__": __name__, "train_step": recording_step}),
+    )

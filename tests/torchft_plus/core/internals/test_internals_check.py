@@ -142,10 +142,10 @@ def test_a_patch_that_is_skipped_gives_a_warning(caplog):
 
 
 def test_a_name_of_another_feature_does_not_matter():
-    with renamed("torch.autograd", "_unsafe_preserve_version_counter"):
+    with renamed("torch.autograd", "_get_sequence_nr"):
         assert require(Feature.MANAGER)
         with pytest.raises(SettingsError):
-            require(Feature.MANUAL_OPTIMIZATION)
+            require(Feature.LOSS)
 
 
 def test_the_message_recommends_the_tested_torchtitan():
