@@ -13,6 +13,7 @@ import torch
 
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.reduce.local_tensors import local_part
+from torchft_plus.titan.stock.port import StockPort
 from torchft_plus.titan.training.session import Session
 
 WATCHED_STEP = 2
@@ -36,7 +37,7 @@ def tensors_of(trainer):
             queue += [(f"{path}.{key if isinstance(key, str) else at}", one) for at, (key, one) in items]
         elif isinstance(value, list | tuple):
             queue += [(f"{path}.{at}", one) for at, one in enumerate(value)]
-        elif not isinstance(value, Session) and not path.endswith("dataloader"):
+        elif not isinstance(value, Session | StockPort) and not path.endswith("dataloader"):
             queue += [(f"{path}.{name}", one) for name, one in list(getattr(value, "__dict__", {}).items())]
     return found
 

@@ -142,10 +142,10 @@ def test_torchtitan_has_workers_only_for_the_shards_that_it_holds(manager, worke
             timed=iter,
             close_loader=lambda loader: None,
             may_reuse_memory=lambda loader: False,
+            pipeline_batches=1,
         ),
         virtual_group=virtual_group,
         loaders=loaders,
-        batches_per_step=1,
     )
     own = VirtualGroupReader(context, loaders.own, virtual_group)
     readers = VirtualGroupReaders(context, lambda: 2, own)

@@ -73,10 +73,10 @@ class Group:
                 timed=iter,
                 close_loader=lambda loader: None,
                 may_reuse_memory=lambda loader: True,
+                pipeline_batches=1,
             ),
             virtual_group=virtual_group,
             loaders=loaders,
-            batches_per_step=1,
         )
         self.readers = VirtualGroupReaders(
             self.context, lambda: 2, VirtualGroupReader(self.context, loaders.own, virtual_group)
