@@ -122,8 +122,8 @@ def install_new(stock, version, train_step, built, note, parts):
 
         def __init__(self, config):
             super().__init__(config)
-            note("in_constructor", self.gradient_accumulation_steps)
-            assert self.gradient_accumulation_steps == accumulation_in(1)
+            # With other groups than the checkpoint's, the number is only known after the load.
+            assert "resumed" in parts or self.gradient_accumulation_steps == accumulation_in(1)
             built()
 
         def microbatch_generator(self, loader):

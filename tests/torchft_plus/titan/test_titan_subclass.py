@@ -103,6 +103,6 @@ def test_a_batch_that_changes_is_resumed_with_another_number_of_groups(runs, fla
     assert [one.wait(300) for one in first] == [-9, -9], runs.tails()
     runs.close()
     runs.start_lighthouse(expected=1)
-    assert start_group(runs, 0, "batches", *saving, *flags, groups=1).wait(300) == 0, runs.tails()
+    assert start_group(runs, 0, "batches resumed", *saving, *flags, groups=1).wait(300) == 0, runs.tails()
     assert [row["step"] for row in records(runs, "ours0")][-11:] == [5, *range(5, STEPS + 1)]
     assert_as_stock(runs, 0, expected)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from torchft_plus.titan.config import TitanConfig
+from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.port import TrainerPort
 from torchft_plus.titan.training.split import may_wait
 
@@ -33,3 +34,11 @@ def reason_to_wait(plugin: TitanConfig, port: TrainerPort, micro_batches: int, c
     if plugin.group_size == 1 and port.has_batch_loss and micro_batches > 1:
         return "the loss may need the whole batch"
     return ""
+
+
+def waits_by_choice(context: Context) -> bool:
+    """Return whether a single group has got "wait" by default, although a constant batch may follow its trainer."""
+    port = context.port
+    is_alone = context.plugin.is_constant and context.plugin.group_size == 1 and context.batch == "wait"
+    has_stock_backward = port.wraps_backward or not port.overrides_backward
+    return is_alone and context.loaders.is_from_config and port.normalizes_loss and has_stock_backward

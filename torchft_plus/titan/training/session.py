@@ -47,7 +47,7 @@ from torchft_plus.titan.metrics.shared_logger import SharedLogger
 from torchft_plus.titan.setup_errors import setting_up
 from torchft_plus.titan.training import sources
 from torchft_plus.titan.training.accumulation import Accumulation
-from torchft_plus.titan.training.batch_choice import reason_to_wait
+from torchft_plus.titan.training.batch_choice import reason_to_wait, waits_by_choice
 from torchft_plus.titan.training.checkpoint import KEY, READERS, RESTART_DATA, CommittedCheckpoints, SavedHead
 from torchft_plus.titan.training.checkpoint_origin import data_ranks_of, entry_in
 from torchft_plus.titan.training.constant_batch import ConstantSteps
@@ -217,8 +217,7 @@ class Session:
         self.reader = VirtualGroupReader(context, port.loader, loaders.virtual_group)
         self._checkpoints = CommittedCheckpoints(port.checkpoints, _DataOnly(self))
         self._disk = Disk(context, self._checkpoints, lambda: settings_of(self.plugin))
-        self._mode = self._build_mode()
-        self.trainer_step = TrainerStep(context, self._mode, self.profilers)
+        self._build_steps()
         # Between two syncs the groups have different models, so they cannot share a validation.
         self.validations = Validations(context, lambda: 1 if self.windowed else self._mode.virtual_groups)
         with setting_up():
@@ -252,6 +251,10 @@ class Session:
                 ' build one for another: call config.dataloader.build, or set fault_tolerance.batch = "wait".'
             )
         return self._loaders[-1]
+
+    def _build_steps(self) -> None:
+        self._mode = self._build_mode()
+        self.trainer_step = TrainerStep(self.context, self._mode, self.profilers)
 
     def _build_mode(self) -> StepMode:
         if self.windowed:
@@ -428,8 +431,12 @@ class Session:
     def _follow_checkpoint(self, data_ranks: int) -> None:
         """Let the mode adopt a checkpoint's split of the data, if its ``data_ranks`` form whole groups of this size."""
         groups, rest = divmod(data_ranks, self.port.layout.dp_replicate * self.port.layout.dp_shard)
-        if not rest:
-            self._mode.follow_checkpoint(groups)
+        if rest:
+            return
+        if groups > 1 and waits_by_choice(self.context):
+            self.context.batch = "constant"  # Only that reads the data of several virtual groups.
+            self._build_steps()
+        self._mode.follow_checkpoint(groups)
 
     @property
     def _data_layout(self) -> DataLayout:
