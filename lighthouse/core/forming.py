@@ -357,6 +357,8 @@ def _plan_after_ended_run(view: View, roster: Roster, staying: list[Peer]) -> Pl
         return plan
     text = f"the last run has ended; {_loss_text(view, plan)}"
     lost = _lost_steps(view, plan)
+    if lost and (wait := _wait_for_later_state(roster, plan.base)):
+        return wait
     return replace(plan, reload=True, reason=text, announce=text if lost else "", lost_steps=lost or None)
 
 
@@ -376,24 +378,29 @@ def _plan_rollback(view: View, q_last: Quorum, roster: Roster, staying: list[Pee
         text = f"for {_replicas(view.config.min_replicas)} (min_replicas), {ready} ready"
         return Wait(text, total_loss=True, release_leavers=True)
     plan = _plan_from_newest_state(staying, "total loss")
-    base_here = plan.base if plan is not None else None
-    # A process that is reconnecting is not lost yet, so it counts as connected.
-    others = [p for p in roster.peers.values() if not (p.lost or p.leaving)]
-    later = [p.process for p in others if _has_later_state(p.position, base_here)]
-    later += [
-        p.process
-        for p in roster.pending.values()
-        if _has_later_state(p.hello.position, base_here, ignore_initial=True)
-    ]
-    if later:
-        names = ", ".join(str(process) for process in later)
-        return Wait(f"for {names} to join with a newer state", total_loss=True)
+    if wait := _wait_for_later_state(roster, plan.base if plan is not None else None):
+        return replace(wait, total_loss=True)
     if plan is None:
         # A pending incarnation will bring an initial state once it replaces its predecessor.
         text = "for replicas that restart with an initial state"
         return Wait(text, total_loss=True, start_over=not roster.pending)
     text = f"total loss: no group has the state of quorum {quorum_number(q_last.id)} any more; {_loss_text(view, plan)}"
     return replace(plan, reload=True, reason=text, announce=text, lost_steps=_lost_steps(view, plan))
+
+
+def _wait_for_later_state(roster: Roster, base: Head | None) -> Wait | None:
+    """Return a wait if a connected process has a later state than ``base``, from which training would resume."""
+    # A process that is reconnecting is not lost yet, so it counts as connected.
+    others = [p for p in roster.peers.values() if not (p.lost or p.leaving)]
+    later = [p.process for p in others if _has_later_state(p.position, base)]
+    later += [
+        p.process
+        for p in roster.pending.values()
+        if _has_later_state(p.hello.position, base, ignore_initial=True)
+    ]
+    if not later:
+        return None
+    return Wait(f"for {', '.join(str(process) for process in later)} to join with a newer state")
 
 
 def _has_later_state(position: Position, base: Head | None, *, ignore_initial: bool = False) -> bool:

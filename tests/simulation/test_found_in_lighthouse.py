@@ -139,6 +139,22 @@ def test_a_total_loss_waits_for_a_connected_process_with_newer_state() -> None:
     assert lighthouse.quorums()[-1].base == Head(7, 5)
 
 
+def test_a_start_after_an_ended_run_waits_for_a_connected_process_with_newer_state() -> None:
+    """Seed 401312: the join timeout ended while that process's request was in flight."""
+    lighthouse, quorum = two_members(join_timeout_ms=500)
+    at_the_end = Position(quorum.id, Head(5, quorum.id), in_sync=True)
+    for process in (A, B):
+        lighthouse.event(Received(process, 1, QuorumRequest(at_the_end, leaving=True)), 10)
+    lighthouse.connect(A2, 1, fresh(), 20)
+    lighthouse.ask(A2, 1, fresh(), 20)
+    earlier = Position(quorum.id, Head(3, quorum.id), in_sync=True)
+    lighthouse.connect(C, 1, earlier, 500)
+    lighthouse.tick(600)
+    assert lighthouse.quorums() == [quorum], "c brings step 3"
+    lighthouse.ask(C, 1, earlier, 610)
+    assert lighthouse.quorums()[-1].base == earlier.head
+
+
 def test_an_abandoned_session_does_not_displace_the_newer_one_of_a_newcomer() -> None:
     """Seed 927: the newcomer's second stream was read first; it was never answered again."""
     lighthouse, _ = two_members()
