@@ -1,7 +1,7 @@
-"""The queries of ``pathlib.Path``, for callers that must not take a failure of the storage for a missing file.
+"""Queries of local paths with three answers: present, absent, or an ``OSError`` if that is unknown.
 
-``Path.glob`` and ``rglob`` hide every ``OSError`` from Python 3.13 on, and ``exists`` and its relatives from 3.14 on.
-These functions raise an error such as EIO or ESTALE on every version.
+The queries of ``os.path`` and ``os.walk`` hide every ``OSError``. So do ``Path.glob`` and ``rglob`` from Python 3.13 on, and
+``Path.exists`` and its relatives from 3.14 on. These functions raise an error such as EIO or ESTALE on every version.
 """
 
 import errno
@@ -11,38 +11,65 @@ from collections.abc import Iterator
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-_ABSENT = (errno.ENOENT, errno.ENOTDIR, errno.EBADF, errno.ELOOP)
+type Place = str | os.PathLike[str]
+
+_ABSENT = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 _WILDCARDS = frozenset("*?[")
 
 
-def exists(path: Path) -> bool:
+def exists(path: Place) -> bool:
     """Return whether ``path`` exists. A link counts as what it leads to."""
     return _mode(path) is not None
 
 
-def is_dir(path: Path) -> bool:
+def lexists(path: Place) -> bool:
+    """Return whether ``path`` exists, or is a link that leads nowhere."""
+    return _mode(path, follow_symlinks=False) is not None
+
+
+def is_dir(path: Place) -> bool:
     """Return whether ``path`` is a folder, or a link to one."""
     return stat.S_ISDIR(_mode(path) or 0)
 
 
-def is_file(path: Path) -> bool:
+def is_file(path: Place) -> bool:
     """Return whether ``path`` is a regular file, or a link to one."""
     return stat.S_ISREG(_mode(path) or 0)
 
 
-def is_symlink(path: Path) -> bool:
+def is_symlink(path: Place) -> bool:
     """Return whether ``path`` is a symbolic link."""
     return stat.S_ISLNK(_mode(path, follow_symlinks=False) or 0)
+
+
+def names(folder: Place) -> list[str]:
+    """Return the names in ``folder``, or none if it is not a folder."""
+    try:
+        return os.listdir(folder)
+    except OSError as error:
+        if error.errno in _ABSENT:
+            return []
+        raise
+
+
+def walk(folder: Place, topdown: bool = True) -> Iterator[tuple[str, list[str], list[str]]]:
+    """Like ``os.walk``. Only a folder that does not exist is left out."""
+
+    def raise_unless_absent(error: OSError) -> None:
+        if error.errno not in _ABSENT:
+            raise error
+
+    return os.walk(folder, topdown, raise_unless_absent)
 
 
 def glob(folder: Path, pattern: str) -> Iterator[Path]:
     """Yield the paths that match ``pattern``, which is relative to ``folder`` and has no ``**``."""
     first, _, rest = pattern.partition("/")
     if _WILDCARDS.isdisjoint(first):
-        names = [first] if exists(folder / first) else []
+        matches = [first] if exists(folder / first) else []
     else:
-        names = [entry.name for entry in _entries(folder) if fnmatchcase(entry.name, first)]
-    for name in names:
+        matches = [name for name in names(folder) if fnmatchcase(name, first)]
+    for name in matches:
         if rest:
             yield from glob(folder / name, rest)
         else:
@@ -58,10 +85,10 @@ def rglob(folder: Path, pattern: str) -> Iterator[Path]:
             yield from rglob(folder / entry.name, pattern)
 
 
-def _mode(path: Path, follow_symlinks: bool = True) -> int | None:
+def _mode(path: Place, follow_symlinks: bool = True) -> int | None:
     """Return the type and permissions of ``path``, or None if it does not exist."""
     try:
-        return path.stat(follow_symlinks=follow_symlinks).st_mode
+        return os.stat(path, follow_symlinks=follow_symlinks).st_mode
     except ValueError:  # No file can have this name.
         return None
     except OSError as error:

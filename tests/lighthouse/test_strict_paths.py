@@ -46,16 +46,31 @@ def test_a_name_without_wildcards_does_not_match_a_dangling_link(folder):
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.ESTALE, errno.EACCES])
 def test_a_query_raises_a_storage_error(folder, number):
-    for query in QUERIES:
+    for query in (*QUERIES, "lexists"):
         with failing("stat", number), pytest.raises(OSError, match=os.strerror(number)):
             getattr(strict_paths, query)(folder)
 
 
-@pytest.mark.parametrize("search", [strict_paths.glob, strict_paths.rglob])
-@pytest.mark.parametrize("function", ["stat", "scandir"])
-def test_a_search_raises_a_storage_error(folder, search, function):
-    with failing(function, errno.ESTALE), pytest.raises(OSError, match="Stale"):
-        list(search(folder, "*"))
+@pytest.mark.parametrize(
+    ("search", "function", "number"),
+    [
+        (lambda folder: strict_paths.glob(folder, "*"), "listdir", errno.ESTALE),
+        (lambda folder: strict_paths.glob(folder, "*"), "listdir", errno.EACCES),
+        (lambda folder: strict_paths.glob(folder, "file"), "stat", errno.ESTALE),
+        (lambda folder: strict_paths.rglob(folder, "*"), "stat", errno.ESTALE),
+        (lambda folder: strict_paths.rglob(folder, "*"), "scandir", errno.ESTALE),
+        (strict_paths.names, "listdir", errno.EIO),
+        (strict_paths.walk, "scandir", errno.EIO),
+    ],
+)
+def test_a_search_raises_a_storage_error(folder, search, function, number):
+    with failing(function, number), pytest.raises(OSError, match=os.strerror(number)):
+        list(search(folder))
+
+
+def test_what_is_not_a_folder_is_empty(folder):
+    for root in (folder / "missing", folder / "file", folder / "loop"):
+        assert strict_paths.names(root) == list(strict_paths.walk(root)) == []
 
 
 @pytest.mark.parametrize("number", [errno.EACCES, errno.ENOENT])

@@ -42,6 +42,8 @@ BARRIER_THREAD_S = 1.0
 """The wait for the thread that reports saves, at exit."""
 LISTING_S = 10.0
 """The wait for the list of checkpoints, in a restarted group whose peers hold the state."""
+STORAGE_ERRORS_S = 60.0
+"""The wait for failing storage to answer, in a group that needs a checkpoint to start. Then the group exits with status 75."""
 FINGERPRINTS_S = 10.0
 """The wait for the fingerprint of the run's program, in a starting group. Then only the launcher compares the two."""
 SILENT_OWNER_S = 45.0

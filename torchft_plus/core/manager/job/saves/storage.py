@@ -1,4 +1,8 @@
-"""Files on a disk or behind an fsspec URL, which are first staged and then committed. Every failure is an ``OSError``."""
+"""Files on a disk or behind an fsspec URL, which are first staged and then committed. Every failure is an ``OSError``.
+
+A query has three answers: present, absent, or an ``OSError`` if that is unknown. Only "not found" means absent. A caller
+that gets no answer asks again (``storage_errors.retried``) or does nothing: it never chooses, discards or removes.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +41,8 @@ class Storage(Protocol):
         ...
 
     def is_file(self, path: str) -> bool: ...
+
+    def is_dir(self, path: str) -> bool: ...
 
     def is_committed(self, name: str, beside: list[str]) -> bool:
         """Return whether the file ``name`` was committed. ``beside`` has the names in its folder."""
@@ -97,18 +103,27 @@ def open_storage(location: str | os.PathLike[str]) -> tuple[Storage, str]:
         raise SettingsError(
             f"folder is the path {text!r}: pass a URL as a string, because Path removes one of its slashes"
         )
-    if (path := local_path(text)) is not None:
-        return LocalStorage(), os.path.abspath(path)
+    if local_path(text) is not None:
+        return storage_at(text)
     if problem := protocol_problem(text):
         raise SettingsError(f"folder {problem}")
     if is_verifying():
         raise SettingsError(remote_refusal(f"the checkpoints at {without_password(text)}"))
+    storage, path = storage_at(text)
+    if not path:
+        raise SettingsError(f"folder is {without_password(text)!r}: add a bucket and a folder")
+    return storage, path
+
+
+def storage_at(location: str | os.PathLike[str]) -> tuple[Storage, str]:
+    """Like ``open_storage``, for a location that a framework has accepted. It is not checked."""
+    text = os.fspath(location)
+    if (path := local_path(text)) is not None:
+        return LocalStorage(), os.path.abspath(path)
     from fsspec.core import url_to_fs  # torch depends on fsspec.
 
     with _as_os_error():
         files, path = url_to_fs(text)
-    if not path.strip("/"):
-        raise SettingsError(f"folder is {without_password(text)!r}: add a bucket and a folder")
     return RemoteStorage(files), path.rstrip("/")
 
 
@@ -119,13 +134,13 @@ class LocalStorage:
         return path
 
     def names(self, folder: str) -> list[str]:
-        try:
-            return os.listdir(folder)
-        except (FileNotFoundError, NotADirectoryError):
-            return []
+        return strict_paths.names(folder)
 
     def is_file(self, path: str) -> bool:
-        return os.path.isfile(path)
+        return strict_paths.is_file(path)
+
+    def is_dir(self, path: str) -> bool:
+        return strict_paths.is_dir(path)
 
     def is_committed(self, name: str, beside: list[str]) -> bool:
         return name in beside
@@ -221,12 +236,18 @@ class RemoteStorage:
         return [path.rstrip("/").rpartition("/")[2] for path in paths if path.rstrip("/") != folder]
 
     def is_file(self, path: str) -> bool:
+        return self._type(path) == "file"
+
+    def is_dir(self, path: str) -> bool:
+        return self._type(path) == "directory"
+
+    def _type(self, path: str) -> str | None:
         with _as_os_error():
             self._files.invalidate_cache()
-            try:  # fsspec's isfile would hide an outage.
-                return self._files.info(path)["type"] == "file"
-            except FileNotFoundError:
-                return False
+            try:  # fsspec's isfile, isdir and exists would hide an outage.
+                return self._files.info(path)["type"]
+            except (FileNotFoundError, NotADirectoryError):
+                return None
 
     def is_committed(self, name: str, beside: list[str]) -> bool:
         return name + MARKER in beside

@@ -2,19 +2,63 @@
 
 from __future__ import annotations
 
+import logging
 import re
 import sys
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
+
+from torchft_plus.core.process import deadlines
+
+logger = logging.getLogger(__name__)
 
 _WRITER_MESSAGES = re.compile(
     r"PytorchStreamWriter|iostream error|enforce fail at inline_container|\(os error \d+\)|cannot be opened"
 )
 _COLLECTIVE_MESSAGES = re.compile(r"gloo[/\\]|NCCL (error|communicator)|nccl\w+Error")
 _STORAGE_PACKAGES = ("botocore", "aiobotocore", "aiohttp", "gcsfs", "azure")
+_FIRST_PAUSE_S = 0.25
+_LAST_PAUSE_S = 8.0
 
 
 class SaveDeclined(OSError):
     """The storage works, but the job must not save there. Another writer would decide the same."""
+
+
+class StorageUnavailable(OSError):
+    """The storage has kept failing, so nothing is known about a checkpoint. The process exits with status 75."""
+
+
+def pauses() -> Iterator[float]:
+    """Yield the seconds to sleep before each new attempt. They do not depend on a clock, so all ranks try equally often."""
+    left_s = deadlines.STORAGE_ERRORS_S
+    pause_s = _FIRST_PAUSE_S
+    while left_s > 0:
+        yield min(pause_s, left_s)
+        left_s -= pause_s
+        pause_s = min(2 * pause_s, _LAST_PAUSE_S)
+
+
+def retried[T](ask: Callable[[], T], subject: str) -> T:
+    """Return the result of ``ask``, which is repeated while it raises an ``OSError`` other than "not found".
+
+    It may sleep for a minute, so it is not for the thread that trains.
+
+    Raises:
+        StorageUnavailable: the errors have lasted. The message names ``subject``.
+    """
+    remaining = pauses()
+    while True:
+        try:
+            return ask()
+        except (FileNotFoundError, NotADirectoryError, StorageUnavailable):
+            raise
+        except OSError as error:
+            problem = f"{subject} cannot be read ({cause_of(error)})"
+            if (pause_s := next(remaining, None)) is None:
+                raise StorageUnavailable(problem) from error
+            logger.warning("%s: trying again", problem)
+            time.sleep(pause_s)
 
 
 def is_failure(error: BaseException) -> bool:
