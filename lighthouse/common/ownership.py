@@ -17,9 +17,12 @@ import errno
 import os
 import re
 import shutil
+import stat
 import uuid
 from pathlib import Path, PurePath
 from typing import Any
+
+from lighthouse.common import strict_paths
 
 type Place = str | os.PathLike[str]
 
@@ -85,8 +88,7 @@ def remove_superseded(path: Place, by: Place, aside: Place | None = None, files:
     """Remove a save if ``by``, which replaces it, exists. If ``aside`` is given, it first gets that name as a whole."""
     if PurePath(by).is_relative_to(path):
         raise NotOwned(f"{path} holds {by}, which was to replace it")
-    if not (os.path.lexists(by) if files is None else files.exists(by)):
-        raise FileNotFoundError(errno.ENOENT, "the newer save is missing", os.fspath(by))
+    (os.lstat if files is None else files.info)(by)  # It raises unless the newer save is known to exist.
     if aside is not None:
         _require_own(aside, None)
         os.rename(path, aside)
@@ -101,7 +103,7 @@ def remove_if_empty(folder: Place, files: Any = None) -> None:
 
 def move(source: Place, target: Place) -> None:
     """Give a file or folder a name that is free, also on another file system."""
-    if os.path.lexists(target):
+    if strict_paths.lexists(target):
         raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), os.fspath(target))
     shutil.move(source, target)
 
@@ -116,11 +118,11 @@ def _require_own(path: Place, within: Place | None) -> None:
 
 def _remove(path: Place, files: Any) -> bool:
     with contextlib.suppress(FileNotFoundError):
-        if files is None and os.path.isdir(path) and not os.path.islink(path):
+        if files is None and stat.S_ISDIR(os.lstat(path).st_mode):
             shutil.rmtree(path, ignore_errors=True)
         elif files is None:
             os.unlink(path)
-        elif files.isdir(path):
+        elif files.info(path)["type"] == "directory":
             files.rm(path, recursive=True)
         else:
             files.rm_file(path)

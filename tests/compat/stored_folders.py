@@ -59,8 +59,7 @@ def write_script_folder():
     train("script", next(Path("script").glob("step-2-*")), saves=[3])
     folder = RankFolder("script", 0)
     (head,) = (head for head in folder.listing() if head.step == 3)
-    folder.keep_previous(head)
-    folder.withdraw(head)
+    folder.places(head).set_aside(lambda action: [action()] * 2)  # As one of several ranks.
     expected = continue_script(shutil.copytree("script", "continued"))
     shutil.rmtree("continued")
     return expected

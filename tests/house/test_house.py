@@ -194,7 +194,7 @@ def test_no_decision_takes_a_storage_error_for_a_missing_file(product):
         # These ask an os.DirEntry, which raises.
         "core/launch/updates/project_files.py": 1,
         "lighthouse/common/strict_paths.py": 1,
-        "integrations/common/staging.py": 1,
+        "core/manager/job/folders/staging.py": 1,
     }
 
 

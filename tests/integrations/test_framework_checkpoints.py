@@ -20,11 +20,11 @@ from torch.utils.data import DataLoader
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import GracefulExit, Manager, SettingsError, StateError
+from torchft_plus.core.manager.job.folders.staging import Staging
 from torchft_plus.core.manager.job.resuming import loading
 from torchft_plus.core.manager.job.saves import backlog
 from torchft_plus.core.process import deadlines
 from torchft_plus.integrations.accelerate import Accelerator
-from torchft_plus.integrations.common.staging import Staging
 from torchft_plus.integrations.common.storage import Storage
 from torchft_plus.integrations.fabric import FaultTolerantStrategy as FabricStrategy
 from torchft_plus.integrations.lightning import FaultTolerantStrategy

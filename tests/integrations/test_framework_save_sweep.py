@@ -21,9 +21,9 @@ from torch.utils.data import DataLoader
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager
+from torchft_plus.core.manager.job.folders.staging import Staging
 from torchft_plus.integrations.accelerate import Accelerator
 from torchft_plus.integrations.common import storage
-from torchft_plus.integrations.common.staging import Staging
 from torchft_plus.integrations.lightning import FaultTolerantModelParallelStrategy, FaultTolerantStrategy
 from torchft_plus.integrations.transformers import Trainer
 

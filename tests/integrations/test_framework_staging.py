@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from torchft_plus import SettingsError
-from torchft_plus.integrations.common.staging import (
+from torchft_plus.core.manager.job.folders.staging import (
     Staging,
     complete_update,
     files_in,

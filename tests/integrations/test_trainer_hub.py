@@ -11,7 +11,7 @@ import torch
 from forked_groups import run, weights
 from support.forks import TORCH
 
-from torchft_plus.integrations.common.staging import leftovers
+from torchft_plus.core.manager.job.folders.staging import leftovers
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400), pytest.mark.xdist_group("hub")]
 PRELOAD = (

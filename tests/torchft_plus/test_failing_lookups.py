@@ -7,9 +7,9 @@ from unittest import mock
 
 import pytest
 
+from torchft_plus.core.manager.job.folders.staging import Staging
 from torchft_plus.core.manager.job.saves.storage import sync
 from torchft_plus.core.process.checkpoint_backup import CheckpointBackup
-from torchft_plus.integrations.common.staging import Staging
 from torchft_plus.integrations.hf import checkpoint_folder
 
 

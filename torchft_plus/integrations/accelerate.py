@@ -22,6 +22,13 @@ from lighthouse.common import strict_paths
 from torchft_plus.core.config.batch import BatchMode, resolve_batch
 from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.manager.job.checkpoints import RunningSave
+from torchft_plus.core.manager.job.folders.staging import (
+    Staging,
+    files_in,
+    local_path,
+    move_files,
+    remove,
+)
 from torchft_plus.core.manager.job.resuming.named_start import named_start_of
 from torchft_plus.core.manager.job.saves.storage_errors import is_failure
 from torchft_plus.core.manager.settings import SettingsError
@@ -36,13 +43,6 @@ from torchft_plus.integrations.common.job import Job
 from torchft_plus.integrations.common.late_writer import LateWriter
 from torchft_plus.integrations.common.public_sizes import SIZES, rank_in_loop
 from torchft_plus.integrations.common.sharding import failing_together, plain_optimizers
-from torchft_plus.integrations.common.staging import (
-    Staging,
-    files_in,
-    local_path,
-    move_files,
-    remove,
-)
 from torchft_plus.integrations.common.step_counter import StepCounterGuard
 from torchft_plus.integrations.common.storage import unchanged
 from torchft_plus.integrations.common.support import refuse, warn_if_untested

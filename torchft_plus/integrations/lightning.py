@@ -8,8 +8,8 @@ from typing import Any
 
 from torchft_plus.core.config.batch import BatchMode
 from torchft_plus.core.internals.check import Feature, require
+from torchft_plus.core.manager.job.folders.staging import local_path
 from torchft_plus.integrations import fabric
-from torchft_plus.integrations.common.staging import local_path
 from torchft_plus.integrations.common.support import refuse
 from torchft_plus.integrations.pl.package import (
     ROOTS,

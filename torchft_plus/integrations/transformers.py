@@ -25,6 +25,12 @@ from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.config.batch import BatchMode
 from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.manager.job.checkpoints import RunningSave
+from torchft_plus.core.manager.job.folders.staging import (
+    Staging,
+    complete_update,
+    local_path,
+    standing_in,
+)
 from torchft_plus.core.manager.job.resuming.loading import CheckpointMismatch
 from torchft_plus.core.manager.job.resuming.named_start import named_start_of
 from torchft_plus.core.manager.settings import SettingsError
@@ -35,12 +41,6 @@ from torchft_plus.integrations.common.job import Job, TrainerHooks
 from torchft_plus.integrations.common.known_code import split_rule
 from torchft_plus.integrations.common.public_sizes import SIZES
 from torchft_plus.integrations.common.sharding import failing_together, plain_optimizers
-from torchft_plus.integrations.common.staging import (
-    Staging,
-    complete_update,
-    local_path,
-    standing_in,
-)
 from torchft_plus.integrations.common.support import refuse, warn_if_untested
 from torchft_plus.integrations.hf import (
     checkpoint_folder,

@@ -13,19 +13,20 @@ from lighthouse.common.messages import Head
 from lighthouse.common.reservations import Reservation
 from torchft_plus.core.data.randomness.seeding import generator_states, generators_kept, restore_generators
 from torchft_plus.core.manager.job.checkpoints import RunningSave
-from torchft_plus.core.manager.job.resuming.loading import CheckpointMismatch, recognizing_mismatch
-from torchft_plus.core.manager.job.resuming.procedure import Format, FromPeers, resume
-from torchft_plus.core.manager.job.saves.storage_errors import cause_of, is_failure, is_storage_error
-from torchft_plus.core.manager.job.services import job_of
-from torchft_plus.core.state.errors import StateError
-from torchft_plus.integrations.common.staging import (
+from torchft_plus.core.manager.job.folders.staging import (
     UPDATE,
     Staging,
     complete_update,
     files_in,
     leftovers,
 )
+from torchft_plus.core.manager.job.resuming.loading import CheckpointMismatch, recognizing_mismatch
+from torchft_plus.core.manager.job.resuming.procedure import Format, FromPeers, resume
+from torchft_plus.core.manager.job.saves.storage_errors import cause_of, is_failure, is_storage_error
+from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.core.state.errors import StateError
 from torchft_plus.scripting.autosave.autosave import autosave_of
+from torchft_plus.scripting.checkpoints.folder_save import on_all_ranks
 from torchft_plus.scripting.torchft_api.manager import Manager
 
 logger = logging.getLogger(__name__)
@@ -114,7 +115,7 @@ class Storage:
 
         def write(save: RunningSave) -> None:
             if staging is not None and not options.get("local"):
-                staging.path = Path(self._services.group.exchange(str(staging.path))[0])
+                staging.path = Path(on_all_ranks(self._services.group.exchange, lambda: str(staging.path))[0])
             write_files(save)
             if not save.is_writer:
                 return
@@ -127,8 +128,11 @@ class Storage:
                 autosave.note_checkpoint(staging.target, save.progress)
             save.committed()
             after_commit()
-            for old in surplus():
-                staging.delete(old)
+            try:
+                for old in surplus():
+                    staging.delete(old)
+            except OSError as error:  # The save is complete, and the next one tries again.
+                logger.warning("older checkpoints than %s could not be removed: %s", staging.target, error)
 
         options["automatic"] = last is False and self._manager.started
         written = self.save(name, write, last, discard=staging and staging.discard, **options)

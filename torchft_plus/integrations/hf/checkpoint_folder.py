@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 import zipfile
@@ -12,9 +13,10 @@ import safetensors
 
 from lighthouse.common import strict_paths
 from lighthouse.common.messages import Head
+from torchft_plus.core.manager.job.folders.history import outdated
+from torchft_plus.core.manager.job.folders.staging import UPDATE, complete_update, files_in, is_preview
 from torchft_plus.core.manager.job.resuming.named_start import head_of
 from torchft_plus.core.state.errors import StateError
-from torchft_plus.integrations.common.staging import UPDATE, complete_update, files_in, is_preview
 
 PROGRESS_FILE = "torchft_plus.json"
 """Holds ``Manager.progress()`` and, under ``_SIZES``, the size of each file that the framework has written."""
@@ -73,18 +75,20 @@ def holds_progress(folder: Path, progress: dict[str, Any]) -> bool:
 
 def step_in(folder: Path) -> int | None:
     """Return the step of the checkpoint in ``folder``, or None if there is none."""
-    return _entry_in(folder, "step")
+    with contextlib.suppress(OSError):
+        return _entry_in(folder, "step")
+    return None
 
 
 def _entry_in(folder: Path, key: str) -> Any:
     try:
         return json.loads((folder / PROGRESS_FILE).read_text()).get(key)
-    except (OSError, ValueError):
+    except (FileNotFoundError, NotADirectoryError, ValueError):
         return None
 
 
 def is_unrequested(folder: Path) -> bool:
-    """Return whether the stock job lacks the checkpoint in ``folder``."""
+    """Return whether the stock job lacks the checkpoint in ``folder``. Raises OSError if that is unknown."""
     return bool(_entry_in(folder, UNREQUESTED))
 
 
@@ -105,13 +109,14 @@ def surplus(newest: Path, prefix: str, limit: int | None, best: Path | None = No
         return []
     # A later checkpoint is another writer's, or belongs to a run that was rolled back.
     step = int(newest.name.removeprefix(prefix))
-    older = [path for number, path in numbered(newest.parent, prefix).items() if number < step]
-    others = [path for path in older if best is None or path.name != best.name]
-    unrequested = [path for path in others if is_unrequested(path)]
+    older = {number: path for number, path in numbered(newest.parent, prefix).items() if number < step}
+    others = {number: path for number, path in older.items() if best is None or path.name != best.name}
+    unrequested = [path for path in others.values() if is_unrequested(path)]
     if is_unrequested(newest):
         return unrequested
-    regular = [path for path in others if path not in unrequested]
-    return unrequested + regular[max(0, limit - 1 - (len(older) - len(others))) :]
+    regular = [number for number, path in others.items() if path not in unrequested]
+    keep = max(1, limit - (len(older) - len(others)))
+    return unrequested + [others[number] for number in outdated(regular, [*regular, step], step, keep)]
 
 
 def _check(folder: Path, name: str, size: int | None) -> None:

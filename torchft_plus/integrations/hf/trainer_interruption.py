@@ -10,9 +10,9 @@ from typing import Any
 
 from transformers import TrainerState
 
+from torchft_plus.core.manager.job.folders.staging import complete_update
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.integrations.common.job import INTERRUPTED, Job
-from torchft_plus.integrations.common.staging import complete_update
 from torchft_plus.integrations.hf import checkpoint_folder
 
 

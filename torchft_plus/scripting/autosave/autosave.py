@@ -32,7 +32,8 @@ from lighthouse.common.formats import FormatError
 from lighthouse.common.messages import Head
 from lighthouse.core.ids import COUNTER_BITS
 from torchft_plus.core.manager.job.folders import holders
-from torchft_plus.core.manager.job.folders.owner import FolderInUse, FolderOwner, owner_for
+from torchft_plus.core.manager.job.folders.keeper import FolderKeeper
+from torchft_plus.core.manager.job.folders.owner import FolderInUse
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.resuming.procedure import Format, FromPeers, await_storage, resume
 from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
@@ -126,7 +127,7 @@ class Autosave(StepObserver):
         self.after_last_save: list[Callable[[], None]] = []
         """Each records the data of the next batch if its loader has that, because the group may compute no more."""
         self._announced_epoch: int | None = None
-        self._owner: FolderOwner | None = None
+        self._keeper: FolderKeeper | None = None
         """The group's claim, if another launch may use the folder. Rank 0 has it from the first step on."""
         self._epochs: set[int] = set()
         """Those of this run that this process has seen."""
@@ -258,7 +259,7 @@ class Autosave(StepObserver):
             )
         has_saved = any(job.group.exchange(self._record is not None))
         if self.is_named:
-            self._make_owner()
+            self._make_keeper()
 
         def check_and_load(*_: object) -> Head | None:
             if self.is_named:
@@ -279,19 +280,19 @@ class Autosave(StepObserver):
             return None
         # SLURM may start a job's successor while it still runs, and the two have the same default folder.
         if not self.is_named and holders.holder_of(self._settings).succession:
-            self._make_owner()
-        if self._owner is not None:
-            self._owner.start()  # A group that has not acquired the folder does so in the background.
+            self._make_keeper()
+        if self._keeper is not None:
+            self._keeper.owner.start()  # A group that has not acquired the folder does so in the background.
         if not isinstance(loaded, FromPeers):
             return loaded
         if has_saved:  # If the peers are lost first, this group restarts and loads the autosave.
             job.resuming.forgo_own_state()
         return None
 
-    def _make_owner(self) -> None:
-        if self._settings.group_rank == 0 and self._owner is None:
+    def _make_keeper(self) -> None:
+        if self._settings.group_rank == 0 and self._keeper is None:
             report = partial(exit_report.report, exit_status.REFUSED)
-            self._owner = owner_for(self._folder.storage, self._folder.root, self._settings, report)
+            self._keeper = FolderKeeper(self._folder.storage, self._folder.root, self._settings, report)
 
     def _parameters(self) -> list[torch.Tensor]:
         return [tensor for part in self._attached for _, tensor in part.held_parameters()]
@@ -302,10 +303,10 @@ class Autosave(StepObserver):
         settings = self._settings
 
         def check() -> str:
-            if self._owner is None:
+            if self._keeper is None:
                 return ""
             try:
-                self._owner.acquire()
+                self._keeper.owner.acquire()
                 last_run.read_epoch(folder)  # It may be of a later release.
                 problem = guards.unrecorded_states(folder)
                 for used in (folder, self._given) if self._continues_earlier else (folder,):
@@ -416,7 +417,7 @@ class Autosave(StepObserver):
         if self._stage is _Stage.OFF or self._settings.group_rank or epoch == self._announced_epoch:
             return
         self._announced_epoch = epoch
-        if self._owner is not None:
+        if self._keeper is not None:
             start_reading(self._note_epoch_early)
         given = self._given
         self._job.events.emit(
@@ -434,7 +435,7 @@ class Autosave(StepObserver):
 
     def _note_epoch(self) -> None:
         """Mark a claimed folder as this run's. Raises SaveDeclined if it is another's, or another OSError."""
-        if self._owner is None:
+        if self._keeper is None:
             return
         self._require_claim()
         try:
@@ -449,11 +450,11 @@ class Autosave(StepObserver):
 
     def _require_claim(self) -> None:
         """Raise SaveDeclined if another launch has the folder. A failure of the storage is left for the write to report."""
-        if self._owner is not None and not self._owner.check() and self._owner.is_ousted:
-            raise SaveDeclined(f"another launch has taken over the autosave folder {self._folder.name}")
+        if self._keeper is not None:
+            self._keeper.prepare_save()
 
     def _may_prune(self) -> bool:
-        return self._owner is None or self._owner.check()
+        return self._keeper is None or self._keeper.may_remove()
 
     def step_begins(self, plan: StepPlan, at_boundary: bool) -> None:
         self._refuse_if_alone()
@@ -575,21 +576,21 @@ class Autosave(StepObserver):
 
     def _is_superseded(self) -> bool:
         """Look once more, because success removes the folder. If the claim is lost, that ends the process."""
-        if self._owner is None:
+        if self._keeper is None:
             return False
-        if self._owner.is_ousted:
+        if self._keeper.owner.is_ousted:
             return True
         with contextlib.suppress(RuntimeError):  # No thread can start while Python exits.
-            ends_within(start_reading(self._owner.check), deadlines.RELEASE_OF_FOLDER_S)
-        return self._owner.is_ousted
+            ends_within(start_reading(self._keeper.owner.check), deadlines.RELEASE_OF_FOLDER_S)
+        return self._keeper.owner.is_ousted
 
     def close(self, wait: bool) -> None:
-        if self._owner is None:
+        if self._keeper is None:
             return
         job = self._job
         has_finished = wait and not (job.status.has_ended or job.end.is_unwinding)
         is_last = job.writer.role.holds_state and (has_finished or job.writer.role.is_leaving)
-        self._writer.when_idle(partial(self._owner.release, whole_launch=is_last))
+        self._writer.when_idle(partial(self._keeper.close, whole_launch=is_last))
 
 
 def autosave_of(manager: RunsJob) -> Autosave | None:

@@ -16,9 +16,8 @@ from lighthouse.common import exit_status
 from torchft_plus.core.manager.job.folders import holders
 from torchft_plus.core.manager.job.folders.claim_files import ClaimFiles
 from torchft_plus.core.manager.job.folders.claims import ClaimHolder
-from torchft_plus.core.manager.job.folders.owner import FolderOwner, owner_for
+from torchft_plus.core.manager.job.folders.keeper import FolderKeeper
 from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
-from torchft_plus.core.manager.job.saves.storage_errors import SaveDeclined
 from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.process import deadlines, exit_report
 from torchft_plus.scripting.checkpoints.folder import RankFolder
@@ -39,7 +38,7 @@ class Claims:
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
-        self._owners: dict[str, FolderOwner] = {}
+        self._keepers: dict[str, FolderKeeper] = {}
         self._last_of_series: dict[str, str] = {}
         self._warned: set[str] = set()
 
@@ -75,41 +74,40 @@ class Claims:
     def before_training(self, folder: RankFolder) -> None:
         """Claim a folder that the script resumes from and saves in. The process ends if another live launch has it."""
         self.before_save(folder, prunes=False, resumes=True)
-        if (owner := self._owners.get(folder.root)) is not None:
-            ends_within(start_reading(owner.check), deadlines.SILENT_OWNER_S)
+        if (keeper := self._keepers.get(folder.root)) is not None:
+            ends_within(start_reading(keeper.owner.check), deadlines.SILENT_OWNER_S)
 
     def before_save(self, folder: RankFolder, prunes: bool, resumes: bool) -> None:
         """Claim ``folder`` if this launch's files can collide with another's there. Call in every group."""
-        if self._settings.group_rank or folder.root in self._owners or not (prunes or resumes):
+        if self._settings.group_rank or folder.root in self._keepers or not (prunes or resumes):
             return
         series = series_of(folder)
         gets_new_folders = self._last_of_series.get(series, folder.root) != folder.root
         self._last_of_series[series] = folder.root
-        if not resumes and (gets_new_folders or len(self._owners) >= _MAX_CLAIMS):
+        if not resumes and (gets_new_folders or len(self._keepers) >= _MAX_CLAIMS):
             return
         report = partial(exit_report.report, exit_status.REFUSED)
-        owner = owner_for(folder.storage, folder.root, self._settings, report)
+        keeper = FolderKeeper(folder.storage, folder.root, self._settings, report)
         try:
-            owner.start()
+            keeper.owner.start()
         except RuntimeError:
             return  # No thread can start while Python exits.
-        self._owners[folder.root] = owner
+        self._keepers[folder.root] = keeper
 
     def require(self, folder: RankFolder) -> None:
         """Raise SaveDeclined if another launch has ``folder``. A failure of the storage is left for the save to report."""
-        owner = self._owners.get(folder.root)
-        if owner is not None and not owner.check() and owner.is_ousted:
-            raise SaveDeclined(f"another launch is writing checkpoints to {folder.name}")
+        if (keeper := self._keepers.get(folder.root)) is not None:
+            keeper.prepare_save()
 
     def may_prune(self, folder: RankFolder) -> bool:
         """Return False if this launch has claimed ``folder``, and cannot confirm that it still has it."""
-        owner = self._owners.get(folder.root)
-        return owner is None or owner.check()
+        keeper = self._keepers.get(folder.root)
+        return keeper is None or keeper.may_remove()
 
     def release(self, whole_launch: bool) -> None:
-        """See ``FolderOwner.release``."""
-        owners = self._owners
-        self._owners = {}
+        """See ``FolderKeeper.close``."""
+        keepers = self._keepers
+        self._keepers = {}
         self._last_of_series.clear()
-        for owner in owners.values():
-            owner.release(whole_launch)
+        for keeper in keepers.values():
+            keeper.close(whole_launch)

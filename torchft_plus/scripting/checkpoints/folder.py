@@ -14,6 +14,7 @@ import functools
 import os
 import re
 from collections.abc import Collection, Iterable
+from dataclasses import replace
 
 from lighthouse.common.formats import FormatError
 from lighthouse.common.messages import Head
@@ -21,6 +22,7 @@ from lighthouse.common.ownership import OWN_FOLDER
 from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.manager.job.folders.history import Checkpoint, History
 from torchft_plus.core.manager.job.folders.history_file import read_history
+from torchft_plus.core.manager.job.folders.replacing import FileSet, Replacement
 from torchft_plus.core.manager.job.saves.storage import MARKER, LocalStorage, open_storage
 from torchft_plus.scripting.checkpoints.files import Contents, write_file
 
@@ -120,16 +122,13 @@ class RankFolder:
         """Write this rank's file without committing it. See ``Storage.stage``."""
         return self.storage.stage(self.path(contents.manifest.head), functools.partial(write_file, contents))
 
-    def keep_previous(self, head: Head) -> None:
-        """Make this rank's committed file its previous one too."""
-        target = self.previous.path(head)
-        self.storage.duplicate(self.path(head), target)
-        if not isinstance(self.storage, LocalStorage):
-            self.storage.commit(target, target)
-
-    def withdraw(self, head: Head) -> None:
-        """Remove this rank's file. Call only if the checkpoint is incomplete, or has another complete set."""
-        self.storage.withdraw(self.path(head))
+    def places(self, head: Head) -> Replacement:
+        """Return where this rank's file of ``head`` and its previous one lie."""
+        if isinstance(self.storage, LocalStorage):
+            usual = FileSet(self._folder(head), self._file)
+        else:
+            usual = FileSet(self._folder(head), self._file + MARKER, re.compile(re.escape(self._file)))
+        return Replacement(self.storage, usual, replace(usual, prefix=_PREVIOUS))
 
     def remove(self, head: Head, names: Iterable[str], by: str = "") -> None:
         """Remove this rank's files among the ``names`` of a checkpoint, the marker first. See ``Storage.remove``."""
@@ -171,9 +170,3 @@ def first_file_beside(path: str) -> str:
     parent, _, name = path.rpartition("/")
     first = f"{parent}/rank-0.safetensors"
     return previous_file(first) if name.startswith(_PREVIOUS) else first
-
-
-def outdated(found: Iterable[Head], usable: Collection[Head], newest: Head, keep: int) -> list[Head]:
-    """Return the checkpoints that are older than the last ``keep`` usable ones up to ``newest``."""
-    kept = sorted(head.order for head in usable if head.order <= newest.order)[-keep:]
-    return [head for head in found if kept and head.order < kept[0]]

@@ -6,12 +6,13 @@ import contextlib
 import errno
 import logging
 from collections.abc import Callable, Collection
+from functools import partial
 from typing import Any
 
 from lighthouse.common.messages import Head
-from torchft_plus.core.manager.job.saves.storage import LocalStorage
+from torchft_plus.core.manager.job.folders.history import outdated
 from torchft_plus.scripting.checkpoints.files import Contents
-from torchft_plus.scripting.checkpoints.folder import RankFolder, outdated
+from torchft_plus.scripting.checkpoints.folder import RankFolder
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +55,8 @@ def save(folder: RankFolder, contents: Contents, exchange: Exchange, is_shared: 
         OSError: on all ranks, if one could not write. Older checkpoints are then untouched.
     """
     head, staged = contents.manifest.head, list[str]()
-    has_previous = not is_shared and _make_way(folder, head, exchange)
+    places = folder.places(head)
+    has_previous = not is_shared and places.set_aside(partial(on_all_ranks, exchange))
     try:
         on_all_ranks(exchange, lambda: staged.append(folder.stage(contents)))
         on_all_ranks(exchange, lambda: folder.storage.commit(staged[0], folder.path(head)))
@@ -64,40 +66,7 @@ def save(folder: RankFolder, contents: Contents, exchange: Exchange, is_shared: 
         raise
     if has_previous:
         with contextlib.suppress(OSError):  # Previous files no longer count, and are pruned with the others.
-            folder.previous.withdraw(head)
-
-
-def _make_way(folder: RankFolder, head: Head, exchange: Exchange) -> bool:
-    """Free the usual names on all ranks, so that no file of a new save can complete an earlier one of the same head.
-
-    A complete checkpoint remains as the previous files. Return whether there are any.
-    """
-    previous = folder.previous
-
-    def look() -> dict[str, bool]:
-        names = folder.names(head)
-        return {
-            "committed": folder.is_committed(names),
-            "file": folder.has_file(names),
-            "previous": previous.has_file(names),
-        }
-
-    def keep_previous() -> None:
-        with contextlib.suppress(FileNotFoundError):  # Another group is replacing it too, and has kept it.
-            folder.keep_previous(head)
-
-    ranks = on_all_ranks(exchange, look)
-    has_previous = any(rank["previous"] for rank in ranks)
-    if len(ranks) == 1 and isinstance(folder.storage, LocalStorage):
-        return has_previous  # One rename replaces the whole checkpoint.
-    if all(rank["committed"] for rank in ranks):
-        if has_previous:  # These are from a yet earlier save.
-            on_all_ranks(exchange, lambda: previous.withdraw(head))
-        on_all_ranks(exchange, keep_previous)
-        has_previous = True
-    if any(rank["file"] for rank in ranks):
-        on_all_ranks(exchange, lambda: folder.withdraw(head))
-    return has_previous
+            places.drop_aside()
 
 
 def prune(
@@ -121,7 +90,8 @@ def prune(
         listing, _ = current_listing(folder, exchange)
         intact = [commit for commit in folder.committed(listing) if folder.path(commit) not in damaged]
         usable = common_heads(exchange([(commit.step, commit.quorum_id) for commit in intact]))
-        for old in outdated(listing, usable, head, keep):
+        found = {old.order: old for old in listing}
+        for old in map(found.__getitem__, outdated(found, [one.order for one in usable], head.order, keep)):
             if folder.path(old) not in spared:
                 folder.remove(old, listing[old], by=folder.path(head))
     except OSError as error:

@@ -7,10 +7,11 @@ not change the folder from which they have loaded.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from functools import partial
 
 from lighthouse.common.messages import Head
 from torchft_plus.core.manager.job.folders.history import History
-from torchft_plus.core.manager.job.folders.history_file import write_history
+from torchft_plus.core.manager.job.folders.history_file import change_history
 from torchft_plus.scripting.checkpoints import unrequested_saves
 from torchft_plus.scripting.checkpoints.folder import RankFolder, checkpoint_of
 
@@ -50,13 +51,9 @@ class Rollback:
         earlier = [found for found in saved if not self._is_own(found, head)]
         newly_discarded: list[Head] = []
         if self._base in earlier:
-            old = folder.history()
             # A save on leaving would count again as soon as the checkpoint before it is the newest.
             left = [found for found in unrequested_saves.heads_in(folder) if not self._is_own(found, head)]
-            new = self._continued(old, [*earlier, *left])
-            if new != old:
-                write_history(folder.storage, folder.root, new)
-            changed = new.discarded.keys() - old.discarded.keys()
+            changed = change_history(folder.storage, folder.root, partial(self._continued, [*earlier, *left]))
             newly_discarded = [found for found in earlier if checkpoint_of(found) in changed]
         self._recorded.add(folder.root)
         return newly_discarded
@@ -68,7 +65,7 @@ class Rollback:
             and self._base.step < found.step <= head.step
         )
 
-    def _continued(self, old: History, earlier: Collection[Head]) -> History:
+    def _continued(self, earlier: Collection[Head], old: History) -> History:
         new = old.continued_from(checkpoint_of(self._base), map(checkpoint_of, earlier))
         # A run that started over, or went back without a record, has left lower steps of later quorums.
         newer = [checkpoint_of(found) for found in earlier if found.order > self._base.order]
@@ -100,8 +97,8 @@ def further_in(folder: RankFolder, loaded: Head | None, head: Head, damaged: Col
 def discard(folder: RankFolder, heads: Collection[Head]) -> None:
     """Keep these checkpoints from being resumed or pruned. Call on rank 0. Raises OSError."""
     if heads:
-        new = History({**folder.history().discarded, **dict.fromkeys(map(checkpoint_of, heads))})
-        write_history(folder.storage, folder.root, new)
+        added = dict.fromkeys(map(checkpoint_of, heads))
+        change_history(folder.storage, folder.root, lambda old: History({**old.discarded, **added}))
 
 
 def describe_discarded(folder: RankFolder, heads: Collection[Head]) -> str:

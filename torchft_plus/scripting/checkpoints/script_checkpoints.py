@@ -18,7 +18,7 @@ from functools import partial
 from lighthouse.common.messages import Head
 from lighthouse.common.ownership import OWN_FOLDER
 from torchft_plus.core.manager.job.checkpoints import RunningSave
-from torchft_plus.core.manager.job.folders.history_file import write_history
+from torchft_plus.core.manager.job.folders.history_file import change_history
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint
 from torchft_plus.core.manager.job.resuming.named_start import NamedStart
@@ -338,8 +338,8 @@ class ScriptCheckpoints(StepObserver):
     def _confirm(self, folder: RankFolder, head: Head, superseded: list[RankFolder]) -> None:
         """Like ``_prepare``, once all ranks have written."""
         # A Lighthouse whose clock is behind may issue the quorum id of a discarded checkpoint again.
-        if self._job.settings.group_rank == 0 and head in self._discarded and folder.discarded([head]):
-            write_history(folder.storage, folder.root, folder.history().with_new(checkpoint_of(head)))
+        if self._job.settings.group_rank == 0 and head in self._discarded:
+            change_history(folder.storage, folder.root, lambda old: old.with_new(checkpoint_of(head)))
         self._remove_unrequested(superseded)
 
     def _report_discarded(self, folder: RankFolder, heads: Collection[Head]) -> None:

@@ -18,7 +18,7 @@ from lighthouse.common import exit_status
 from lighthouse.core.ids import COUNTER_BITS
 from torchft_plus import SettingsError, prepare
 from torchft_plus.core.config.options import DEFAULT_AUTOSAVE_VARIABLE, Options
-from torchft_plus.core.manager.job.folders import holders, owner
+from torchft_plus.core.manager.job.folders import claim_port, holders, owner
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.process import deadlines
 from torchft_plus.scripting.autosave import autosave, removal, sharing
@@ -29,7 +29,7 @@ from torchft_plus.scripting.checkpoints.folder import RankFolder
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
 OF_ANY_RESUME = ("resumed", "resumed_after_change")
-TAKEN = "another launch has taken over the autosave folder"
+TAKEN = "another launch is writing checkpoints to"
 
 
 @pytest.fixture
@@ -54,6 +54,7 @@ def silent(monkeypatch):
     """Every owner seems to be paused."""
     monkeypatch.setattr(owner, "_HEARTBEAT_EVERY_S", 1000)
     monkeypatch.setattr(deadlines, "SILENT_OWNER_S", 0.1)
+    monkeypatch.setattr(claim_port, "answers", lambda holder: False)
 
 
 def reports_of(job):

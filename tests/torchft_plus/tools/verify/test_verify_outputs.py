@@ -12,8 +12,8 @@ from safetensors.torch import save_file
 from torch.distributed import checkpoint
 from torch.utils.tensorboard import SummaryWriter
 
+from torchft_plus.core.manager.job.folders.staging import Staging
 from torchft_plus.core.process.verify_orders import Kill
-from torchft_plus.integrations.common.staging import Staging
 from torchft_plus.tools.verify.names import Mask, is_output, is_timing, matches
 from torchft_plus.tools.verify.outputs import Output, compare_outputs
 from torchft_plus.tools.verify.record import InjectedKill, Record, Save

@@ -1,4 +1,4 @@
-"""Which checkpoints of a folder the run continues. Pure.
+"""Which checkpoints of a folder the run continues, and which it no longer needs. Pure.
 
 The *current* checkpoints form one line, in which each continues the one before it. Going back to one of them *discards*
 the later ones. Only discarded checkpoints are recorded, each with the one that it continues. So a folder without a record,
@@ -59,3 +59,14 @@ class History:
     def with_new(self, checkpoint: Checkpoint) -> History:
         """Return the record after a save whose stamp may equal that of a discarded checkpoint."""
         return History({old: parent for old, parent in self.discarded.items() if old != checkpoint})
+
+
+def outdated[T: (int, tuple[int, int])](
+    found: Iterable[T], usable: Iterable[T], newest: T, keep: int
+) -> list[T]:
+    """Return those of ``found`` that are older than the last ``keep`` usable checkpoints up to ``newest``.
+
+    Only one that is known to be complete and current may count as ``usable``. A later one is another writer's.
+    """
+    kept = sorted({position for position in usable if position <= newest})[-keep:]
+    return [position for position in found if kept and position < kept[0]]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from dataclasses import asdict, dataclass
 
 from lighthouse.common.formats import FormatError, check_format
@@ -60,3 +61,19 @@ def write_history(storage: Storage, root: str, history: History) -> None:
     ]
     text = json.dumps({"format_version": FORMAT, "discarded": rows})
     storage.write_record(f"{root}/{_FILE}", text.encode(), sync=True)
+
+
+def change_history(storage: Storage, root: str, change: Callable[[History], History]) -> set[Checkpoint]:
+    """Apply ``change`` to the history of the folder ``root``, and return the checkpoints that this discards.
+
+    Raises:
+        OSError: the history cannot be read, understood or written. It is then as before.
+    """
+    try:
+        old = read_history(storage, root)
+    except FormatError as error:  # A save fails on all its ranks only with an OSError.
+        raise OSError(str(error)) from error
+    new = change(old)
+    if new != old:
+        write_history(storage, root, new)
+    return new.discarded.keys() - old.discarded.keys()

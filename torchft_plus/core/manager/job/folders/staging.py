@@ -8,6 +8,7 @@ completes the update. A crash at any point therefore leaves all the old files or
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import re
 import shutil
@@ -51,9 +52,13 @@ class Staging:
     def __init__(self, target: Path, owner: str, version: str) -> None:
         self.target = Path(os.path.abspath(target))
         self._owner, self._version = (xxhash.xxh32_hexdigest(text.encode()) for text in (owner, version))
+
+    @functools.cached_property
+    def path(self) -> Path:
+        """The hidden place. The first use asks the storage, so it belongs within the save, where an error is survived."""
         # An existing folder may be a mount point, into which nothing can be renamed from its parent.
         is_folder = strict_paths.is_dir(self.target) and not is_preview(self.target)
-        self.path = self._hidden(self.target, inside=is_folder)
+        return self._hidden(self.target, inside=is_folder)
 
     @contextlib.contextmanager
     def previewed(self, source: Path) -> Generator[None]:
@@ -102,7 +107,10 @@ class Staging:
 
     def sweep(self, abandoned_after_s: float) -> None:
         """Remove what this group's earlier saves have left, and what other groups have not touched for a long time."""
-        for path in (*leftovers(self.target.parent), *leftovers(self.target)):
+        paths: list[Path] = []
+        with contextlib.suppress(OSError):
+            paths = [*leftovers(self.target.parent), *leftovers(self.target)]
+        for path in paths:
             with contextlib.suppress(OSError):
                 found = _HIDDEN.fullmatch(path.name)
                 assert found is not None
@@ -115,7 +123,7 @@ class Staging:
                     remove(path)
         with contextlib.suppress(OSError):
             for entry in os.scandir(self.target.parent):
-                if entry.is_symlink() and not os.path.exists(entry):
+                if entry.is_symlink() and not strict_paths.exists(entry):
                     _remove_preview(Path(entry))
 
     def _hidden(self, path: Path, inside: bool = False, suffix: str = "") -> Path:
@@ -165,28 +173,29 @@ def _link_or_copy(source: Path, target: Path) -> bool:
 
 def is_preview(path: Path) -> bool:
     """Return whether ``path`` is a link that ``Staging.previewed`` has made, so that the save is not complete."""
-    with contextlib.suppress(OSError):
+    try:
         return bool(_HIDDEN.fullmatch(os.readlink(path).partition(os.sep)[0]))
-    return False
+    except OSError:
+        if strict_paths.is_symlink(path):
+            raise
+        return False
 
 
 def _remove_preview(path: Path) -> None:
-    if is_preview(path):
-        with contextlib.suppress(OSError):
+    with contextlib.suppress(OSError):
+        if is_preview(path):
             ownership.remove_own(path, within=path)
 
 
 def leftovers(folder: Path) -> list[Path]:
     """Return the saves in ``folder`` that are still being written, or were interrupted."""
-    with contextlib.suppress(OSError):
-        return [folder / name for name in os.listdir(folder) if _HIDDEN.fullmatch(name)]
-    return []
+    return [folder / name for name in strict_paths.names(folder) if _HIDDEN.fullmatch(name)]
 
 
 def complete_update(folder: Path) -> None:
     """Complete the update of ``folder``, if one has begun. Several processes may do so at once."""
     update = folder / UPDATE
-    for parent, _, names in os.walk(update, topdown=False):
+    for parent, _, names in strict_paths.walk(update, topdown=False):
         place = Path(parent).relative_to(update)
         move_files(update, folder, [place / name for name in names])
         ownership.remove_if_empty(parent)
@@ -196,7 +205,7 @@ def move_files(source: Path, target: Path, names: list[Path]) -> None:
     """Move those of the relative paths ``names`` that still exist."""
     for name in names:
         with contextlib.suppress(FileNotFoundError):
-            if os.path.lexists(source / name):
+            if strict_paths.lexists(source / name):
                 (target / name).parent.mkdir(parents=True, exist_ok=True)
                 ownership.put_in_place(source / name, target / name)
 
@@ -210,5 +219,5 @@ def files_in(folder: Path) -> list[Path]:
 def remove(path: Path) -> None:
     """Remove a hidden file or folder of ours, as far as that is possible."""
     with contextlib.suppress(OSError):
-        if os.path.lexists(path):
+        if strict_paths.lexists(path):
             ownership.remove_own(path)
