@@ -10,6 +10,7 @@ import os
 import signal
 import sys
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from lighthouse import manual
@@ -23,6 +24,7 @@ from lighthouse.common.command_line import (
     whole,
 )
 from lighthouse.common.deadlines import IDLE_LEASE_TERM_S, LEASE_TERM_S
+from lighthouse.common.event_schema import StoreState
 from lighthouse.common.events import EventLog
 from lighthouse.common.queued_logging import say, vital_thread
 from lighthouse.common.security import Security
@@ -34,6 +36,7 @@ from lighthouse.rpc import DEFAULT_PORT
 from lighthouse.server.daemon import DEFAULT_TICK_MS, BindError, LighthouseDaemon, require_guard
 from lighthouse.server.election import Offer
 from lighthouse.server.kv_store import SCHEMES, open_kv_store
+from lighthouse.server.optional_store import OptionalStore
 from lighthouse.server.relay import Relay
 from lighthouse.server.shared_storage import SharedStorage
 from lighthouse.server.storage import (
@@ -108,6 +111,8 @@ def make_parser() -> Parser:
         default=os.environ.get(f"{PREFIX}INSECURE") == "1",
         help="listen beyond loopback without token or TLS: anyone who can reach the port can take over the run",
     )
+    # For the launcher, which knows that no other Lighthouse serves its run, and that restarts this one without the store.
+    parser.add_argument("--optional-store", action="store_true", help=argparse.SUPPRESS)
     _add(parser, "log_level", "INFO", "DEBUG, INFO, WARNING or ERROR (default: INFO)")
     return parser
 
@@ -145,16 +150,16 @@ def serve(options: argparse.Namespace) -> int:
     for name in sorted(name for name in os.environ if name.startswith(PREFIX)):
         logger.warning("using %s=%s from the environment, unless a flag overrides it", name, os.environ[name])
     raise_descriptor_limit()
-    storage = _open_store(options, security)
     events = EventLog.from_environment("lighthouse", "lighthouse")
+    storage = _open_store(options, security, events)
     try:
         with vital_thread():
             asyncio.run(_run(config, storage, events, options, security))
     except BindError as error:
         return complain(error, FAILED)
     finally:
-        events.close()
         storage.close()
+        events.close()
     return 0
 
 
@@ -162,7 +167,7 @@ def _has_lease_store(options: argparse.Namespace) -> bool:
     return str(options.store).startswith("kubernetes://")
 
 
-def _open_store(options: argparse.Namespace, security: Security) -> Storage:
+def _open_store(options: argparse.Namespace, security: Security, events: EventLog) -> Storage:
     store: str | None = options.store
     port = parse_address(options.bind)[1]
     if store == MEMORY or (store is None and port == 0):
@@ -175,7 +180,14 @@ def _open_store(options: argparse.Namespace, security: Security) -> Storage:
         return shared
     path = Path(store) if store is not None else default_path(port)
     logger.info("the store is %s", path)
+    if options.optional_store:
+        return OptionalStore(path, partial(_report_dropped_store, events))
     return SqliteStorage(path)
+
+
+def _report_dropped_store(events: EventLog, reason: str) -> None:
+    logger.warning("continuing without the store: %s", reason)
+    events.emit("store", state=StoreState.DROPPED, reason=reason)
 
 
 async def _run(

@@ -4,18 +4,26 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import functools
 import ipaddress
+import os
 import re
 import socket
 import struct
+from concurrent.futures import Future
 from pathlib import Path
 
 from lighthouse.common import ownership
+from lighthouse.common.background_calls import ends_within, start_reading
 from lighthouse.common.text_files import read_bounded
 
 MAX_ADDRESS_CHARS = 512
 IN_FILE = "file:"
 BIND_VARIABLE = "TORCHFT_PLUS_BIND"
+LAST_LIGHTHOUSE_VARIABLE = "TORCHFT_PLUS_LAST_LIGHTHOUSE"
+"""Set by an agent: what it has last written to the address file that ``TORCHFT_LIGHTHOUSE`` names."""
+_KNOWN_FILE_S = 0.3
+"""The wait for an address file whose earlier content is known."""
 _SIOCGIFADDR = 0x8915  # Linux
 NAME_RULE = "1 to 128 letters, digits or _.:@- that do not begin with a dot"
 
@@ -80,14 +88,40 @@ def candidates(address: str) -> list[str]:
 
     Raises:
         ValueError: an address is invalid.
-        OSError: the file cannot be read.
+        OSError: the file cannot be read, and this process knows no earlier content.
     """
     if address.startswith(IN_FILE) and not is_address(address):
-        address = read_bounded(Path(address.removeprefix(IN_FILE))).decode(errors="replace").strip()
+        address = _address_file(address).read()
     found = address.split(",")
     for candidate in found:
         parse_address(candidate)
     return found
+
+
+class _AddressFile:
+    """Stands in for the file with its last content, while its storage fails or hangs."""
+
+    def __init__(self, address: str) -> None:
+        self._path = Path(address.removeprefix(IN_FILE))
+        is_of_agent = address == os.environ.get("TORCHFT_LIGHTHOUSE")
+        self._known = os.environ.get(LAST_LIGHTHOUSE_VARIABLE, "") if is_of_agent else ""
+        self._overdue: Future[None] | None = None
+
+    def read(self) -> str:
+        if not self._known:
+            self._refresh()
+        elif self._overdue is None or self._overdue.done():
+            with contextlib.suppress(RuntimeError):  # No thread can start while Python exits.
+                reading = start_reading(self._refresh)
+                self._overdue = None if ends_within(reading, _KNOWN_FILE_S) else reading
+        return self._known
+
+    def _refresh(self) -> None:
+        self._known = read_bounded(self._path).decode(errors="replace").strip()
+
+
+_address_file = functools.lru_cache(_AddressFile)
+os.register_at_fork(after_in_child=_address_file.cache_clear)
 
 
 def publish(path: Path, address: str) -> None:

@@ -17,6 +17,8 @@ LOG_CLOSE_S = 5.0
 """The wait for queued log lines, at a Manager's shutdown or a fatal error."""
 LOGS_AT_EXIT_S = START_S
 """The wait for queued log lines, at a normal exit."""
+HUNG_WRITE_S = 60.0
+"""The wait for a single write of a log or of the run's summary, at an exit. Then its storage hangs, and is not just slow."""
 STORE_S = START_S
 """The wait for the Lighthouse's store. Then the Lighthouse exits. Training continues."""
 LEASE_TERM_S = 1.5

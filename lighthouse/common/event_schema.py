@@ -27,6 +27,24 @@ class Refusal(StrEnum):
     """A rehearsal would continue an earlier run."""
 
 
+class Cause(StrEnum):
+    """The ``cause`` of a ``fatal`` event with status 75 for which neither the group nor its program is to blame."""
+
+    TOTAL_LOSS = "total_loss"
+    """The group has skipped the checkpoint, and the groups that held the state have died since."""
+    STORAGE_UNKNOWN = "storage_unknown"
+    """The storage has not shown which checkpoint to resume from."""
+
+
+class StoreState(StrEnum):
+    """The ``state`` of the Lighthouse's event ``store``."""
+
+    SILENT = "silent"
+    ANSWERS = "answers"
+    DROPPED = "dropped"
+    """The Lighthouse continues in memory, so the store is outdated from now on."""
+
+
 Fields = Mapping[str, type | UnionType]
 _NUMBER = int | float
 _LIST = cast("type[object]", list)
@@ -235,6 +253,7 @@ _OF_ANY_LOG: Mapping[str, Fields] = {kind: RANK_EVENTS[kind] for kind in ("warni
 
 LIGHTHOUSE_EVENTS: Mapping[str, Fields] = {
     "listening": {"address": str},
+    "store": {"state": str, "reason": str | None},
     "connected": {**_DECISION, "replica_id": str, "incarnation": str},
     "lost": {
         **_DECISION,
@@ -358,6 +377,7 @@ LAUNCHER_EVENTS: Mapping[str, Fields] = {
         "last_line": str | None,
     },
     "groups_ended": {"groups": list},
+    "gave_up": RANK_EVENTS["gave_up"],
     "kept_out": {"replica_id": str, "reason": str},
     "killing": {"replica_id": str, "incarnation": str, "cause": str, "reason": str},
     "stopping": {"replica_id": str},

@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import logging
+import math
 import os
 import threading
 import time
@@ -12,7 +13,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable
 
-from lighthouse.common.deadlines import LOGS_AT_EXIT_S
+from lighthouse.common.deadlines import HUNG_WRITE_S, LOGS_AT_EXIT_S
 
 logger = logging.getLogger(__name__)
 
@@ -56,11 +57,17 @@ class IoQueue:
         self._thread: threading.Thread | None = None
         self._credit_s = _LOG_WRITE_S
         self._credited_at_s = time.monotonic()
+        self._job_began_s = math.inf
 
     @property
     def is_idle(self) -> bool:
         """Whether every job has ended."""
         return not self._jobs
+
+    @property
+    def running_s(self) -> float:
+        """For how long the current job has run, or 0."""
+        return max(0.0, time.monotonic() - self._job_began_s)
 
     def submit(self, job: Callable[[], object], size_bytes: int = 0, *, always: bool = False) -> bool:
         """Queue a job without blocking. Return False if there is no room, unless it must ``always`` run."""
@@ -88,7 +95,7 @@ class IoQueue:
         Storage that pauses costs ``LOG_WRITE`` once, and slow storage costs ``WAIT_SHARE`` of the time.
         """
         if _exiting.is_set() and threading.current_thread() is threading.main_thread():
-            self.flush(LOGS_AT_EXIT_S)  # This is an exit handler that runs after ours.
+            self.flush(LOGS_AT_EXIT_S, HUNG_WRITE_S)  # This is an exit handler that runs after ours.
             return
         with self._changed:
             if not self._jobs or self._thread is threading.current_thread():
@@ -102,8 +109,11 @@ class IoQueue:
                 self._changed.wait_for(lambda: self._done >= target, limit_s)
                 self._credit_s -= min(time.monotonic() - now_s, _LOG_WRITE_S)
 
-    def flush(self, timeout_s: float) -> bool:
-        """Wait for the jobs that are queued now, and return whether they have ended. An idle thread ends too."""
+    def flush(self, timeout_s: float, job_limit_s: float = math.inf) -> bool:
+        """Wait for the jobs that are queued now, and return whether they have ended. An idle thread ends too.
+
+        The wait also ends once a single job has run for ``job_limit_s``.
+        """
         with self._changed:
             thread = self._thread
             target = self._done + len(self._jobs)
@@ -118,7 +128,7 @@ class IoQueue:
             try:
                 # In slices, so that a pause of this process does not count.
                 while timeout_s > 0 and not self._changed.wait_for(is_over, min(timeout_s, _SLICE_S)):
-                    timeout_s -= _SLICE_S
+                    timeout_s = 0 if self.running_s > job_limit_s else timeout_s - _SLICE_S
             finally:
                 self._flushers -= 1
         if self._thread is not thread:
@@ -137,12 +147,14 @@ class IoQueue:
 
     def _run_first(self) -> None:
         job, size_bytes, _ = self._jobs[0]
+        self._job_began_s = time.monotonic()
         try:
             job()
         except BaseException:  # The later jobs must still run, even if a handler has called sys.exit.
             with contextlib.suppress(BaseException):
                 logger.exception("a job of the thread %r failed", self._name)
         with self._changed:
+            self._job_began_s = math.inf
             self._jobs.popleft()
             self._queued_bytes -= size_bytes
             self._done += 1
@@ -157,7 +169,8 @@ def flush_all(timeout_s: float) -> bool:
     for _ in range(2):  # A job may submit to another queue.
         is_flushed = True
         for one in list(_io_queues):
-            if not one.flush(min(timeout_s, _SLICE_S) if timeout_s in _expired_s else timeout_s):
+            limit_s = min(timeout_s, _SLICE_S) if timeout_s in _expired_s else timeout_s
+            if not one.flush(limit_s, HUNG_WRITE_S):
                 is_flushed = False
                 _expired_s.add(timeout_s)
         if not is_flushed:

@@ -59,6 +59,7 @@ class LogFile:
             written = os.write(self._descriptor, data)
         except OSError as error:
             self.error = error.strerror or str(error)
+            self.close()  # A stale descriptor stays so when the mount is back.
             return False
         if written:
             with contextlib.suppress(OSError):  # The position includes what other processes have appended.

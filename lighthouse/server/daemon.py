@@ -26,6 +26,7 @@ import grpc.aio
 from lighthouse.common import wire
 from lighthouse.common.addresses import is_name, join_address, parse_address, route_to
 from lighthouse.common.deadlines import HANDSHAKE_S, STORE_S
+from lighthouse.common.event_schema import StoreState
 from lighthouse.common.events import EventLog
 from lighthouse.common.io_queue import IoQueue
 from lighthouse.common.messages import (
@@ -589,11 +590,13 @@ class LighthouseDaemon:
             if self._is_stalled(now_ms) and not is_reported:
                 is_reported = True
                 logger.warning("waiting for the store: training continues, but no new quorum can form")
+                self._events.emit("store", state=StoreState.SILENT)
                 await self._health.set_serving(is_serving=not self._is_elected)
             if now_ms - self._batch_ms > round(1000 * STORE_S):
                 raise StorageError(f"the store has not answered for {STORE_S:g} s")
         if is_reported and reached.done():
             logger.info("the store answers again")
+            self._events.emit("store", state=StoreState.ANSWERS)
             await self._health.set_serving(is_serving=True)
 
     def _keep_streams_alive(self, now_ms: int) -> None:

@@ -75,6 +75,6 @@ def test_silent_storage_costs_the_limit_once(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr("lighthouse.common.io_queue._io_queues", io_queues)
     monkeypatch.setattr("lighthouse.common.io_queue._expired_s", set[float]())
     for io_queue in io_queues:
-        monkeypatch.setattr(io_queue, "flush", limits_s.append)
+        monkeypatch.setattr(io_queue, "flush", lambda limit_s, _: limits_s.append(limit_s))
     assert not any(flush_all(limit_s) for limit_s in (5, 1800, 1800))
     assert [limit_s for limit_s in limits_s if limit_s > 1] == [5, 1800]

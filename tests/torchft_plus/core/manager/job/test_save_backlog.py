@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from lighthouse.common import background_calls
 from torchft_plus.core.manager.job.saves import backlog
 
 
@@ -14,7 +15,9 @@ from torchft_plus.core.manager.job.saves import backlog
 def test_a_write_is_awaited_once_and_longer_on_slow_storage(monkeypatch, earlier_s, wait_s):
     passed_s = []
     monkeypatch.setattr(backlog, "time", SimpleNamespace(monotonic=lambda: sum(passed_s)))
-    monkeypatch.setattr(backlog, "futures", SimpleNamespace(wait=lambda _, seconds: passed_s.append(seconds)))
+    monkeypatch.setattr(
+        background_calls, "futures", SimpleNamespace(wait=lambda _, seconds: passed_s.append(seconds))
+    )
     writes = backlog.Backlog(longest_wait_s=450)
     for seconds in earlier_s:
         writes.add(write := Future())

@@ -6,43 +6,21 @@ A write is waited for until it has taken twice its usual time, up to a quarter o
 
 from __future__ import annotations
 
-import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from concurrent import futures
 from concurrent.futures import Future
 from statistics import median_low
 from typing import Any
+
+from lighthouse.common.background_calls import ends_within as ends_within
+from lighthouse.common.background_calls import start_reading as start_reading
 
 EARLIER_WRITE_S = 15.0
 """The wait for the last background write, in a periodic save; longer if earlier writes were slow. Then periodic saves are
 skipped and reported until it ends.
 """
-_SLICE_S = 0.1
 _KEPT_DURATIONS = 5
-
-
-def start_reading[T](read: Callable[[], T]) -> Future[T]:
-    """Run ``read`` on a thread that the process does not wait for when it exits."""
-    future = Future[T]()
-
-    def run() -> None:
-        try:
-            future.set_result(read())
-        except Exception as error:  # noqa: BLE001 - the future reports it
-            future.set_exception(error)
-
-    threading.Thread(target=run, name="storage-reader", daemon=True).start()
-    return future
-
-
-def ends_within(future: Future[Any], seconds: float) -> bool:
-    """Wait for ``future``, and return whether it has ended. A pause of this process does not count."""
-    while seconds > 0 and not future.done():
-        futures.wait([future], _SLICE_S)
-        seconds -= _SLICE_S
-    return future.done()
 
 
 class Backlog:
