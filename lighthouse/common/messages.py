@@ -279,6 +279,10 @@ class QuorumFormed:
     quorum: Quorum
 
 
+MUST_RELOAD = "total loss: this group has no state and must restart"
+"""The ``reason`` with which the Lighthouse removes a process after a total loss, so that it loads the checkpoint."""
+
+
 @dataclass(frozen=True, slots=True)
 class Retired:
     """Removes a process permanently, because it left gracefully (``left``), was replaced or was rejected."""

@@ -16,6 +16,7 @@ from dataclasses import replace
 
 from lighthouse.common.messages import (
     FINISHED,
+    MUST_RELOAD,
     SILENT,
     Fault,
     Heartbeat,
@@ -650,13 +651,12 @@ class QuorumCore:
     def _start_over(self) -> None:
         """Restart all requesting processes after a total loss that left only joiners, without even an initial state."""
         self._decisions.announce(
-            f"total loss: no group has any state, {self._highest_step} steps are lost; all groups must restart",
+            "total loss: no group has any state, so all groups must restart and load their checkpoint",
             cause="total_loss",
-            lost_steps=self._highest_step,
         )
         for peer in list(self._roster.peers.values()):
             if self._roster.counts(peer):
-                self._roster.retire(peer.process, "total loss: this group has no state and must restart")
+                self._roster.retire(peer.process, MUST_RELOAD)
 
     def _apply_blame(self, plan: Plan) -> Plan | None:
         """Evict a member from the plan if rule L8 requires it. Return None to wait if no member can be spared."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 
 from lighthouse.history.event import Event
-from lighthouse.history.exits import death_of, is_end_of_data, manner_of
+from lighthouse.history.exits import death_of, is_end_of_data, is_order_to_reload, manner_of
 from lighthouse.history.faults import injected_kind, is_planned_stop
 from lighthouse.history.host_causes import HostCauses
 from lighthouse.history.nodes import Nodes
@@ -166,6 +166,8 @@ class Absences:
             return True
         elif is_end_of_data(event):
             self._ending.add(group)
+            return True
+        elif is_order_to_reload(event):
             return True
         elif event.kind in ("spawn", "start"):
             self._orders.pop(group, None)

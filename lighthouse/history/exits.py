@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lighthouse.common import exit_status
+from lighthouse.common.event_schema import Cause
 from lighthouse.history.event import Event
 
 
@@ -25,6 +26,11 @@ def manner_of(exit_: Event) -> str:
 def is_end_of_data(event: Event) -> bool:
     """Return whether a rank ends because its data has. That ends the run, but nothing has failed."""
     return event.kind in ("exit", "fatal", "crashed") and event.integer("status") == exit_status.OUT_OF_DATA
+
+
+def is_order_to_reload(event: Event) -> bool:
+    """Return whether a group ends because it must load the checkpoint after a total loss. That is no failure of its own."""
+    return event.kind == "fatal" and event.text("cause") == Cause.TOTAL_LOSS
 
 
 def death_of(exit_: Event) -> str:

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from lighthouse.history.event import Event
 
-_LOSS = re.compile(r"(resumes from step (\d{1,18})|no group has any state), (\d{1,18}) steps are lost")
+_LOSS = re.compile(r"resumes from step (\d{1,18}), (\d{1,18}) steps are lost")
 
 
 class LostSteps:
@@ -32,5 +32,5 @@ class LostSteps:
         return replace(event, fields=event.fields | messages)
 
     def _with_known_count(self, loss: re.Match[str]) -> str:
-        base_step = int(loss[2] or 0)
-        return f"{loss[1]}, {max(int(loss[3]), self._step - base_step)} steps are lost"
+        base_step = int(loss[1])
+        return f"resumes from step {base_step}, {max(int(loss[2]), self._step - base_step)} steps are lost"

@@ -6,7 +6,7 @@ from collections import Counter, OrderedDict, deque
 from dataclasses import dataclass, replace
 
 from lighthouse.common import exit_status
-from lighthouse.common.event_schema import Refusal
+from lighthouse.common.event_schema import Cause, Refusal, StoreState
 from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.absences import KEPT, Absences
 from lighthouse.history.communicator_failures import CommunicatorFailures
@@ -114,6 +114,8 @@ class RunRecord:
         """The last error message that a trainer logged for each exit status."""
         self.lost_folder = ""
         """If another launch has the checkpoint folder, the ``Refusal`` of the first rank that has noticed."""
+        self.unknown_storage: dict[str, str] = {}
+        """The groups that have ended since the last commit because their storage showed no answer, each with its message."""
         self.kept_out: dict[str, str] = {}
         """The groups whose script keeps them from returning, each with the reason."""
         self.spikes: Counter[str] = Counter()
@@ -134,7 +136,7 @@ class RunRecord:
         """The samples in the batches of absent groups, as far as their loaders know the size of a batch."""
         self._skipped_step = 0
         self._began: float | None = None
-        self._open_loss: tuple[int, int] | None = None
+        self.open_loss: tuple[int, int] | None = None
         """From a total loss until the next quorum: the last step before it, and the lost steps counted so far."""
         self._committed: dict[str, int] = {}
         """The last step that each group has committed."""
@@ -240,6 +242,8 @@ class RunRecord:
                 self.halted_for = self.halted_for or event.text("code")
             case "autosaving":
                 self.autosave_folders.append(event)
+            case "fatal" if event.text("cause") == Cause.STORAGE_UNKNOWN:
+                self.unknown_storage[event.replica_id] = event.text("reason")
             case "fatal":
                 self.fatal_messages[event.integer("status")] = event.text("reason")
                 if event.integer("status") == exit_status.NOT_REPRODUCIBLE:
@@ -295,7 +299,10 @@ class RunRecord:
             case "took_over":
                 return f"{event.replica_id} took over as the writer from {event.text('previous')}"
             case "exit" if event.subject == "lighthouse" and not _names_cause(event):
-                return "the Lighthouse died and was restarted"
+                cause = event.text("last_line")
+                return "the Lighthouse died and was restarted" + (f": {cause}" if cause else "")
+            case "store" if event.text("state") == StoreState.DROPPED:
+                return f"the Lighthouse continued without its store: {event.text('reason')}"
             case "chaos" if event.subject == "lighthouse" and event.text("action") == "stop":
                 return "the Lighthouse was frozen"
             case "chaos" if (kind := injected_kind(event)) and kind.effect == "passes":
@@ -342,19 +349,21 @@ class RunRecord:
             self._surviving.discard(event.subject)
 
     def _total_loss(self, text: str, lost_steps: int) -> None:
-        """Open a total loss, which ``_resume`` closes. If one is still open, its lost steps are not counted twice."""
+        """Open a total loss, which ``_resume`` closes. If one is still open, this is further news of it."""
+        if self.open_loss is not None:
+            self.total_losses.pop()
         self.total_losses.append(text)
-        self.unrepaired_losses += self._open_loss is None
+        self.unrepaired_losses += self.open_loss is None
         self._skipped_step = 0
-        step, counted = self._open_loss or (self.step, 0)
+        step, counted = self.open_loss or (self.step, 0)
         self.rolled_back_steps += max(0, lost_steps - counted)
-        self._open_loss = (step, max(lost_steps, counted))
+        self.open_loss = (step, max(lost_steps, counted))
         self.step = 0
 
     def _resume(self, base_step: int) -> None:
         """The Lighthouse counts lost steps from heartbeats, which lag. The commits in the logs may show more."""
-        if self._open_loss is not None:
-            (step, counted), self._open_loss = self._open_loss, None
+        if self.open_loss is not None:
+            (step, counted), self.open_loss = self.open_loss, None
             self.step = max(self.step, base_step)
             if counted == 0 and base_step == step and self._have_all_left_at(step):
                 # The Lighthouse was away while the groups saved and left, so it could not tell that from a failure.
@@ -433,6 +442,7 @@ class RunRecord:
         step = event.integer("step")
         quorum_id = event.integer("quorum_id")
         self.groups.add(event.replica_id)
+        self.unknown_storage.clear()
         self._committed[event.replica_id] = step
         self._follow_batch(event)
         self.first_step = step - 1 if self.first_step is None else min(self.first_step, step - 1)

@@ -224,6 +224,8 @@ def summarise(
             *(f'the injected fault "{failure.what}" had no effect' for failure in missed),
         ],
     )
+    if record.open_loss is not None and not end.finished:
+        _count_open_loss(summary, record, *record.open_loss)
     of_standstills = record.standstills.reservations(unfinished_at, record.unit)
     summary.set_reservations(
         [*recorded(record, is_over=True), *of_standstills, *_of_the_end(summary, record)]
@@ -231,6 +233,16 @@ def summarise(
     summary.unaccepted = _unaccepted(summary, record)
     summary.exit_code = 128 + signal if signal else _exit_code(summary, end, record)
     return summary
+
+
+def _count_open_loss(summary: Summary, record: RunRecord, step: int, counted: int) -> None:
+    """No quorum has shown how far the total loss after ``step`` sets the run back, so its newest checkpoint does."""
+    summary.steps = max(summary.steps, step)
+    if summary.saved_step is not None:
+        summary.rolled_back_step_count += max(0, step - summary.saved_step) - counted
+    summary.total_losses[-1] = (
+        f"total loss: no group had the state of {record.unit.name(step)} any more, and training has not resumed"
+    )
 
 
 def _unaccepted(summary: Summary, record: RunRecord) -> list[str]:

@@ -42,6 +42,7 @@ def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = T
     lines = [f"Run {state}: {steps} committed{syncs}{loss}, {summary.seconds:.1f} s."]
     if summary.is_refused_start:  # There was nothing to recover, lose or compare.
         return [*lines, _verdict_line(summary)] if is_over and with_verdict else lines
+    lines += _first_error_lines(summary, unit) if is_over and not summary.finished else []
     lines += [f"THE OUTPUT MAY BE MISSING: {summary.lost_output}."] * bool(summary.lost_output)
     lines += [f"TOTAL LOSS: {text.removeprefix('total loss: ')}." for text in summary.total_losses]
     if summary.ignored_checkpoint:
@@ -104,6 +105,18 @@ def reservation_lines(reservations: Sequence[Reservation]) -> list[str]:
     for one in reservations:
         listed[_OTHER_HEADINGS.get(one.code.concerns) or heading_of(one)].append(str(one))
     return [f"{heading}: {'; '.join(texts)}." for heading, texts in listed.items() if texts]
+
+
+def _first_error_lines(summary: Summary, unit: StepUnit) -> list[str]:
+    """Name the error with which the last series of failures began. A single failure speaks for itself."""
+    errors = [failure for failure in summary.failures if failure.message and not failure.injected]
+    if len(summary.failures) < 2 or not errors:
+        return []
+    # An error is behind the run if its group has returned, and the run has got further than one more step.
+    first = next(one for one in errors if not one.healed or one.step + 1 >= errors[-1].step)
+    if first.message in summary.reason:
+        return []
+    return [f"First error: {first.what} after {unit.name(first.step)}: {first.message}"]
 
 
 def _commits(unit: StepUnit) -> str:
@@ -294,7 +307,7 @@ def _verdict_line(summary: Summary) -> str:
         ExitCode.OUT_OF_DATA: "the data ran out before the last step",
         ExitCode.MODEL_DIFFERS: "the run finished with a known difference from the stock job. To accept that, "
         + policy.how_to_accept(*map(Code.read, summary.unaccepted)),
-        ExitCode.TRY_AGAIN: "the groups could form no usable quorum, so start the run again when the fault has passed",
+        ExitCode.TRY_AGAIN: "the run could not continue, so start it again when the fault has passed",
         ExitCode.NOT_SAVED: f"the output may be missing, because {summary.lost_output}"
         if summary.lost_output
         else "the last checkpoint was not written",

@@ -15,7 +15,7 @@ from lighthouse.history.progress import Activity, ReplicaProgress
 from lighthouse.history.run import RunHistory
 from torchft_plus.core.launch.cluster.incarnations import Incarnation
 from torchft_plus.core.launch.display.start_watch import UNPATCHED
-from torchft_plus.core.launch.policy.groups import Phase, SupervisedGroup
+from torchft_plus.core.launch.policy.groups import ENDED, Phase, SupervisedGroup
 from torchft_plus.core.launch.policy.incarnation import Work
 from torchft_plus.core.launch.policy.interface import End, Finishing
 from torchft_plus.core.launch.policy.scaling import names_of
@@ -76,6 +76,15 @@ class JobEnd:
     def reason_without_quorum(self) -> str:
         """The reason with which the launcher stops a run that the Lighthouse has given up (rule L18)."""
         return f"The run ends: {self._history.gave_up}."
+
+    def reason_without_storage(self, least_groups: int) -> str:
+        """Return why the run must end, if too few groups are left that may be able to read their checkpoints."""
+        if not (unknown := self._history.record.unknown_storage):
+            return ""
+        able = [
+            name for name, group in self._groups.items() if group.phase not in ENDED and name not in unknown
+        ]
+        return "" if len(able) >= max(1, least_groups) else next(iter(unknown.values())).removesuffix(".")
 
     def poll(self, current: Mapping[str, Incarnation]) -> list[Finishing]:
         """Return the changes since the last call. Completions come last, since they stop the groups that are not at their end."""

@@ -12,6 +12,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from lighthouse.common import strict_paths
+from lighthouse.common.background_calls import ends_within, start_reading
 from lighthouse.common.formats import FormatError, check_format
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.overrides import parse_overrides
@@ -27,6 +28,8 @@ FILE = "launch.json"
 FORMAT = 1
 CONTINUES_VARIABLE = "TORCHFT_PLUS_CONTINUES"
 """The run folder of the launch that this one continues. A batch job sets it after a requeue, and in a chain."""
+_RECORD_S = 10.0
+"""The wait for the record, in an agent that the user has started. Then it reads the present run file."""
 _COMMAND_KEYS = ("command", "expand_command")
 """The keys of ``[launch]`` that ``update`` may add to the overrides."""
 _PROGRAM_KEYS = (*_COMMAND_KEYS, "module", "env", "copy_code")
@@ -92,8 +95,15 @@ def for_own_agent(path: Path, arguments: Sequence[str], folder: Path) -> RunFile
 
     The agent keeps its own overrides. Raises ConfigError.
     """
-    record = read(folder)
-    if record is None or record.text is None or strict_paths.exists(folder / "summary.json"):
+
+    def of_open_launch() -> LaunchRecord | None:
+        with contextlib.suppress(OSError):
+            return None if strict_paths.exists(folder / "summary.json") else read(folder)
+        return None
+
+    reading = start_reading(of_open_launch)
+    record = reading.result() if ends_within(reading, _RECORD_S) else None
+    if record is None or record.text is None:
         return None
     run = RunFile.read(path, parse_overrides(arguments), text=record.text)
     return run if run.launch.cluster.traits.user_starts_agents else None

@@ -48,6 +48,7 @@ from torchft_plus.core.launch.job_end import JobEnd
 from torchft_plus.core.launch.own_lighthouse.lighthouse_probe import LighthouseProbe
 from torchft_plus.core.launch.own_lighthouse.lighthouse_process import LighthouseProcess
 from torchft_plus.core.launch.own_lighthouse.lighthouse_reporter import LighthouseReporter
+from torchft_plus.core.launch.own_lighthouse.outage_watch import OutageWatch
 from torchft_plus.core.launch.policy.incarnation import Departure
 from torchft_plus.core.launch.policy.interface import (
     BlockHosts,
@@ -195,6 +196,7 @@ class Supervisor:
         self._probe = LighthouseProbe(
             self._lighthouse_address, table.job_id, security, table.timeouts, self._clock.now_s
         )
+        self._outage = OutageWatch(table.outage_limit_ms, table.busy_timeout_ms)
 
         self._incarnations = Incarnations(
             run.all_replica_ids, self._fleet, self._log, self._reporter.report, self._choose_version
@@ -369,6 +371,7 @@ class Supervisor:
                 self._stop_once(self._faults.schedule.finished, now_s)
             try:
                 self._poll(now_s)
+                self._watch_standstill(now_s)
             except Superseded as error:  # Another launcher has the run.
                 self._end = End(False, str(error))
                 self._leaves_ranks = True
@@ -482,8 +485,17 @@ class Supervisor:
                 self._log.emit("suspect", **event.fields)
             return
         if (status := self._lighthouse_process.poll(now_s)) is not None:
-            self._log.emit("exit", replica_id="lighthouse", status=max(status, 0), signal=signal_name(status))
-            self._observer.say("The Lighthouse died and is being restarted; training continues without it.")
+            cause = self._lighthouse_process.trouble
+            self._log.emit(
+                "exit",
+                replica_id="lighthouse",
+                status=max(status, 0),
+                signal=signal_name(status),
+                last_line=cause if status > 0 else "",
+            )
+            self._observer.say(
+                f"The Lighthouse died and is being restarted; training continues without it. The cause: {cause}"
+            )
         elif self._probe.is_frozen:
             self._observer.say(
                 f"The Lighthouse has not answered for {self._probe.patience_s:g} s, and is killed."
@@ -492,6 +504,25 @@ class Supervisor:
         else:
             return
         self._probe.excused_until_s = now_s + deadlines.LISTEN_S
+
+    def _watch_standstill(self, now_s: float) -> None:
+        """Have the run save and end with status 75, if it lacks its Lighthouse or its storage, and no restart helps."""
+        reason = self._reason_without_lighthouse(now_s) or self._job_end.reason_without_storage(
+            self._state.policy.least_groups
+        )
+        policy = self._state.policy
+        if not reason or policy.is_ending or self._history.gave_up:
+            return
+        if not any(group.incarnation.finishing for group in policy.groups.values()):
+            self._log.emit("gave_up", reason=reason)
+            self._poll(now_s)  # This stops the run, before an exit is taken for a failure to retry.
+
+    def _reason_without_lighthouse(self, now_s: float) -> str:
+        """See ``OutageWatch``. A separate Lighthouse that has never answered may be yet to start."""
+        trouble = self._lighthouse_process.trouble if self._lighthouse_process else ""
+        if not trouble and self._probe.has_answered and self._probe.is_unanswered:
+            trouble = f"it does not answer at {self._lighthouse_address()}"
+        return self._outage.reason_to_end(trouble, self._history.record.step, now_s)
 
     # --- the policy's decisions -----------------------------------------------------------------------------
 
@@ -594,6 +625,8 @@ class Supervisor:
             self._lighthouse_process.feed(event)
             if event.kind == "listening":
                 self._probe.excused_until_s = now_s
+                if not self._lighthouse_process.has_store:
+                    self._reporter.repeat_exits()
         elif replica and incarnation and replica.logged_incarnation == incarnation.id and self._end is None:
             # The event is from the current incarnation. The policy has finished with the earlier ones.
             self._take_group_event(incarnation, event, replica.furthest_step > furthest_step, now_s)
@@ -685,7 +718,7 @@ class Supervisor:
             self._decide(StopRequested(f"{reason} The groups that are left are killed."), now_s)
 
     def _end_without_quorum(self, now_s: float) -> None:
-        """Stop the run, because the Lighthouse has told all groups to save and leave (rule L18)."""
+        """Stop the run, because all groups must save and leave, as by rule L18."""
         if self._state.policy.is_ending:
             return  # A script that is writing the output must keep its time.
         for incarnation in self._incarnations.current.values():

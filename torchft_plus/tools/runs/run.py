@@ -20,6 +20,9 @@ from rich.text import Text
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_status
 from lighthouse.common import ownership, strict_paths
+from lighthouse.common.background_calls import ends_within, start_reading
+from lighthouse.common.deadlines import HUNG_WRITE_S, LOG_CLOSE_S
+from lighthouse.common.io_queue import flush_all
 from lighthouse.common.log_file import LIMIT_VARIABLE
 from lighthouse.common.security import TOKEN_VARIABLE, Security, without_security
 from lighthouse.history.summary import ExitCode, Summary
@@ -269,11 +272,11 @@ def _conclude(
     traits: BackendTraits = BACKENDS["local"],
 ) -> None:
     summary = outcome.summary
-    try:
-        if not outcome.is_handed_over:  # Readers take this file for the end of the run.
-            write_summary(folder / "summary.json", summary)
-    except OSError as error:
-        console.print(Text(f"summary.json cannot be written: {error.strerror}."))
+    problem = ""
+    if not outcome.is_handed_over:  # Readers take this file for the end of the run.
+        problem = _store_summary(folder / "summary.json", summary)
+    if problem:
+        console.print(Text(f"{folder}/summary.json cannot be written: {problem}."), soft_wrap=True)
     is_explained = summary.is_refused_start and view.has_shown_refusal(summary.reason)
     last_lines = _one_for_each_cause(outcome.last_lines) if is_explained else outcome.last_lines
     for log, lines in last_lines.items():
@@ -294,10 +297,26 @@ def _conclude(
         console.print(Text(line), soft_wrap=True)
 
 
+def _store_summary(path: Path, summary: Summary) -> str:
+    """Write summary.json, and return what has prevented that, if anything."""
+    writing = start_reading(lambda: write_summary(path, summary))
+    # The logs have had the long limit already.
+    if not ends_within(writing, HUNG_WRITE_S if flush_all(LOG_CLOSE_S) else LOG_CLOSE_S):
+        return "its folder does not answer"
+    try:
+        writing.result()
+    except OSError as error:
+        return error.strerror or str(error)
+    return ""
+
+
 def _place_of(log: str, folder: Path, traits: BackendTraits) -> str:
     """Say where a log is. ``log`` is a key of ``RunResult.last_lines``, on a cluster "hosts/HOST/logs/NAME"."""
     path = folder / f"{log}.log"
-    if traits.shares_run_folder or os.path.exists(path):
+    if traits.shares_run_folder:
+        return str(path)
+    looking = start_reading(lambda: os.path.exists(path))
+    if ends_within(looking, LOG_CLOSE_S) and looking.result():
         return str(path)
     host = Path(log).parts[1]
     if traits.log_command:  # That command no longer works once the run has ended.

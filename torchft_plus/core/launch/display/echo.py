@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from lighthouse.common.deadlines import LOGS_AT_EXIT_S
+from lighthouse.common.deadlines import LOG_CLOSE_S
 from lighthouse.history.event import Event
 
 _LOOK_EVERY_S = 0.5
@@ -78,7 +78,7 @@ class Echo:
     def close(self) -> None:
         """Show the rest of the output."""
         self._closing.set()
-        self._thread.join(LOGS_AT_EXIT_S)
+        self._thread.join(LOG_CLOSE_S)
 
     def _follow(self, group: str, offset: int | None) -> None:
         if group in self._logs and group != self._followed:

@@ -17,11 +17,12 @@ from rich.text import Text
 
 from lighthouse.common import exit_status
 from lighthouse.common.deadlines import LOGS_AT_EXIT_S
+from lighthouse.common.event_schema import StoreState
 from lighthouse.common.io_queue import IoQueue
 from lighthouse.common.state_ways import COMMUNICATOR, describe_way
 from lighthouse.core.ids import quorum_number
 from lighthouse.history.event import Event
-from lighthouse.history.exits import death_of, is_end_of_data
+from lighthouse.history.exits import death_of, is_end_of_data, is_order_to_reload
 from lighthouse.history.faults import is_planned_stop
 from lighthouse.history.lost_steps import LostSteps
 from lighthouse.history.model_reservations import Announcer, known_so_far, labels_of
@@ -80,6 +81,10 @@ def message_of(
             return f"planned stop: {event.subject} is asked to save and leave"
         case "fatal" if is_end_of_data(event):
             return event.text("reason") if event.group_rank == 0 else None
+        case "fatal" if is_order_to_reload(event):
+            return f"{who}: {event.text('reason')}"
+        case "store" if event.text("state") == StoreState.DROPPED:
+            return f"the Lighthouse continues without its store: {event.text('reason')}"
         case "exit" if is_end_of_data(event):
             return None
         case "chaos":
@@ -386,7 +391,10 @@ class View:
         if history.steps_wanted and (self._unit.is_sync or not steps):
             steps = self._unit.steps(history.steps_wanted)
         # Only the record's step goes back.
-        step = history.record.step if history.record.total_losses else progress.step
+        record = history.record
+        step = record.step if record.total_losses else progress.step
+        if record.open_loss is not None:
+            step, _ = record.open_loss
         done = self._unit.steps(step)
         # A trainer's plan is an estimate, which Lightning's min_steps or a callback can exceed.
         parts = [f"step {done}/{steps}" if steps and done <= steps else f"step {done}"]

@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from lighthouse.common import event_link
-from lighthouse.common.deadlines import LOGS_AT_EXIT_S
+from lighthouse.common.deadlines import LOG_CLOSE_S, LOGS_AT_EXIT_S
 from lighthouse.common.events import EventLog, event_line
 from lighthouse.common.io_queue import IoQueue, flush_all
 from lighthouse.common.log_file import Gap, QueuedLog, limit_of
@@ -24,6 +24,8 @@ from torchft_plus.core.launch.events.foreign_logs import ForeignLogs
 from torchft_plus.core.launch.events.line_buffer import LineBuffer
 
 SEARCH_EVERY_S = 1.0
+SILENT_FOLDER_S = 10.0
+"""The wait for a single write, before the user is told that the folder does not answer."""
 _QUEUE_BYTES = 256 << 20
 _BLOCK_BYTES = 1 << 16
 _MOST_BLOCKS = 256
@@ -38,7 +40,7 @@ class _Sender:
 
 
 class EventFollower:
-    """The other end of ``event_link``. Only the constructor and ``close`` wait for the disk.
+    """The other end of ``event_link``. Only the constructor and ``close`` wait for the disk, for a limited time.
 
     Args:
         folder: the folder of the logs. What they already hold is not read.
@@ -65,6 +67,10 @@ class EventFollower:
         self._files: dict[str, _File] = {}
         self._foreign = ForeignLogs(folder)
         self._search_at_s = 0.0 if has_ranks else float("inf")
+        self._is_silent = False
+        """Whether the user has been told of the write that hangs."""
+        self._io_queue.submit(self._prepare_folder)
+        self._io_queue.flush(LOG_CLOSE_S)
 
     def open_log(self, log: str, process: str) -> EventLog:
         """Return a log for this process's own events. The next ``read`` includes them."""
@@ -88,6 +94,7 @@ class EventFollower:
     def read_lines(self) -> list[tuple[str, bytes]]:
         """Return the new lines, each with the name of its log. Logs in subfolders are only written."""
         self._accept()
+        self._watch_folder()
         received = [line for sender in self._readable() for line in self._receive(sender)]
         linked = self._own_logs.union((log for log, _ in received), *(one.logs for one in self._senders))
         lines = self._foreign.read_lines(linked)
@@ -117,6 +124,20 @@ class EventFollower:
         for file in self._files.values():
             file.close()
         flush_all(LOGS_AT_EXIT_S)
+
+    def _prepare_folder(self) -> None:
+        with contextlib.suppress(OSError):  # The first line that cannot be written reports it.
+            self._folder.mkdir(mode=0o750, parents=True, exist_ok=True)
+        self._foreign.skip_present()
+
+    def _watch_folder(self) -> None:
+        was_silent = self._is_silent
+        self._is_silent = self._io_queue.running_s > SILENT_FOLDER_S
+        if self._is_silent and not was_silent:
+            for log in self._own_logs:
+                line = _warning(log, self._folder, f"it has not answered for {SILENT_FOLDER_S:g} s")
+                self._own_lines.append((log, line.rstrip()))
+                self.write(log, line)
 
     def _file(self, log: str) -> _File:
         if log not in self._files:
@@ -167,6 +188,11 @@ def _is_within_folder(log: bytes) -> bool:
     return {b"", b".."}.isdisjoint(log.split(b"/"))
 
 
+def _warning(log: str, folder: Path, reason: str) -> bytes:
+    text = f"logs could not be written to {folder} on {socket.gethostname()}: {reason}"
+    return event_line(log, "warning", text=text)
+
+
 class _File(QueuedLog):
     """A log whose lines the launcher has seen, even if they cannot be written."""
 
@@ -186,7 +212,7 @@ class _File(QueuedLog):
         return event_line(self.path.stem, "dropped", lines=gap.lines, unseen=0)
 
     def _on_gap(self, gap: Gap) -> None:
-        self._report(event_line(self.path.stem, "warning", text=f"logs could not be written: {gap.reason}"))
+        self._report(_warning(self.path.stem, self.path.parent, gap.reason))
 
     def _on_gap_closed(self, description: bytes) -> None:
         self._report(description)

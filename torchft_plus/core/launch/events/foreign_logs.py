@@ -1,7 +1,7 @@
 """Follows the event logs of ranks that write the files themselves, because they cannot use the follower's socket.
 
-These are ranks of another user, or in a container with a network of its own. Such a file is read on the
-caller's thread, since a rank's last events must be known when its exit is judged.
+These are ranks of another user, or in a container with a network of its own. The caller waits for the reading,
+unless the storage hangs, since a rank's last events must be known when its exit is judged.
 """
 
 from __future__ import annotations
@@ -10,26 +10,37 @@ import contextlib
 import os
 from collections import deque
 from collections.abc import Collection, Iterator
+from concurrent.futures import Future
 from pathlib import Path
 
 from lighthouse.common import strict_paths
+from lighthouse.common.background_calls import ends_within, start_reading
 from torchft_plus.core.launch.events.line_buffer import LineBuffer
 
 _BLOCK_BYTES = 1 << 16
+_READ_S = 2.0
+"""The wait for the new lines of these logs."""
 
 
 class ForeignLogs:
     """Finds and reads what other processes append to the logs in ``folder`` from now on.
 
-    ``search`` and ``note_own_write`` belong to the thread that writes the logs, and the other methods to the reader.
+    ``skip_present``, ``search`` and ``note_own_write`` belong to the thread that writes the logs, and the other
+    methods to the reader.
     """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._known_bytes = self._sizes(())
+        self._known_bytes: dict[str, int] = {}
         self._reported: set[str] = set()
         self._found: deque[tuple[str, int]] = deque()
         self._tails: dict[str, _Tail] = {}
+        self._reading: Future[list[tuple[str, bytes]]] | None = None
+        """A call of ``_read`` whose result has not been returned. Its thread has the tails meanwhile."""
+
+    def skip_present(self) -> None:
+        """Pass over what the logs hold now."""
+        self._known_bytes = self._sizes(())
 
     def note_own_write(self, log: str, size_bytes: int) -> None:
         """Record the size of a log that this process has just written."""
@@ -45,6 +56,16 @@ class ForeignLogs:
 
     def read_lines(self, linked: Collection[str]) -> list[tuple[str, bytes]]:
         """Return the new lines, and stop following the ``linked`` logs. Touches no file if none was found."""
+        if self._reading is None and (self._found or self._tails):
+            self._reading = start_reading(lambda: self._read(linked))
+            ends_within(self._reading, _READ_S)
+        if self._reading is None or not self._reading.done():
+            return []
+        lines = self._reading.result()
+        self._reading = None
+        return lines
+
+    def _read(self, linked: Collection[str]) -> list[tuple[str, bytes]]:
         while self._found:
             log, offset = self._found.popleft()
             if log not in linked:
@@ -56,8 +77,8 @@ class ForeignLogs:
         return lines
 
     def close(self) -> None:
-        """Close the files."""
-        while self._tails:
+        """Close the files, unless their storage hangs."""
+        while self._tails and self._reading is None:
             self._tails.popitem()[1].close()
 
     def _sizes(self, skipped: Collection[str]) -> dict[str, int]:
@@ -95,4 +116,5 @@ class _Tail:
             yield from self._buffer.add(block).split(b"\n")[:-1]
 
     def close(self) -> None:
-        self._file.close()
+        with contextlib.suppress(OSError):
+            self._file.close()

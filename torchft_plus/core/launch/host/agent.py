@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 
 from lighthouse.common import ownership
+from lighthouse.common.addresses import LAST_LIGHTHOUSE_VARIABLE
 from lighthouse.common.events import EventLog
 from lighthouse.common.io_queue import IoQueue
 from lighthouse.common.log_file import limit_of
@@ -96,9 +97,10 @@ class HostAgent:
         self._programs: dict[int, Program] = {}
         """By version."""
         self._version_of: dict[str, int] = {}
-        state = versions.read(self._versions / versions.STATE) or {}
+        number = 0
+        if run.launch.copy_code:
+            number = (versions.read(self._versions / versions.STATE) or {}).get("stable", 1)
         with contextlib.suppress(ConfigError):  # Each start reports it.
-            number = state.get("stable", 1) if run.launch.copy_code else 0
             self._programs[number] = self._load(number)
 
     def _load(self, number: int) -> Program:
@@ -146,6 +148,10 @@ class HostAgent:
         prctl.adopt_orphans(True)
         self._stacks.open()
         self.poll(now_s)
+
+    def note_published(self, address: str) -> None:
+        """Give new processes the content of the Lighthouse's address file, in case they cannot read it. Any thread."""
+        self._environment = self._environment | {LAST_LIGHTHOUSE_VARIABLE: address}
 
     def execute(self, order: pb.HostOrder) -> None:
         """Carry out an order. A repeated order, or one about a forgotten incarnation, does nothing."""
@@ -263,10 +269,13 @@ class HostAgent:
         if not self.backup.is_idle:
             return False
         prctl.adopt_orphans(False)
-        for left in (self._folder / "events").glob("faults-*"):
-            with contextlib.suppress(OSError):
-                ownership.remove_own(left, within=self._folder)
+        self._reader.submit(self._remove_fault_pipes)
         return True
+
+    def _remove_fault_pipes(self) -> None:
+        with contextlib.suppress(OSError):
+            for left in (self._folder / "events").glob("faults-*"):
+                ownership.remove_own(left, within=self._folder)
 
     def _start(self, order: pb.StartIncarnation) -> None:
         place = Place(

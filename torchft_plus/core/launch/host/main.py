@@ -57,6 +57,8 @@ KEPT_LINES = 200_000
 _BYTES_IN_A_REPORT = 1 << 20
 _POLL_MS = 10
 _COMPLAIN_EVERY_S = 30.0
+_PUBLISH_S = 3.0
+"""The wait for the Lighthouse's address to be written to the run folder. Then new ranks get the address itself."""
 REPLACED = "another agent has replaced it"
 """The launcher's reason for dismissing an agent whose host has a newer one."""
 BEING_DELETED = "its pod is being deleted"
@@ -122,7 +124,6 @@ class _Service:
     def __init__(
         self, run: RunFile, folder: Path, host: str, launcher: str, environment: Mapping[str, str]
     ) -> None:
-        (folder / "events").mkdir(mode=0o750, parents=True, exist_ok=True)
         self._run = run
         self._launcher = launcher
         bind = run.launch.env.get(BIND_VARIABLE, environment.get(BIND_VARIABLE))
@@ -139,6 +140,7 @@ class _Service:
         )
         self._admitted_file = folder.parents[1] / ADMITTED_FILE if self._hello.instance else None
         """The file that makes this agent's pod ready. None outside a pod, and once it has been created."""
+        self._admitter = IoQueue("admission writer")
         self._follower = EventFollower(folder / "events", environment)
         self._events = self._follower.open_log("agent", f"agent {host}")
         self._agent = HostAgent(run, folder, self._follower.environment, self._events, folder.parents[1])
@@ -323,7 +325,8 @@ class _Service:
         self._agent.calm = state.calm
         address = state.lighthouse
         self._departure.on_admission()
-        self._mark_admitted()
+        if self._admitted_file is not None and self._admitter.is_idle:
+            self._admitter.submit(partial(self._mark_admitted, self._admitted_file))
         if state.run_folder:
             self._agent.backup.share(Path(state.run_folder))
         while self._lines and self._read_lines - len(self._lines) < state.lines_taken:
@@ -338,17 +341,18 @@ class _Service:
             address = join_address(self._uplink.route[0], parse_address(address)[1])
         if address != self._lighthouse and self._publisher.is_idle:
             self._publisher.submit(partial(self._publish, address))
+        elif self._publisher.running_s > _PUBLISH_S:
+            self._agent.lighthouse_address = address
 
-    def _mark_admitted(self) -> None:
-        if self._admitted_file is None:
-            return
+    def _mark_admitted(self, file: Path) -> None:
         with contextlib.suppress(OSError):  # The launcher's next answer is the next try.
-            self._admitted_file.touch()
+            file.touch()
             self._admitted_file = None
 
     def _publish(self, address: str) -> None:
         try:
             publish(self._address_file, address)
+            self._agent.note_published(address)
             self._agent.lighthouse_address = f"{IN_FILE}{self._address_file}"
             self._lighthouse = address
         except OSError:

@@ -45,6 +45,8 @@ class LighthouseProbe:
         """A Lighthouse that has not answered for this long counts as frozen."""
         self.excused_until_s = 0.0
         """Calls that fail before this time do not count, because the Lighthouse is starting. An answer resets it."""
+        self.has_answered = False
+        """Whether any call has been answered."""
         self.asks = False
         """Whether the calls ask for the job's members."""
         self._heard: tuple[float, frozenset[str]] = (float("-inf"), frozenset())
@@ -105,6 +107,7 @@ class LighthouseProbe:
             self._heard = (float("-inf"), frozenset())
             return
         self._failed_s = None
+        self.has_answered = True
         self.excused_until_s = 0.0
         if asks:
             peers = (peer for job in reply.jobs for peer in job.peers)

@@ -1,4 +1,8 @@
-"""The Lighthouse of a run: started first, restarted with the same port and store when it dies."""
+"""The Lighthouse of a run: started first, restarted with the same port and store when it dies.
+
+It does without its default store in the run folder if that fails. In a run that can be adopted it must not, because only
+the store would stop it once the next launcher has started another one.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +13,10 @@ from pathlib import Path
 
 import lighthouse
 from lighthouse.common.addresses import join_address, parse_address
+from lighthouse.common.event_schema import StoreState
 from lighthouse.history.event import Event
 from torchft_plus.core.config import RunFile
+from torchft_plus.core.launch.cluster.incarnations import describe_exit
 from torchft_plus.core.launch.host.ports import PortPicker
 from torchft_plus.core.launch.host.process import ChildProcess
 
@@ -49,6 +55,8 @@ class LighthouseProcess:
         self._table = run.lighthouse
         self._arguments = quorum_arguments(run)
         self._folder = folder
+        self._store = run.lighthouse.store or str(folder / "lighthouse.sqlite")
+        self._is_store_optional = not (run.lighthouse.store or run.launch.cluster.adopt)
         self._environment = {**environment, "TORCHFT_PLUS_EVENTS": str(folder / "events")}
         # Another process could take a kernel-assigned port between a death and the restart.
         host, port = parse_address(
@@ -64,11 +72,18 @@ class LighthouseProcess:
         """host:port for the launcher's host, once it listens."""
         self.listens_at = ""
         """The address for other hosts. A wildcard stands for the launcher's host."""
+        self.trouble = ""
+        """Why it can form no quorum: the cause of its death until it listens again, or its silent store."""
 
     @property
     def descriptors(self) -> list[int]:
         """The Lighthouse's pidfd, which is readable once the process has exited."""
         return [self._child.pidfd] if self._child is not None and not self._child.reaped else []
+
+    @property
+    def has_store(self) -> bool:
+        """Whether a restart keeps what the Lighthouse knows."""
+        return self._store != "memory"
 
     def start(self) -> int:
         """Start the Lighthouse, and return its process id."""
@@ -79,7 +94,6 @@ class LighthouseProcess:
 
     def command(self) -> list[str]:
         """Return the Lighthouse's command line."""
-        store = self._table.store or str(self._folder / "lighthouse.sqlite")
         page = ["--http-bind", self._table.http_bind] if self._table.http_bind else []
         return [
             sys.executable,
@@ -89,15 +103,23 @@ class LighthouseProcess:
             "--bind",
             self._bind,
             "--store",
-            store,
+            self._store,
+            *(["--optional-store"] if self._is_store_optional else []),
             *page,
             *self._arguments,
         ]
 
     def feed(self, event: Event) -> None:
         """Receive an event from the Lighthouse's log. ``listening`` means that it is up."""
+        if event.kind == "store":
+            state = event.text("state")
+            self.trouble = f"its store {self._store} does not answer" if state == StoreState.SILENT else ""
+            if state == StoreState.DROPPED:
+                # With an outdated store, a group that has been evicted since could pass for the newest.
+                self._store = "memory"
         if event.kind != "listening":
             return
+        self.trouble = ""
         host, port = parse_address(self._bind)
         self.address = join_address(_WILDCARDS.get(host, host), port)
         self.listens_at = self._bind
@@ -111,7 +133,10 @@ class LighthouseProcess:
             return None
         self._restart_at = now_s + self._delay_s
         self._delay_s = min(2 * self._delay_s, _LONGEST_BACKOFF_S)
-        return self._child.exit_status()
+        status = self._child.exit_status()
+        assert status is not None
+        self.trouble = describe_exit(status, "".join(self.last_lines(1)) if status else "")
+        return status
 
     def signal(self, number: signal.Signals) -> None:
         """Send a signal to the Lighthouse."""

@@ -27,6 +27,7 @@ _LONGEST_ATTEMPT_S = 8 * deadlines.LIGHTHOUSE_CALL_S
 _POLL_S = 1.0
 """The longest time between two requests for orders."""
 _KEPT_EVENTS = 4_000
+_KEPT_EXITS = 256
 
 
 class LighthouseReporter:
@@ -46,6 +47,9 @@ class LighthouseReporter:
         self._address = address
         self._job_id = job_id
         self._exits: deque[Process] = deque()
+        self._reported: deque[Process] = deque(maxlen=_KEPT_EXITS)
+        self._has_job = True
+        """False if the Lighthouse may not know the job yet, and would then ignore a report."""
         self._events: deque[Event] = deque(maxlen=_KEPT_EVENTS)
         self._lasting: dict[str, Event] = {}
         """The events that describe the run. They are resent with every batch, since the Lighthouse may have restarted."""
@@ -61,6 +65,13 @@ class LighthouseReporter:
     def report(self, process: Process) -> None:
         """Report that ``process`` will never act again. Returns at once."""
         self._exits.append(process)
+        self._reported.append(process)
+        self._pending.set()
+
+    def repeat_exits(self) -> None:
+        """Report the exits so far again, to a Lighthouse that has restarted without its store. Returns at once."""
+        self._has_job = False
+        self._exits.extend(reversed(self._reported))
         self._pending.set()
 
     def give(self, order: str, replica_id: str) -> None:
@@ -105,6 +116,9 @@ class LighthouseReporter:
     def _deliver(self, address: str, limit_s: float) -> None:
         while address and self._exits:
             try:
+                if not self._has_job:
+                    exchange_events(address, self._job_id, [], timeout_s=limit_s, security=self._security)
+                    self._has_job = True
                 report_exit(
                     address,
                     self._job_id,

@@ -57,6 +57,8 @@ class Departure(Flag):
     """It has exited with status 80. Such a group contributes a step first, so no budget would ever stop its restarts."""
     REPAIR = auto()
     """It was killed because it fails the link tests, which counts against no budget."""
+    RELOAD = auto()
+    """It was ordered to exit after a total loss, and restarts at once. A launcher that adopts the run may add a delay."""
 
 
 class Succession(Flag):

@@ -45,6 +45,8 @@ class RankExited:
     fault: Fault | None = None
     has_lost_folder: bool = False
     """Whether a rank has reported that another launch has the run's checkpoint folder."""
+    must_reload: bool = False
+    """Whether the group was ordered to exit, so that its restart loads the checkpoint. That counts against no budget."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -498,6 +498,10 @@ class RestartPolicy:
         """Handle a rank's exit. After a failure, replace the rank or kill its group; ``_group_gone`` then follows."""
         if group.phase not in ACTIVE:
             return  # Only the first failure of an incarnation counts. The other ranks die of the kill.
+        if event.must_reload:
+            group.incarnation.depart(Departure.RELOAD)
+            self._kill(group)
+            return
         self._count_fault(group, event.fault, event.injected, is_refusal=event.status == exit_status.REFUSED)
         if event.status == 0:
             self._rank_ended(group, event)
@@ -695,6 +699,8 @@ class RestartPolicy:
             self._enter(group, Phase.WAITING, 0)
         elif group.incarnation.departs(Departure.REPAIR):
             self._restart_suspect(group)
+        elif group.incarnation.departs(Departure.RELOAD):
+            self._enter(group, Phase.WAITING, 0)
         else:
             self._escalate(group)
 

@@ -6,6 +6,7 @@ import socket
 from collections.abc import Iterator
 
 from lighthouse.common import exit_status
+from lighthouse.history.exits import is_order_to_reload
 from lighthouse.history.faults import is_crash_while_leaving
 from lighthouse.history.incarnation_health import IncarnationHealth
 from lighthouse.history.progress import RunProgress
@@ -53,6 +54,8 @@ class ExitWatch:
         )
         self.last_lines: dict[str, list[str]] = {}
         """The last output of the ranks that failed unexpectedly, by the name of their log."""
+        self._reloaded_at: dict[str, tuple[int, str]] = {}
+        """For each group's last exit by order: the number of the run's failures until then, and the incarnation."""
 
     def poll(self, now_s: float) -> None:
         """Handle what has changed since the last call. Each decision may replace the incarnations that are left to do."""
@@ -89,6 +92,7 @@ class ExitWatch:
         """Log a rank's exit, and pass it to the policy with all that the run's history says about it."""
         history = self._state.history
         cause = cause_of(exit_.rank, exit_.status, incarnation.errors, exit_.last_lines)
+        must_reload = self._excuse_reload(incarnation)
         self._log_exit(incarnation, exit_, cause)
         if self._state.incarnations.current[incarnation.replica_id] is not incarnation:
             return  # Another rank's exit has already promoted the standby.
@@ -107,10 +111,26 @@ class ExitWatch:
             is_behind=history.progress.replicas[incarnation.replica_id].step < history.record.step,
             fault=fault,
             has_lost_folder=bool(history.record.lost_folder),
+            must_reload=must_reload,
         )
-        if self._updater is not None:
+        if self._updater is not None and not must_reload:
             exited = self._updater.judge_exit(incarnation, exited, description)
         self._decide(exited, now_s)
+
+    def _excuse_reload(self, incarnation: Incarnation) -> bool:
+        """Return whether the incarnation exits by order after a total loss. If so, none of its exits is a failure.
+
+        Each such exit needs a new failure in the run, or a script that never loads a state would be restarted for ever.
+        """
+        if not any(map(is_order_to_reload, incarnation.errors)):
+            return False
+        failures = self._state.history.record.absences.failure_count
+        earlier_failures, earlier_id = self._reloaded_at.get(incarnation.replica_id, (-1, ""))
+        if earlier_id != incarnation.id and (incarnation.failed or failures == earlier_failures):
+            return False
+        self._reloaded_at[incarnation.replica_id] = (failures, incarnation.id)
+        incarnation.failed = True
+        return True
 
     def _log_exit(self, incarnation: Incarnation, exit_: pb.RankExit, cause: str) -> None:
         """Log the event "exit", and keep the last output of a rank that explains a failure."""

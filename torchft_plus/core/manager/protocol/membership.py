@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from enum import Enum, auto
 
 from lighthouse.common import exit_status
+from lighthouse.common.event_schema import Cause
 from lighthouse.common.messages import Fault, Head, Position, Process, Quorum, QuorumRequest
 from lighthouse.common.reservations import Code
 from lighthouse.common.wire import MAX_TEXT_CHARS
@@ -327,6 +328,13 @@ class Membership:
         self.end(reason)
         self._out.emit("fatal", reason=reason, status=status)
         self._out.tell(fatal(reason, status))
+
+    def end_to_reload(self) -> None:
+        """End a group that has skipped the checkpoint, which is needed after all. Its restart loads it (rule L5)."""
+        reason = "no other group holds the state any more, so this group restarts to load the checkpoint"
+        self.end(reason)
+        self._out.emit("fatal", reason=reason, status=exit_status.TRY_AGAIN, cause=Cause.TOTAL_LOSS)
+        self._out.tell(fatal(reason, exit_status.TRY_AGAIN))
 
     def leave(self, reason: str) -> None:
         """Leave the run gracefully."""

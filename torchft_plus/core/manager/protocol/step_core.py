@@ -21,6 +21,7 @@ from collections.abc import Mapping
 
 from lighthouse.common.messages import (
     FINISHED,
+    MUST_RELOAD,
     WAITING_PHASES,
     Fault,
     Head,
@@ -144,9 +145,7 @@ class StepCore:
         # that is already at that base.
         is_joiner_at_base = not is_holder and same_head(self.head, quorum.base)
         if quorum.reload and not self.in_sync and not is_joiner_at_base:
-            member.end_fatally(
-                "total loss: this process holds no state, so restart it to load the checkpoint"
-            )
+            member.end_to_reload()
             return self._out.take()
         # This comes first, because a step that is rolled forward is committed with the ranks of the quorum that voted on it.
         self._voting.move_to(quorum.base)
@@ -374,7 +373,9 @@ class StepCore:
 
     def retired(self, reason: str, left: bool, succeeded: bool = False) -> list[Effect]:
         """Handle this process's permanent removal by the Lighthouse. The arguments are those of ``Retired``."""
-        if self.ended is None:
+        if self.ended is None and reason == MUST_RELOAD:
+            self._member.end_to_reload()
+        elif self.ended is None:
             self._member.end(reason)
             if left:
                 self._out.tell(self._member.left_command(succeeded))
