@@ -47,8 +47,8 @@ STORAGE_ERRORS_S = 60.0
 FINGERPRINTS_S = 10.0
 """The wait for the fingerprint of the run's program, in a starting group. Then only the launcher compares the two."""
 SILENT_OWNER_S = 45.0
-"""The wait for a heartbeat of the launch that owns the checkpoint folder, in a second launch. Then the second launch takes
-the folder. If the first was only paused, it ends without saving.
+"""The wait for a heartbeat or an answer of the launch that owns the checkpoint folder, in a second launch. Then the second
+launch takes the folder. If the first was only paused, it ends.
 """
 RELEASE_OF_FOLDER_S = 5.0
 """The wait for a group's last changes to the records of its checkpoint folder, at exit."""

@@ -1,18 +1,22 @@
 """One live launch writes a checkpoint folder. The clock is the test's, and a heartbeat is a call of ``_turn``."""
 
+import contextlib
 import errno
 import os
+import socket
 import subprocess
 import sys
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest import mock
 
 import fsspec
 import pytest
 
 from lighthouse.server.threaded import LighthouseServer
-from torchft_plus.core.manager.job.folders import holders, owner
-from torchft_plus.core.manager.job.folders.claims import ClaimHolder
+from torchft_plus.core.manager.job.folders import claim_port, holders, owner
+from torchft_plus.core.manager.job.folders.claim_files import ClaimFiles
+from torchft_plus.core.manager.job.folders.claims import Claim, ClaimHolder
 from torchft_plus.core.manager.job.folders.history import Checkpoint, History
 from torchft_plus.core.manager.job.folders.owner import FolderInUse, FolderOwner
 from torchft_plus.core.manager.job.saves.storage import LocalStorage, RemoteStorage
@@ -39,19 +43,41 @@ class Folder:
             if self.now_s % 10 == 0:
                 group._turn(is_heartbeat=True)
 
-    def group(self, holder):
-        self.made.append(FolderOwner(self.storage, self.root, holder, self.losses.append))
+    def group(self, holder, storage=None):
+        self.made.append(FolderOwner(storage or self.storage, self.root, holder, self.losses.append))
         return self.made[-1]
 
-    def launch(self, holder):
+    def launch(self, holder, storage=None):
         """Return a group that has acquired the folder, and how long that took."""
-        group, began_s = self.group(holder), self.now_s
+        group, began_s = self.group(holder, storage), self.now_s
         group.acquire()
         self.alive.append(group)
         return group, self.now_s - began_s
 
     def names(self):
         return sorted(self.storage.names(f"{self.root}/.torchft_plus/owner"))
+
+
+class Cached:
+    """A host's view of the storage, in which what it has read stays the same until it writes that file or ``expire``."""
+
+    def __init__(self, storage):
+        self._storage = storage
+        self._known = {}
+        self.expire = self._known.clear
+
+    def __getattr__(self, name):
+        return getattr(self._storage, name)
+
+    def names(self, folder):
+        return self._known.setdefault(folder, self._storage.names(folder))
+
+    def read_record(self, path, max_bytes):
+        return self._known.setdefault(path, self._storage.read_record(path, max_bytes))
+
+    def write_record(self, path, data, sync=False):
+        self._known.pop(path, None)
+        self._storage.write_record(path, data, sync)
 
 
 @pytest.fixture(params=["disk", "fsspec"])
@@ -73,6 +99,81 @@ def test_a_second_launch_is_refused_with_the_owners_name_and_changes_nothing(fol
         folder.launch(holder("second"))
     assert folder.now_s == 10 and folder.names() == ["first0-replica_0.json"]
     assert first.check() and not folder.losses
+
+
+def test_an_owner_that_answers_keeps_the_folder_although_its_claim_never_changes(folder):
+    first, _ = folder.launch(holder("first", ip="127.0.0.1"))
+    with pytest.raises(FolderInUse, match="first-host"):
+        folder.launch(holder("second"), Cached(folder.storage))
+    assert folder.now_s < 10 and folder.names() == ["first0-replica_0.json"]
+    assert first.check() and not folder.losses
+
+
+@pytest.mark.parametrize("at_its_port", ["nothing", "a frozen process", "another launch"])
+def test_only_the_holders_own_answer_keeps_a_silent_claim(folder, monkeypatch, at_its_port):
+    monkeypatch.setattr(claim_port, "_ANSWER_S", 0.2 if at_its_port == "another launch" else 0.001)
+    stranger = claim_port.ClaimPort(holder("stranger", ip="127.0.0.1"))
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        ports = {"nothing": 1, "a frozen process": frozen.getsockname()[1], "another launch": stranger.number}
+        dead = holder("first", ip="127.0.0.1", port=ports[at_its_port])
+        ClaimFiles(folder.storage, folder.root, "owner").write(Claim(dead, 1, 1))
+        assert 30 < folder.launch(holder("second"))[1] < 60
+    stranger.close()
+
+
+def test_a_claim_that_was_released_but_is_still_cached_is_not_answered_for(folder):
+    first, _ = folder.launch(holder("first", ip="127.0.0.1"))
+    cached = Cached(folder.storage)
+    files = ClaimFiles(cached, folder.root, "owner")
+    assert claim_port.answers(files.read(*files.listing()[0]).holder)
+    folder.alive.clear()
+    first.release()
+    assert 30 < folder.launch(holder("second"), cached)[1] < 60
+
+
+@pytest.mark.parametrize("cache_shows", ["an old heartbeat", "no claim"])
+@pytest.mark.parametrize("second", ["a-second", "z-second"])
+def test_an_owner_that_was_only_hidden_keeps_the_folder(folder, cache_shows, second):
+    cached = Cached(folder.storage)
+    if cache_shows == "no claim":
+        ClaimFiles(cached, folder.root, "owner").listing()
+    owners = [folder.launch(holder("first", group, since_s=1 + 2 * group))[0] for group in range(2)]
+    newcomer, _ = folder.launch(holder(second, since_s=2), cached)
+    for _ in range(60):
+        cached.expire()
+        folder.sleep(0.5)
+    assert newcomer.is_ousted and all(group.check() for group in owners)
+
+
+def test_an_owner_that_could_not_write_its_heartbeats_gives_way(folder):
+    full = Cached(folder.storage)
+    first, _ = folder.launch(holder("first", since_s=1), full)
+    full.write_record = mock.Mock(side_effect=OSError(errno.EDQUOT, "full"))
+    second, _ = folder.launch(holder("second", since_s=2))
+    full.expire()
+    assert not first.check() and second.check()
+
+
+@pytest.mark.parametrize("errors", [1, 1000])
+def test_a_claim_that_cannot_be_read_is_not_taken_for_absent(folder, errors):
+    first, _ = folder.launch(holder("first", ip="127.0.0.1"))
+    failing = Cached(folder.storage)
+    claim = folder.storage.read_record(f"{folder.root}/.torchft_plus/owner/{folder.names()[0]}", 1 << 16)
+    failing.read_record = mock.Mock(side_effect=[OSError(errno.EIO, "failed")] * errors + [claim] * 9)
+    second = folder.group(holder("second"), failing)
+    with pytest.raises(FolderInUse) if errors == 1 else contextlib.nullcontext():
+        second.acquire()
+    assert not second.check() and not second.is_certain
+    assert folder.names() == ["first0-replica_0.json"] and first.check()
+
+
+def test_a_claim_is_certain_without_a_request_only_after_a_recent_heartbeat(folder):
+    first, _ = folder.launch(holder("first"))
+    assert first.is_certain
+    folder.now_s += 50
+    assert not first.is_certain
+    first._turn(is_heartbeat=True)
+    assert first.is_certain
 
 
 def test_the_groups_of_a_launch_share_the_folder_however_they_spell_their_lighthouse(folder):
@@ -108,7 +209,7 @@ def test_a_silent_owner_is_replaced_within_a_minute_and_ends_if_it_wakes(folder,
         for group in folder.alive:
             group.release()
     assert not paused.check() and not paused.check()
-    assert len(folder.losses) == 1 and "ends without saving" in folder.losses[0]
+    assert len(folder.losses) == 1 and "has taken over" in folder.losses[0]
     assert not second.is_ousted and "z-first0-replica_0.json" not in folder.names()
 
 

@@ -15,6 +15,9 @@ from torchft_plus.core.process.typed_json import validated
 
 FORMAT = 1
 _MAX_BYTES = 1 << 16
+_OPTIONAL = ("ip", "port", "since_s")
+"""A holder without these cannot be asked, and counts as the earliest. Readers that do not know them skip them."""
+_REQUIRED = [field.name for field in fields(ClaimHolder) if field.name not in _OPTIONAL]
 _GENERATION = re.compile(r"generation-([0-9]{1,9})")
 
 
@@ -44,7 +47,7 @@ class ClaimFiles:
         try:
             content = json.loads(data or b"")
             check_format(name, content["format_version"], FORMAT)
-            holder = validated(ClaimHolder, content["holder"], [field.name for field in fields(ClaimHolder)])
+            holder = validated(ClaimHolder, content["holder"], _REQUIRED)
             return validated(Claim, content | {"holder": holder})
         except (ValueError, LookupError, TypeError, RecursionError):
             return None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import socket
+import time
 import uuid
 from pathlib import Path
 
@@ -22,7 +23,7 @@ _NO_JOB = "no such job"
 
 
 def holder_of(settings: Settings) -> ClaimHolder:
-    """Return this process as the holder for its group. Its ``instance`` is not known yet."""
+    """Return this process as the holder for its group. Its ``instance`` and ``port`` are not known yet."""
     pid = os.getpid()
     address = settings.lighthouse_address
     succession = os.environ.get("TORCHFT_PLUS_SUCCESSION", "").split(".")
@@ -39,6 +40,8 @@ def holder_of(settings: Settings) -> ClaimHolder:
         machine=_machine(),
         pid=pid,
         started=stat[_START_TIME] if stat else "",
+        ip=settings.bind_host,
+        since_s=time.time(),
     )
 
 

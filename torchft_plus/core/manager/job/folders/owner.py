@@ -8,6 +8,8 @@ from __future__ import annotations
 import atexit
 import contextlib
 import logging
+import math
+import random
 import threading
 import time
 from collections.abc import Callable
@@ -17,9 +19,10 @@ from functools import partial
 from lighthouse.common import exit_status
 from lighthouse.common.event_schema import Refusal
 from torchft_plus.core.config.urls import without_password
-from torchft_plus.core.manager.job.folders import holders
+from torchft_plus.core.manager.job.folders import claim_port, holders
 from torchft_plus.core.manager.job.folders.claim_files import ClaimFiles, name_of
 from torchft_plus.core.manager.job.folders.claims import Claim, Claimant, ClaimHolder, ClaimStatus
+from torchft_plus.core.manager.job.saves.backlog import start_reading
 from torchft_plus.core.manager.job.saves.storage import Storage
 from torchft_plus.core.manager.settings import Settings, SettingsError
 from torchft_plus.core.process import deadlines
@@ -29,6 +32,12 @@ logger = logging.getLogger(__name__)
 _HEARTBEAT_EVERY_S = 10.0
 _POLL_S = 0.5
 """The interval while another launch has a claim."""
+_CERTAIN_FOR_HEARTBEATS = 2.5
+_MOST_ASKED = 8
+"""How many holders are asked in one turn. One answer stands for a whole launch."""
+_TRIES = 4
+"""How often ``acquire`` looks at claims that cannot be read. A group that rejoins its peers needs no storage."""
+_OWNER = "owner"
 
 
 class FolderInUse(SettingsError):
@@ -43,7 +52,8 @@ class FolderOwner:
         holder: this process.
         on_loss: called once with the reason, if another launch gets the folder after ``acquire`` or ``start``.
         find_instance: returns the current ``ClaimHolder.instance``.
-        subject: what is claimed. Claims on different subjects do not affect each other.
+        subject: what is claimed. Claims on different subjects do not affect each other. Only the folder's owner
+            answers over the network: a turn to save must move on if its holder's storage hangs.
     """
 
     def __init__(
@@ -53,7 +63,7 @@ class FolderOwner:
         holder: ClaimHolder,
         on_loss: Callable[[str], object] = lambda reason: None,
         find_instance: Callable[[], str] | None = None,
-        subject: str = "owner",
+        subject: str = _OWNER,
     ) -> None:
         self._files = ClaimFiles(storage, root, subject)
         self._place = without_password(storage.describe(root))
@@ -62,6 +72,10 @@ class FolderOwner:
         self._find_instance = find_instance
         self._heartbeats = 0
         """How often it has tried to write its claim. If it never has, it cannot have owned the folder."""
+        self._confirmed_at_s = -math.inf
+        """The start of the last turn that has both read and written the claims."""
+        self._answers = subject == _OWNER and bool(holder.ip)
+        self._port: claim_port.ClaimPort | None = None
         self._has_asked_lighthouse = False
         self._has_warned = False
         self._has_reported_loss = False
@@ -77,8 +91,12 @@ class FolderOwner:
         Raises:
             FolderInUse: another launch is alive.
         """
-        with contextlib.suppress(OSError):  # The thread tries again.
-            self._settle()
+        for _ in range(_TRIES):
+            try:
+                self._settle()
+                break
+            except OSError:  # The thread keeps trying. Until it knows, it takes over from nobody.
+                time.sleep(_POLL_S)
         if self._claimant.status is ClaimStatus.OUSTED:
             raise FolderInUse(self._reason())
         self.start()
@@ -101,6 +119,13 @@ class FolderOwner:
         return self._claimant.status is ClaimStatus.OWNING
 
     @property
+    def is_certain(self) -> bool:
+        """Whether a heartbeat is so recent that no launch can have taken the folder for silent. It makes no request."""
+        age_s = time.monotonic() - self._confirmed_at_s
+        is_recent = age_s < min(_CERTAIN_FOR_HEARTBEATS * _HEARTBEAT_EVERY_S, deadlines.SILENT_OWNER_S)
+        return self._claimant.status is ClaimStatus.OWNING and is_recent
+
+    @property
     def is_ousted(self) -> bool:
         """Whether another launch is known to have the folder."""
         return self._claimant.status is ClaimStatus.OUSTED
@@ -114,6 +139,7 @@ class FolderOwner:
         """Remove the claim. With ``whole_launch`` no group writes any more, so the claims of dead groups go too."""
         self._releases_launch = whole_launch
         self._is_released.set()
+        self._close_port()
         atexit.unregister(self.release)
         if self._thread is not None:
             self._thread.join(deadlines.RELEASE_OF_FOLDER_S)
@@ -168,31 +194,37 @@ class FolderOwner:
         with self._lock:
             if self.is_ousted:
                 return
+            began_s = time.monotonic()
             names, last_generation = self._files.listing()
-            if claimant.status is ClaimStatus.OWNING and last_generation <= claimant.generation:
+            is_unopposed = last_generation <= claimant.generation and not claimant.rivals
+            if claimant.status is ClaimStatus.OWNING and is_unopposed:
                 # Otherwise the reads of a launch would grow with the square of its groups.
                 names = [name for name in names if name not in claimant.siblings]
             claims = {name: claim for name in names if (claim := self._files.read(name)) is not None}
             ended = [name for name, claim in claims.items() if holders.has_ended(claim.holder)]
-            claimant.observe(claims, ended, last_generation, time.monotonic())
+            answered = _answering({name: claims[name].holder for name in claimant.to_ask(claims)})
+            claimant.observe(claims, ended, answered, last_generation, time.monotonic())
+            may_write = claimant.status is not ClaimStatus.ASKING and not self._is_released.is_set()
             if self.is_ousted:
+                self._close_port()
                 with contextlib.suppress(OSError):
                     self._files.remove([name_of(claimant.holder)] if self._heartbeats else [])
-            elif (
-                is_heartbeat and claimant.status is not ClaimStatus.ASKING and not self._is_released.is_set()
-            ):
+            elif is_heartbeat and may_write:
                 predecessors = [
                     name
                     for name in claimant.siblings & claims.keys()
                     if claims[name].holder.group == claimant.holder.group
                 ]
-                self._write(last_generation, {*ended, *claimant.silent, *predecessors})
+                self._write(last_generation, {*ended, *claimant.silent, *predecessors}, began_s)
 
-    def _write(self, last_generation: int, obsolete: set[str]) -> None:
+    def _write(self, last_generation: int, obsolete: set[str], looked_at_s: float) -> None:
         claimant = self._claimant
         self._heartbeats += 1
+        self._open_port()
         try:
             self._files.write(Claim(claimant.holder, claimant.generation, self._heartbeats))
+            claimant.written(time.monotonic())
+            self._confirmed_at_s = looked_at_s
             if claimant.generation > last_generation:
                 self._files.begin_generation(claimant.generation, last_generation)
             if claimant.status is ClaimStatus.OWNING and (obsolete := obsolete - {name_of(claimant.holder)}):
@@ -201,6 +233,16 @@ class FolderOwner:
             if not self._has_warned:
                 self._has_warned = True
                 logger.warning("a second launch in %s may go unnoticed: %s", self._place, error)
+
+    def _open_port(self) -> None:
+        if self._answers and self._port is None:
+            with contextlib.suppress(OSError, RuntimeError):  # No thread can start while Python exits.
+                self._port = claim_port.ClaimPort(self._claimant.holder)
+                self._claimant.holder = replace(self._claimant.holder, port=self._port.number)
+
+    def _close_port(self) -> None:
+        if self._port is not None:
+            self._port.close()
 
     def _report_loss(self) -> None:
         if self.is_ousted and not (self._has_reported_loss or self._is_released.is_set()):
@@ -211,8 +253,8 @@ class FolderOwner:
         other = _describe(self._claimant.ousted_by)
         if self.refusal is Refusal.FOLDER_TAKEN_OVER:
             return (
-                f"{other} has taken over the checkpoints in {self._place}, so this one ends without saving. To run"
-                " both, give each a folder of its own"
+                f"{other} has taken over the checkpoints in {self._place}, so this one ends. To run both, give"
+                " each a folder of its own"
             )
         return (
             f"{other} is writing checkpoints to {self._place}. Stop it with torchft-plus stop, wait until it has"
@@ -233,6 +275,16 @@ def owner_for(
         storage, root, holders.holder_of(settings), end, partial(holders.lighthouse_instance, settings)
     )
     return owner
+
+
+def _answering(others: dict[str, ClaimHolder]) -> list[str]:
+    """Ask some of these holders at once, and return the names of those that prove that they are alive."""
+    names = random.SystemRandom().sample(sorted(others), min(len(others), _MOST_ASKED))
+    try:
+        asked = {name: start_reading(partial(claim_port.answers, others[name])) for name in names}
+    except RuntimeError:  # No thread can start while Python exits.
+        return [name for name in names[:1] if claim_port.answers(others[name])]
+    return [name for name, answer in asked.items() if answer.result()]
 
 
 def _describe(holder: ClaimHolder | None) -> str:
