@@ -115,6 +115,7 @@ class Code(StrEnum):
     STANDSTILL = "standstill"
     SLOW_GROUP = "slow_group"
     STEPS_RECOMPUTED = "steps_recomputed"
+    CHECKPOINT_DAMAGED = "checkpoint_damaged"
     RESUMED = "resumed"
     GROUP_ABSENT = "group_absent"
     GROUP_JOINING = "group_joining"
@@ -153,6 +154,7 @@ _CONCERNS = {
     Code.STANDSTILL: Concern.TIME,
     Code.SLOW_GROUP: Concern.TIME,
     Code.STEPS_RECOMPUTED: Concern.TIME,
+    Code.CHECKPOINT_DAMAGED: Concern.TIME,
     Code.RESUMED: Concern.TIME,
     Code.GROUP_ABSENT: Concern.TIME,
     Code.GROUP_JOINING: Concern.TIME,

@@ -30,6 +30,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     Returns:
         The exit status: 0 when training has finished, or 2 if the run file, the command line, the environment or an
             installed version is invalid. In that case a message is printed to stderr and no step is taken.
+            The same goes for 75, if the storage of the checkpoints keeps failing.
     """
     try:
         config, version = _read(sys.argv[1:] if arguments is None else arguments)
@@ -39,7 +40,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
             print(f"torchft-plus: {note}", file=sys.stderr)
         # Imported late: these import torch, and configuration errors should be reported first.
         from torchft_plus.core.manager import surviving_rank
+        from torchft_plus.core.manager.end import process_end
         from torchft_plus.core.manager.job import single_use
+        from torchft_plus.core.manager.job.saves.storage_errors import StorageUnavailable
         from torchft_plus.titan.manager_setup import prepare_backend
 
         def train() -> None:
@@ -56,7 +59,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         prepare_backend(config)
         if config.fault_tolerance.enable and version < (0, 4):
             compiler.cache_chosen_attention()
-        surviving_rank.run(train)
+        try:
+            surviving_rank.run(train)
+        except StorageUnavailable as error:
+            print(f"torchft-plus: {error}", file=sys.stderr)
+            process_end.report_unavailable(error)
+            return exit_status.TRY_AGAIN
     except ConfigError as error:
         if isinstance(error, SetupError):
             traceback.print_exception(error.__cause__)

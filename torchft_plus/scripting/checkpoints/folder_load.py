@@ -82,7 +82,7 @@ class Search:
         Raises:
             StateError: no checkpoint is usable, or the newest intact one does not fit the registered state.
             FormatError: a later release wrote it.
-            OSError: the folder cannot be listed.
+            OSError: the storage has failed.
         """
         folder = self._folder
         job = self._job
@@ -97,7 +97,7 @@ class Search:
             self.unfinished = folder.storage.describe(folder.path(newest).rpartition("/")[0])
         if complete:
             try:
-                return self._first_usable(complete)
+                return self._first_usable(complete, are_complete=True)
             except NoUsableCheckpoint as error:
                 raise NoUsableCheckpoint(
                     f"{error}: restore one from a backup, or remove {folder.name} to train from the start"
@@ -118,7 +118,7 @@ class Search:
         complete = complete_files(folder, listing, job.group.exchange)
         try:
             if complete:
-                return self._first_usable(complete)
+                return self._first_usable(complete, are_complete=True)
             if of_ranks[0]:  # This raises CheckpointMismatch if the files are those of a smaller group.
                 with contextlib.suppress(NoUsableCheckpoint):
                     self._newest(common_heads(of_ranks[:1])[:1])
@@ -186,7 +186,7 @@ class Search:
     def _newest(self, heads: list[Head]) -> Verified:
         return self._first_usable({self._folder.path(head): head for head in heads})
 
-    def _first_usable(self, files: Mapping[str, Head | None]) -> Verified:
+    def _first_usable(self, files: Mapping[str, Head | None], are_complete: bool = False) -> Verified:
         """Return the first of ``files`` that is intact on all ranks. Each has the head that its place promises, if any."""
         verified: list[Verified] = []
         describe, first = self._folder.storage.describe, next(iter(files))
@@ -201,7 +201,10 @@ class Search:
                     raise
                 raise CheckpointMismatch(f"{error}. The newer {describe(first)} is damaged") from error
 
-        path = self._job.resuming.newest_usable(files, verify, describe)
+        steps = {path: head.step for path, head in files.items() if head is not None}
+        path = self._job.resuming.newest_usable(
+            files, verify, describe, step_of=steps.get if are_complete else None
+        )
         self.damaged = list(files)[: list(files).index(str(path))]
         return verified[0]
 

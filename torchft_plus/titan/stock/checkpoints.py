@@ -6,6 +6,7 @@ import contextlib
 import copy
 import os
 import re
+import sys
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
@@ -17,7 +18,9 @@ from fsspec.core import url_to_fs
 from torch.distributed.checkpoint.stateful import Stateful
 
 from lighthouse.common.ownership import remove_failed_save
-from torchft_plus.core.manager.job.saves.storage import RemoteStorage
+from torchft_plus.core.manager.job.saves.hidden_errors import revealing_errors
+from torchft_plus.core.manager.job.saves.storage import storage_at
+from torchft_plus.core.manager.job.saves.storage_errors import retried
 from torchft_plus.core.process.patching import replaced
 from torchft_plus.titan.stock.stager import supply_stager
 
@@ -51,6 +54,8 @@ class StockCheckpoints:
         self._files_before: list[Any] = []
         """On rank 0, what the folder of the running save held before it."""
         self._unfinished_since: dict[str, float] = {}
+        if (storage := getattr(checkpointer, "_storage", None)) is not None:
+            storage.isfile = _is_file  # Its own takes any error for a missing mark.
         self.set_entry("dataloader", None)
         self.excluded: Sequence[str] = tuple(getattr(checkpointer, "exclude_from_loading", ()))
         if (queue := getattr(checkpointer, "purge_queue", None)) is not None:
@@ -91,8 +96,7 @@ class StockCheckpoints:
         # Each checkpoint manager of 0.4 has its own completion markers.
         if hasattr(self._checkpointer, "_is_valid_checkpoint"):
             return self._checkpointer._is_valid_checkpoint(path)
-        files, folder = url_to_fs(path)
-        return any(files.isfile(f"{folder}/{mark}") for mark in _MARKS)
+        return any(_is_file(f"{path}/{mark}") for mark in _MARKS)
 
     def _files_in(self, path: str) -> list[Any]:
         """Return the names, sizes and times of a checkpoint's files."""
@@ -111,9 +115,8 @@ class StockCheckpoints:
         self._may_prune = may_prune
 
     def list_folder(self) -> list[str]:
-        files, folder = url_to_fs(self.folder)
-        # Unlike torchtitan's listing, this raises if the storage cannot be reached, so that no run starts over.
-        return RemoteStorage(files).names(folder)
+        storage, folder = storage_at(self.folder)
+        return storage.names(folder)
 
     def complete_steps(self) -> list[int]:
         names = self.list_folder()
@@ -127,8 +130,7 @@ class StockCheckpoints:
         return os.path.join(self.folder, f"step-{step}")
 
     def is_export(self, step: int) -> bool:
-        files, folder = url_to_fs(self.path_of(step))
-        return files.isfile(f"{folder}/{_EXPORT_MARK}")
+        return _is_file(f"{self.path_of(step)}/{_EXPORT_MARK}")
 
     def remove(self, step: int, last_step: bool) -> None:
         path = self.path_of(step, last_step)
@@ -186,7 +188,13 @@ class StockCheckpoints:
         return replaced(self._checkpointer, folder=os.path.join(self.folder, subfolder))
 
     def load(self, step: int) -> bool:
-        return self._load(step)
+        with contextlib.ExitStack() as stack:
+            place = self.initial_path if step == -1 and self.initial_path else self._checkpointer.folder
+            stack.enter_context(revealing_errors(place, retries=True))
+            # From 0.3 on, torchtitan asks fsspec about a URL.
+            if (queries := sys.modules.get("torchtitan.tools.filesystem")) is not None:
+                stack.enter_context(replaced(queries, exists=_is_dir_when_known, isdir=_is_dir_when_known))
+            return self._load(step)
 
     def save(self, step: int, last_step: bool) -> bool:
         self._saving = step
@@ -214,6 +222,16 @@ class StockCheckpoints:
             self._upload = None
             self._checkpointer.save_future = None
         return future
+
+
+def _is_file(location: str) -> bool:
+    storage, path = storage_at(location)
+    return storage.is_file(path)
+
+
+def _is_dir_when_known(location: str) -> bool:
+    storage, path = storage_at(location)
+    return retried(lambda: storage.is_dir(path), storage.describe(path))
 
 
 def _end_of(future: Future[Any]) -> Future[None]:

@@ -10,6 +10,7 @@ from torch.distributed.checkpoint import FileSystemReader
 from torch.distributed.checkpoint.state_dict_loader import load
 
 from lighthouse.common.messages import Head
+from torchft_plus.core.manager.job.saves.storage_errors import is_unknown
 from torchft_plus.titan import versions
 from torchft_plus.titan.training.checkpoint import KEY, SavedHead
 
@@ -74,10 +75,13 @@ def texts_in(path: str, keys: Iterable[str]) -> dict[str, str]:
 
 
 def _keys(path: str) -> Collection[str]:
-    """Return no keys if the checkpoint is unreadable, or has another format than torch's."""
+    """Return no keys if the checkpoint is damaged, or has another format than torch's. Raise if the storage fails."""
+    reader = _reader(path)
     try:
-        return _reader(path).read_metadata().state_dict_metadata
-    except Exception:  # noqa: BLE001 - Unpickling may raise anything.
+        return reader.read_metadata().state_dict_metadata
+    except Exception as error:  # Unpickling may raise anything.
+        if is_unknown(error):
+            raise
         return ()
 
 

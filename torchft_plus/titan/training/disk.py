@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import json
 import logging
 import os
@@ -31,8 +32,9 @@ from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint, n
 from torchft_plus.core.manager.job.resuming.procedure import Format, resume
 from torchft_plus.core.manager.job.resuming.rehearsal_guard import RehearsalGuard
 from torchft_plus.core.manager.job.resuming.run_checkpoints import RunCheckpoints, StartingGroup
+from torchft_plus.core.manager.job.saves.hidden_errors import read_through
 from torchft_plus.core.manager.job.saves.saved_files import restore_without_manager
-from torchft_plus.core.manager.job.saves.storage_errors import cause_of
+from torchft_plus.core.manager.job.saves.storage_errors import cause_of, is_unknown
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.manager.training.outcome import StepOutcome
@@ -85,6 +87,7 @@ class Disk(StepObserver):
         """Warnings from loading, kept until the event log exists."""
         self._unusable: list[str] = []
         """The damaged checkpoints that the load has skipped, kept until the event log exists. Empty except on rank 0."""
+        self._damaged_steps: set[int] = set()
         self._folder_has_run = False
         """Whether the load has found checkpoints of a trained model in a folder that this job would write to."""
         self.source: str | None = None
@@ -97,6 +100,7 @@ class Disk(StepObserver):
             self._restore,
             note_unusable=self._note_unusable,
         )
+        self._ask_leader = group.ask_leader
         self._run_checkpoints = RunCheckpoints(group)
 
     # --- loading -----------------------------------------------------------------------------------------------------
@@ -112,6 +116,7 @@ class Disk(StepObserver):
 
         Raises:
             ConfigError: Another launch writes the folder, or training cannot resume from any of its checkpoints.
+            StorageUnavailable: The storage has kept failing.
         """
         if (port := self._context.port.checkpoints) is None:
             return False
@@ -155,28 +160,36 @@ class Disk(StepObserver):
         # The undisturbed job applies exclude_from_loading once, so a restart loads all of a checkpoint that the run has written.
         loaded_whole: list[int] = []
         if port.excluded:
-            loaded_whole = by_leader(
-                lambda: [at for at in steps if _is_of_this_run(port.path_of(at))], self._context.port.device
-            )
+            loaded_whole = self._ask_leader(lambda: [at for at in steps if _is_of_this_run(port.path_of(at))])
 
         def load(saved_step: int) -> None:
             excluded = () if saved_step in loaded_whole else port.excluded
             self._load(port, saved_step, excluded, is_aside=saved_step in found.aside)
+
+        def inspect(saved_step: int) -> str:
+            names = read_through(_path_of(port, saved_step, is_aside=saved_step in found.aside))
+            return hashlib.sha256(json.dumps(names).encode()).hexdigest()
+
+        def note_damage(saved_step: int) -> None:
+            self._note_unusable(port.path_of(saved_step))
+            self._damaged_steps.add(saved_step)
 
         try:
             base = newest_usable(
                 sorted(steps, key=lambda saved_step: saved_step not in loaded_whole),
                 load,
                 self.warnings.append,
+                _exchange,
                 describe=port.path_of,
-                note_unusable=self._note_unusable,
+                note_unusable=note_damage,
+                inspect=inspect,
             )
         except NoUsableCheckpoint as error:
             raise ConfigError(f"{error}: restore one, or set another {self._table}.folder.") from error
         if base is None:
             return True
-        if (keeper := self._keeper()) is not None:
-            keeper.loaded(base, found)
+        keeper = self._keeper()
+        self._ask_leader(lambda: keeper and keeper.loaded(base, found))
         return True
 
     def _refuse_if_missing(
@@ -220,15 +233,12 @@ class Disk(StepObserver):
             ) from error
 
     def _load(self, port: CheckpointPort, step: int, excluded: Sequence[str], is_aside: bool) -> None:
-        """Load one checkpoint. Raise ConfigError if it is intact, but does not fit this run.
-
-        torch raises a ``CheckpointException`` on all ranks of the group, so they need not compare their results.
-        """
-        path = os.path.join(port.folder, ASIDE, f"step-{step}") if is_aside else port.path_of(step)
+        """Load one checkpoint. Raise ConfigError if it is intact, but does not fit this run."""
+        path = _path_of(port, step, is_aside)
         self.source = path
         stateless: list[str] = []
         if OPTIMIZER not in excluded:
-            stateless = by_leader(partial(_stateless_in, path), self._context.port.device)
+            stateless = self._ask_leader(partial(_stateless_in, path))
         try:
             with (
                 port.reading(ASIDE) if is_aside else contextlib.nullcontext(),
@@ -261,13 +271,15 @@ class Disk(StepObserver):
 
     # --- joining ------------------------------------------------------------------------------------------------------
 
-    def joined(self) -> None:
+    def joined(self, steps_per_commit: int = 1) -> None:
         """Start to observe the steps, and claim the folder if no load has. Call when the Manager has the loaded head."""
         self._loaded_commit = self._context.manager.last_commit().step
         job_of(self._context.manager).parts.add(self)
         job_of(self._context.manager).parts.get(RehearsalGuard).folder_has_run = self._folder_has_run
         for checkpoint in self._unusable:
             self._context.manager.events.emit("unusable", checkpoint=checkpoint)
+        for step in self._damaged_steps:
+            job_of(self._context.manager).resuming.fallback.note(step, steps_per_commit)
         if (keeper := self._keeper()) is not None:
             keeper.owner.start()
 
@@ -545,10 +557,24 @@ def by_leader(decide: Callable[[], Any], device: torch.device) -> Any:
     return json.loads(bytes(data.tolist()))
 
 
+def _exchange(value: Any) -> list[Any]:
+    """Return the value of each rank of the group. Collective."""
+    values = [value] * dist.get_world_size()
+    if len(values) > 1:
+        dist.all_gather_object(values, value)
+    return values
+
+
+def _path_of(port: CheckpointPort, step: int, is_aside: bool) -> str:
+    return os.path.join(port.folder, ASIDE, f"step-{step}") if is_aside else port.path_of(step)
+
+
 def _readable_head_in(path: str) -> SavedHead | None:
     try:
         return saved_head_in(path)
-    except (CheckpointException, FormatError, ValueError, OSError):
+    except (CheckpointException, FormatError, ValueError, OSError) as error:
+        if is_unknown(error):
+            raise
         return None  # Loading it reports the cause.
 
 

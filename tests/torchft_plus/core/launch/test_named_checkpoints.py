@@ -99,7 +99,9 @@ def test_a_checkpoint_that_a_group_has_found_damaged(folder, damaged, line):
             load,
             lambda text: None,
             describe="run/step-{}".format,
-            note_unusable=lambda path: history.add(event("replica_0.0", 15, "unusable", checkpoint=path)),
+            note_unusable=lambda step: history.add(
+                event("replica_0.0", 15, "unusable", checkpoint=f"run/step-{step}")
+            ),
         )
     assert line in verdict(history, is_local=False)
 

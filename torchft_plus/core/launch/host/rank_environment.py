@@ -23,6 +23,7 @@ from torchft_plus.core.device.environment import (
 from torchft_plus.core.device.sharing import as_own_host
 from torchft_plus.core.process import fault_orders, launch_file, recorder_notes, succession, version
 from torchft_plus.core.process.launch_id import launch_of
+from torchft_plus.core.process.own_saves import FIRST_START_VARIABLE
 from torchft_plus.core.process.scaling import STARTING_GROUPS_VARIABLE
 from torchft_plus.core.process.verify_orders import FIRST_INCARNATION, LATER_INCARNATION, REHEARSAL_VARIABLE
 
@@ -188,6 +189,7 @@ def incarnation_variables(place: Place) -> dict[str, str]:
         "MASTER_PORT": str(place.master_port),
         "TORCHFT_LIGHTHOUSE": place.lighthouse_address,
         "TORCHFT_PLUS_INCARNATION": place.incarnation,
+        FIRST_START_VARIABLE: "1" if place.is_first else "",
     }
     if place.is_canary is not None:
         variables[version.CANARY_VARIABLE] = "1" if place.is_canary else ""

@@ -23,7 +23,7 @@ from types import FrameType
 from typing import Any, NoReturn
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, tell_events_of
-from lighthouse.common import exit_status, wire
+from lighthouse.common import wire
 from lighthouse.common.messages import Process
 from torchft_plus.core.manager.end import process_end
 from torchft_plus.core.manager.rank_events import RankEvents
@@ -109,7 +109,7 @@ def watch(settings: Settings) -> None:
 def _status_after(error: BaseException) -> int:
     if isinstance(error, KeyboardInterrupt):
         return 128 + signal.SIGINT
-    return exit_status.REFUSED if process_end.is_refusal(error) else process_end.EXIT_EXCEPTION
+    return process_end.status_after(error)
 
 
 class _Exit(SystemExit):

@@ -29,9 +29,11 @@ from typing import Any, NoReturn, Protocol
 
 from lighthouse.common import exit_status
 from lighthouse.common.deadlines import LOG_CLOSE_S
+from lighthouse.common.event_schema import Cause
 from lighthouse.common.formats import FormatError
 from lighthouse.common.io_queue import flush_all
 from torchft_plus.core.manager.job.resuming.loading import CheckpointMismatch
+from torchft_plus.core.manager.job.saves.storage_errors import StorageUnavailable
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.manager.training.outcome import RegistrationError
 from torchft_plus.core.process import exit_report, gloo_workers, worker_signals
@@ -125,6 +127,20 @@ def is_refusal(error: BaseException | None) -> bool:
     )
 
 
+def status_after(error: BaseException) -> int:
+    """Return the status with which a rank exits after the unhandled ``error``."""
+    if isinstance(error, StorageUnavailable):
+        return exit_status.TRY_AGAIN
+    return exit_status.REFUSED if is_refusal(error) else EXIT_EXCEPTION
+
+
+def report_unavailable(error: StorageUnavailable) -> None:
+    """Tell the launcher that this rank ends through no fault of its program or its host."""
+    exit_report.emit(
+        "fatal", reason=str(error), status=exit_status.TRY_AGAIN, cause=Cause.STORAGE_UNKNOWN.value
+    )
+
+
 def end_managers(reason: str | None) -> None:
     """Shut down everything registered with ``end_with_process``. ``reason`` is as for ``Ending.end``."""
     for ending in list(_living):
@@ -138,13 +154,15 @@ def _end_all() -> None:
     """End all components. This is the first part of the exit, before Python waits for the script's threads."""
     error = unhandled_exception()
     reason = None if error is None else f"{type(error).__name__}: {error}".splitlines()[0][:1_000]
+    if isinstance(error, StorageUnavailable):
+        report_unavailable(error)
     end_managers(reason)
     if error is None and _last_speakers:
         speak = _last_speakers.pop()
         speak()
     elif error is not None and _used.is_set():
         _end_later(error)
-    elif reason is not None:
+    elif reason is not None and not isinstance(error, StorageUnavailable):
         # The script has failed before it had a Manager.
         status = exit_status.REFUSED if isinstance(error, SettingsError) else EXIT_EXCEPTION
         exit_report.report(status, reason)
@@ -171,7 +189,7 @@ def _end_at_once() -> None:
     """After a failure, exit immediately: all that is left is to unwind threads and free memory."""
     _ended.set()
     error = unhandled_exception()
-    if isinstance(error, SettingsError) or (error is not None and _used.is_set()):
+    if isinstance(error, SettingsError | StorageUnavailable) or (error is not None and _used.is_set()):
         _exit(error)
     for last_act in _last_acts:
         status = last_act()
@@ -196,7 +214,7 @@ def _exit(error: BaseException) -> NoReturn:
     if isinstance(error, KeyboardInterrupt):  # as Python does, so that a shell sees the signal
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         os.kill(os.getpid(), signal.SIGINT)
-    os._exit(exit_status.REFUSED if is_refusal(error) else EXIT_EXCEPTION)
+    os._exit(status_after(error))
 
 
 def _forked() -> None:

@@ -123,6 +123,7 @@ class JobServices:
             rely_on_peers=lambda: manager.require_state_from_peers(),
             forgo_own_state=runtime.rely_on_peers,
         )
+        self.parts.add(self.resuming.fallback)
         gate = SaveGate(runtime, status, role, self.group, barriers, self.events)
         checkpoints = Checkpoints(
             settings, status, self.writer, self.group, barriers, self.events, files, gate

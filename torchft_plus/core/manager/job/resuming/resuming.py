@@ -12,6 +12,7 @@ from torchft_plus.core.manager.job.group.replica_group import ReplicaGroup
 from torchft_plus.core.manager.job.peers.barriers import Barriers
 from torchft_plus.core.manager.job.peers.startup_barriers import barriers_without_manager
 from torchft_plus.core.manager.job.resuming import loading
+from torchft_plus.core.manager.job.resuming.fallback import Fallback
 from torchft_plus.core.manager.job.resuming.held_values import HeldValues
 from torchft_plus.core.manager.job.resuming.run_checkpoints import RunCheckpoints, StartingGroup
 from torchft_plus.core.manager.job.status import RankStatus
@@ -51,6 +52,7 @@ class Resuming:
         self._rely_on_peers = rely_on_peers
         self.forgo_own_state = forgo_own_state
         self.held_values = held_values
+        self.fallback = Fallback(events)
         self.run_checkpoints = RunCheckpoints(
             StartingGroup(
                 settings.replica_id,
@@ -68,16 +70,28 @@ class Resuming:
         """The data positions of an autosave that is loaded only when the first step begins."""
 
     def newest_usable[T](
-        self, candidates: Iterable[T], load: Callable[[T], object], describe: Callable[[T], str] = str
+        self,
+        candidates: Iterable[T],
+        load: Callable[[T], object],
+        describe: Callable[[T], str] = str,
+        inspect: Callable[[T], object] = lambda candidate: None,
+        step_of: Callable[[T], int | None] | None = None,
     ) -> T | None:
         """Load the first usable candidate, and wait for the groups that are still loading. Call on all ranks.
 
-        See ``loading.newest_usable``.
+        See ``loading.newest_usable``. ``step_of`` returns the step of a damaged candidate if that is known. Without it,
+        the candidates may never have been complete, so skipping them costs no steps.
         """
+
+        def note_unusable(candidate: T) -> None:
+            self._note_unusable(describe(candidate))
+            if step_of is not None and self._settings.group_rank == 0 and not self.peers_hold_state():
+                self.fallback.note(step_of(candidate))
+
         exchange = self._group.exchange
         with self._barriers.loading():
             loaded = loading.newest_usable(
-                candidates, load, self._events.warn, exchange, describe, self._note_unusable
+                candidates, load, self._events.warn, exchange, describe, note_unusable, inspect
             )
         exchange(None)  # In a collective of the script, the wait for rank 0 could time out.
         return loaded

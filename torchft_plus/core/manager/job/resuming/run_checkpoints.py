@@ -12,21 +12,28 @@ may fail, or another job may reuse its path. So a listed checkpoint is resumed f
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
 import os
+import threading
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from lighthouse.common import strict_paths
+from lighthouse.common.background_calls import ends_within, start_reading
 from lighthouse.common.formats import check_format
 from lighthouse.common.messages import Head
 from lighthouse.common.ownership import write_own
 from torchft_plus.core.config.urls import without_password
-from torchft_plus.core.manager.job.saves.storage_errors import is_failure
-from torchft_plus.core.process.own_saves import OWN_SAVES_VARIABLE, run_name
+from torchft_plus.core.manager.job.resuming.loading import MISMATCHES, damage_of
+from torchft_plus.core.manager.job.saves.hidden_errors import read_through, revealing_errors
+from torchft_plus.core.manager.job.saves.storage_errors import is_failure, is_unknown, problem_of, retried
+from torchft_plus.core.process import deadlines
+from torchft_plus.core.process.own_saves import OWN_SAVES_VARIABLE, begins_run, run_name
 from torchft_plus.core.process.typed_json import validated
 from torchft_plus.core.state.errors import StateError
 
@@ -54,6 +61,27 @@ class StartingGroup:
     note_unusable: Callable[[str], object] = lambda checkpoint: None
     """Keeps the verdict from naming that checkpoint."""
 
+    def ask_leader(self, ask: Callable[[], Any]) -> Any:
+        """Like ``from_leader``, for a question to the storage. If that fails, all ranks raise."""
+
+        failures: list[BaseException] = []
+
+        def answer() -> tuple[Any, str, bool]:
+            try:
+                return ask(), "", False
+            except BaseException as error:
+                if not is_failure(error):
+                    raise
+                failures.append(error)
+                return None, problem_of(error), isinstance(error, OSError) or is_unknown(error)
+
+        result, problem, is_of_storage = self.from_leader(answer)
+        if failures:
+            raise failures[0]
+        if problem:
+            raise OSError(problem) if is_of_storage else StateError(f"rank 0 has failed ({problem})")
+        return result
+
 
 class RunCheckpoints:
     """One rank's view of the run's checkpoints."""
@@ -75,6 +103,14 @@ class RunCheckpoints:
 
         def find() -> list[str]:
             own = self.begin_with(named)
+            try:
+                own.read()
+            except OSError as error:
+                if begins_run() or self.group.peers_hold_state():
+                    return []
+                raise OSError(
+                    f"the list of this run's saves in {own.folder} cannot be read ({error})"
+                ) from error
             if own.is_empty or self.group.peers_hold_state():
                 return []
             paths = own.newest(head_in, self._skip)
@@ -85,7 +121,7 @@ class RunCheckpoints:
             self.group.warn(text)
             return paths
 
-        return self.group.from_leader(find)
+        return self.group.ask_leader(find)
 
     def begin_with(self, named: str) -> OwnSaves:
         """List the run's saves from now on, because they replace the checkpoint ``named``. Call on rank 0."""
@@ -110,10 +146,10 @@ class RunCheckpoints:
         def find() -> list[tuple[str, int]]:
             if not self.noted or self.group.peers_hold_state():
                 return []
-            return [(path, step) for step, _, path in self.noted if os.path.exists(path)]
+            return [(path, step) for step, _, path in self.noted if strict_paths.exists(path)]
 
         self.group.restore()
-        return dict(self.group.from_leader(find))
+        return dict(retried(lambda: self.group.ask_leader(find), "the job's last checkpoint"))
 
     def require_noted(self, progress: Mapping[str, Any]) -> None:
         """Check the ``progress`` of one of ``noted_checkpoints``. Raise StateError if another job has used its path since."""
@@ -124,7 +160,7 @@ class RunCheckpoints:
 
     def _skip(self, path: str) -> None:
         self.group.note_unusable(path)
-        if os.path.exists(path):  # Otherwise it was pruned, or its failure has been reported.
+        if strict_paths.exists(path):  # Otherwise it was pruned, or its failure has been reported.
             text = f"the checkpoint {path} is damaged or incomplete: trying an older one"
             logger.warning("%s", text)
             self.group.warn(text)
@@ -136,50 +172,67 @@ class _ListedSave(NamedTuple):
 
 
 class OwnSaves:
-    """The saves of a run that began with the checkpoint ``named``, as rank 0 of the group ``replica_id`` knows them."""
+    """The saves of a run that began with the checkpoint ``named``, as rank 0 of the group ``replica_id`` knows them.
+
+    The list lies in the run folder, which no step may need. So other threads read and write it.
+    """
 
     def __init__(self, named: str, replica_id: str) -> None:
         self.named = _absolute(named)
-        self._folder = os.environ.get(OWN_SAVES_VARIABLE, "")
+        self.folder = os.environ.get(OWN_SAVES_VARIABLE, "")
         self._replica_id = replica_id
-        self._saves: list[_ListedSave] = []
-        """Newest first."""
-        if self._folder:
-            files = strict_paths.glob(Path(self._folder), "*.json")
-            found = {save for file in files for save in self._read(file)}
-            self._saves = sorted(found, key=lambda save: (save.head.order, save.path), reverse=True)
+        self._earlier: list[_ListedSave] | None = None
+        """What earlier processes have listed, newest first. None until that has been read."""
+        self._added: list[_ListedSave] = []
+        self._withdrawn: frozenset[str] = frozenset()
+        self._storing: Future[None] | None = None
+        self._lock = threading.Lock()
+        """Held while the folder is read or written."""
+
+    def read(self) -> None:
+        """Read what earlier processes have listed. Raise OSError if the folder fails, or does not answer in time."""
+
+        def read() -> object:
+            with self._lock:
+                return self._saves()
+
+        reading = start_reading(read)
+        if not ends_within(reading, deadlines.LISTING_S):
+            raise TimeoutError("no answer")
+        reading.result()
 
     @property
     def is_empty(self) -> bool:
         """Whether the run has asked for no save yet."""
-        return not self._saves
+        return not self._saves()
 
     def add(self, path: str, head: Head) -> None:
         """List a checkpoint that is about to be written."""
         save = _ListedSave(Head(head.step, head.quorum_id), _absolute(path))
-        if not self._folder or save in self._saves:
-            return
-        self._store([save, *self._saves][:_KEPT])
+        if save not in self._added:
+            self._added = [save, *self._added][:_KEPT]
+            self._store()
 
     def withdraw(self, path: str) -> None:
         """Take a checkpoint off the list."""
-        if self._folder:
-            self._store([save for save in self._saves if save.path != _absolute(path)])
+        self._added = [save for save in self._added if save.path != _absolute(path)]
+        self._withdrawn |= {_absolute(path)}
+        self._store()
 
     def newest(
         self, head_in: Callable[[str], Head | None], skip: Callable[[str], object] = lambda path: None
     ) -> list[str]:
-        """Return the paths of the newest few that were written.
+        """Return the paths of the newest few that were written. Raises OSError if that is unknown.
 
         Args:
             head_in: reads a checkpoint, and may raise.
-            skip: called with each path that cannot be read, and is listed as newer than those.
+            skip: called with each path that is damaged or missing, and is listed as newer than those.
         """
         heads: dict[str, Head | None] = {}
         written: list[str] = []
-        for listed, path in self._saves:
+        for listed, path in self._saves():
             if path not in heads:
-                heads[path] = _head_if_readable(head_in, path)
+                heads[path] = _head_if_intact(head_in, path)
                 if heads[path] is None:
                     skip(path)
             if heads[path] == listed:
@@ -188,15 +241,39 @@ class OwnSaves:
                 break
         return written
 
-    def _store(self, saves: list[_ListedSave]) -> None:
-        self._saves = saves
-        rows = [[save.head.step, save.head.quorum_id, save.path] for save in self._saves]
-        text = json.dumps({"format_version": FORMAT, "run": run_name(), "named": self.named, "saves": rows})
-        try:
-            os.makedirs(self._folder, exist_ok=True)
-            write_own(Path(self._folder, f"{self._replica_id}.json"), text)
-        except OSError as error:
-            logger.warning("a restart of all groups may go back to %s: %s", self.named, error)
+    def _saves(self) -> list[_ListedSave]:
+        """Return all, newest first. The first call that succeeds reads the folder."""
+        if self._earlier is None:
+            files = strict_paths.glob(Path(self.folder), "*.json") if self.folder else ()
+            found = {save for file in files for save in self._read(file)}
+            self._earlier = sorted(found, key=lambda save: (save.head.order, save.path), reverse=True)
+        earlier = (save for save in self._earlier if save.path not in self._withdrawn)
+        return list(dict.fromkeys([*self._added, *earlier]))
+
+    def _store(self) -> None:
+        """Write the list as it is when the folder answers. Wait briefly, unless an earlier write still does."""
+
+        def write() -> None:
+            try:
+                with self._lock:
+                    rows = [[head.step, head.quorum_id, path] for head, path in self._saves()[:_KEPT]]
+                    content = {
+                        "format_version": FORMAT,
+                        "run": run_name(),
+                        "named": self.named,
+                        "saves": rows,
+                    }
+                    os.makedirs(self.folder, exist_ok=True)
+                    write_own(Path(self.folder, f"{self._replica_id}.json"), json.dumps(content))
+            except OSError as error:
+                logger.warning("a restart of all groups may go back to %s: %s", self.named, error)
+
+        if not self.folder:
+            return
+        is_overdue = self._storing is not None and not self._storing.done()
+        with contextlib.suppress(RuntimeError):  # No thread can start while Python exits.
+            self._storing = start_reading(write)
+            ends_within(self._storing, 0 if is_overdue else deadlines.CHECKPOINT_BACKUP_S)
 
     def _read(self, file: Path) -> list[_ListedSave]:
         try:
@@ -207,18 +284,24 @@ class OwnSaves:
             saves = [_ListedSave(Head(step, quorum), path) for step, quorum, path in rows]
             is_of_this_run = (content["run"], content["named"]) == (run_name(), self.named)
             return saves if is_of_this_run else []
-        except Exception as error:  # noqa: BLE001 - The named checkpoint is still right.
+        except Exception as error:
+            if is_unknown(error):
+                raise
             logger.warning("the list of this run's checkpoints in %s cannot be read: %s", file, error)
             return []
 
 
-def _head_if_readable(head_in: Callable[[str], Head | None], path: str) -> Head | None:
-    try:
-        return head_in(path)
-    except BaseException as error:
-        if not is_failure(error):
-            raise
-        return None
+def _head_if_intact(head_in: Callable[[str], Head | None], path: str) -> Head | None:
+    heads: list[Head | None] = []
+
+    def read() -> None:
+        with revealing_errors(path):
+            heads.append(head_in(path))
+
+    with contextlib.suppress(*MISMATCHES):  # Another job has used the path.
+        if damage_of(path, read, inspect=lambda: read_through(path)) is None:
+            return heads[-1]
+    return None
 
 
 def _absolute(path: str) -> str:

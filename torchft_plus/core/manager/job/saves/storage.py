@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import mmap
 import os
 import re
 import shutil
@@ -27,6 +28,7 @@ from torchft_plus.core.process.verify_orders import is_verifying, remote_refusal
 MARKER = ".committed"
 """Behind a URL, a file counts once an empty file of its name with this suffix exists."""
 _READ_BYTES = 64 << 20
+_CACHED_BYTES = 1 << 20
 
 
 class Storage(Protocol):
@@ -199,7 +201,14 @@ class LocalStorage:
                 raise
 
     def read(self, path: str) -> torch.Tensor:
-        return torch.from_file(path, size=os.stat(path).st_size, dtype=torch.uint8, device="cpu")
+        with open(path, "rb", buffering=0) as file:
+            # A read error in a mapping would kill the process with SIGBUS, so the file first enters the page cache.
+            buffer = bytearray(_CACHED_BYTES)
+            while file.readinto(buffer):
+                pass
+            if not file.tell():
+                return torch.empty(0, dtype=torch.uint8, device="cpu")
+            return torch.frombuffer(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY), dtype=torch.uint8)
 
     def remove(self, folder: str, names: list[str], keeps_folder: bool = False, by: str = "") -> None:
         for name in names:

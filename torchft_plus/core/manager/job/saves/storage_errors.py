@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import re
 import sys
 import time
 from collections.abc import Callable, Iterator
 
+from lighthouse.common.formats import FormatError
 from torchft_plus.core.process import deadlines
+from torchft_plus.core.process.autosave_layout import Damaged
 
 logger = logging.getLogger(__name__)
 
@@ -17,6 +20,12 @@ _WRITER_MESSAGES = re.compile(
 )
 _COLLECTIVE_MESSAGES = re.compile(r"gloo[/\\]|NCCL (error|communicator)|nccl\w+Error")
 _STORAGE_PACKAGES = ("botocore", "aiobotocore", "aiohttp", "gcsfs", "azure")
+_MEMORY_MESSAGES = re.compile(
+    r"out of memory|can(no|')t allocate memory|bad_alloc|(CUDA|HIP) error", re.IGNORECASE
+)
+_ANSWERS = (errno.EINVAL, errno.ELOOP, errno.ENAMETOOLONG)
+"""These are about the request. ``torch.load`` gets EINVAL when it seeks before the start of a file that is cut short."""
+_WRONG_PATHS = (FileNotFoundError, NotADirectoryError, IsADirectoryError)
 _FIRST_PAUSE_S = 0.25
 _LAST_PAUSE_S = 8.0
 
@@ -27,6 +36,42 @@ class SaveDeclined(OSError):
 
 class StorageUnavailable(OSError):
     """The storage has kept failing, so nothing is known about a checkpoint. The process exits with status 75."""
+
+    def __init__(self, problem: str) -> None:
+        super().__init__(
+            f"the storage keeps failing, so the run can neither resume nor start over: {problem}. No checkpoint was"
+            " discarded. Start the run again when the storage answers"
+        )
+
+
+class OtherRankFailed(OSError):
+    """Says only that another rank of the group has had an error, which need not come from the storage."""
+
+
+def is_unknown(error: BaseException) -> bool:
+    """Return whether the storage has failed to answer, on any rank and behind any other exception.
+
+    Such an error says nothing about a file. "Not found" is an answer, and so is a record that cannot be understood.
+    """
+    for chain in _chains(error):
+        for link in chain:
+            is_wrapper = isinstance(link.__cause__, FormatError | Damaged)
+            if is_wrapper or isinstance(link, (*_WRONG_PATHS, Damaged, OtherRankFailed)):
+                break
+            is_failed_call = isinstance(link, OSError) and link.errno not in _ANSWERS
+            if is_failed_call or type(link).__module__.partition(".")[0] in _STORAGE_PACKAGES:
+                return True
+    return False
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    """Return whether the host or the device has run out of memory, or the device has failed, on any rank."""
+    return any(
+        isinstance(link, MemoryError)
+        or (isinstance(link, RuntimeError) and _MEMORY_MESSAGES.search(str(link)))
+        for chain in _chains(error)
+        for link in chain
+    )
 
 
 def pauses() -> Iterator[float]:
@@ -40,7 +85,7 @@ def pauses() -> Iterator[float]:
 
 
 def retried[T](ask: Callable[[], T], subject: str) -> T:
-    """Return the result of ``ask``, which is repeated while it raises an ``OSError`` other than "not found".
+    """Return the result of ``ask``, which is repeated while its error ``is_unknown``.
 
     It may sleep for a minute, so it is not for the thread that trains.
 
@@ -51,9 +96,9 @@ def retried[T](ask: Callable[[], T], subject: str) -> T:
     while True:
         try:
             return ask()
-        except (FileNotFoundError, NotADirectoryError, StorageUnavailable):
-            raise
-        except OSError as error:
+        except Exception as error:
+            if isinstance(error, StorageUnavailable) or not is_unknown(error):
+                raise
             problem = f"{subject} cannot be read ({cause_of(error)})"
             if (pause_s := next(remaining, None)) is None:
                 raise StorageUnavailable(problem) from error
@@ -92,6 +137,22 @@ def cause_of(error: BaseException) -> str:
     outermost = chain[0] if chain else error
     cause = next((link for link in chain if isinstance(link, OSError)), outermost)
     return f"{type(cause).__name__}: {' '.join(str(cause).split())[:300]}"
+
+
+def problem_of(error: BaseException) -> str:
+    """Like ``cause_of``, but keep the whole text of an OSError, which may name the checkpoint."""
+    return (isinstance(error, OSError) and str(error)) or cause_of(error)
+
+
+def _chains(error: BaseException) -> list[Iterator[BaseException]]:
+    """Return the chain of ``error``, and that of each rank that a ``CheckpointException`` in it lists."""
+    of_ranks = [
+        failure[0]
+        for link in _chain(error, follow_context=True)
+        if isinstance(link, _checkpoint_exception())
+        for failure in getattr(link, "failures", {}).values()
+    ]
+    return [_chain(first, follow_context=True) for first in (error, *of_ranks)]
 
 
 def _chain(error: BaseException | None, follow_context: bool) -> Iterator[BaseException]:
