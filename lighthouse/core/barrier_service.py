@@ -35,6 +35,13 @@ COMPARED = "compared "
 RESUMED = "resumed {step} {quorum_id}"
 """A value of ``waits_for``: the group has loaded this head, finds no step left, and asks who else holds that step."""
 _RESUMED = re.compile(RESUMED.format(step=r"(\d{1,20})", quorum_id=r"(\d{1,20})"))
+RAISED = "raised"
+WHO_HAS_RAISED = "who has raised"
+"""Values of ``waits_for`` in the single report of any rank, which is not its group's state (rule E11).
+
+The first says that an exception ends the group at ``head``. The answer to both is FAILED if a group has said so, and its
+``awaited`` has the live groups that have not, and may hold that head.
+"""
 FINISHED = "finished"
 """In ``BarrierReport.reached``: the group has finished training, so a launcher starts no further process."""
 NO_STEP_LEFT = "no step left after {step}"
@@ -194,11 +201,15 @@ class BarrierService:
         self._writer_has_started = False
         # The processes that were connected when the launcher last said that it does not start that group again.
         self._without_writer: set[Process] = set()
+        # By replica_id, the last process that has reported ``RAISED``, with its head.
+        self._raised: dict[str, tuple[Process | None, Head]] = {}
 
     # --- events ---------------------------------------------------------------------------------------------
 
     def report(self, stream: object, report: BarrierReport, now_ms: int) -> None:
         """Record a report that arrived on ``stream``, which identifies the connection."""
+        if report.waits_for in (RAISED, WHO_HAS_RAISED):
+            return
         name = report.process.replica_id
         at_head = self._by_head.get(report.head)
         if at_head is None or self._belongs_to_earlier_run(at_head, report):
@@ -275,6 +286,8 @@ class BarrierService:
 
     def answer(self, report: BarrierReport, view: JobView | None, now_ms: int) -> Answer:
         """Decide on a report that ``report`` has just recorded. ``view`` is the job's, and is needed only if it waits."""
+        if report.waits_for in (RAISED, WHO_HAS_RAISED):
+            return self._after_exception(report, report.head or Head(), view)
         at_head = self._by_head[report.head]
         if report.work is not None:
             return self._assign_part(at_head, report, report.work, now_ms)
@@ -282,6 +295,20 @@ class BarrierService:
             return self._compare(at_head, report, report.head, view, now_ms)
         verdict, awaited = self._decide(at_head, report, view, now_ms)
         return Answer(verdict, at_head.writer, at_head.term, at_head.previous, at_head.complete, awaited)
+
+    def _after_exception(self, report: BarrierReport, head: Head, view: JobView | None) -> Answer:
+        """Record and answer in one go, so that of several groups that raise, exactly the last finds no other."""
+        # Only rank 0 of a group knows its incarnation.
+        processes = {peer.process.replica_id: peer.process for peer in (view.peers if view else ())}
+        if report.waits_for == RAISED:
+            name = report.process.replica_id
+            self._raised[name] = (processes.get(name), head)
+            if len(self._raised) > _KEPT_WORK:
+                del self._raised[next(iter(self._raised))]
+        ending = {process for process, _ in self._raised.values()}
+        others = tuple(name for name in _training_steps(view, head) if processes[name] not in ending)
+        has_raised = any(at == head for _, at in self._raised.values())
+        return Answer(BarrierAction.FAILED if has_raised else BarrierAction.CONTINUE, awaited=others)
 
     def _assign_part(self, at_head: _GroupsAtHead, report: BarrierReport, work: Work, now_ms: int) -> Answer:
         """Collect the group's results for ``work``, and give it the next part to compute."""

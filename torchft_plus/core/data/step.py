@@ -30,6 +30,8 @@ import torch
 from torchft_plus.core.data.checks.batch_digest import contents_of
 from torchft_plus.core.data.checks.fingerprint import MAX_NORMS, fingerprint, gradient_result
 from torchft_plus.core.data.randomness.seeding import generators_kept, seed_all, seed_of
+from torchft_plus.core.manager.job.saves.last_copy import LastCopy
+from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.protocol.control_blocks import LOSS_WEIGHT, script_scalars
 from torchft_plus.core.manager.protocol.frame_validation import MAX_WEIGHT
@@ -296,6 +298,8 @@ class StepRunner:
         ):  # This group takes over the micro-batches of one that has failed, or repeats its own.
             if setup.calls.starts_over:
                 self._start_over()
+            else:
+                job_of(setup.manager).parts.get(LastCopy).before_taking_over()
             yield from self._compute(outcome.top_up, has_work=True)
             outcome = self._vote()
 

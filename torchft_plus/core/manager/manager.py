@@ -33,6 +33,7 @@ from torchft_plus.core.manager.job.peers.group_index import group_in_run
 from torchft_plus.core.manager.job.resuming.named_start import NamedStart
 from torchft_plus.core.manager.job.resuming.rehearsal_guard import RehearsalGuard
 from torchft_plus.core.manager.job.run_record import SavedProgress
+from torchft_plus.core.manager.job.saves.last_copy import LastCopy
 from torchft_plus.core.manager.job.services import JobServices, job_of
 from torchft_plus.core.manager.job.status import RankStatus
 from torchft_plus.core.manager.job.steps import iterate_steps
@@ -140,7 +141,7 @@ class Manager:
         named_start = NamedStart(job.resuming.run_checkpoints, job.writer, job.events, self.state)
         guard = RehearsalGuard(settings, status, job.events, job.resuming.peers_hold_state)
         job.parts.add(self.ranks, named_start, guard, self._publishing, self._exits)
-        job.parts.add(InheritedDifferences(job, self._runtime))
+        job.parts.add(InheritedDifferences(job, self._runtime), LastCopy(job, self._runtime))
         self._stepper = Stepper(self, job, self._runtime, self._generators, self._first_start)
         job.parts.add(self._stepper)
         self._end = RankEnd(job, self._runtime)

@@ -13,6 +13,7 @@ from torchft_plus.core.device.usage import peak_usage
 from torchft_plus.core.manager.end import closing_verdict, finish_report, process_end
 from torchft_plus.core.manager.job.exits.exits import Exits
 from torchft_plus.core.manager.job.group.rendezvous import Rendezvous
+from torchft_plus.core.manager.job.saves.last_copy import LastCopy
 from torchft_plus.core.manager.job.services import JobServices
 from torchft_plus.core.manager.runtime import Runtime
 from torchft_plus.core.manager.stepper import Stepper
@@ -33,6 +34,7 @@ class RankEnd:
         """See ``Manager.shutdown``."""
         if self._status.is_shut:
             return
+        self._job.parts.get(LastCopy).raised(sys.exception())
         for observer in self._job.parts.observers:
             observer.between_steps()
             observer.before_shutdown()
@@ -60,6 +62,8 @@ class RankEnd:
             return
         if reason is None:  # A checkpoint in the background would be lost with the process.
             self._job.saves.checkpoints.complete(hold=False)
+        else:
+            self._job.parts.get(LastCopy).raised(process_end.unhandled_exception())
         self._status.is_shut = True
         self._log_end(reason, at_exit=True)
         finish = None

@@ -93,6 +93,14 @@ class StepObserver:
     def save_last_state(self, within_step: bool) -> None:
         """Called when the group has left and no other stays. With ``within_step``, it has abandoned a step."""
 
+    def has_place_to_save(self) -> bool:
+        """Return whether ``save_at_risk`` would write something. The answer must be the same on all ranks."""
+        return False
+
+    def save_at_risk(self, within_step: bool) -> None:
+        """Called when this group may soon lose the only copy of the last commit. The running step may still continue."""
+        self.save_last_state(within_step)
+
     def run_has_ended(self, ended: Ended) -> None:
         """Called before ``ended`` reaches the script."""
 
