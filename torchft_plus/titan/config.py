@@ -53,6 +53,10 @@ class TitanConfig:
     """The number of ranks in a group, or 0 if it is unknown."""
     on_gpus: bool = False
     """Whether the ranks compute on GPUs: the run file asks for them, or this rank has found one."""
+    dump_folder: str = ""
+    """torchtitan's folder for all groups, in which each has its own. Set by ``for_group``."""
+    saves_unfinished: bool = True
+    """Whether a job without a checkpointer saves when it ends early. False after ``checkpointer = false``."""
     lighthouse: str = ""
     """host:port."""
     security: Security = field(default_factory=Security)
@@ -137,6 +141,7 @@ def read(
         starting_groups=run.launch.replicas if run.has_launch else 0,
         group_ranks=run.launch.ranks_per_replica if run.has_launch else _world_size(environment),
         on_gpus=has_gpu or run.uses_gpus,
+        saves_unfinished=run.training.get("checkpointer") is not False,
         lighthouse=_bare_address(given or written),
     )
     if table.enable:
@@ -153,12 +158,22 @@ def read(
         warnings = (*run.warnings, *paths.warnings)
         return replace(config, function=function, function_values=values, native=native, warnings=warnings)
     document, rest = override(run.training, parse_overrides(line.theirs))
+    if not config.saves_unfinished:
+        document = without_checkpointer(document)
     job: Any = document.get("job")
     custom = isinstance(job, dict) and bool(document["job"].get("custom_config_module"))
     tables = check_tables(document, open_ended=custom)
     tables.get("job", {}).pop("config_file", None)
     config = replace(config, tables=paths.table(tables), native=tuple(paths.flags(rest)))
     return for_group(replace(config, warnings=(*run.warnings, *paths.warnings)))
+
+
+def without_checkpointer(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Translate ``checkpointer = false`` for the configs that have a ``checkpoint`` table instead."""
+    translated = {key: value for key, value in values.items() if key != "checkpointer"}
+    if isinstance(table := translated.get("checkpoint", {}), dict):
+        translated["checkpoint"] = table | {"enable": False}
+    return translated
 
 
 def _world_size(environment: Mapping[str, str]) -> int:
@@ -177,6 +192,7 @@ def for_group(config: TitanConfig) -> TitanConfig:
     if not config.fault_tolerance.enable:
         return config
     _check_enabled(config)
+    config = replace(config, dump_folder=str(tables.get("job", {}).get("dump_folder", "./outputs")))
     if config.fault_tolerance.batch_mode == "wait" and config.batch_groups < config.group_size:
         raise ConfigError(
             f'with fault_tolerance.batch = "wait" each step needs all {config.group_size} groups, but the run starts with'

@@ -27,6 +27,7 @@ from torchft_plus.titan.stock.loggers import building_shared_loggers
 from torchft_plus.titan.stock.port import StockPort
 from torchft_plus.titan.stock.sources import with_shared_sources
 from torchft_plus.titan.stock.weights import are_stock, drawing_zeros
+from torchft_plus.titan.training import unfinished
 from torchft_plus.titan.training.accumulation import ATTRIBUTE
 from torchft_plus.titan.training.data import Batch, CommittedBatches, VirtualGroup
 from torchft_plus.titan.training.port import Events, Loader
@@ -46,7 +47,7 @@ class FaultTolerantMixin(_Stock):
     pipeline_normalizes_loss = True
 
     def __init__(self, config: Any) -> None:
-        session = Session(self.plugin, self.connect)
+        session = Session(self.plugin, self.connect, unfinished.folder_for(self.plugin, config))
         self.ft_session = session
         self._trains = not config.checkpoint.create_seed_checkpoint
         self._compiles = config.compile.enable
@@ -152,6 +153,22 @@ class FaultTolerantMixin(_Stock):
     def lower_timeouts(self) -> None:
         """Apply torchtitan's training timeout to the group's collectives after the first step, if the stock loop will not."""
         ...
+
+    @abstractmethod
+    def build_checkpointer(self, **options: Any) -> Any:
+        """Return a further checkpoint manager. ``options`` are fields of its config."""
+        ...
+
+    def checkpointed_parts(self) -> dict[str, Any]:
+        """Return the arguments that the checkpoint managers of both versions take."""
+        return {
+            "dataloader": self.dataloader,
+            "model_parts": self.model_parts,
+            "optimizers": self.optimizers,
+            "lr_schedulers": self.lr_schedulers,
+            "states": {"train_state": self, **getattr(self.checkpointer, "states", {})},
+            "sd_adapter": None,
+        }
 
     @abstractmethod
     def tokens_of(self, labels: torch.Tensor) -> int:
@@ -334,7 +351,7 @@ class _Port(StockPort):
         super().intercept(events)
 
         def load_then_join(step: int = -1) -> bool:
-            loaded = events.load_checkpoint(step)
+            loaded = events.load_checkpoint(-1 if self._checkpointer is None else step)
             self._trainer.ft_session.join()
             return loaded
 

@@ -14,13 +14,14 @@ from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.process.patching import replaced
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.metrics.combining import MAX_LOSS, MEAN_LOSS
+from torchft_plus.titan.stock.added_checkpoints import OPTIONS, AddedCheckpoints
 from torchft_plus.titan.stock.checkpoints import StockCheckpoints
 from torchft_plus.titan.stock.event_logger import add_event_logger
 from torchft_plus.titan.stock.user_state import UserState
 from torchft_plus.titan.stock.validator import DividedValidator
 from torchft_plus.titan.stock.weights import are_stock, is_overridden
 from torchft_plus.titan.training.data import Batch
-from torchft_plus.titan.training.port import Events, Layout, TrainerPort
+from torchft_plus.titan.training.port import CheckpointPort, Events, Layout, TrainerPort
 
 
 class StockPort(TrainerPort):
@@ -73,8 +74,19 @@ class StockPort(TrainerPort):
             has_loss=not dims.pp_enabled or engine.pp_has_last_stage,
             data_group=dims.get_mesh(data_mesh).get_group() if dims.dp_enabled else None,
         )
-        timeout_s = plugin.fault_tolerance.busy_timeout_ms / 1000
-        self.checkpoints = None if checkpointer is None else StockCheckpoints(checkpointer, timeout_s)
+        self._write_timeout_s = plugin.fault_tolerance.busy_timeout_ms / 1000
+        self.checkpoints = None
+        if checkpointer is not None:
+            self.checkpoints = StockCheckpoints(checkpointer, self._write_timeout_s)
+
+    def add_checkpointer(self, folder: str) -> CheckpointPort:
+        checkpointer = self._trainer.build_checkpointer(folder=folder, **OPTIONS)
+        self.checkpoints = AddedCheckpoints(checkpointer, self._write_timeout_s)
+        return self.checkpoints
+
+    def close_added_checkpointer(self) -> None:
+        if isinstance(self.checkpoints, AddedCheckpoints):
+            self.checkpoints.close()
 
     @property
     def total_steps(self) -> int:

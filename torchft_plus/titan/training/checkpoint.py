@@ -159,6 +159,11 @@ class CommittedCheckpoints:
         if self._port is not None:
             self._port.set_entry(OUTER, outer)
 
+    def use(self, port: CheckpointPort) -> None:
+        """Save and load through ``port``, in a job that has had no checkpointer so far."""
+        self._port = port
+        port.set_entry(OUTER, self.outer)
+
     def load(self, step: int, excluded: Sequence[str] = ()) -> bool:
         """Load the checkpoint of ``step``, and return whether there was one.
 

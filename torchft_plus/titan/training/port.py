@@ -61,7 +61,7 @@ class TrainerPort(Protocol):
     optimizers: Optimizers
     schedulers: Stateful
     checkpoints: CheckpointPort | None
-    """None if checkpoints are disabled."""
+    """None if checkpoints are disabled, until ``add_checkpointer``."""
     is_stock: bool
     """Whether the trainer and its engine are torchtitan's own. A subclass may use its loader between any two steps."""
     overrides_step: bool
@@ -104,6 +104,14 @@ class TrainerPort(Protocol):
 
     @tokens.setter
     def tokens(self, tokens: int) -> None: ...
+
+    def add_checkpointer(self, folder: str) -> CheckpointPort:
+        """Set ``checkpoints`` to a checkpointer that the trainer does not see, and for which no save is due by itself."""
+        ...
+
+    def close_added_checkpointer(self) -> None:
+        """Close that one, if there is any."""
+        ...
 
     # --- data ---------------------------------------------------------------------------------------------------------
 

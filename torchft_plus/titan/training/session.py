@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
@@ -30,7 +31,8 @@ from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.manager import surviving_rank
 from torchft_plus.core.manager.job.exits.exits import Exits, evaluations_of
 from torchft_plus.core.manager.job.run_record import SavedProgress
-from torchft_plus.core.manager.job.saves.storage_errors import cause_of
+from torchft_plus.core.manager.job.saves.last_copy import LastCopy
+from torchft_plus.core.manager.job.saves.storage_errors import cause_of, is_unknown
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager, progress_of, restore_progress
 from torchft_plus.core.manager.stepper import Stepper
@@ -54,6 +56,7 @@ from torchft_plus.titan.training.constant_batch import ConstantSteps
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import GroupPlace, VirtualGroup
 from torchft_plus.titan.training.disk import Disk, by_leader
+from torchft_plus.titan.training.last_saves import LastSaves
 from torchft_plus.titan.training.loaders import VirtualGroupLoaders
 from torchft_plus.titan.training.other_layout import DataLayout, RankEntry, SavedRanks
 from torchft_plus.titan.training.port import Loader, TrainerPort
@@ -74,7 +77,7 @@ class Session:
     An adapter calls these methods, in this order:
 
     1. While the trainer is built: ``groups_formed``, ``build_own_loader`` and ``built``.
-    2. Before the first step: ``load_checkpoint`` if checkpoints are enabled, and ``join``.
+    2. Before the first step: ``load_checkpoint`` and ``join``.
     3. For each step: ``train_step``. Within it the trainer reaches ``trainer_step.forward_backward`` one or more times,
        then ``step_optimizers``, ``step_schedulers`` and ``values_to_log``.
     4. Between steps: ``save_checkpoint``, ``may_validate`` and ``validating``.
@@ -83,9 +86,15 @@ class Session:
     Args:
         plugin: The validated configuration.
         connect_manager: Creates the Manager. By default it is the one that ``plugin`` describes.
+        unfinished_folder: The result of ``unfinished.folder_for``.
     """
 
-    def __init__(self, plugin: TitanConfig, connect_manager: Callable[[], Manager] | None = None) -> None:
+    def __init__(
+        self,
+        plugin: TitanConfig,
+        connect_manager: Callable[[], Manager] | None = None,
+        unfinished_folder: str = "",
+    ) -> None:
         require(Feature.TITAN)
         self.plugin = plugin
         self.virtual_group = VirtualGroup(plugin.replica_index, plugin.group_size)
@@ -99,6 +108,7 @@ class Session:
         self.accumulation = Accumulation(plugin)
         """The adapter passes each assignment to ``gradient_accumulation_steps`` through it."""
         self._connect = connect_manager or (lambda: connect(plugin))
+        self._unfinished_folder = unfinished_folder
 
         # Set while the trainer is built, and constant afterwards.
         self._place: GroupPlace
@@ -217,6 +227,7 @@ class Session:
         self.reader = VirtualGroupReader(context, port.loader, loaders.virtual_group)
         self._checkpoints = CommittedCheckpoints(port.checkpoints, _DataOnly(self))
         self._disk = Disk(context, self._checkpoints, lambda: settings_of(self.plugin))
+        self._last_saves = LastSaves(context, self._disk, self._checkpoints, self._unfinished_folder)
         self._build_steps()
         # Between two syncs the groups have different models, so they cannot share a validation.
         self.validations = Validations(context, lambda: 1 if self.windowed else self._mode.virtual_groups)
@@ -290,6 +301,9 @@ class Session:
         self._disk.begins_with(step)
         if self.relies_on_peers:
             logger.info("other groups hold the state: no checkpoint is read")
+            return False
+        self._last_saves.find_earlier()
+        if self.port.checkpoints is None:
             return False
         with setting_up(), loading_together(self.plugin):
             is_loaded = self._disk.load(step)
@@ -417,6 +431,8 @@ class Session:
             try:
                 state = self.port.stock_loader_state(read, rank, ranks)
             except CheckpointException as error:
+                if is_unknown(error):
+                    raise
                 self._data_loss = (
                     f"the stock trainer's state of the dataloader cannot be loaded ({cause_of(error)}), so each virtual rank only"
                     f" skips as many batches as it would have read. Use the stock job's dataloader, or {RESTART_DATA}"
@@ -459,6 +475,7 @@ class Session:
             manager = self._connect()
             self.context.joined = manager
             job_of(manager).end.script_writes_output = program.is_users_script
+            job_of(manager).parts.add(self._last_saves)
             self._mode.join()
             self.port.register_state(manager)
             self._report_plan(manager)
@@ -470,7 +487,7 @@ class Session:
             if saved is not None:
                 self._restore_progress(manager, saved)
             # These two need the Manager's head and positions, so they come last.
-            self._disk.joined()
+            self._disk.joined(self._mode.steps_per_commit)
             self._mode.metrics.join({} if saved is None else saved.metrics, self._saved_rows)
 
     def _report_plan(self, manager: Manager) -> None:
@@ -549,12 +566,16 @@ class Session:
                 " engine.load_checkpoint) before the first step, even if checkpoints are disabled."
             )
         is_out_of_data = False
+        self._last_saves.committed_tokens = self.port.tokens
         try:
             self.trainer_step.run()
         except self.port.exhausted:
             is_out_of_data = True
         except Left as left:
             self._save_before_leaving(left)
+            raise
+        except Exception as error:
+            self.raised(error, has_whole_update=False)
             raise
         if is_out_of_data:  # Not in the handler, because the state is not digested during an exception.
             self._end_out_of_data()
@@ -595,6 +616,7 @@ class Session:
         may_have_changed = self.windowed or self.context.computed_step == self.context.step
         if not may_have_changed:
             job_of(self.manager).parts.get(Stepper).compare_in_open_step()
+        job_of(self.manager).parts.get(LastCopy).ends("its data has ended", has_whole_update=False)
         self.manager.events.emit("fatal", reason=reason, status=exit_status.OUT_OF_DATA)
         raise Ended(reason, exit_status.OUT_OF_DATA)
 
@@ -684,13 +706,15 @@ class Session:
         for profiler in self.profilers:
             profiler.interrupt()
         is_wanted = left.save or self.plugin.fault_tolerance.checkpoint_on_sigterm
-        head = self._mode.head()
-        has_commit = head.step != 0
+        has_commit = self._mode.head().step != 0
         if is_wanted and has_commit and self.manager.is_participating():
-            step = head.step * self._mode.steps_per_commit
-            self.port.completed_steps = step
-            self._disk.save_before_leaving(step)
+            self._last_saves.save()
             self._mode.metrics.saved_before_leaving()
+
+    def raised(self, error: BaseException | None, has_whole_update: bool = True) -> None:
+        """Save the last commit if ``error`` ends its last holder. Only ``train_step`` changes the state."""
+        if self.context.joined is not None:
+            job_of(self.manager).parts.get(LastCopy).raised(error, has_whole_update)
 
     # --- end ---------------------------------------------------------------------------------------------------------
 
@@ -706,8 +730,10 @@ class Session:
             # This process outlives its group, and will build another trainer.
             self.port.release_graphs()
         elif self.context.joined is not None:
+            self.raised(sys.exception())
             self.manager.shutdown()
         self._disk.release_folder(self._has_finished)
+        self._last_saves.close(self._has_finished)
         self._mode.close()
         self.reader.stop()
         if not surviving_rank.is_unwinding():

@@ -58,6 +58,11 @@ class FaultTolerantTrainer(FaultTolerantMixin, stock.Trainer):
         ):
             super().train()
 
+    def build_checkpointer(self, **options: Any) -> Any:
+        """See the mixin."""
+        config = type(self.job_config.checkpoint)(enable=True, **options)
+        return stock.CheckpointManager(checkpoint_config=config, **self.checkpointed_parts())
+
     def tokens_of(self, labels: torch.Tensor) -> int:
         """Count the labels as they come from the dataloader, as torchtitan 0.2 does."""
         return labels.numel()

@@ -13,7 +13,7 @@ from torchtitan.config.manager import ConfigManager
 from torchtitan.trainer import Trainer
 
 from torchft_plus.core.config import ConfigError
-from torchft_plus.titan.config import TitanConfig, for_group
+from torchft_plus.titan.config import TitanConfig, for_group, without_checkpointer
 from torchft_plus.titan.fields import with_values
 from torchft_plus.titan.schema import Tables
 from torchft_plus.titan.setup_errors import setting_up
@@ -45,7 +45,9 @@ def call(config: TitanConfig) -> TitanConfig:
         notes.append(
             "training.disable_cuda_graphs is set, because gradient hooks do not run in a graph's replay"
         )
-    made = with_values(made, config.function_values, validate=False)  # The next line validates.
+    values = config.function_values
+    values = values if config.saves_unfinished else without_checkpointer(values)
+    made = with_values(made, values, validate=False)  # The next line validates.
     made = apply_command_line(made, config.native)
     before = _tables(made)
     config = for_group(dataclasses.replace(config, tables=before, made=made, notes=(*config.notes, *notes)))

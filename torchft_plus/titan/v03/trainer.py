@@ -49,6 +49,11 @@ class FaultTolerantTrainer(FaultTolerantMixin, Trainer):
         self._tokenizer = tokenizer
         self.config.dataloader = sharded(self.config.dataloader, self.build_shares)
 
+    def build_checkpointer(self, **options: Any) -> Any:
+        """See the mixin."""
+        config = type(self.config.checkpoint)(enable=True, **options)
+        return config.build(base_folder="", **self.checkpointed_parts())
+
     def tokens_of(self, labels: torch.Tensor) -> int:
         """Count the labels that remain on a rank after context parallelism has split them, as torchtitan 0.3 does."""
         return labels.numel() // self.parallel_dims.cp

@@ -70,6 +70,8 @@ def call(config: TitanConfig) -> TitanConfig:
     if prints:
         pprint.pprint(made)
         raise SystemExit(0)
+    if "checkpointer" in values:
+        config = dataclasses.replace(config, saves_unfinished=made.checkpointer is not None)
     config = dataclasses.replace(
         config, made=made, notes=(*config.notes, *notes), warnings=(*config.warnings, *warnings)
     )

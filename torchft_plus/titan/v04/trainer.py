@@ -15,6 +15,7 @@ from typing import Any, cast
 
 import torch
 import torchtitan.train as entry
+from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.config import Configurable, apply_overrides
 from torchtitan.models.common.aux_loss import AuxLoss
 from torchtitan.trainer import Trainer
@@ -31,6 +32,7 @@ from torchft_plus.titan.fields import with_members
 from torchft_plus.titan.setup_errors import setting_up
 from torchft_plus.titan.stock import outputs
 from torchft_plus.titan.stock.weights import are_stock, drawing_zeros, is_wrapped
+from torchft_plus.titan.training import unfinished
 from torchft_plus.titan.training.accumulation import ATTRIBUTE
 from torchft_plus.titan.training.session import Session
 from torchft_plus.titan.training.step_batches import StepBatches
@@ -77,7 +79,7 @@ class FaultTolerantTrainer(Trainer):
     """The validated configuration. Set on the class before the trainer is built."""
 
     def __init__(self, config: Any) -> None:
-        session = Session(self.plugin)
+        session = Session(self.plugin, unfinished_folder=unfinished.folder_for(self.plugin, config))
         self.ft_session = session
         # The stock constructor builds the engine from this attribute, so the class carries the session to it.
         bases = _around(self.engine_cls, FaultTolerantEngine, _StockBackward)
@@ -116,6 +118,18 @@ class FaultTolerantTrainer(Trainer):
             is_graceful = end.code == 0 or isinstance(end, Left)
             if not is_graceful:
                 raise
+        except Exception as error:
+            self.ft_session.raised(error)
+            raise
+
+    def build_checkpointer(self, **options: Any) -> Any:
+        """Return a checkpoint manager that the engine does not see. ``options`` are fields of its config."""
+        engine: Any = self.engine
+        with replaced(engine, config=SimpleNamespace(checkpointer=CheckpointManager.Config(**options))):
+            TrainingEngine._initialize_checkpointer(  # pyright: ignore[reportPrivateUsage]
+                engine, extra_states=engine.ft_extra_states, sd_adapter=None
+            )
+        return vars(engine).pop("checkpointer")
 
     def train_step(self, data_iterator: Iterator[Any]) -> None:
         """Let the session take a step. It provides the batches, so ``data_iterator`` is ignored."""
@@ -178,6 +192,8 @@ class FaultTolerantEngine(TrainingEngine):
     def load_checkpoint(self) -> bool:
         """Load a checkpoint if there is one, and join the run."""
         loaded = super().load_checkpoint()
+        if self.config.checkpointer is None:
+            loaded = self.ft_session.load_checkpoint(-1) or loaded
         self.ft_session.join()
         return loaded
 

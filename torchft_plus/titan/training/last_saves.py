@@ -1,0 +1,98 @@
+"""The saves that the stock job lacks: of the last commit, when the group leaves or its only copy is at risk.
+
+A job without a checkpointer gets one only when there is such a save to load or to write, so it costs nothing until then.
+"""
+
+from __future__ import annotations
+
+import torch.distributed as dist
+
+from torchft_plus.core.config.urls import without_password
+from torchft_plus.core.manager.job.observers import StepObserver
+from torchft_plus.core.manager.job.saves.storage_errors import StorageUnavailable
+from torchft_plus.titan.training import unfinished
+from torchft_plus.titan.training.checkpoint import CommittedCheckpoints
+from torchft_plus.titan.training.context import Context
+from torchft_plus.titan.training.disk import Disk, by_leader
+
+
+class LastSaves(StepObserver):
+    """Those of one rank. All ranks of a group make the same calls.
+
+    Args:
+        context, disk, checkpoints: The session's.
+        folder: The result of ``unfinished.folder_for``.
+    """
+
+    def __init__(self, context: Context, disk: Disk, checkpoints: CommittedCheckpoints, folder: str) -> None:
+        self._context = context
+        self._port = context.port
+        self._disk = disk
+        self._checkpoints = checkpoints
+        self._folder = folder if context.port.checkpoints is None else ""
+        """Where a job without a checkpointer saves, or an empty string."""
+        self.committed_tokens = 0
+        """The trainer's count before the running step has added to it."""
+
+    def find_earlier(self) -> None:
+        """Let the next load take what the same job has left. Raises ``StorageUnavailable`` on all ranks."""
+        if not self._folder:
+            return
+
+        def look() -> list[str] | str:
+            try:
+                return unfinished.saves_beside(self._folder)
+            except StorageUnavailable as error:
+                return str(error)
+
+        found = by_leader(look, self._port.device)
+        if isinstance(found, str):
+            raise StorageUnavailable(found)
+        name = without_password(self._folder)
+        if self._folder in found:
+            self._add_checkpointer()
+            text = f"the same job has ended unfinished before, and continues: remove {name} to start over"
+        elif found:
+            text = (
+                f"a job with other settings has left its last step in {without_password(found[0])}, and this one starts anew. To continue"
+                f" from there, enable checkpoints with that as {self._context.plugin.checkpoint_table}.folder"
+            )
+        else:
+            return
+        self._disk.warnings.append(text)
+
+    def has_place_to_save(self) -> bool:
+        port = self._port.checkpoints
+        return bool(self._folder) or (port is not None and not port.load_only)
+
+    def save_at_risk(self, within_step: bool) -> None:
+        port = self._port
+        steps = port.completed_steps
+        tokens = port.tokens
+        try:
+            if within_step:
+                port.tokens = self.committed_tokens
+            self.save(is_at_risk=True)
+        finally:
+            port.completed_steps = steps
+            port.tokens = tokens
+
+    def save(self, is_at_risk: bool = False) -> None:
+        """Save the last commit. See ``Disk.save_before_leaving``."""
+        context = self._context
+        step = context.manager.last_commit().step * context.plugin.fault_tolerance.steps_per_commit
+        self._port.completed_steps = step
+        self._add_checkpointer()
+        self._disk.save_before_leaving(step)
+
+    def _add_checkpointer(self) -> None:
+        if self._folder and self._port.checkpoints is None:
+            self._checkpoints.use(self._port.add_checkpointer(self._folder))
+
+    def close(self, has_finished: bool) -> None:
+        """Call after the folder has been released."""
+        if not self._folder:
+            return
+        self._port.close_added_checkpointer()
+        if has_finished and dist.get_rank() == 0:
+            unfinished.remove(self._folder, self._context.plugin.fault_tolerance.timeout_ms / 1000)
