@@ -21,13 +21,14 @@ from torchft_plus.core.data.streams.reader_state import to_stored
 from torchft_plus.core.manager.job.folders import holders
 from torchft_plus.core.manager.job.folders.claim_files import ClaimFiles
 from torchft_plus.core.manager.job.folders.claims import ClaimHolder
+from torchft_plus.core.manager.job.folders.history_file import write_history
 from torchft_plus.core.manager.job.saves.storage import LocalStorage
 from torchft_plus.scripting.checkpoints.folder import RankFolder
 from torchft_plus.titan.metrics.handover import Row
 from torchft_plus.titan.training.checkpoint import KEY, READERS, SavedHead
-from torchft_plus.titan.training.folder_keeper import FolderKeeper
 from torchft_plus.titan.training.other_layout import DataLayout, RankEntry, SavedRanks
 from torchft_plus.titan.training.step_folder import StepFolder
+from torchft_plus.titan.training.step_keeper import StepKeeper
 
 # --- a script's folder -------------------------------------------------------------------------------------------------
 
@@ -71,7 +72,7 @@ def write_script_folder():
 def port_of(folder):
     """Return a stand-in for torchtitan's checkpoint manager."""
 
-    def complete_steps():
+    def complete_steps(known):
         return [int(path.parent.name.removeprefix("step-")) for path in Path(folder).glob("step-*/.metadata")]
 
     return mock.Mock(folder=folder, complete_steps=complete_steps)
@@ -86,9 +87,9 @@ def write_titan_folder():
     folder = StepFolder(port_of("titan"))
     for step in (2, 4, 6):
         save(step)
-    folder.store(folder.history_after(4, folder.steps()))
+    write_history(folder.storage, folder.root, folder.history_after(4, folder.steps()))
     save(5)
-    folder.set_aside(5)
+    folder.places(5).set_aside()
 
 
 # --- claims ------------------------------------------------------------------------------------------------------------
@@ -107,11 +108,11 @@ HOLDER = ClaimHolder(
     pid=4242,
     started="100",
 )
-LEAVING_AT = {"step": 8, "quorum_id": 3}
+LEAVING_AT = {"name": "8-3", "is_saved": lambda: False}
 
 
 def keeper_of(folder):
-    return FolderKeeper(port_of(folder), mock.Mock(), print)
+    return StepKeeper(port_of(folder), mock.Mock(), print)
 
 
 def write_claims():

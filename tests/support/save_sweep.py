@@ -13,6 +13,7 @@ import os
 import re
 import shutil
 import tempfile
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
@@ -49,6 +50,16 @@ def stamp_of(*tensors):
     if len(stamps) != 1:
         raise WrongCheckpoint(f"the checkpoint mixes the saves {sorted(stamps)}")
     return stamps.pop()
+
+
+def run_now(function):
+    """Stand in for ``start_reading``, without a thread."""
+    future = Future()
+    try:
+        future.set_result(function())
+    except OSError as error:
+        future.set_exception(error)
+    return future
 
 
 class Tree:

@@ -19,13 +19,14 @@ if importlib.util.find_spec("torchtitan") is None:
 
 import torch
 import torch.distributed as dist
-from support.save_sweep import NEW, OLD, OLDEST, TIMEOUT, Sweep, WrongCheckpoint, stamp_of
+from support.save_sweep import NEW, OLD, OLDEST, TIMEOUT, Sweep, WrongCheckpoint, run_now, stamp_of
 from torch.distributed.checkpoint import FileSystemWriter, _async_process_executor, state_dict_saver
 from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, prepare
 from torchft_plus.core.config import ConfigError
+from torchft_plus.core.manager.job.folders import keeper
 from torchft_plus.core.manager.job.folders.claim_files import ClaimFiles, name_of
 from torchft_plus.core.manager.job.folders.claims import Claim, ClaimHolder
 from torchft_plus.core.manager.job.saves import backlog
@@ -101,7 +102,8 @@ class TitanSweep(Sweep):
 
 
 @pytest.fixture
-def sweep(tmp_path, writer):
+def sweep(tmp_path, writer, monkeypatch):
+    monkeypatch.setattr(keeper, "start_reading", run_now)  # The order of the operations is then fixed.
     (tmp_path / "notes.txt").write_text("the user's")
     return TitanSweep(tmp_path, writer)
 
@@ -181,7 +183,7 @@ def test_without_the_lighthouse_one_leaving_group_writes_and_the_others_wait(
     claims.write(Claim(holder, 1, heartbeats=0))
     monkeypatch.setattr(job.peers._barriers._link, "ask", lambda *_, **__: None)
     clock = SimpleNamespace(monotonic=lambda: len(waits), sleep=end_other_save)
-    monkeypatch.setattr("torchft_plus.titan.training.folder_keeper.time", clock)
+    monkeypatch.setattr("torchft_plus.core.manager.job.folders.keeper.time", clock)
     monkeypatch.setattr("torchft_plus.core.manager.job.folders.owner.time", clock)
     warnings = []
     context.warn = warnings.append

@@ -117,7 +117,13 @@ def test_an_unfinished_checkpoint_is_deleted_only_when_no_group_can_be_writing_i
     (tmp_path / "step-1" / ".metadata").touch()
     purged: list[str | None] = []
     queue = SimpleNamespace(put=purged.append)
-    port = StockCheckpoints(stock(purge_queue=queue, save=lambda *_, **__: [*map(queue.put, paths)]), 60)
+    checkpointer = stock(
+        purge_queue=queue,
+        keep_latest_k=2,
+        _purge_stale_checkpoints=lambda: [*map(queue.put, paths)],
+        save=lambda *_, **__: checkpointer._purge_stale_checkpoints(),
+    )
+    port = StockCheckpoints(checkpointer, 60)
     for now, expected in ((1000, [complete]), (1060, [complete]), (1061, [complete, unfinished])):
         monkeypatch.setattr(
             "torchft_plus.titan.stock.checkpoints.time", SimpleNamespace(monotonic=lambda now=now: now)

@@ -8,9 +8,10 @@ import os
 import re
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any
 
 import torch.distributed as dist
@@ -23,6 +24,7 @@ from torchft_plus.core.manager.job.saves.storage import storage_at
 from torchft_plus.core.manager.job.saves.storage_errors import retried
 from torchft_plus.core.process.patching import replaced
 from torchft_plus.titan.stock.stager import supply_stager
+from torchft_plus.titan.training.step_keeper import Pruning
 
 _EXPORT_MARK = "model.safetensors.index.json"
 _MARKS = (".metadata", _EXPORT_MARK)
@@ -48,11 +50,15 @@ class StockCheckpoints:
         self.folder: str = checkpointer.folder
         self.initial_path: str | None = getattr(checkpointer, "initial_load_path", None)
         self.load_only: bool = getattr(checkpointer, "load_only", False)
-        self._may_prune: Callable[[int, int], bool] = lambda step, saving: True
+        self._start_pruning: Callable[[Pruning], object] = lambda prune: prune(
+            lambda step, saving, keep: True
+        )
+        self._may_prune: Callable[[int], bool] = lambda step: False
+        """The rule of the pruning that is running."""
         self._saving = 0
         self._upload: Future[Any] | None = None
         self._files_before: list[Any] = []
-        """On rank 0, what the folder of the running save held before it."""
+        """On rank 0, the files of a complete checkpoint that the running save overwrites."""
         self._unfinished_since: dict[str, float] = {}
         if (storage := getattr(checkpointer, "_storage", None)) is not None:
             storage.isfile = _is_file  # Its own takes any error for a missing mark.
@@ -66,6 +72,20 @@ class StockCheckpoints:
                 return None if is_needed else put(item)
 
             queue.put = put_unless_needed
+        if (purge := getattr(checkpointer, "_purge_stale_checkpoints", None)) is not None:
+            checkpointer._purge_stale_checkpoints = partial(self._purge_later, purge)
+
+    def _purge_later(self, purge: Callable[..., object], *args: Any, **kwargs: Any) -> None:
+        """Take torchtitan's search for old checkpoints, which asks about each of them, off the training thread."""
+        saving = self._saving
+        keep = self.keep
+
+        def prune(is_superseded: Callable[[int, int, int], bool]) -> None:
+            self._may_prune = lambda step: is_superseded(step, saving, keep)
+            purge(*args, **kwargs)
+
+        if keep > 0:
+            self._start_pruning(prune)
 
     def _may_delete(self, path: str) -> bool:
         """Return False for a checkpoint that is still needed, or an unfinished one that another group may be writing.
@@ -75,9 +95,9 @@ class StockCheckpoints:
         """
         match = re.search(r"step-(\d+)/?$", path)
         if self._is_complete(path):
-            return match is None or self._may_prune(int(match[1]), self._saving)
-        if match and int(match[1]) > self._saving:
-            return False  # A crashed run may have left it, and this run will write it again.
+            return match is None or self._may_prune(int(match[1]))
+        if match and int(match[1]) >= self._saving:
+            return False  # This run is writing it, or will.
         now = time.monotonic()
         return now - self._unfinished_since.setdefault(path, now) > self._write_timeout_s
 
@@ -99,11 +119,10 @@ class StockCheckpoints:
         return any(_is_file(f"{path}/{mark}") for mark in _MARKS)
 
     def _files_in(self, path: str) -> list[Any]:
-        """Return the names, sizes and times of a checkpoint's files."""
-        with contextlib.suppress(Exception):
-            files, folder = url_to_fs(path)
-            return files.ls(folder, detail=True)
-        return []
+        """Return the names, sizes and times of a checkpoint's files. Raises what the storage's library does."""
+        files, folder = url_to_fs(path)
+        files.invalidate_cache()  # Other groups may have written since.
+        return files.ls(folder, detail=True)
 
     # --- CheckpointPort, which documents these -------------------------------------------------------------------------
 
@@ -111,18 +130,26 @@ class StockCheckpoints:
     def keep(self) -> int:
         return getattr(self._checkpointer, "keep_latest_k", 0)
 
-    def prune_only_if(self, may_prune: Callable[[int, int], bool]) -> None:
-        self._may_prune = may_prune
+    def prune_through(self, start: Callable[[Pruning], object]) -> None:
+        self._start_pruning = start
 
     def list_folder(self) -> list[str]:
         storage, folder = storage_at(self.folder)
         return storage.names(folder)
 
-    def complete_steps(self) -> list[int]:
+    def complete_steps(self, known: Collection[int] = ()) -> list[int]:
         names = self.list_folder()
         steps = {int(match[1]) for name in names if (match := re.fullmatch(r"step-(\d+)", name))}
         is_candidate = getattr(self._checkpointer, "_is_resumable_checkpoint", self._is_complete)
-        return sorted((step for step in steps if is_candidate(self.path_of(step))), reverse=True)
+        storage, root = storage_at(self.folder)
+
+        def is_complete(step: int) -> bool:
+            if step in known or is_candidate(self.path_of(step)):
+                return True
+            # A client of NFS remembers that a file was missing, until it lists the folder again.
+            return bool(storage.names(f"{root}/step-{step}")) and is_candidate(self.path_of(step))
+
+        return sorted(filter(is_complete, steps), reverse=True)
 
     def path_of(self, step: int, last_step: bool = False) -> str:
         if last_step and hasattr(self._checkpointer, "_create_last_step_id"):
@@ -139,9 +166,10 @@ class StockCheckpoints:
             files.invalidate_cache()
             if not last_step and self.is_export(step):
                 return  # A shorter run has ended with it, and its files have other names than this save's.
-            # Only torch's format is set aside before a save. Another is intact if the save has not touched it.
-            is_untouched = step > self._saving or self._files_in(path) == self._files_before
-            if not (is_untouched and self._is_complete(path)):
+            # Only torch's format is set aside before a save. Another may have its old mark beside new files.
+            # Any other complete checkpoint stays: it may be that of a group that has taken the save over.
+            may_be_mixed = step == self._saving and bool(self._files_before)
+            if (may_be_mixed and self._files_in(path) != self._files_before) or not self._is_complete(path):
                 remove_failed_save(folder, files if "://" in path else None)
 
     def is_due(self, step: int, last_step: bool) -> bool:
@@ -200,8 +228,12 @@ class StockCheckpoints:
         self._saving = step
         files, _ = url_to_fs(self.folder)
         files.invalidate_cache()  # Other groups may have written since.
-        is_first_rank = not dist.is_initialized() or dist.get_rank() == 0
-        self._files_before = self._files_in(self.path_of(step, last_step)) if is_first_rank else []
+        self._files_before = []
+        if not dist.is_initialized() or dist.get_rank() == 0:
+            path = self.path_of(step, last_step)
+            with contextlib.suppress(Exception):  # Usually there is no such folder.
+                found = self._files_in(path)
+                self._files_before = found if self._is_complete(path) else []
         supply_stager(self._checkpointer)
         try:
             return bool(self._save(step, last_step=last_step))

@@ -46,10 +46,10 @@ from torchft_plus.titan.training import save_process
 from torchft_plus.titan.training.checkpoint import CommittedCheckpoints, SavedHead
 from torchft_plus.titan.training.checkpoint_origin import head_in, other_version_advice, saved_head_in
 from torchft_plus.titan.training.context import Context
-from torchft_plus.titan.training.folder_keeper import FolderKeeper, StepWrite
 from torchft_plus.titan.training.port import CheckpointPort
 from torchft_plus.titan.training.save_effects import OPTIMIZER, SaveEffects
 from torchft_plus.titan.training.step_folder import ASIDE, StepFolder, Steps
+from torchft_plus.titan.training.step_keeper import StepKeeper, StepWrite
 
 logger = logging.getLogger(__name__)
 
@@ -75,7 +75,7 @@ class Disk(StepObserver):
         self._checkpoints = checkpoints
         self._settings = settings
         self._effects = SaveEffects(context)
-        self._made_keeper: FolderKeeper | None = None
+        self._made_keeper: StepKeeper | None = None
         """Made by the first call of ``_keeper`` that needs one, so never on other ranks than 0."""
         self._loaded_commit: int | None = None
         """The step of the Manager's head when it joined. None before that, and after its first commit."""
@@ -334,7 +334,7 @@ class Disk(StepObserver):
             automatic=True,
             every_group=every_group,
             periodic=port.is_asynchronous() and not every_group,
-            probe=port.list_folder,  # torchtitan looks for old checkpoints on the training thread.
+            probe=port.list_folder,  # The step's place is looked at on the training thread.
             discard=step_write.discard,
         )
         writes_in_background = save.written and save.background is not None
@@ -452,7 +452,7 @@ class Disk(StepObserver):
                 logger.warning("step %d: %s", step, text)
                 context.warn(text)
 
-    def _may_write_as_leaver(self, keeper: FolderKeeper | None, step: int) -> bool:
+    def _may_write_as_leaver(self, keeper: StepKeeper | None, step: int) -> bool:
         """Return whether this leaving group may write, and wait for its turn if it needs one.
 
         Where the Lighthouse names no writer, the leaving groups would ruin each other's files. So they take turns.
@@ -462,7 +462,8 @@ class Disk(StepObserver):
         if keeper is None or lighthouse_decides:
             return True
         timeout_s = self._context.plugin.fault_tolerance.busy_timeout_ms / 1000
-        return keeper.await_turn(step, self._context.manager.last_commit().quorum_id, timeout_s)
+        name = f"{step}-{self._context.manager.last_commit().quorum_id}"
+        return keeper.await_turn(name, partial(keeper.has, step), timeout_s)
 
     def _await_upload(self, port: CheckpointPort) -> None:
         """Wait for an asynchronous save. ``Checkpoints`` reports how it has ended."""
@@ -472,7 +473,7 @@ class Disk(StepObserver):
 
     # --- the folder's owner -------------------------------------------------------------------------------------------
 
-    def _keeper(self) -> FolderKeeper | None:
+    def _keeper(self) -> StepKeeper | None:
         """Return the keeper of the checkpoint folder. Only rank 0 of a job that can save has one."""
         port = self._context.port.checkpoints
         if port is None or port.load_only or dist.get_rank() != 0:
@@ -480,7 +481,7 @@ class Disk(StepObserver):
         if is_verifying() and "://" in port.folder:  # ``save`` refuses such a folder.
             return None
         if self._made_keeper is None:
-            self._made_keeper = FolderKeeper(port, self._settings(), self._report_loss)
+            self._made_keeper = StepKeeper(port, self._settings(), self._report_loss)
         return self._made_keeper
 
     def _acquire_folder(self) -> None:
@@ -516,6 +517,8 @@ class Disk(StepObserver):
         if self._context.joined is not None:
             role = job_of(self._context.manager).writer.role
             is_last_holder = role.is_leaving and role.holds_state
+        if has_finished:  # No later save would remove the old checkpoints.
+            self._made_keeper.await_upkeep(self._settings().timeout_ms / 1000)
         self._made_keeper.close(whole_launch=has_finished or is_last_holder)
 
 

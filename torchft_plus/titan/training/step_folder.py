@@ -1,26 +1,21 @@
-"""torchtitan's folder of ``step-N`` checkpoints, as rank 0 of a group sees it: its history, and what may be removed.
+"""The layout of torchtitan's folder of ``step-N`` checkpoints, as rank 0 of a group sees it.
 
-torchtitan writes a checkpoint in place. So a complete one that is to be replaced first moves to ``.torchft_plus/aside``,
-and counts as the checkpoint of its step until the new one is complete.
+torchtitan writes a checkpoint in place. One that is to be replaced is set aside in ``.torchft_plus/aside/step-N``.
 """
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import os
 import re
-import threading
+from collections.abc import Collection
 from dataclasses import dataclass
 
-from fsspec.core import url_to_fs
-
-from lighthouse.common.formats import FormatError
 from lighthouse.common.ownership import OWN_FOLDER
-from torchft_plus.core.config.urls import local_path
-from torchft_plus.core.manager.job.folders.history import Checkpoint, History
-from torchft_plus.core.manager.job.folders.history_file import read_history, write_history
-from torchft_plus.core.manager.job.saves.storage import LocalStorage, RemoteStorage, Storage
+from torchft_plus.core.manager.job.folders.history import Checkpoint, History, outdated
+from torchft_plus.core.manager.job.folders.history_file import read_history
+from torchft_plus.core.manager.job.folders.replacing import FileSet, Replacement
+from torchft_plus.core.manager.job.saves.storage import storage_at
 from torchft_plus.titan.training.port import CheckpointPort
 
 ASIDE = f"{OWN_FOLDER}/aside"
@@ -28,7 +23,8 @@ _MARK = ".metadata"
 """A checkpoint in torch's format is complete once it has this file."""
 _STAMPED_BYTES = 4096
 """The end of that file has a random id of the save."""
-_TORCH_FILE = re.compile(r"\.metadata(\..*)?|.*\.distcp(\..*)?")
+_TORCH_FILE = re.compile(r"\.metadata\..*|.*\.distcp(\..*)?")
+"""The other files of that format. Any others are the user's, or an export."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,22 +36,28 @@ class Steps:
     aside: list[int]
     """Those of both lists that exist only in ``ASIDE``."""
 
+    def is_superseded(self, step: int, saving: int, keep: int) -> bool:
+        """Return whether ``keep_latest_k`` has no place for the checkpoint of ``step`` once that of ``saving`` exists."""
+        if step in self.discarded or keep <= 0:
+            return False
+        # That save may still fail, so it never displaces the last complete checkpoint.
+        older = [other for other in self.current if other < saving]
+        return len(older) >= max(1, keep - 1) and bool(outdated([step], older, saving, max(1, keep - 1)))
+
 
 class StepFolder:
-    """Unless they say otherwise, the methods raise ``OSError`` if the storage fails. Any thread may call them."""
+    """The methods raise ``OSError`` if the storage fails. Any thread may call them."""
 
     def __init__(self, port: CheckpointPort) -> None:
         self._port = port
-        self.storage, self.root = _open(port.folder)
-        self._lock = threading.RLock()
-        """Held while files are changed. A save in the background ends on a thread of its own."""
+        self.storage, self.root = storage_at(port.folder)
 
-    # --- the history ---
-
-    def steps(self) -> Steps:
-        """List the folder. Raises FormatError if its history cannot be understood."""
-        in_place = self._port.complete_steps()
-        aside = [step for step in self._aside_steps() if step not in in_place and self._is_aside(step)]
+    def steps(self, known: Collection[int] = ()) -> Steps:
+        """List the folder. Raises FormatError if its history cannot be understood. For ``known``, see ``complete_steps``."""
+        places = {step: self.places(step) for step in self.aside_steps()}
+        moved = [step for step, one in places.items() if one.has(one.aside) and not one.has(one.usual)]
+        in_place = self._port.complete_steps(set(known).difference(moved))
+        aside = [step for step in moved if step not in in_place]  # Another format may have replaced torch's.
         history = read_history(self.storage, self.root)
         steps = sorted([*in_place, *aside], reverse=True)
         discarded = [
@@ -70,95 +72,29 @@ class StepFolder:
         found = [self._checkpoint(step) for step in (*steps.current, *steps.discarded)]
         return read_history(self.storage, self.root).continued_from(self._checkpoint(base), found)
 
-    def store(self, history: History) -> None:
-        """Replace the folder's history."""
-        write_history(self.storage, self.root, history)
+    def places(self, step: int) -> Replacement:
+        """Return where the checkpoint of ``step`` may lie."""
+        usual = FileSet(f"{self.root}/step-{step}", _MARK, _TORCH_FILE)
+        aside = FileSet(f"{self.root}/{ASIDE}/step-{step}", _MARK, _TORCH_FILE)
+        return Replacement(self.storage, usual, aside, self._stamp)
 
-    def is_superseded(self, step: int, saving: int, steps: Steps) -> bool:
-        """Return whether ``keep_latest_k`` has no place for the checkpoint of ``step`` once that of ``saving`` exists."""
-        if step in steps.discarded or self._port.keep <= 0:
-            return False
-        return sum(step < other < saving for other in steps.current) >= max(1, self._port.keep - 1)
-
-    def _checkpoint(self, step: int) -> Checkpoint:
-        """Identify a step's checkpoint by a stamp of its contents, which survives a copy of the folder."""
-        for folder in (self._place(step), self._aside(step)):
-            if self.storage.is_file(f"{folder}/{_MARK}"):
-                with self.storage.opened(f"{folder}/{_MARK}") as file:
-                    file.seek(max(0, file.seek(0, os.SEEK_END) - _STAMPED_BYTES))
-                    return Checkpoint(step, hashlib.sha256(file.read()).hexdigest()[:16])
-        return Checkpoint(step, "")
-
-    # --- replacing a checkpoint ---
-
-    def has_torch_checkpoint(self, step: int) -> bool:
-        """Return whether a save of ``step`` would replace a complete checkpoint, in its place or aside."""
-        return self._is_in_place(step) or self._is_aside(step)
-
-    def set_aside(self, step: int) -> None:
-        """Make room for a save of ``step``. At every moment the checkpoint is complete in one of its two places."""
-        with self._lock:
-            if self._is_in_place(step):
-                self._remove(self._aside(step))
-                self._duplicate(self._place(step), self._aside(step))
-            # The files may share their data with those aside, so they must not be opened for writing.
-            self._remove(self._place(step), by=f"{self._aside(step)}/{_MARK}")
-
-    def settle(self, step: int) -> None:
-        """Call when a save that followed ``set_aside`` has ended. Unless it has replaced the checkpoint, put that back."""
-        with self._lock:
-            if not self._is_in_place(step) and self._is_aside(step):
-                self._remove(self._place(step), by=f"{self._aside(step)}/{_MARK}")
-                self._duplicate(self._aside(step), self._place(step))
-            self._remove(self._aside(step))
-
-    def tidy(self, saved: int) -> None:
-        """Call when a save is complete. Remove what dead writers have left aside, once it is replaced. Never raises."""
-        with self._lock, contextlib.suppress(OSError, FormatError):
-            # Only torch's format has an id. In another, the new checkpoint would pass for the discarded one.
-            unstamped = Checkpoint(saved, "")
-            if unstamped in (history := read_history(self.storage, self.root)).discarded:
-                self.store(history.with_new(unstamped))
-            for step in self._aside_steps():
-                is_needed = self._is_aside(step) and not self._is_in_place(step)
-                if not is_needed or self.is_superseded(step, saved, self.steps()):
-                    self._remove(self._aside(step))
-
-    def _duplicate(self, source: str, target: str) -> None:
-        for name in reversed(self._torch_files(source)):
-            self.storage.duplicate(f"{source}/{name}", f"{target}/{name}")
-
-    def _remove(self, folder: str, by: str = "") -> None:
-        """Remove torch's files. Any others are the user's, or an export."""
-        self.storage.remove(folder, self._torch_files(folder), keeps_folder=bool(by), by=by)
-        if not by:
-            for parent in (ASIDE, OWN_FOLDER):
-                self.storage.remove(f"{self.root}/{parent}", [])
-
-    def _torch_files(self, folder: str) -> list[str]:
-        """Return their names, the mark first."""
-        names = filter(_TORCH_FILE.fullmatch, self.storage.names(folder))
-        return sorted(names, key=lambda name: (name != _MARK, name))
-
-    def _aside_steps(self) -> list[int]:
+    def aside_steps(self) -> list[int]:
+        """Return the steps that have a folder in ``ASIDE``, complete or not."""
         names = self.storage.names(f"{self.root}/{ASIDE}")
         return [int(match[1]) for name in names if (match := re.fullmatch(r"step-([0-9]+)", name))]
 
-    def _is_in_place(self, step: int) -> bool:
-        return self.storage.is_file(f"{self._place(step)}/{_MARK}")
+    def remove_empty_aside(self, step: int) -> None:
+        """Remove the folders that ``step`` has needed in ``ASIDE``, as far as they are empty."""
+        for folder in (f"{ASIDE}/step-{step}", ASIDE, OWN_FOLDER):
+            self.storage.remove(f"{self.root}/{folder}", [])
 
-    def _is_aside(self, step: int) -> bool:
-        return self.storage.is_file(f"{self._aside(step)}/{_MARK}")
+    def _checkpoint(self, step: int) -> Checkpoint:
+        places = self.places(step)
+        files = next(filter(places.has, (places.usual, places.aside)), None)
+        return Checkpoint(step, "" if files is None else self._stamp(files))
 
-    def _place(self, step: int) -> str:
-        return f"{self.root}/step-{step}"
-
-    def _aside(self, step: int) -> str:
-        return f"{self.root}/{ASIDE}/step-{step}"
-
-
-def _open(folder: str) -> tuple[Storage, str]:
-    if (path := local_path(folder)) is not None:
-        return LocalStorage(), os.path.abspath(path)
-    files, path = url_to_fs(folder)
-    return RemoteStorage(files), path.rstrip("/")
+    def _stamp(self, files: FileSet) -> str:
+        """Identify a complete checkpoint by its contents, so that the stamp survives a copy of the folder."""
+        with self.storage.opened(files.path(_MARK)) as file:
+            file.seek(max(0, file.seek(0, os.SEEK_END) - _STAMPED_BYTES))
+            return hashlib.sha256(file.read()).hexdigest()[:16]

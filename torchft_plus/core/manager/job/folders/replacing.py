@@ -120,7 +120,9 @@ class Replacement:
 
     def has(self, files: FileSet) -> bool:
         """Return whether this rank's set is complete in that place."""
-        return self.storage.is_file(files.path(files.mark))
+        return files.mark in self._files(
+            files
+        )  # Unlike a lookup, a listing renews what a client of NFS remembers.
 
     def _are_one_save(self) -> bool:
         """A cache may still show the usual files after another host has set them aside. Then the copy is the only one."""
