@@ -27,7 +27,7 @@ def raises_if_stale(function, path):
         yield
 
 
-@pytest.mark.parametrize(("function", "name"), [("stat", "checkpoint-2"), ("scandir", "")])
+@pytest.mark.parametrize(("function", "name"), [("stat", "checkpoint-2"), ("listdir", "")])
 def test_no_older_checkpoint_passes_for_the_newest(tmp_path, function, name):
     for step in (1, 2):
         (tmp_path / f"checkpoint-{step}").mkdir()

@@ -691,6 +691,9 @@ class Accelerator(_Accelerator):
                             f"{PROGRESS_FILE}: load an earlier one, or load only the weights"
                         )
                     loaded["progress"] = checkpoint_folder.read_progress(Path(folder))
+                    loaded["has_random_state"] = strict_paths.exists(
+                        Path(folder, f"random_states_{self.state.process_index}.pkl")
+                    )
                 deepspeed.refuse_other_ranks(self, Path(folder))
                 with self._within_group(), plain_optimizers(self):
                     super(Accelerator, self).load_state(folder, *args, **kwargs)
@@ -699,16 +702,21 @@ class Accelerator(_Accelerator):
             raise ManagerError(
                 "load_state() was called after the first step: call it before training starts, or load only the weights"
             )
-        folder = self._job.storage.resume(load, find, parent, named, checkpoint_folder.head_in)
+        folder = self._job.storage.resume(
+            load,
+            find,
+            parent,
+            named,
+            checkpoint_folder.head_in,
+            lambda name: checkpoint_folder.step_in(Path(name)),
+        )
         if folder is not None:
             self._shuffle_seed.load(loaded["progress"])
             self._job.load_progress(loaded["progress"])
             self._guard.counted = manager.current_step()
         named_start_of(manager).script_has_loaded(self._job.storage.is_replaced)
         self._has_loaded = folder is not None or self._job.storage.from_peers
-        has_own_random_state = folder and strict_paths.exists(
-            Path(folder, f"random_states_{self.state.process_index}.pkl")
-        )
+        has_own_random_state = folder and loaded["has_random_state"]
         if torch.initial_seed() != seed or (folder and not has_own_random_state):
             # The checkpoint has the generators of one group. Groups that were seeded differently must stay different.
             set_seed(xxhash.xxh32_intdigest(f"{seed} {manager.current_step()}".encode()))

@@ -33,6 +33,8 @@ from torchft_plus.core.manager.job.folders.staging import (
 )
 from torchft_plus.core.manager.job.resuming.loading import CheckpointMismatch
 from torchft_plus.core.manager.job.resuming.named_start import named_start_of
+from torchft_plus.core.manager.job.saves.hidden_errors import revealing_errors
+from torchft_plus.core.manager.job.saves.storage_errors import retried
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.process.patching import replaced
 from torchft_plus.core.state.errors import StateError
@@ -578,7 +580,7 @@ class FaultTolerantMixin(HubUploads):
         job = self._job
         trainer_interruption.repeat(self, job, self._ignore_keys_for_eval)  # No epoch may have been left.
         job.finish()
-        best = self._best_checkpoint()
+        best = retried(self._best_checkpoint, self.args.output_dir)
         if self.args.save_total_limit == 1 and self.state.best_global_step:
             job.barrier()  # The writer is about to delete all other checkpoints.
             last = Path(self.args.output_dir, f"{_PREFIX}{self.state.global_step}")
@@ -810,12 +812,8 @@ class FaultTolerantMixin(HubUploads):
         """Return the newest checkpoint that an autosave has noted, unless the script asks for one that is as new."""
         run_checkpoints = self._job.services.resuming.run_checkpoints
         own = run_checkpoints.noted_checkpoints()
-        asked_step = Path(str(wanted)).name.removeprefix(_PREFIX) if wanted else ""
-        if (
-            not own
-            or wanted is True
-            or (asked_step.isdecimal() and int(asked_step) >= next(iter(own.values())))
-        ):
+        asked_step = _step_in_name(str(wanted))
+        if not own or wanted is True or (asked_step is not None and asked_step >= next(iter(own.values()))):
             return None
 
         def check(name: str) -> None:
@@ -823,7 +821,7 @@ class FaultTolerantMixin(HubUploads):
             self._progress = checkpoint_folder.read_progress(Path(name))
             run_checkpoints.require_noted(self._progress)
 
-        return self._job.storage.resume(check, own.keys)
+        return self._job.storage.resume(check, own.keys, step_of=own.get)
 
     def _find_checkpoint(self, wanted: bool | str | os.PathLike[str]) -> str | None:
         """Return the checkpoint that is named, or the newest intact one. None means a new run, or the peers' state."""
@@ -842,7 +840,7 @@ class FaultTolerantMixin(HubUploads):
                 )
             self._progress = self._read_progress(folder)
 
-        return self._job.storage.resume(check, find, parent, named, checkpoint_folder.head_in)
+        return self._job.storage.resume(check, find, parent, named, checkpoint_folder.head_in, _step_in_name)
 
     def _read_progress(self, folder: Path) -> dict[str, Any]:
         """Return the progress in an intact checkpoint. The stock Trainer's has none."""
@@ -925,8 +923,9 @@ class FaultTolerantMixin(HubUploads):
         self._load_part(checkpoint, partial(super()._load_scaler, checkpoint))
 
     def _load_rng_state(self, checkpoint: str | None) -> None:
-        if not self._job.storage.from_peers:
-            with suppress(FileNotFoundError):  # The writer has pruned it.
+        if checkpoint is not None and not self._job.storage.from_peers:
+            # The writer may have pruned it.
+            with suppress(FileNotFoundError), revealing_errors(checkpoint, retries=True):
                 super()._load_rng_state(checkpoint)
 
 
@@ -958,12 +957,17 @@ class _EpochLength(int):
         return draw
 
 
+def _step_in_name(checkpoint: str) -> int | None:
+    number = Path(checkpoint).name.removeprefix(_PREFIX)
+    return int(number) if number.isdecimal() else None
+
+
 def _noted_as_best(folders: dict[int, Path]) -> str | None:
-    """Return the best checkpoint according to the first of ``folders`` that can be read, if it exists."""
+    """Return the best checkpoint according to the first intact one of ``folders``, if it exists. Raises OSError."""
     for folder in folders.values():
-        with suppress(OSError, ValueError):
+        with suppress(FileNotFoundError, ValueError):
             noted = json.loads((folder / _STATE_FILE).read_text()).get("best_model_checkpoint")
-            return noted if noted and os.path.isdir(noted) else None
+            return noted if noted and strict_paths.is_dir(noted) else None
     return None
 
 

@@ -83,7 +83,7 @@ class CheckpointBackup:
         files = _children(self._known)
         for file in random.Random().sample(files, min(len(files), _CHECKED_PER_SAVE)):
             known = _read(file)
-            if known is not None and not os.path.lexists(known.path):
+            if known is not None and not strict_paths.lexists(known.path):
                 ownership.remove_own(file, self.folder)
 
     def forget(self, path: str) -> None:
@@ -108,7 +108,7 @@ class CheckpointBackup:
                 by_folder[re.sub(r"\d+", "", os.path.dirname(entry.path))].append(entry)
             cleared = [entry for entries in by_folder.values() if _is_gone(entries[0]) for entry in entries]
             for entry in filter(_is_gone, cleared):
-                if os.path.lexists(entry.links):
+                if strict_paths.lexists(entry.links):
                     _link(Path(entry.links), Path(entry.path))
                     _write(self._known, replace(entry, links=""))
                     damage.restored.add(entry.path)
@@ -163,7 +163,7 @@ class CheckpointBackup:
     def _keep(self, start: Path, entry: _Entry) -> None:
         path = Path(entry.path)
         file = _file_of(start, entry.path)
-        if not os.path.lexists(path) or self.folder.is_relative_to(path):
+        if not strict_paths.lexists(path) or self.folder.is_relative_to(path):
             return
         self._drop(file)
         for folder in (start, *_above(path)):
@@ -176,7 +176,7 @@ class CheckpointBackup:
                     ownership.remove_own(links)
             else:
                 return
-        if os.path.lexists(path):
+        if strict_paths.lexists(path):
             ownership.write_own(file, _text(entry))
 
     def _remove_closed(self, incarnation: str) -> None:
@@ -215,11 +215,12 @@ def _is_gone(entry: _Entry) -> bool:
     """Return whether the checkpoint, or any of its files, is missing."""
     names = (
         os.path.relpath(os.path.join(parent, name), entry.links)
-        for parent, _, files in os.walk(entry.links)
+        for parent, _, files in strict_paths.walk(entry.links)
         for name in files
     )
     return not (
-        os.path.lexists(entry.path) and all(os.path.lexists(f"{entry.path}/{name}") for name in names)
+        strict_paths.lexists(entry.path)
+        and all(strict_paths.lexists(f"{entry.path}/{name}") for name in names)
     )
 
 

@@ -20,9 +20,14 @@ from torchft_plus.core.manager.job.folders.staging import (
     files_in,
     leftovers,
 )
-from torchft_plus.core.manager.job.resuming.loading import CheckpointMismatch, recognizing_mismatch
-from torchft_plus.core.manager.job.resuming.procedure import Format, FromPeers, resume
-from torchft_plus.core.manager.job.saves.storage_errors import cause_of, is_failure, is_storage_error
+from torchft_plus.core.manager.job.resuming.loading import damage_of
+from torchft_plus.core.manager.job.resuming.procedure import Format, FromPeers, load_or_rely, resume
+from torchft_plus.core.manager.job.saves.hidden_errors import read_through, revealing_errors
+from torchft_plus.core.manager.job.saves.storage_errors import (
+    OtherRankFailed,
+    cause_of,
+    is_storage_error,
+)
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.scripting.autosave.autosave import autosave_of
@@ -160,7 +165,7 @@ class Storage:
                 self._services.group.exchange(cause_of(error))
             raise
         if cause := next(filter(None, self._services.group.exchange("")), ""):
-            raise OSError(f"another rank has failed: {cause}")
+            raise OtherRankFailed(f"another rank has failed: {cause}")
 
     # --- loading ---
 
@@ -171,6 +176,7 @@ class Storage:
         folder: Path | None = None,
         named: str | None = None,
         head_in: Callable[[str], Head] | None = None,
+        step_of: Callable[[str], int | None] = lambda checkpoint: None,
     ) -> str | None:
         """Load the first usable checkpoint, and return it. Return None if there is none, or the peers' state is needed.
 
@@ -179,6 +185,7 @@ class Storage:
             find: returns the candidates if none is named, newest first. It runs on rank 0.
             folder: where the script looks for its newest checkpoint, unless it has named one.
             named, head_in: see ``Format``.
+            step_of: returns the step of a damaged checkpoint, if that can be told.
         """
         services = self._services
 
@@ -186,11 +193,17 @@ class Storage:
             candidates = [named] if named else [str(path) for path in find()]
             return candidates, folder is not None and bool(leftovers(folder))
 
+        def load_strictly(checkpoint: str) -> None:
+            with revealing_errors(checkpoint):
+                load(checkpoint)
+
         def load_newest(newer: list[str], found: tuple[list[str], bool]) -> str | FromPeers | None:
             candidates, has_unfinished = found
             self.is_replaced = bool(newer)
             with self.within_group():
-                chosen = services.resuming.newest_usable(newer or candidates, load)
+                chosen = services.resuming.newest_usable(
+                    newer or candidates, load_strictly, inspect=_check_readable, step_of=step_of
+                )
             if has_unfinished and not candidates:
                 problem = f"the only checkpoint in {folder} is incomplete"
                 if services.resuming.rely_on_peers(problem):
@@ -212,18 +225,26 @@ class Storage:
         """
         if self.from_peers:
             return False
-        try:
-            with self.within_group(), recognizing_mismatch(checkpoint), self.together(is_failure):
+        services = self._services
+
+        def load_strictly() -> None:
+            with self.within_group(), revealing_errors(checkpoint):
                 load()
-        except BaseException as error:
-            if not is_failure(error):
-                raise
-            problem = f"the checkpoint {checkpoint} cannot be loaded ({cause_of(error)})"
-            self.from_peers = self._services.resuming.rely_on_peers(problem)
-            if not self.from_peers:
-                if not isinstance(error, CheckpointMismatch):
-                    error.add_note(f"{problem}: restore it, or remove it to resume from an older one")
-                raise
+
+        def load_intact() -> None:
+            damage = damage_of(
+                checkpoint, load_strictly, services.group.exchange, lambda: _check_readable(checkpoint)
+            )
+            if damage is not None:
+                error = damage.error or StateError(f"another rank has failed: {damage.cause}")
+                error.add_note(f"{describe(error)}: restore it, or remove it to resume from an older one")
+                raise error
+
+        def describe(error: BaseException) -> str:
+            return f"the checkpoint {checkpoint} cannot be loaded ({cause_of(error)})"
+
+        result = load_or_rely(services.resuming.run_checkpoints.group, load_intact, describe=describe)
+        self.from_peers = isinstance(result, FromPeers)
         return not self.from_peers
 
     def warn(self, text: str, reservation: Reservation | None = None) -> None:
@@ -235,16 +256,20 @@ class Storage:
 @contextmanager
 def unchanged(folder: Path, marker: str) -> Generator[None]:
     """Raise StateError if the writer updates ``folder`` while the block loads it. Each save writes the file ``marker``."""
-    with contextlib.suppress(OSError):
-        complete_update(folder)
+    complete_update(folder)
     before = _version(folder / marker)
     yield
     if files_in(folder / UPDATE) or _version(folder / marker) != before:
         raise StateError("it was replaced while it was being read")
 
 
+def _check_readable(checkpoint: str) -> None:
+    """The ranks may have different files, because a framework can save on each node."""
+    read_through(checkpoint)
+
+
 def _version(file: Path) -> tuple[int, int] | None:
-    with contextlib.suppress(OSError):
+    with contextlib.suppress(FileNotFoundError, NotADirectoryError):
         status = file.stat()
         return status.st_ino, status.st_mtime_ns
     return None

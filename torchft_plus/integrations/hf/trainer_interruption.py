@@ -11,6 +11,7 @@ from typing import Any
 from transformers import TrainerState
 
 from torchft_plus.core.manager.job.folders.staging import complete_update
+from torchft_plus.core.manager.job.saves.storage_errors import retried
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.integrations.common.job import INTERRUPTED, Job
 from torchft_plus.integrations.hf import checkpoint_folder
@@ -60,10 +61,13 @@ def reload_if_repeated(trainer: Any, job: Job, checkpoint: str, progress: dict[s
 
 
 def _progress_after_evaluation(folder: Path) -> dict[str, Any] | None:
-    try:
+    def read() -> dict[str, Any]:
         complete_update(folder)
-        progress = checkpoint_folder.read_progress(folder)
-    except (OSError, StateError):
+        return checkpoint_folder.read_progress(folder)
+
+    try:
+        progress = retried(read, str(folder))
+    except (FileNotFoundError, StateError):
         return None  # The writer has trained on and pruned it, so this group fetches the state anyway.
     return None if INTERRUPTED in progress else progress
 

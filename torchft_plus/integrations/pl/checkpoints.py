@@ -21,6 +21,7 @@ from lighthouse.common.messages import Head
 from torchft_plus.core.manager.job.checkpoints import RunningSave
 from torchft_plus.core.manager.job.resuming.loading import recognizing_mismatch
 from torchft_plus.core.manager.job.resuming.named_start import head_of, named_start_of
+from torchft_plus.core.manager.job.saves.storage import storage_at
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.process.verify_orders import is_verifying, remote_refusal
 from torchft_plus.integrations.common.job import INTERRUPTED
@@ -29,7 +30,7 @@ from torchft_plus.integrations.common.state_copy import with_own_containers
 from torchft_plus.integrations.common.storage import unchanged
 from torchft_plus.integrations.pl import interruption
 from torchft_plus.integrations.pl.entry import is_within_last_batch, stock_entry
-from torchft_plus.integrations.pl.file_names import STAMP_KEY, FileNames, Stamp
+from torchft_plus.integrations.pl.file_names import STAMP_KEY, FileNames, Stamp, step_in
 from torchft_plus.integrations.pl.log_versions import Continues
 from torchft_plus.integrations.pl.manual import COPY
 from torchft_plus.integrations.pl.plateau import Monitors
@@ -219,11 +220,11 @@ class Checkpointing(_Base):
     def _replace_missing_best(self) -> None:
         """After training, make a ``best_model_path`` that was never written name the best checkpoint that exists."""
         for index, saver in enumerate(self._savers):
-            if not (saver.monitor and saver.best_model_path) or _exists(saver.best_model_path):
+            if not (saver.monitor and saver.best_model_path) or _may_exist(saver.best_model_path):
                 continue
             known = {path: score for (owner, path), score in self._scores.items() if owner == index}
             known |= {path: float(score) for path, score in saver.best_k_models.items()}
-            if not (found := [path for path in known if _exists(path)]):
+            if not (found := [path for path in known if _may_exist(path)]):
                 continue
             best = sorted(found, key=known.__getitem__, reverse=saver.mode == "max")[0]
             if self._job.manager.is_writer_group():
@@ -283,7 +284,7 @@ class Checkpointing(_Base):
             return
 
         def head_in(candidate: str) -> Head:
-            file = os.path.join(candidate, "meta.pt") if os.path.isdir(candidate) else candidate
+            file = os.path.join(candidate, "meta.pt") if strict_paths.is_dir(candidate) else candidate
             return head_of(self.checkpoint_io.load_checkpoint(file, **kwargs)[PROGRESS_KEY])
 
         def load(candidate: str) -> None:
@@ -301,7 +302,9 @@ class Checkpointing(_Base):
         savers = self._savers
         folder = Path(savers[0].dirpath or "") if savers and not path else None
         named = str(path) if path and not own else None
-        chosen = storage.resume(load, lambda: own or _last_checkpoints(savers), folder, named, head_in)
+        chosen = storage.resume(
+            load, lambda: own or _last_checkpoints(savers), folder, named, head_in, step_in
+        )
         if chosen is None:
             _forget_checkpoint(connector)
             if not (storage.from_peers or any(saver.save_last for saver in savers)):
@@ -374,30 +377,26 @@ def refuse_unsafe_path(path: Any) -> None:
         )
 
 
-def _exists(path: str) -> bool:
-    filesystem, name = url_to_fs(path)
-    filesystem.invalidate_cache()  # Another group may have written it.
+def _may_exist(location: str) -> bool:
     with suppress(OSError):
-        return filesystem.exists(name)
-    return False
+        storage, path = storage_at(location)
+        return storage.is_file(path) or storage.is_dir(path)
+    return True
 
 
 def _last_checkpoints(savers: list[Any]) -> list[str]:
     """Return the candidates for ``ckpt_path="last"``: the files that Lightning would consider, then the others beside them."""
     found: dict[str, tuple[bool, Any]] = {}
     for saver in savers:
-        filesystem, folder = url_to_fs(str(saver.dirpath))
-        if filesystem.exists(folder):
-            for path in filesystem.ls(folder, detail=False):
-                name = os.path.basename(path)
-                is_last = name.startswith(saver.CHECKPOINT_NAME_LAST)
-                is_wanted = is_last or (saver.save_last and not saver.save_weights_only)
-                if is_wanted and name.endswith(saver.FILE_EXTENSION):
-                    url = (
-                        path if isinstance(filesystem, LocalFileSystem) else filesystem.unstrip_protocol(path)
-                    )
-                    with suppress(FileNotFoundError):  # The writer has removed it.
-                        found[url] = is_last, filesystem.modified(path)
+        filesystem, _ = url_to_fs(str(saver.dirpath))
+        storage, folder = storage_at(str(saver.dirpath))
+        for name in storage.names(folder):
+            is_last = name.startswith(saver.CHECKPOINT_NAME_LAST)
+            is_wanted = is_last or (saver.save_last and not saver.save_weights_only)
+            if is_wanted and name.endswith(saver.FILE_EXTENSION):
+                path = f"{folder}/{name}"
+                with suppress(FileNotFoundError):  # The writer has removed it.
+                    found[storage.describe(path)] = is_last, filesystem.modified(path)
     return sorted(found, key=found.__getitem__, reverse=True)
 
 

@@ -6,6 +6,7 @@ loss. So each checkpoint has a stamp, which tells such a file from one that the 
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import re
@@ -16,11 +17,11 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any
 
-from fsspec.core import url_to_fs
-
+from lighthouse.common import strict_paths
 from lighthouse.common.messages import Head
 from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
-from torchft_plus.core.manager.job.saves.storage import RemoteStorage
+from torchft_plus.core.manager.job.saves.storage import Storage, storage_at
+from torchft_plus.core.manager.job.saves.storage_errors import is_unknown
 from torchft_plus.core.process import deadlines
 from torchft_plus.core.process.launch_id import launch_id
 
@@ -73,8 +74,9 @@ class FileNames:
         """List the savers' folders in the background."""
 
         def list_all() -> set[str]:
-            places = (url_to_fs(folder) for folder in folders)
-            return {f"{root}/{name}" for files, root in places for name in RemoteStorage(files).names(root)}
+            return {
+                f"{root}/{name}" for storage, root in map(storage_at, folders) for name in storage.names(root)
+            }
 
         self._at_start = start_reading(list_all)
 
@@ -84,14 +86,14 @@ class FileNames:
         If the storage does not answer, or ``has_stamps`` is False because a plugin has its own format, the names that
         existed at the start are taken.
         """
-        files, path = url_to_fs(url)
+        storage, path = storage_at(url)
 
         def read() -> bool:
-            if not RemoteStorage(files).is_file(path) and not files.isdir(path):
+            if not (storage.is_file(path) or storage.is_dir(path)):
                 return False
-            if (stamp := _stamp_in(files, path)) is None:
+            if (stamp := _stamp_in(storage, path)) is None:
                 return has_stamps or self._existed(path)
-            return not self._is_replaced(stamp, saver, head, is_link=os.path.islink(url))
+            return not self._is_replaced(stamp, saver, head, is_link=strict_paths.is_symlink(url))
 
         if self._reading is None or self._reading.done():
             self._reading = start_reading(read)
@@ -127,16 +129,29 @@ def leave_names_to_strategy(saver_class: Any) -> None:
     saver_class.file_exists = file_exists
 
 
-def _stamp_in(files: Any, path: str) -> Stamp | None:
+def step_in(location: str) -> int | None:
+    """Return the step of a damaged checkpoint, if its stamp has survived. That lies near the start of the file."""
+    with contextlib.suppress(OSError):
+        storage, path = storage_at(location)
+        data = storage.read_record(f"{path}/meta.pt" if storage.is_dir(path) else path, _MOST_PICKLED_BYTES)
+        if stamp := Stamp.find(data or b""):
+            return stamp.head.step
+    return None
+
+
+def _stamp_in(storage: Storage, path: str) -> Stamp | None:
     """Find the stamp without unpickling the file, which may be anybody's."""
-    if files.isdir(path):  # A sharded checkpoint.
+    if storage.is_dir(path):  # A sharded checkpoint.
         path += "/meta.pt"
-        if not files.isfile(path):
+        if not storage.is_file(path):
             return None
-    try:
-        with files.open(path, "rb") as file, zipfile.ZipFile(file) as archive:
-            name = next(name for name in archive.namelist() if name.endswith("/data.pkl"))
-            with archive.open(name) as pickled:
-                return Stamp.find(pickled.read(_MOST_PICKLED_BYTES))
-    except (zipfile.BadZipFile, StopIteration, PermissionError):
-        return None
+    with contextlib.suppress(PermissionError), storage.opened(path) as file:
+        try:
+            with zipfile.ZipFile(file) as archive:
+                name = next(name for name in archive.namelist() if name.endswith("/data.pkl"))
+                with archive.open(name) as pickled:
+                    return Stamp.find(pickled.read(_MOST_PICKLED_BYTES))
+        except (zipfile.BadZipFile, StopIteration) as error:
+            if is_unknown(error):  # zipfile takes a read error for a bad file.
+                raise
+    return None

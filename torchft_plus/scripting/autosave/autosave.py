@@ -39,13 +39,19 @@ from torchft_plus.core.manager.job.resuming.procedure import Format, FromPeers, 
 from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
 from torchft_plus.core.manager.job.saves.omissions import checksums, find_omissions, untrained
 from torchft_plus.core.manager.job.saves.storage import LocalStorage
-from torchft_plus.core.manager.job.saves.storage_errors import SaveDeclined
+from torchft_plus.core.manager.job.saves.storage_errors import (
+    SaveDeclined,
+    StorageUnavailable,
+    is_unknown,
+    retried,
+)
 from torchft_plus.core.manager.job.services import JobServices, RunsJob, job_of
 from torchft_plus.core.manager.settings import Settings, SettingsError
 from torchft_plus.core.manager.start import fixed_settings
 from torchft_plus.core.manager.training.outcome import Ended, StepOutcome, StepPlan
 from torchft_plus.core.process import deadlines, exit_report
 from torchft_plus.core.process.autosave_layout import RECORD, SUBFOLDER
+from torchft_plus.core.process.own_saves import begins_run
 from torchft_plus.core.process.verify_orders import AUTOSAVE, own_autosave
 from torchft_plus.core.reduce.reduction import AttachedReduction
 from torchft_plus.core.state.errors import StateError
@@ -116,6 +122,8 @@ class Autosave(StepObserver):
         self.is_named = job.settings.names_autosave
         self._writer = FolderWriter(job, _NAME)
         self._stage = _Stage.SAVES
+        self._is_record_unread = False
+        """The storage has failed, and this group has counted on its peers instead."""
         self._record = self._read_record()
         """What the folder held when this process started."""
         self._continues_earlier = self._record is not None and self._record.continues_earlier
@@ -217,13 +225,30 @@ class Autosave(StepObserver):
         self._attached.append(reduction)
 
     def _read_record(self) -> Record | None:
-        reading = start_reading(
-            lambda: records.read_record(self._folder) or records.read_earlier_record(self._given)
-        )
-        if not await_storage(reading, self._folder.name, self._job.resuming.peers_hold_state):
+        """Return the folder's record. Wait for failing storage, unless the job can do without the folder."""
+        is_new = not self.is_named and begins_run()
+
+        def is_dispensable() -> bool:
+            return is_new or self._job.resuming.peers_hold_state()
+
+        def read() -> Record | None:
+            reading = start_reading(
+                lambda: records.read_record(self._folder) or records.read_earlier_record(self._given)
+            )
+            try:
+                if await_storage(reading, self._folder.name, is_dispensable):
+                    return reading.result()
+            except OSError as error:
+                if not (is_unknown(error) and is_dispensable()):
+                    raise
+                logger.warning("the autosave folder cannot be read: %s", error)
+            self._is_record_unread = not is_new
             return None
+
         try:
-            return reading.result()
+            return retried(read, f"the autosave folder {self._folder.name}")
+        except StorageUnavailable:
+            raise
         except (OSError, FormatError) as error:
             if self.is_named and not self._job.resuming.peers_hold_state():
                 raise SettingsError(
@@ -237,6 +262,7 @@ class Autosave(StepObserver):
 
         Raises:
             SettingsError: a named folder cannot be used, or belongs to another job.
+            StorageUnavailable: the folder may hold the newest state, and keeps failing.
         """
         job = self._job
         state = self._job.state
@@ -258,10 +284,13 @@ class Autosave(StepObserver):
                 lambda: shutil.disk_usage(os.path.dirname(self._given.root)).free
             )
         has_saved = any(job.group.exchange(self._record is not None))
+        is_unread = any(job.group.exchange(self._is_record_unread))
         if self.is_named:
             self._make_keeper()
 
         def check_and_load(*_: object) -> Head | None:
+            if is_unread:
+                raise StorageUnavailable(f"{self._folder.name} has failed, and the other groups are gone")
             if self.is_named:
                 self.proof.compare_start(self._record, state)
             if problem := self._blocker(has_saved):
@@ -272,6 +301,8 @@ class Autosave(StepObserver):
 
         try:
             loaded = resume(job.resuming.run_checkpoints, Format(check_and_load, asks_peers_first=True))
+        except StorageUnavailable:
+            raise
         except (OSError, StateError, FormatError, SettingsError) as error:
             if self.is_named:
                 raise SettingsError(str(error)) from error
@@ -285,7 +316,7 @@ class Autosave(StepObserver):
             self._keeper.owner.start()  # A group that has not acquired the folder does so in the background.
         if not isinstance(loaded, FromPeers):
             return loaded
-        if has_saved:  # If the peers are lost first, this group restarts and loads the autosave.
+        if has_saved or is_unread:  # If the peers are lost first, this group restarts and loads the autosave.
             job.resuming.forgo_own_state()
         return None
 
@@ -326,11 +357,15 @@ class Autosave(StepObserver):
                 return problem
             return guards.unshared(folder, job) if settings.group_world_size > 1 else ""
         except OSError as error:
-            if not has_saved or error.errno not in (errno.ENOSPC, errno.EDQUOT):
-                raise
             # Only the writes fail like this, and they follow all comparisons.
-            job.events.warn(f"the autosave folder {folder.name} is full ({error})")
-            return ""
+            is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+            if has_saved and (is_full or not self.is_named):
+                problem = "is full" if is_full else "cannot be written"
+                job.events.warn(f"the autosave folder {folder.name} {problem} ({error})")
+                return ""
+            if is_full or error.errno in (errno.EROFS, errno.EACCES, errno.EPERM) or not self.is_named:
+                return str(error)
+            raise
 
     def _other_job(self) -> str:
         """Look for a record that another job has written since this process began. Raises OSError."""

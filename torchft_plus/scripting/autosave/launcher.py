@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
-from lighthouse.common import ownership
+from lighthouse.common import ownership, strict_paths
 from lighthouse.common.reservations import Code
 from lighthouse.history.event import Event
 from lighthouse.history.programs import some
@@ -107,7 +107,7 @@ class _Folder:
     def objections(self, run: RunFile) -> tuple[str, list[str]]:
         """Return why the ranks are sure to refuse this folder, if they are, and why they might."""
         place = f"{self._name}/{SUBFOLDER}"
-        if self._files.exists(f"{self._own}/{SUSPECT}"):
+        if any(entry["name"].endswith(f"/{SUSPECT}") for entry in self._list(self._own)):
             return (
                 f"the states in {place} may be bad: remove the steps that you do not trust, and then {SUSPECT}",
                 [],
@@ -170,7 +170,7 @@ class _Folder:
         matches = (_STEP.fullmatch(entry["name"].rpartition("/")[2]) for entry in self._list(self._own))
         newest = max((int(match[1]) for match in matches if match), default=0)
         noted = self._read(RECORD).get("checkpoints", ())
-        if newest > max((step for step, _, path in noted if os.path.exists(path)), default=0):
+        if newest > max((step for step, _, path in noted if strict_paths.exists(path)), default=0):
             return [f"The run has left an autosave. To resume from it, add --autosave {self._name}"]
         if not self._is_of_other_run(events):
             self._remove()

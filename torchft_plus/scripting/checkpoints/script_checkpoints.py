@@ -24,7 +24,7 @@ from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint
 from torchft_plus.core.manager.job.resuming.named_start import NamedStart
 from torchft_plus.core.manager.job.resuming.procedure import Format, FromPeers, resume
 from torchft_plus.core.manager.job.resuming.rehearsal_guard import RehearsalGuard
-from torchft_plus.core.manager.job.saves.storage_errors import SaveDeclined
+from torchft_plus.core.manager.job.saves.storage_errors import SaveDeclined, retried
 from torchft_plus.core.manager.job.services import JobServices, RunsJob, job_of
 from torchft_plus.core.manager.training.outcome import StepOutcome
 from torchft_plus.core.state.errors import StateError
@@ -389,10 +389,8 @@ class ScriptCheckpoints(StepObserver):
         search = Search(job, place, register)
 
         def probe() -> bool:
-            """Only shows that the storage answers. Each rank lists its own files later, and they report errors together."""
-            with contextlib.suppress(OSError):
-                return place.looks_named() or bool(place.listing())
-            return False
+            """Return whether the location may be one checkpoint. Each rank lists its own files later."""
+            return place.looks_named() or not place.listing()
 
         def choose(replacements: list[str], _: bool) -> _Choice:
             left = None if place.looks_named() else self._find_unrequested(place, register)
@@ -400,8 +398,10 @@ class ScriptCheckpoints(StepObserver):
             return _Choice(newer or left or search.run(), newer is not None, left is not None)
 
         silence = f"{place.name} does not answer, so load_checkpoint() has loaded nothing"
-        # Only the search shows whether the location is one checkpoint, so it counts as named until then.
-        choice = resume(job.resuming.run_checkpoints, Format(choose, probe, place.name, head_in, silence))
+        choice = resume(
+            job.resuming.run_checkpoints,
+            Format(choose, probe, place.name, head_in, silence, may_be_named=bool),
+        )
         if isinstance(choice, FromPeers):
             self._is_first = False
             self._searched = None if search.is_named else place
@@ -433,7 +433,7 @@ class ScriptCheckpoints(StepObserver):
         self._is_first = False
         self._writer.damaged.update(search.damaged)
         if self._searched is None:  # The next launch loads the named one again.
-            self._writer.spared.add(place.named_file() or found.path)
+            self._writer.spared.add(retried(place.named_file, place.name) or found.path)
             self._share_rollback()
         self._named_start.script_has_loaded(choice.is_replacement)
         logger.info("resuming from step %d of the checkpoint %s", found.head.step, found.name)

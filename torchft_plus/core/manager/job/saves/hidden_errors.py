@@ -111,6 +111,9 @@ def revealing_errors(location: str, retries: bool = False) -> Generator[None]:
         with _patches, replaced(_current, load=load):
             yield
     except BaseException as error:
+        if isinstance(error, FileNotFoundError) and not load.errors and _names_present_file(error, location):
+            # safetensors says this of any file that it cannot open, and Lightning of any that fsspec cannot look up.
+            raise OSError(f"a file exists, but could not be opened ({error})") from None
         if not (load.errors and is_failure(error)):
             raise
     if load.errors:
@@ -120,7 +123,7 @@ def revealing_errors(location: str, retries: bool = False) -> Generator[None]:
 def read_through(location: str) -> list[str]:
     """Read both ends of each file at ``location``, and return their names. Raises OSError, unless one is just missing.
 
-    This finds the errors of a library whose native code reports any file that it cannot open as missing or damaged.
+    This finds a lasting error that a library has hidden in some other way.
     """
     storage, root = storage_at(location)
     files = _files_at(storage, root)
@@ -130,6 +133,11 @@ def read_through(location: str) -> list[str]:
             file.seek(max(0, file.seek(0, os.SEEK_END) - _SAMPLED_BYTES))
             file.read(_SAMPLED_BYTES)
     return sorted(path.removeprefix(root) for path in files)
+
+
+def _names_present_file(error: FileNotFoundError, location: str) -> bool:
+    missing = os.path.basename(str(error.filename or error))
+    return missing in map(os.path.basename, _files_at(*storage_at(location)))
 
 
 def _files_at(storage: Storage, path: str) -> list[str]:
