@@ -53,9 +53,10 @@ class LastSaves(StepObserver):
             self._add_checkpointer()
             text = f"the same job has ended unfinished before, and continues: remove {name} to start over"
         elif found:
+            table = self._context.plugin.checkpoint_table
             text = (
-                f"a job with other settings has left its last step in {without_password(found[0])}, and this one starts anew. To continue"
-                f" from there, enable checkpoints with that as {self._context.plugin.checkpoint_table}.folder"
+                f"a job with other settings has left its last step in {without_password(found[0])}, and this one starts"
+                f" anew. To continue from there, enable checkpoints with that as {table}.folder"
             )
         else:
             return
@@ -89,8 +90,8 @@ class LastSaves(StepObserver):
         if self._folder and self._port.checkpoints is None:
             self._checkpoints.use(self._port.add_checkpointer(self._folder))
 
-    def close(self, has_finished: bool) -> None:
-        """Call after the folder has been released."""
+    def tidy(self, has_finished: bool) -> None:
+        """Close the added checkpointer, and remove what a finished job no longer needs. Call after the folder's release."""
         if not self._folder:
             return
         self._port.close_added_checkpointer()

@@ -733,7 +733,7 @@ class Session:
             self.raised(sys.exception())
             self.manager.shutdown()
         self._disk.release_folder(self._has_finished)
-        self._last_saves.close(self._has_finished)
+        self._last_saves.tidy(self._has_finished)
         self._mode.close()
         self.reader.stop()
         if not surviving_rank.is_unwinding():
